@@ -137,7 +137,7 @@ def test_move_forces_after_observing_former_owner_stop(thing: SlowThing) -> None
 
 @pytest.mark.parametrize("shows", [True, False])
 def test_move_refuses_to_detach_from_non_node(thing: SlowThing, shows: bool) -> None:
-    """The same applies to an instance that EC2 does not describe."""
+    """An instance that EC2 does not describe also counts as a non-node."""
     thing.shows = shows
     thing.attach_now("i-9")
     with pytest.raises(CannotMove, match=r"i-9, which is .* and no node of this hierarchy") as caught:

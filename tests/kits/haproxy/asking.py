@@ -1,4 +1,4 @@
-"""Clients of a load balancer, and its operators."""
+"""Test clients for a load balancer: HTTP requests, HAProxy's admin socket, and helpers that run the kit."""
 
 from __future__ import annotations
 
@@ -21,16 +21,19 @@ from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.members import SeenPool, read
 from tests.support.ports import free_port
 
-IN_FULL = os.environ.get("KAGE_BALANCER") == "all"  # `make test-long`: as many requests as are promised
+# Set by `make test-long`, which sends the full number of requests.
+IN_FULL = os.environ.get("KAGE_BALANCER") == "all"
 
 
 def free_place() -> HostPort:
-    """Nobody else's, on an address of loopback that nobody uses."""
+    """Return a free port on a loopback address that is reserved for these tests."""
     return HostPort("127.0.7.1", free_port())
 
 
 class Visitor:
-    """A client that asks again and again, each time by a new connection."""
+    """A context manager that calls `visit` repeatedly in a background thread and records results and
+    errors.
+    """
 
     def __init__(self, visit: Callable[[], str]) -> None:
         self._ask, self._ends = visit, threading.Event()
@@ -56,12 +59,15 @@ class Visitor:
 def ask(
     at: HostPort, path: str = "/", cookies: dict[str, str] | None = None, source: str = "127.0.0.1"
 ) -> str:
-    """Who answered; raises OSError, also for another status than 200. `cookies` are kept as browsers do."""
+    """Send a GET request and return the body, which is normally the name of the backend that served it.
+
+    Raise `OSError` on a connection error or any status other than 200. `cookies` is updated as in a browser.
+    """
     cookies = {} if cookies is None else cookies
-    sent = {"Cookie": "; ".join(f"{name}={value}" for name, value in cookies.items())}
-    status, body, headers = answer(at, path, headers=sent if cookies else {}, source=source)
-    if (told := headers.get("Set-Cookie")) is not None:
-        name, _, value = told.partition(";")[0].partition("=")
+    cookie_header = {"Cookie": "; ".join(f"{name}={value}" for name, value in cookies.items())}
+    status, body, headers = answer(at, path, headers=cookie_header if cookies else {}, source=source)
+    if (set_cookie := headers.get("Set-Cookie")) is not None:
+        name, _, value = set_cookie.partition(";")[0].partition("=")
         cookies[name] = value
     if status != 200:
         raise ConnectionError(f"{status}: {body}")
@@ -76,26 +82,28 @@ def answer(
     headers: Mapping[str, str] = MappingProxyType({}),
     source: str = "127.0.0.1",
 ) -> tuple[int, str, Message]:
-    """Status, body and headers, whatever they are; raises OSError where there are none."""
+    """Send an HTTP request and return its status, body and headers. Raise `OSError` if the connection
+    fails.
+    """
     with closing(http.client.HTTPConnection(at.host, at.port, 60, (source, 0))) as connection:
         connection.request(method, path, headers=dict(headers))
-        got = connection.getresponse()
-        return got.status, got.read().decode(), got.headers
+        response = connection.getresponse()
+        return response.status, response.read().decode(), response.headers
 
 
 def order(socket_path: Path, line: str) -> str:
-    """What HAProxy answers."""
-    with socket.socket(socket.AF_UNIX) as orders:
-        orders.connect(str(socket_path))
-        orders.sendall(f"{line}\n".encode())
-        return orders.makefile().read()
+    """Send a command to HAProxy's admin socket and return the response."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(socket_path))
+        connection.sendall(f"{line}\n".encode())
+        return connection.makefile().read()
 
 
 async def until(duty: Coroutine[None, None, None], seen: Callable[[], object]) -> None:
-    """Have a duty done until that is so; raises what ends the duty."""
+    """Run a background task until the condition holds, and then cancel it. Re-raise any error of the task."""
     task = asyncio.create_task(duty)
     async with asyncio.timeout(20):
-        while not task.done() and not await asyncio.to_thread(seen):  # noqa: ASYNC110 (it tells nobody)
+        while not task.done() and not await asyncio.to_thread(seen):  # noqa: ASYNC110 (no event exists)
             await asyncio.sleep(0.01)
     task.cancel()
     with suppress(asyncio.CancelledError):
@@ -104,7 +112,7 @@ async def until(duty: Coroutine[None, None, None], seen: Callable[[], object]) -
 
 @contextmanager
 def serving(tools: Tools, pool: Pool, **more: Any) -> Iterator[HostPort]:
-    """Where that pool answers meanwhile."""
+    """Run a load balancer for the pool, and yield the address on which it listens."""
     at = free_place()
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=pool, **more), tools)
     asyncio.run(kit.restore())
@@ -115,10 +123,10 @@ def serving(tools: Tools, pool: Pool, **more: Any) -> Iterator[HostPort]:
 
 
 def orders_of(tools: Tools) -> Path:
-    """The socket by which HAProxy takes orders."""
+    """Return the path of HAProxy's admin socket."""
     return tools.site.runtime_dir / "haproxy" / tools.tag / "orders"
 
 
 def seen(tools: Tools) -> SeenPool:
-    """What HAProxy says of the pool `shop`."""
+    """Return HAProxy's current statistics for the pool `shop`."""
     return read("shop", order(orders_of(tools), "show stat"), {})

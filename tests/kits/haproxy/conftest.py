@@ -1,4 +1,4 @@
-"""Members that answer on loopback, and a short folder: a socket's path has at most 107 characters."""
+"""Fixtures for the `haproxy` kit: HTTP backends on loopback, and a folder for HAProxy's sockets."""
 
 from __future__ import annotations
 
@@ -25,13 +25,16 @@ from tests.support.ports import free_port
 
 
 class Member(http.server.ThreadingHTTPServer):
-    """Answers with its own name, and begins a session where somebody logs in."""
+    """An HTTP backend that responds with its own name, and sets a session cookie on /login.
+
+    It records request paths other than health checks, and a test can clear its event to block responses.
+    """
 
     daemon_threads = True
-    request_queue_size = 128  # a busy machine may let more than 5 connections wait
+    request_queue_size = 128  # On a busy host, more than the default 5 connections may queue.
 
     def __init__(self, name: str, tls: ssl.SSLContext | None = None, *, at: HostPort | None = None) -> None:
-        at = at or HostPort("127.0.0.1", free_port())  # nobody else's when this one is closed
+        at = at or HostPort("127.0.0.1", free_port())  # The port stays unused after this server closes.
         super().__init__((at.host, at.port), _Answers)
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
@@ -41,7 +44,7 @@ class Member(http.server.ThreadingHTTPServer):
         self.at = str(at)
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A balancer that leaves without an answer is no error."""
+        """Ignore connections that the load balancer closes before reading the response."""
         if not isinstance(sys.exception(), ConnectionError):
             super().handle_error(request, client_address)
 
@@ -68,12 +71,12 @@ class _Answers(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_words: object) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
 
 @contextmanager
 def running(member: Member) -> Iterator[Member]:
-    """It answers meanwhile."""
+    """Serve requests in a background thread for the duration of the context."""
     with member:
         threading.Thread(target=member.serve_forever, args=(0.01,), daemon=True).start()
         try:
@@ -84,14 +87,16 @@ def running(member: Member) -> Iterator[Member]:
 
 @pytest.fixture
 def members() -> Iterator[tuple[Member, Member]]:
-    """Two that work."""
+    """Yield two healthy backends."""
     with running(Member("app-01")) as first, running(Member("app-02")) as second:
         yield first, second
 
 
 @pytest.fixture
 def site() -> Iterator[Site]:
-    """A folder for sockets."""
+    """Yield a `Site` in a temporary folder with a short path, because socket paths are limited to 107
+    bytes.
+    """
     if os.geteuid() != 0 or shutil.which("haproxy") is None:
         pytest.skip("needs root, and Debian's package haproxy: run requirements/bootstrap.sh slow")
     with tempfile.TemporaryDirectory(prefix="kage-lb-") as folder:
@@ -100,6 +105,8 @@ def site() -> Iterator[Site]:
 
 @pytest.fixture
 def tools(site: Site, real_run: Runner, monkeypatch: pytest.MonkeyPatch) -> Tools:
-    """What the agent gives the kit, which doesn't end a HAProxy that is only slow on a busy machine."""
+    """Return the kit's tools, and raise its response timeout so that it does not kill a merely slow
+    HAProxy.
+    """
     monkeypatch.setattr("recovery_kits.haproxy.kit.ANSWERS_WITHIN_S", 20.0)
     return replace(usual(real_run), site=site)

@@ -1,4 +1,4 @@
-"""Weights and limits that follow how members do, in front of simulated members."""
+"""Tests of dynamic weights and adaptive concurrency limits against simulated backends."""
 
 from __future__ import annotations
 
@@ -17,30 +17,33 @@ from recovery_kits.haproxy.members import SeenMember, SeenPool
 from recovery_kits.haproxy.weights import Weights
 
 NAMES = ("10.0.3.21:80", "10.0.3.22:80", "10.0.3.23:80")
-RATE = 100  # requests a second, shared by weight
+RATE = 100  # Requests per second, distributed by weight.
 HOUR_S, DAY_S = 3_600, 86_400
-Took = Callable[[float, float], float]  # a member's load and the time -> ms until it answers
+Took = Callable[[float, float], float]  # Maps request rate and time to response time in ms.
 
 
 class Average:
-    """HAProxy's, of one member."""
+    """A model of HAProxy's sliding average of one backend's response time."""
 
     def __init__(self) -> None:
         self.count, self.sum, self.errors = 0, 0.0, 0
 
     def add(self, ms: float) -> None:
-        """One answer more."""
+        """Record one response time."""
         self.count += 1
         self.sum += ms - (self.sum / 512 if self.count > 512 else 0)
 
     def seen(self, name: str, weight: int) -> SeenMember:
-        """As `show stat` has it."""
+        """Return the backend's statistics as `show stat` would report them."""
         ms = -int(-self.sum // min(self.count or 1, 512))
         return SeenMember(name, "up", 1, 0, self.count, ms, ms, errors=self.errors, user_weight=weight)
 
 
 def simulate(members: Mapping[str, Took], seconds: int, errs: str = "") -> list[tuple[int, str, int]]:
-    """Each change of a weight: when, whose, and to what."""
+    """Simulate traffic and return each weight change as (second, backend, new weight).
+
+    Every response of the backend named by `errs` counts as an error.
+    """
     weights = Weights(Pool("shop", PoolTable(members=NAMES, weights="dynamic")))
     counts, now, random = {name: Average() for name in members}, dict.fromkeys(members, 100), Random(26)
     changes = list[tuple[int, str, int]]()
@@ -58,16 +61,16 @@ def simulate(members: Mapping[str, Took], seconds: int, errs: str = "") -> list[
 
 
 def steady(_rate: float, _at_s: float) -> float:
-    """A member with much to spare."""
+    """Model a backend whose response time does not depend on its load."""
     return 100
 
 
-def test_members_that_are_alike_keep_their_weights_though_figures_vary() -> None:
+def test_equal_backends_keep_weights_despite_varying_latency() -> None:
     assert simulate(dict.fromkeys(NAMES, lambda _rate, at_s: 100 + at_s), HOUR_S) == []
 
 
-def test_a_busy_member_gets_a_tenth_within_two_minutes_and_all_again_later() -> None:
-    slow = Counter[int]()  # answers, by the minute
+def test_slow_backend_weight_drops_to_tenth_and_recovers() -> None:
+    slow = Counter[int]()  # Slow responses per minute.
 
     def busy(_rate: float, at_s: float) -> float:
         if not 100 <= at_s < 1_000:
@@ -86,9 +89,9 @@ def test_a_busy_member_gets_a_tenth_within_two_minutes_and_all_again_later() -> 
     assert all(later[0] - earlier[0] >= 60 for earlier, later in pairwise(rises))
 
 
-def test_a_weak_member_gets_what_it_can_do_with_at_most_a_change_a_minute() -> None:
+def test_weak_backend_weight_settles_with_one_change_per_minute() -> None:
     def weak(rate: float, _at_s: float) -> float:
-        return 100 / max(0.05, 1 - rate / 30)  # it can answer 30 a second, and gets slow before
+        return 100 / max(0.05, 1 - rate / 30)  # It saturates at 30 requests per second.
 
     changes = simulate({**dict.fromkeys(NAMES, steady), NAMES[1]: weak}, HOUR_S)
     later = [weight for at_s, _, weight in changes if at_s > 600]
@@ -96,12 +99,12 @@ def test_a_weak_member_gets_what_it_can_do_with_at_most_a_change_a_minute() -> N
     assert all(20 <= weight <= 60 for weight in later), later
 
 
-def test_a_member_that_fails_quickly_takes_nobodys_clients() -> None:
+def test_fast_failing_backend_does_not_change_weights() -> None:
     members = {NAMES[0]: steady, NAMES[1]: lambda _rate, _at_s: 1.0}
     assert simulate(members, HOUR_S, errs=NAMES[1]) == []
 
 
-def test_an_agent_that_begins_anew_goes_on_with_what_haproxy_has() -> None:
+def test_restarted_agent_keeps_current_weights_and_limits() -> None:
     pool = Pool("shop", PoolTable(members=NAMES, weights="dynamic", requests_at_once="auto"))
     found = zip(NAMES, (40, 10, 4), strict=True)
     members = tuple(replace(Average().seen(name, 50), at_once=at_once) for name, at_once in found)
@@ -110,7 +113,7 @@ def test_an_agent_that_begins_anew_goes_on_with_what_haproxy_has() -> None:
 
 
 @pytest.mark.parametrize("before", [0, 300, 600, 5_000])
-def test_it_is_known_how_long_the_last_answers_took(before: int) -> None:
+def test_recent_latency_is_derived_from_sliding_average(before: int) -> None:
     average = Average()
     for _ in range(before):
         average.add(40)
@@ -121,14 +124,16 @@ def test_it_is_known_how_long_the_last_answers_took(before: int) -> None:
 
 
 class Worker:
-    """It works on so many requests at a time, each for 100 ms; more requests wait than it ever gets."""
+    """A simulated backend that processes `capacity` requests concurrently, each in 100 ms, from an endless
+    queue.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity, self.limit, self.at_s, self.takes_ms = capacity, Limit(), 0.0, 100.0
         self.random = Random(capacity)
 
     def run(self, seconds: float, *, waits: bool = True) -> list[int]:
-        """Each limit that it had meanwhile."""
+        """Simulate `seconds` of traffic and return the successive concurrency limits."""
         limits, until_s = list[int](), self.at_s + seconds
         while self.at_s < until_s:
             self.at_s += self.limit.holds_s
@@ -139,7 +144,7 @@ class Worker:
 
 
 @pytest.mark.parametrize("capacity", [12, 50, 400])
-def test_the_limit_is_found_within_a_minute_and_stays_for_days(capacity: int) -> None:
+def test_concurrency_limit_converges_within_minute_and_stays_stable(capacity: int) -> None:
     worker = Worker(capacity)
     worker.run(60)
     limits = worker.run(DAY_S)
@@ -148,7 +153,7 @@ def test_the_limit_is_found_within_a_minute_and_stays_for_days(capacity: int) ->
     assert max(limits) <= 1.7 * capacity
 
 
-def test_a_member_that_can_do_less_gets_less() -> None:
+def test_concurrency_limit_follows_reduced_capacity() -> None:
     worker = Worker(100)
     worker.run(300)
     worker.capacity = 30
@@ -156,14 +161,14 @@ def test_a_member_that_can_do_less_gets_less() -> None:
     assert 24 <= worker.limit.at_once <= 51
 
 
-def test_a_member_that_is_slow_for_another_reason_isnt_throttled_too() -> None:
+def test_load_independent_slowdown_does_not_lower_concurrency_limit() -> None:
     worker = Worker(50)
     worker.run(300)
-    worker.takes_ms = 1_000  # its database is slow
+    worker.takes_ms = 1_000  # The backend's database is slow.
     worker.run(90)
     assert min(worker.run(400)) >= 45
 
 
-def test_a_limit_that_nobody_reaches_stays() -> None:
+def test_concurrency_limit_is_unchanged_while_nothing_queues() -> None:
     worker = Worker(50)
     assert {*worker.run(DAY_S, waits=False)} == {FIRST}

@@ -1,4 +1,4 @@
-"""Weights and limits that follow how members do, with Debian's HAProxy."""
+"""Tests of dynamic weights and adaptive concurrency limits with a real HAProxy."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CLIENTS = 50
 
 @contextmanager
 def answering(name: str, at_once: int = 1_000, *, takes_ms: int) -> Iterator[str]:
-    """Where a member does, in a process of its own."""
+    """Run a backend in a separate process and yield its address."""
     at = free_place()
     argv = (sys.executable, "-m", "tests.machines.member", name, at.host, str(at.port))
     with subprocess.Popen([*argv, str(at_once), str(takes_ms)]) as process:
@@ -43,7 +43,7 @@ def _answers(at: HostPort) -> bool:
 
 @asynccontextmanager
 async def asked(at: HostPort) -> AsyncIterator[None]:
-    """Clients ask there, each again and again, and get no error."""
+    """Generate continuous load from concurrent clients, and assert that every response has status 200."""
     ends = asyncio.Event()
 
     async def client() -> None:
@@ -62,11 +62,11 @@ async def asked(at: HostPort) -> AsyncIterator[None]:
 
 
 def members(tools: Tools) -> tuple[SeenMember, ...]:
-    """As HAProxy has them."""
+    """Return HAProxy's current statistics for each backend."""
     return seen(tools).members
 
 
-def test_a_slow_member_gets_fewer_requests(tools: Tools, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_backend_receives_fewer_requests(tools: Tools, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(weights, "EVERY_S", 0.5)
 
     async def serve() -> None:
@@ -83,7 +83,8 @@ def test_a_slow_member_gets_fewer_requests(tools: Tools, monkeypatch: pytest.Mon
             await kit.restore()
             async with asked(at):
                 await until(kit.attend(), lambda: members(tools)[0].user_weight <= 25)
-            shares = [each.user_weight for each in members(tools)]  # a busy machine slows quick ones, too
+            # Fast backends may also lose weight on a busy host.
+            shares = [each.user_weight for each in members(tools)]
             asking = [asyncio.to_thread(ask, at) for _ in range(sum(shares))]
             answers = Counter(await asyncio.gather(*asking))
             assert answers["slow\n"] <= 25
@@ -94,7 +95,7 @@ def test_a_slow_member_gets_fewer_requests(tools: Tools, monkeypatch: pytest.Mon
     asyncio.run(serve())
 
 
-def test_a_member_gets_as_many_requests_at_once_as_it_can_answer(
+def test_concurrency_limit_rises_past_capacity_and_backs_off(
     tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "_EVERY_S", 0.5)

@@ -1,4 +1,4 @@
-"""Which client gets which member, with Debian's HAProxy."""
+"""Tests of session affinity across a load balancer failover, with a real HAProxy."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLIENTS, VISITS = (1_000, 50) if IN_FULL else (100, 2)
 
 
 @pytest.mark.parametrize("affinity", ["active", "active-conditional", "passive", "client"])
-def test_a_client_stays_at_its_member_when_another_balancer_takes_over(
+def test_session_affinity_survives_balancer_failover(
     members: tuple[Member, Member],
     tools: Tools,
     affinity: Literal["active", "active-conditional", "passive", "client"],
@@ -41,7 +41,7 @@ def test_a_client_stays_at_its_member_when_another_balancer_takes_over(
     ]
 
     def ask_all(at: HostPort, path: str = "/") -> list[str]:
-        """Each client from an address of its own."""
+        """Send one request per client, each from its own source address."""
         first = IPv4Address("127.8.0.1")
         return [ask(at, path, cookies, str(first + host)) for host, cookies in enumerate(clients)]
 

@@ -1,4 +1,4 @@
-"""What is told of a class of requests, from HAProxy's counts."""
+"""Tests of the response time statistics and notices for request classes, derived from HAProxy's counters."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ SHOP = Pool("shop", PoolTable(members=("10.0.3.21:80",)), (), (ORDERS,))
 
 
 def lately(fared: Fared, at_s: float, *counted: int) -> int | None:
-    """What is told then of requests that were all answered, some in time."""
+    """Report cumulative (total, on-time) request counts at `at_s`, and return the recent on-time
+    percentage.
+    """
     requests, in_time = counted
     orders, others = fared.see(SHOP, {"orders": RequestCounts(requests, 0, in_time)}, at_s)
     assert (orders.name, orders.requests, others.name, others.requests) == ("orders", requests, "", 0)
     return orders.lately_percent
 
 
-def test_how_many_were_in_time_is_told_of_the_last_five_minutes() -> None:
+def test_on_time_percentage_covers_last_five_minutes() -> None:
     fared = Fared()
     assert lately(fared, 0, 100, 100) is None
     assert lately(fared, 60, 200, 150) == 50
@@ -31,14 +33,14 @@ def test_how_many_were_in_time_is_told_of_the_last_five_minutes() -> None:
     assert lately(fared, 400, 300, 249) == 99
 
 
-def test_counts_that_begin_anew_are_no_loss() -> None:
+def test_counter_reset_does_not_lower_on_time_percentage() -> None:
     fared = Fared()
     lately(fared, 0, 100, 100)
     assert lately(fared, 10, 5, 5) is None
     assert lately(fared, 20, 15, 15) == 100
 
 
-def test_a_class_that_misses_its_goal_for_five_minutes_is_told_once() -> None:
+def test_class_missing_goal_emits_one_late_and_one_recovery_notice() -> None:
     fared, told, in_time = Fared(), list[tuple[int, str]](), 0
     for minute in range(30):
         in_time += 90 if 4 <= minute < 11 else 100
@@ -53,7 +55,7 @@ def test_a_class_that_misses_its_goal_for_five_minutes_is_told_once() -> None:
 
 
 @pytest.mark.parametrize(("percentile", "is_late"), [(90, False), (91, True)])
-def test_a_class_says_how_many_of_its_requests_must_be_in_time(percentile: int, is_late: bool) -> None:
+def test_goal_percentile_decides_whether_class_is_late(percentile: int, is_late: bool) -> None:
     orders = RequestClass("orders", replace(ORDERS.settings, goal_percentile=percentile))
     pool, fared = replace(SHOP, classes=(orders,)), Fared()
     fared.see(pool, {}, 0)

@@ -1,4 +1,4 @@
-"""HAProxy's own checks of databases, with Debian's servers."""
+"""Tests of HAProxy's built-in database health checks against real PostgreSQL and MariaDB servers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KINDS: dict[Any, tuple[type[Database], str]] = {
 
 
 @pytest.mark.parametrize("check", KINDS)
-def test_a_database_is_up_while_it_lets_users_in(check: Any, make_database: Make, tools: Tools) -> None:
+def test_backend_state_follows_database_availability(check: Any, make_database: Make, tools: Tools) -> None:
     (kind, listens), at = KINDS[check], free_place()
     database = make_database(kind)
     database.configure(listens.format(host=at.host, port=at.port))

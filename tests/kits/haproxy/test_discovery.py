@@ -1,4 +1,4 @@
-"""Members that EC2 knows by a tag."""
+"""Tests of discovering backends by EC2 tag."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ BY_TAG = Pool("shop", PoolTable(members_by="tag:pool=shop", port=8080))
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Of one node."""
+    """Yield a temporary state directory for one node."""
     with tempfile.TemporaryDirectory() as made:
         yield Path(made)
 
 
 @pytest.mark.usefixtures("at_once")
-def test_instances_with_the_tag_are_members_until_ec2_says_otherwise(
+def test_discovery_follows_tag_but_keeps_backends_on_error_or_empty_result(
     aws_server: AwsServer, agents: Callable[[int], Agent], world: World, folder: Path
 ) -> None:
     agent = agents(2_000)
@@ -42,7 +42,7 @@ def test_instances_with_the_tag_are_members_until_ec2_says_otherwise(
     tag = [{"Key": "pool", "Value": "shop"}]
 
     def found() -> tuple[str, ...]:
-        """After an agent's restart."""
+        """Return the backends that a newly started agent discovers."""
         return agent.run(_found(Finder(BY_TAG, tools)))
 
     async def _found(finder: Finder) -> tuple[str, ...]:
@@ -63,14 +63,14 @@ def test_instances_with_the_tag_are_members_until_ec2_says_otherwise(
 
 
 class Fleet:
-    """EC2 with one instance, on loopback."""
+    """A fake EC2 with one instance, whose address is on loopback."""
 
     async def ec2(self, _operation: str, **_filters: object) -> dict[str, object]:
-        """Its address."""
+        """Return the instance's description for any operation."""
         return {"Reservations": [{"Instances": [{"InstanceId": "i-1", "PrivateIpAddress": "127.0.0.1"}]}]}
 
 
-def test_a_balancer_asks_whom_it_has_found(members: tuple[Member, Member], tools: Tools) -> None:
+def test_balancer_forwards_to_discovered_backend(members: tuple[Member, Member], tools: Tools) -> None:
     at, member = free_place(), members[0]
     table = PoolTable(members_by="tag:pool=shop", port=member.server_port)
     own = replace(tools, aws=Fleet())  # type: ignore[arg-type]

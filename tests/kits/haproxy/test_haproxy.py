@@ -1,4 +1,4 @@
-"""The `haproxy` kit with Debian's HAProxy, in front of members on loopback."""
+"""Tests of the `haproxy` kit with a real HAProxy and backends on loopback."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class TestHaproxy(KitContract):
         return tools
 
 
-def test_clients_are_served_where_it_is_in_service_and_notice_no_change(
+def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     at, sorry = free_place(), tools.site.runtime_dir / "sorry.html"
@@ -70,7 +70,7 @@ def test_clients_are_served_where_it_is_in_service_and_notice_no_change(
             first = {"name": members[0].at}
             assert await kit().control("drain", first) == f"{members[0].at} gets no new clients"
             await kit().recover()
-            await kit(balance="round-robin").recover()  # by a reload
+            await kit(balance="round-robin").recover()  # The changed setting causes a reload.
             visitor.answers.clear()
             await until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > 50)
             assert {*visitor.answers[2:]} == {"app-02"}
@@ -98,7 +98,7 @@ def test_clients_are_served_where_it_is_in_service_and_notice_no_change(
     asyncio.run(serve())
 
 
-def test_a_balancer_that_is_deleted_leaves_no_haproxy(members: tuple[Member, Member], tools: Tools) -> None:
+def test_withdraw_stops_haproxy_process(members: tuple[Member, Member], tools: Tools) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
     kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
     orders = tools.site.runtime_dir / "haproxy" / "res" / "orders"
@@ -114,9 +114,7 @@ def test_a_balancer_that_is_deleted_leaves_no_haproxy(members: tuple[Member, Mem
     asyncio.run(delete())
 
 
-def test_two_balancers_of_one_node_serve_their_own_addresses(
-    members: tuple[Member, Member], tools: Tools
-) -> None:
+def test_two_balancers_on_one_node_are_independent(members: tuple[Member, Member], tools: Tools) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
     with serving(replace(tools, tag="lb-one"), pool) as first:
         with serving(replace(tools, tag="lb-two"), pool) as second:
@@ -126,7 +124,7 @@ def test_two_balancers_of_one_node_serve_their_own_addresses(
             ask(second)
 
 
-def test_a_certificate_is_renewed_and_no_client_notices(members: tuple[Member, Member], tools: Tools) -> None:
+def test_certificate_renewal_causes_no_client_errors(members: tuple[Member, Member], tools: Tools) -> None:
     at, folder = free_place(), tools.site.runtime_dir / "tls"
     folder.mkdir()
     pool = Pool("shop", PoolTable(members=(members[0].at,)))
@@ -152,7 +150,7 @@ def test_a_certificate_is_renewed_and_no_client_notices(members: tuple[Member, M
     asyncio.run(serve())
 
 
-def test_members_are_watched_while_haproxy_refuses_a_change(
+def test_backends_are_monitored_while_haproxy_rejects_new_configuration(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     at, told = free_place(), list[str]()
@@ -184,7 +182,7 @@ def test_members_are_watched_while_haproxy_refuses_a_change(
     asyncio.run(serve())
 
 
-def test_a_worker_that_never_answered_is_left_out_until_an_instance_is_said_to_be_there(
+def test_never_healthy_worker_is_drained_until_instance_is_placed(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     at, off, told = free_place(), str(free_place()), list[str]()

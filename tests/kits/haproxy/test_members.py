@@ -1,4 +1,4 @@
-"""What people are told of a pool's members, and what HAProxy is told."""
+"""Tests of the notices about backend state changes, and of the drain commands sent to HAProxy."""
 
 from __future__ import annotations
 
@@ -14,16 +14,18 @@ COLUMNS += "check_status"
 
 
 def seen(drains: Mapping[str, MemberState] = MappingProxyType({}), /, **states: str) -> SeenPool:
-    """A pool of `ABC`; who isn't named works."""
+    """Build the statistics of a pool with the backends `ABC`. Backends that are not in `states` are up."""
     rows = [f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,L4OK" for name in ABC]
-    told = "\n".join(
+    stats = "\n".join(
         [f"# {COLUMNS}", "web,FRONTEND,,0,9,OPEN,,,,,,,,", *rows, "shop,BACKEND,4,0,9,UP,3,,,7,6,,,3", ""]
     )
-    return read("shop", told, drains)
+    return read("shop", stats, drains)
 
 
 def told(*steps: SeenPool) -> list[str]:
-    """Each event, with the member that it is about."""
+    """Return the notices for a sequence of pool states, each as its event kind and the first word of its
+    text.
+    """
     known = accumulate(steps, as_known)
     return [
         f"{event} {text.split()[0]}"
@@ -32,12 +34,12 @@ def told(*steps: SeenPool) -> list[str]:
     ]
 
 
-def test_a_resource_that_is_called_as_its_pool_is_no_member_of_it() -> None:
+def test_frontend_named_like_pool_is_not_parsed_as_backend() -> None:
     rows = ("shop,FRONTEND,,0,9,OPEN,,,,,,,,", "shop,a,,0,5,UP,1,,,7,6,,,1,L4OK", "shop,BACKEND,4,0,9,UP,3")
     assert [each.name for each in read("shop", "\n".join([f"# {COLUMNS}", *rows]), {}).members] == ["a"]
 
 
-def test_each_change_is_told_once_and_the_pools_after_its_members() -> None:
+def test_each_change_emits_one_notice_with_pool_notice_after_backend() -> None:
     for down in permutations(ABC):
         for up in permutations(ABC):
             steps = [SeenPool(), seen()]
@@ -47,12 +49,12 @@ def test_each_change_is_told_once_and_the_pools_after_its_members() -> None:
             assert told(*steps) == [*went, "pool-down no", came[0], "pool-up shop", *came[1:]]
 
 
-def test_what_is_down_when_a_balancer_takes_over_is_told() -> None:
+def test_backend_already_down_at_takeover_emits_notice() -> None:
     (event, text), *_ = news("shop", SeenPool(), seen(b="DOWN"))
     assert (event, text) == ("member-down", "b of shop gets no requests (Layer4 timeout); 2 of 3 work")
 
 
-def test_a_member_that_is_drained_and_stopped_is_no_news() -> None:
+def test_stopping_drained_backend_emits_no_notice() -> None:
     drains: Mapping[str, MemberState] = {"a": "draining"}
     assert (
         told(seen(), seen(drains, a="DRAIN"), seen(drains, a="DOWN"), seen(drains, a="DRAIN"), seen()) == []
@@ -60,7 +62,7 @@ def test_a_member_that_is_drained_and_stopped_is_no_news() -> None:
     assert told(seen(), seen(a="NOLB")) == []
 
 
-def test_a_pool_is_down_when_all_members_fail_but_those_that_are_stopped() -> None:
+def test_pool_is_down_when_all_undrained_backends_fail() -> None:
     spare: Mapping[str, MemberState] = {"c": "draining"}
     well, ill = seen(spare, c="DOWN"), seen(spare, **dict.fromkeys(ABC, "DOWN"))
     better = seen(spare, b="DOWN", c="DOWN")
@@ -74,7 +76,7 @@ def test_a_pool_is_down_when_all_members_fail_but_those_that_are_stopped() -> No
     assert [text.rpartition("; ")[2] for _, text in news("shop", well, better)] == ["1 of 3 work"]
 
 
-def test_a_member_that_failed_works_again_once_it_does_and_not_when_it_is_drained() -> None:
+def test_draining_failed_backend_does_not_emit_up_notice() -> None:
     drains: Mapping[str, MemberState] = {"a": "draining"}
     steps = [seen(), seen(a="DOWN"), seen(drains, a="DOWN"), seen(drains, a="MAINT")]
     assert told(*steps) == ["member-down a"]
@@ -83,7 +85,7 @@ def test_a_member_that_failed_works_again_once_it_does_and_not_when_it_is_draine
     assert "pool-up shop" not in told(seen(**all_down), seen(dict.fromkeys(ABC, "draining"), **all_down))
 
 
-def test_exactly_those_that_operators_want_are_drained() -> None:
+def test_drain_commands_reconcile_haproxy_with_operator_overrides() -> None:
     assert orders("shop", seen(a="DRAIN", b="MAINT"), {"b": "draining", "c": "drained"}) == [
         "set server shop/a state ready",
         "set server shop/b state drain",

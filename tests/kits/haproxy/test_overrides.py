@@ -1,4 +1,4 @@
-"""What a balancer was asked for at run time, and keeps on disk."""
+"""Tests of persisting a load balancer's runtime overrides."""
 
 from __future__ import annotations
 
@@ -13,13 +13,11 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.haproxy.overrides import Wish, Wishes
 
 
-def test_a_wish_that_comes_while_another_is_written_is_kept_with_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_overrides_are_both_persisted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, both_write = tmp_path / "wishes.json", threading.Barrier(2)
 
     def write_together(path: Path, content: bytes) -> None:
-        with suppress(threading.BrokenBarrierError):  # they take turns
+        with suppress(threading.BrokenBarrierError):  # The barrier breaks if writes are serialized.
             both_write.wait(0.5)
         replace_file(path, content)
 

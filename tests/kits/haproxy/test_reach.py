@@ -1,4 +1,4 @@
-"""Which members a load balancer's node reaches, as HAProxy finds it."""
+"""Tests of reporting the backends that a load balancer's node can reach, based on HAProxy's health checks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kits.haproxy.asking import free_place
 from tests.kits.haproxy.conftest import Member
 
 
-def test_it_counts_the_members_that_answer_in_service_or_not(
+def test_reach_reports_healthy_backends_on_owner_and_standby(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
@@ -49,9 +49,7 @@ def test_it_counts_the_members_that_answer_in_service_or_not(
     asyncio.run(serve())
 
 
-def test_a_member_that_is_drained_while_it_is_down_comes_back_drained(
-    members: tuple[Member, Member], tools: Tools
-) -> None:
+def test_drain_applies_to_backend_that_is_down(members: tuple[Member, Member], tools: Tools) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
     kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
     members[0].shutdown()

@@ -1,4 +1,4 @@
-"""Rules, classes and checks, with Debian's HAProxy in front of members on loopback."""
+"""Tests of rules, request classes and health checks, with a real HAProxy and backends on loopback."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ from tests.machines.machine import wait_until
 
 pytestmark = pytest.mark.exhaustive
 
-QUARTER = 2_500 if IN_FULL else 100  # of the requests that are shared
+QUARTER = 2_500 if IN_FULL else 100  # A quarter of the requests in the load distribution tests.
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 CHECKS: tuple[dict[str, Any], ...] = (
     *({"check": each} for each in ("tcp", "ldap", "redis", "smtp")),
     *({"check": each, "check_user": "haproxy"} for each in ("mysql", "pgsql")),
 )
-CLOSED_TO: Mapping[str, Mapping[str, Any]] = {  # rules, and a request that fits
+CLOSED_TO: Mapping[str, Mapping[str, Any]] = {  # Each rule condition, and a request that matches it.
     "everybody": ({}, {}),
     "paths": ({"paths": ("/a", "/b/*")}, {"path": "/b/c"}),
     "hosts": ({"hosts": ("shop.example.com",)}, {"headers": {"Host": "SHOP.example.com:80"}}),
@@ -57,11 +57,11 @@ CLOSED_TO: Mapping[str, Mapping[str, Any]] = {  # rules, and a request that fits
 
 
 def wait_for_states(tools: Tools, *states: str) -> None:
-    """Of the members, in the pool's order."""
+    """Wait until the backends have these states, in the order of the pool."""
     wait_until(lambda: tuple(each.state for each in seen(tools).members) == states, 20, f"{states}")
 
 
-def test_a_rule_is_switched_while_clients_come_and_stays_as_it_was_switched(
+def test_rule_toggle_applies_under_load_and_survives_restart(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     at, closed = free_place(), Rule("closed", RuleTable(paths=("/admin/*",), answer="status 403", on=False))
@@ -93,9 +93,7 @@ def test_a_rule_is_switched_while_clients_come_and_stays_as_it_was_switched(
     asyncio.run(serve())
 
 
-def test_a_request_from_before_a_reload_is_under_way_until_it_is_answered(
-    members: tuple[Member, Member], tools: Tools
-) -> None:
+def test_request_from_before_reload_counts_as_in_flight(members: tuple[Member, Member], tools: Tools) -> None:
     member, at = members[0], free_place()
     tables = (
         PoolTable(members=(member.at,), check="tcp", balance=each) for each in ("client", "round-robin")
@@ -122,7 +120,7 @@ def test_a_request_from_before_a_reload_is_under_way_until_it_is_answered(
         asyncio.run(after.force_remove())
 
 
-def test_a_check_names_the_host_that_the_file_gives(members: tuple[Member, Member], tools: Tools) -> None:
+def test_health_check_sends_configured_host_header(members: tuple[Member, Member], tools: Tools) -> None:
     table = PoolTable(
         members=(members[0].at,),
         check_path="/host",
@@ -133,7 +131,7 @@ def test_a_check_names_the_host_that_the_file_gives(members: tuple[Member, Membe
         wait_until(lambda: seen(tools).members[0].answers, 20, "the member passes its check")
 
 
-def test_haproxy_takes_every_kind_of_pool_and_rule(tools: Tools) -> None:
+def test_haproxy_accepts_every_kind_of_pool_and_rule(tools: Tools) -> None:
     answers = ("sorry", "status 403", "redirect https://example.com/?a=100%")
     rules = tuple(
         Rule(f"r{at}", RuleTable(answer=answer, hosts=("a.example",), methods=("POST",)))
@@ -159,7 +157,7 @@ def test_haproxy_takes_every_kind_of_pool_and_rule(tools: Tools) -> None:
             assert loop.run(kit.validate()) == []
 
 
-def test_an_important_request_overtakes_those_that_wait(members: tuple[Member, Member], tools: Tools) -> None:
+def test_important_request_overtakes_queued_requests(members: tuple[Member, Member], tools: Tools) -> None:
     member = members[0]
     table = PoolTable(members=(member.at,), requests_at_once=1, guarantee=0, check="tcp")
 
@@ -178,9 +176,7 @@ def test_an_important_request_overtakes_those_that_wait(members: tuple[Member, M
     assert member.asked == ["/", "/orders/1", "/", "/", "/"]
 
 
-def test_how_long_a_member_takes_to_answer_is_known_without_the_time_in_the_queue(
-    members: tuple[Member, Member], tools: Tools
-) -> None:
+def test_backend_response_time_excludes_queue_time(members: tuple[Member, Member], tools: Tools) -> None:
     table = PoolTable(members=(members[0].at,), requests_at_once=1, check="tcp")
     with serving(tools, Pool("shop", table)) as at, ThreadPoolExecutor(2) as clients:
         members[0].answers.clear()
@@ -195,7 +191,7 @@ def test_how_long_a_member_takes_to_answer_is_known_without_the_time_in_the_queu
         assert 100 <= member.begins_ms < member.answer_ms
 
 
-def test_every_request_counts_for_its_class(members: tuple[Member, Member], tools: Tools) -> None:
+def test_every_request_is_counted_in_its_class(members: tuple[Member, Member], tools: Tools) -> None:
     soon = RequestClass("soon", ClassTable(importance=1, paths=("/orders/*",), goal_ms=60_000))
     late = RequestClass("late", ClassTable(importance=2, paths=("/late",), goal_ms=1))
     table = PoolTable(members=(members[0].at,), requests_at_once=1, queue_most=8, guarantee=0, check="tcp")
@@ -221,7 +217,9 @@ def test_every_request_counts_for_its_class(members: tuple[Member, Member], tool
 
 
 @pytest.mark.parametrize("condition", CLOSED_TO)
-def test_a_rule_is_for_whom_it_names(condition: str, members: tuple[Member, Member], tools: Tools) -> None:
+def test_rule_applies_only_to_matching_requests(
+    condition: str, members: tuple[Member, Member], tools: Tools
+) -> None:
     table, request = CLOSED_TO[condition]
     rule = Rule("closed", RuleTable(answer="status 451", **table))
     with serving(tools, Pool("shop", PoolTable(members=(members[0].at,)), (rule,))) as at:
@@ -229,9 +227,7 @@ def test_a_rule_is_for_whom_it_names(condition: str, members: tuple[Member, Memb
         assert answer(at)[0] == (200 if table else 451)
 
 
-def test_the_first_rule_that_fits_at_this_hour_gives_its_answer(
-    members: tuple[Member, Member], tools: Tools
-) -> None:
+def test_first_rule_matching_current_hour_responds(members: tuple[Member, Member], tools: Tools) -> None:
     page, now = tools.site.runtime_dir / "sorry.html", datetime.now(UTC)
     page.write_text("closed")
     before, soon, later = (f"{now + timedelta(hours=each):%H:%M}" for each in (-1, 1, 2))
@@ -254,7 +250,7 @@ def test_the_first_rule_that_fits_at_this_hour_gives_its_answer(
         ("first-alive", {0, 4}),
     ],
 )
-def test_requests_are_shared_as_the_file_says(
+def test_requests_are_distributed_by_configured_algorithm(
     balance: Any, quarters: set[int], members: tuple[Member, Member], tools: Tools
 ) -> None:
     first, second = members
@@ -266,14 +262,18 @@ def test_requests_are_shared_as_the_file_says(
             assert len({ask(at, source=f"127.0.8.{host}") for host in range(1, 50)}) == 2
 
 
-def test_members_that_are_equally_busy_get_equal_shares(members: tuple[Member, Member], tools: Tools) -> None:
+def test_least_connections_splits_evenly_between_equal_backends(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
     table = PoolTable(members=tuple(each.at for each in members), balance="least-connections", check="tcp")
     with serving(tools, Pool("shop", table)) as at:
         got = Counter(ask(at) for _ in range(4 * QUARTER))
     assert got["app-01"] == pytest.approx(got["app-02"], rel=0.1)
 
 
-def test_a_busy_member_gets_less(members: tuple[Member, Member], tools: Tools) -> None:
+def test_busy_backend_gets_no_requests_while_other_is_idle(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
     table = PoolTable(members=tuple(each.at for each in members), check="tcp")
     with serving(tools, Pool("shop", table)) as at, ThreadPoolExecutor(10) as clients:
         for each in members:
@@ -287,7 +287,7 @@ def test_a_busy_member_gets_less(members: tuple[Member, Member], tools: Tools) -
         assert {each.result() for each in kept} == {"app-01", "app-02"}
 
 
-def test_a_member_gets_what_its_health_page_allows(members: tuple[Member, Member], tools: Tools) -> None:
+def test_backend_traffic_follows_health_page_content(members: tuple[Member, Member], tools: Tools) -> None:
     table = PoolTable(
         members=tuple(each.at for each in members),
         balance="round-robin",
@@ -315,7 +315,7 @@ def test_a_member_gets_what_its_health_page_allows(members: tuple[Member, Member
         assert {ask(at) for _ in range(10)} == {"app-01", "app-02"}
 
 
-def test_who_asks_in_whatever_way_gets_the_sorry_page_when_nobody_works(tools: Tools) -> None:
+def test_sorry_page_is_served_when_all_backends_are_down(tools: Tools) -> None:
     page = tools.site.runtime_dir / "sorry.html"
     page.write_text("<h1>Back soon</h1>")
     table = PoolTable(members=(str(free_place()),), sorry_page=page)
@@ -327,7 +327,7 @@ def test_who_asks_in_whatever_way_gets_the_sorry_page_when_nobody_works(tools: T
         assert answer(at, method="TRACE")[0] == 405
 
 
-def test_errors_have_the_pages_of_the_file(members: tuple[Member, Member], tools: Tools) -> None:
+def test_errors_use_configured_error_pages(members: tuple[Member, Member], tools: Tools) -> None:
     pages = {which: tools.site.runtime_dir / f"{which}.html" for which in ("4xx", "404", "5xx")}
     for which, page in pages.items():
         page.write_text(f"page {which}")
@@ -346,7 +346,9 @@ def test_errors_have_the_pages_of_the_file(members: tuple[Member, Member], tools
             assert answer(at, "/")[:2] == (200, "app-01")
 
 
-def test_a_rule_may_be_for_a_busy_pool(members: tuple[Member, Member], tools: Tools) -> None:
+def test_busy_above_rule_applies_only_while_pool_is_busy(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
     busy = Rule("busy", RuleTable(answer="status 429", busy_above=2))
     pool = Pool("shop", PoolTable(members=(members[0].at,), check="tcp"), (busy,))
     with serving(tools, pool) as at, ThreadPoolExecutor(3) as clients:
@@ -359,7 +361,7 @@ def test_a_rule_may_be_for_a_busy_pool(members: tuple[Member, Member], tools: To
         assert answer(at)[0] == 200
 
 
-def test_members_are_asked_by_tls_and_have_to_show_who_they_are(tools: Tools) -> None:
+def test_tls_backend_must_present_trusted_certificate(tools: Tools) -> None:
     own, strangers = credentials([b"a" * 32]), credentials([b"b" * 32])
     folder = tools.site.runtime_dir
     (folder / "member.pem").write_text(own.certificate + own.private_key)
@@ -377,7 +379,7 @@ def test_members_are_asked_by_tls_and_have_to_show_who_they_are(tools: Tools) ->
         assert member.asked == ["/"]
 
 
-def test_a_client_that_only_listens_is_told_when_its_member_dies(tools: Tools) -> None:
+def test_idle_tcp_client_is_disconnected_when_backend_goes_down(tools: Tools) -> None:
     with socket.create_server(("127.0.0.1", free_place().port)) as member:
         table = PoolTable(members=(f"127.0.0.1:{member.getsockname()[1]}",), protocol="tcp")
         with (
@@ -386,7 +388,7 @@ def test_a_client_that_only_listens_is_told_when_its_member_dies(tools: Tools) -
         ):
             client.sendall(b"hello")
             while (taken := member.accept()[0]).recv(5) != b"hello":
-                taken.close()  # a check
+                taken.close()  # The connection was a health check.
             member.close()
             with closing(taken):
                 assert client.recv(1) == b""

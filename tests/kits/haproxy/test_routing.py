@@ -1,4 +1,4 @@
-"""Rules that send requests to another pool, with Debian's HAProxy in front of members on loopback."""
+"""Tests of rules that route requests to another pool, with a real HAProxy and backends on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def two_pools(shop: PoolTable, images: PoolTable, *rules: Rule) -> Pool:
     return Pool("shop", shop, rules or (IMAGES,), others=(Pool("images", images),))
 
 
-def test_the_first_rule_that_fits_holds_whether_it_answers_or_names_a_pool(
+def test_first_matching_rule_wins_for_responses_and_pools(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     rules = (
@@ -37,7 +37,7 @@ def test_the_first_rule_that_fits_holds_whether_it_answers_or_names_a_pool(
         assert [answer(at, path)[0] for path in ("/images/secret", "/")] == [403, 410]
 
 
-def test_a_client_stays_at_its_member_of_each_pool(members: tuple[Member, Member], tools: Tools) -> None:
+def test_session_affinity_is_kept_per_pool(members: tuple[Member, Member], tools: Tools) -> None:
     both = PoolTable(members=tuple(each.at for each in members), balance="round-robin", affinity="active")
     cookies = dict[str, str]()
     with serving(tools, two_pools(both, both)) as at:
@@ -72,7 +72,7 @@ def test_each_pool_has_its_own_sorry_page_and_counts(
         asyncio.run(kit.force_remove())
 
 
-def test_operators_and_the_planner_steer_the_other_pool_too(
+def test_placement_drain_and_rule_commands_apply_to_routed_pool(
     members: tuple[Member, Member], tools: Tools
 ) -> None:
     first, second = (each.at for each in members)

@@ -1,4 +1,4 @@
-"""An Auto Scaling group grows and shrinks behind Debian's HAProxy; its instances are servers on loopback."""
+"""Tests of an Auto Scaling group that scales out and in behind a real HAProxy, with instances on loopback."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ STATES = "autoscaling:DescribeAutoScalingGroups"
 
 
 class Group:
-    """The group `shop` with the hook `HOOK`, and a balancer in front of it."""
+    """The Auto Scaling group `shop` with the lifecycle hook `HOOK`, and a load balancer in front of it."""
 
     def __init__(self, server: AwsServer, tools: Tools, stack: ExitStack) -> None:
         self.server, self._stack, self.port, self.at = server, stack, free_port(), free_place()
@@ -60,10 +60,10 @@ class Group:
             VPCZoneIdentifier=self._subnet,
         )
         self.hook(HOOK)
-        self.instances = dict[str, str]()  # by the member's name
+        self.instances = dict[str, str]()  # Backend name -> instance id.
 
     def hook(self, name: str, timeout_s: int = 1_800, transition: str = TERMINATING) -> None:
-        """One more, or the same with other settings."""
+        """Create or update a lifecycle hook."""
         self.scaling.put_lifecycle_hook(
             AutoScalingGroupName="shop",
             LifecycleHookName=name,
@@ -72,7 +72,7 @@ class Group:
         )
 
     def add(self, name: str, state: str = "InService") -> Member:
-        """One instance more, which answers."""
+        """Add an instance with a running backend to the group."""
         at = HostPort(f"127.0.9.{10 + len(self.instances)}", self.port)
         member = self._stack.enter_context(running(Member(name, at=at)))
         made = self._ec2.run_instances(
@@ -84,23 +84,23 @@ class Group:
         return member
 
     def set(self, name: str, state: str) -> None:
-        """Its lifecycle state."""
+        """Set the instance's lifecycle state."""
         for each in _group().instance_states:
             if each.instance.id == self.instances[name]:
                 each.lifecycle_state = state
 
     def scale_in(self, name: str) -> None:
-        """By that one."""
+        """Request the termination of the named instance and decrement the desired capacity."""
         self.scaling.terminate_instance_in_auto_scaling_group(
             InstanceId=self.instances[name], ShouldDecrementDesiredCapacity=True
         )
 
     def has(self, name: str) -> bool:
-        """It hasn't ended."""
+        """Return whether the instance is still in the group."""
         return self.instances[name] in [each.instance.id for each in _group().instance_states]
 
     def kit(self, hook: str | None = HOOK, **settings: Any) -> HaproxyKit:
-        """A new one, as after an agent's restart; its HAProxy ends with the test."""
+        """Create a new kit, as after an agent restart. Its HAProxy is stopped after the test."""
         table = PoolTable(
             members_by="group:shop", port=self.port, balance="round-robin", check_path="/health", **settings
         )
@@ -110,15 +110,15 @@ class Group:
         return made
 
     def are(self, *states: str) -> Callable[[], bool]:
-        """Whether HAProxy has the members so."""
+        """Return a predicate that is true when HAProxy's backends have these states."""
         return lambda: tuple(each.state for each in seen(self.tools).members) == states
 
     def calls(self, operation: str) -> int:
-        """How often AWS was asked that."""
+        """Return how many times the AWS operation has been called."""
         return sum(each.operation == operation for each in self.server.control.journal())
 
     def looked(self, times: int = 7) -> Callable[[], bool]:
-        """Whether the kit has looked so often from now on: that takes longer than a member is quiet."""
+        """Return a predicate that is true after `times` more polls. The default outlasts the quiet period."""
         before = self.calls(FIND)
         return lambda: self.calls(FIND) >= before + times
 
@@ -131,7 +131,9 @@ def _group() -> Any:
 def group(
     aws_server: AwsServer, at_once: None, agent: Agent, tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Group]:
-    """Without instances. AWS is asked at each look, and four looks are a quiet time."""
+    """Yield an empty group. The kit queries AWS at every poll, and a backend's quiet period lasts four
+    polls.
+    """
     monkeypatch.setattr(discovery, "EVERY_S", 0.0)
     monkeypatch.setattr(haproxy_kit, "LOOK_S", 0.05)
     monkeypatch.setattr(leaving, "QUIET_S", 0.2)
@@ -139,7 +141,7 @@ def group(
         yield Group(aws_server, replace(tools, aws=agent.aws), stack)
 
 
-def test_no_client_notices_that_the_group_shrinks(group: Group, agent: Agent) -> None:
+def test_scale_in_causes_no_client_errors(group: Group, agent: Agent) -> None:
     goes, _ = group.add("app-01"), group.add("app-02")
     kit, session = group.kit(affinity="active"), dict[str, str]()
 
@@ -173,7 +175,7 @@ def test_no_client_notices_that_the_group_shrinks(group: Group, agent: Agent) ->
         agent.run(serve(clients))
 
 
-def test_the_last_member_serves_until_a_new_one_is_in_service_and_answers(group: Group, agent: Agent) -> None:
+def test_last_backend_serves_until_replacement_is_healthy(group: Group, agent: Agent) -> None:
     group.add("app-01")
     kit = group.kit()
 
@@ -193,7 +195,7 @@ def test_the_last_member_serves_until_a_new_one_is_in_service_and_answers(group:
     agent.run(serve())
 
 
-def test_an_instance_in_two_pools_ends_only_when_both_are_done_with_it(group: Group, agent: Agent) -> None:
+def test_instance_in_two_pools_terminates_after_both_drain(group: Group, agent: Agent) -> None:
     goes, _ = group.add("app-01"), group.add("app-02")
     given = group.kit().parameters
     rule = RoutingRule("images", RuleTable(paths=("/images/*",), answer="pool images"))
@@ -207,7 +209,7 @@ def test_an_instance_in_two_pools_ends_only_when_both_are_done_with_it(group: Gr
         await until(kit.attend(), lambda: goes.asked)
         group.scale_in("app-01")
         await until(kit.attend(), group.are("draining", "up"))
-        await until(kit.attend(), group.looked(14))  # each look asks for both pools
+        await until(kit.attend(), group.looked(14))  # Each poll queries both pools.
         assert group.has("app-01"), "a request of the other pool is under way"
         goes.answers.set()
         await until(kit.attend(), lambda: not group.has("app-01"))
@@ -217,7 +219,7 @@ def test_an_instance_in_two_pools_ends_only_when_both_are_done_with_it(group: Gr
         agent.run(serve(clients))
 
 
-def test_a_member_in_standby_is_drained_and_comes_back(group: Group, agent: Agent) -> None:
+def test_instance_in_standby_state_is_drained_and_returns(group: Group, agent: Agent) -> None:
     group.add("app-01")
     group.add("app-02")
     kit = group.kit()
@@ -234,7 +236,7 @@ def test_a_member_in_standby_is_drained_and_comes_back(group: Group, agent: Agen
     assert not group.calls(COMPLETE)
 
 
-def test_a_hook_is_completed_by_its_own_balancer_in_service_alone(group: Group, agent: Agent) -> None:
+def test_only_owning_balancer_completes_its_lifecycle_hook(group: Group, agent: Agent) -> None:
     group.add("app-01")
     group.add("app-02")
     group.hook("save-logs")
@@ -257,15 +259,15 @@ def test_a_hook_is_completed_by_its_own_balancer_in_service_alone(group: Group, 
         assert not group.calls(COMPLETE)
 
         group.server.control.set_faults(Rule(operation=COMPLETE, fault="error", status=503, left=1))
-        await completes(2)  # it is said again after a failure
-        await completes(3)  # and once more by the next agent
+        await completes(2)  # The call is retried after the failure.
+        await completes(3)  # A restarted agent repeats it once.
 
     agent.run(serve())
     assert [each.waits_for for each in _group().instance_states[:1]] == [{"save-logs"}]
 
 
 @pytest.mark.parametrize("silent", [FIND, STATES])
-def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agent: Agent) -> None:
+def test_backends_are_unchanged_during_aws_outage(silent: str, group: Group, agent: Agent) -> None:
     for name in ("app-01", "app-02", "app-03"):
         group.add(name)
     group.scale_in("app-01")
@@ -276,7 +278,7 @@ def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agen
         group.server.control.set_faults(Rule(operation=silent, fault="error", status=503))
         group.scale_in("app-02")
         with Visitor(lambda: ask(group.at)) as visitor:
-            for _ in range(3):  # as many looks as in ten minutes, by three agents
+            for _ in range(3):  # Three successive agents simulate a ten-minute outage.
                 await until(group.kit(hook=None).attend(), group.looked())
             assert group.are("draining", "up", "up")()
             group.server.control.set_faults()
@@ -286,7 +288,7 @@ def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agen
     agent.run(serve())
 
 
-def test_a_group_grows_while_only_auto_scaling_doesnt_answer(group: Group, agent: Agent) -> None:
+def test_new_instance_is_used_during_auto_scaling_api_outage(group: Group, agent: Agent) -> None:
     group.add("app-01")
     kit = group.kit()
 
@@ -301,9 +303,7 @@ def test_a_group_grows_while_only_auto_scaling_doesnt_answer(group: Group, agent
     agent.run(serve())
 
 
-def test_its_policy_is_enough_and_is_for_its_group_alone(
-    group: Group, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_iam_policy_is_sufficient_and_scoped_to_group(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     group.add("app-01")
     group.add("app-02")
     group.scale_in("app-01")
@@ -331,7 +331,7 @@ def test_its_policy_is_enough_and_is_for_its_group_alone(
     assert iam.denied == []
 
 
-def test_a_hook_that_cant_drain_is_noted_with_the_command_that_mends_it(group: Group, agent: Agent) -> None:
+def test_validate_notes_unusable_lifecycle_hook_with_fix(group: Group, agent: Agent) -> None:
     group.hook("short", timeout_s=300)
     group.hook("launch", transition="autoscaling:EC2_INSTANCE_LAUNCHING")
     assert agent.run(group.kit("short").validate()) == []
@@ -341,7 +341,7 @@ def test_a_hook_that_cant_drain_is_noted_with_the_command_that_mends_it(group: G
         assert f"--lifecycle-hook-name {hook} " in found.remedy
 
 
-def test_a_hook_needs_a_group() -> None:
+def test_lifecycle_hook_requires_auto_scaling_group() -> None:
     pool = Pool("shop", PoolTable(members_by="tag:pool=shop", port=80))
     with pytest.raises(BadParameter, match="group:NAME"):
         HaproxyParameters(listen=(free_place(),), pool=pool, lifecycle_hook=HOOK)

@@ -1,4 +1,6 @@
-"""What cluster.toml says of a load balancer, and what HAProxy is then told."""
+"""Tests of the load balancer settings in cluster.toml, and of the HAProxy configuration generated from
+them.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +43,14 @@ def read(text: str) -> Config:
     return parse(text, Path("cluster.toml"), kits())
 
 
-def test_a_balancer_gets_the_pool_that_it_names() -> None:
+def test_balancer_resolves_pool_per_node() -> None:
     text = f'{WEB}[hierarchy.web.resource.lb-web.node.db-02]\npool = "shop-2"\n'
     parameters = read(text).resources[Tag("lb-web")].parameters
     names = {node: each.pool.name for node, each in parameters.items()}
     assert names == {"db-01": "shop", "db-02": "shop-2"}
 
 
-def test_a_balancer_of_a_pool_without_a_port_says_that_the_port_is_missing() -> None:
+def test_balancer_rejects_managed_pool_without_port() -> None:
     text = WEB.replace('members = ["10.0.3.21:8080"]', 'nodes = ["app-01"]')
     text = text.replace('db-02 = "10.0.6.4"', 'db-02 = "10.0.6.4"\napp-01 = "10.0.3.21"')
     text = text.replace("[comm_path", 'workers = ["app-01"]\n[comm_path')
@@ -62,7 +64,7 @@ def test_a_balancer_of_a_pool_without_a_port_says_that_the_port_is_missing() -> 
     )
 
 
-def test_a_pool_that_is_not_there_is_named_by_line_and_one_that_is_wrong_only_once() -> None:
+def test_unknown_or_invalid_pool_is_reported_once() -> None:
     with pytest.raises(ConfigError) as refused:
         read(WEB.replace('pool = "shop"', 'pool = "shop3"'))
     (problem,) = refused.value.problems
@@ -75,7 +77,7 @@ def test_a_pool_that_is_not_there_is_named_by_line_and_one_that_is_wrong_only_on
     assert [each.key for each in refused.value.problems] == ["pool.shop.members"]
 
 
-def test_other_members_stop_nothing_and_another_port_does() -> None:
+def test_backend_change_applies_live_but_port_change_replaces_resource() -> None:
     running = {HierarchyId("web"): InService(NodeId("db-01"), (Tag("lb-web"),))}
     members = plan(read(WEB), read(WEB.replace("10.0.3.21", "10.0.3.22")), running)
     assert (members.retuned, members.replaced, members.refusals) == (("lb-web",), (), ())
@@ -84,26 +86,26 @@ def test_other_members_stop_nothing_and_another_port_does() -> None:
 
 
 def lines(listen: str = "10.1.0.20", port: int = 80, **pool: object) -> list[str]:
-    """What HAProxy is told, without indentation."""
+    """Return the lines of the generated HAProxy configuration, without indentation."""
     shop = Pool("shop", PoolTable(members=("10.0.3.21:80", "10.0.3.22:80 weight 9"), **pool))  # type: ignore[arg-type]
     parameters = HaproxyParameters(listen=(HostPort(listen, port),), pool=shop, certificates=Path("/tls"))
     text = write(parameters, ProxyPlace(Path("/run"), "lb-web"), mark="1")
     return [line.strip() for line in text.splitlines()]
 
 
-def test_what_stands_in_the_file_is_one_word_to_haproxy() -> None:
+def test_configured_value_is_quoted_as_one_haproxy_argument() -> None:
     assert "http-check expect rstring 'it'\\''s \"$HOME\" # {ready}'" in lines(
         check_expect='it\'s "$HOME" # {ready}'
     )
 
 
-def test_every_port_but_80_speaks_tls() -> None:
+def test_every_port_except_80_uses_tls() -> None:
     assert "bind 10.1.0.20:80 transparent" in lines()
     assert "bind 10.1.0.20:443 transparent ssl crt '/tls'" in lines(port=443)
     assert "bind [fd00::1]:443 transparent v6only ssl crt '/tls'" in lines("fd00::1", 443)
 
 
-def test_the_first_member_gets_everything_while_it_works() -> None:
+def test_first_alive_marks_later_backends_as_backup() -> None:
     servers = [line for line in lines(balance="first-alive") if line.startswith("server ")]
     assert servers == [
         "server '10.0.3.21:80' '10.0.3.21:80' weight 1",
@@ -111,7 +113,7 @@ def test_the_first_member_gets_everything_while_it_works() -> None:
     ]
 
 
-def test_a_resource_is_its_ports() -> None:
+def test_managed_objects_are_listening_ports() -> None:
     def touched(host: str) -> list[str]:
         pool = Pool("shop", PoolTable(members=("10.0.3.21:80",)))
         parameters = HaproxyParameters(listen=(HostPort(host, 80),), pool=pool)
@@ -121,7 +123,7 @@ def test_a_resource_is_its_ports() -> None:
     assert touched("::") == ["port 80"]
 
 
-def test_a_rule_is_for_requests_that_fit_in_every_way_that_it_names() -> None:
+def test_rule_requires_all_of_its_conditions() -> None:
     text = (
         WEB
         + """
@@ -150,13 +152,13 @@ answer = "status 403"
     ]
 
 
-def test_a_wrong_answer_of_a_rule_says_what_to_write() -> None:
+def test_invalid_rule_response_lists_valid_forms() -> None:
     with pytest.raises(ConfigError) as refused:
         read(f'{WEB}[rule.closed]\nanswer = "shop"\n')
     assert 'write "sorry", "status 403", ' in str(refused.value)
 
 
-def test_a_balancer_gets_the_pools_that_rules_name_each_once() -> None:
+def test_balancer_includes_each_pool_named_by_rules_once() -> None:
     rules = "".join(
         f'[rule.r{at}]\nanswer = "pool {name}"\n' for at, name in enumerate(["shop-2", "shop", "shop-2"])
     )
@@ -168,7 +170,7 @@ def test_a_balancer_gets_the_pools_that_rules_name_each_once() -> None:
     ("name", "says"),
     [("shop3", 'no pool is called "shop3"; did you mean "shop"?'), ("shop-2", 'has protocol = "tcp"')],
 )
-def test_a_rule_for_a_pool_that_cannot_answer_is_refused_by_its_line(name: str, says: str) -> None:
+def test_rule_for_unknown_or_tcp_pool_is_rejected_with_line(name: str, says: str) -> None:
     text = f'{WEB}protocol = "tcp"\n[rule.images]\nanswer = "pool {name}"\n'
     with pytest.raises(ConfigError) as refused:
         read(text)
@@ -206,13 +208,13 @@ def test_classes_without_a_queue_are_noted() -> None:
         ('protocol = "tcp"\nerror_pages = ["5xx /x"]', 'needs protocol = "http"'),
     ],
 )
-def test_a_key_that_lacks_something_says_what(keys: str, wrong: str) -> None:
+def test_invalid_pool_setting_is_rejected_with_reason(keys: str, wrong: str) -> None:
     with pytest.raises(ConfigError) as refused:
         read(WEB.replace("[pool.shop]", f"[pool.shop]\n{keys}"))
     assert wrong in str(refused.value)
 
 
-def test_a_member_is_drained_at_its_hours() -> None:
+def test_backend_is_drained_during_scheduled_hours() -> None:
     table = PoolTable(members=("10.0.3.21:80",), drained=("10.0.3.21:80 23:00-02:00 Europe/Berlin",))
     hours = [hour for hour in range(24) if [*table.drained_at(datetime(2026, 7, 1, hour, tzinfo=UTC))]]
     assert hours == [21, 22, 23]
@@ -222,14 +224,14 @@ def test_a_member_is_drained_at_its_hours() -> None:
 
 
 @pytest.mark.parametrize("hours", ["22-6", "24:00-06:00", "06:00-06:00", "06:00-07:00 Asia/Nowhere"])
-def test_wrong_hours_are_refused(hours: str) -> None:
+def test_invalid_rule_hours_are_rejected(hours: str) -> None:
     with pytest.raises(ConfigError, match="hours"):
         read(f'{WEB}[rule.closed]\nanswer = "sorry"\nhours = "{hours}"\n')
 
 
-def test_a_rule_holds_at_its_hours_in_its_time_zone() -> None:
+def test_rule_is_active_during_hours_in_its_time_zone() -> None:
     def hours_of(hours: str) -> list[int]:
-        """When it holds, in UTC."""
+        """Return the UTC hours in which a rule with this schedule is active."""
         rule = RuleTable(answer="sorry", hours=hours)
         return [hour for hour in range(24) if rule.holds(datetime(2026, 7, 1, hour, 30, tzinfo=UTC))]
 
@@ -258,11 +260,11 @@ unit = "shop.service"
 )
 
 
-def test_a_mount_of_an_instance_isnt_its_application() -> None:
+def test_filesystem_of_pool_instance_is_not_application() -> None:
     (pool,) = read(OF_WORKERS).pools
     assert pool.hierarchy.applications == ("shop-app",)
 
 
-def test_a_balancer_knows_whether_the_cluster_runs_its_pool() -> None:
+def test_is_placed_is_true_only_for_managed_pool() -> None:
     for text, is_placed in ((WEB, False), (OF_WORKERS, True)):
         assert read(text).resources[Tag("lb-web")].parameters[NodeId("db-01")].pool.is_placed is is_placed

@@ -145,7 +145,7 @@ def kit(
     links: Links | None = None,
     told: list[str] | None = None,
 ) -> IpKit:
-    """Create an `ip` kit, by default for an IPv4 address on v0. Its notices are appended to `told`, if
+    """Create an `ip` kit, by default for an IPv4 address on v0. Its notices are appended to `notices`, if
     given.
     """
     parameters = IpParameters(address=address, device=device, announce=announced)

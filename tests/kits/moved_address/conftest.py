@@ -1,4 +1,4 @@
-"""Scenes of the kits elastic-ip and private-ip."""
+"""Fixtures shared by the tests of the `elastic-ip` and `private-ip` kits."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from tests.kits.moved_address.scene import Run, Scene
 
 @pytest.fixture(params=[elastic_ip, private_ip], ids=["elastic-ip", "private-ip"])
 def scene(request: pytest.FixtureRequest, aws_server: AwsServer, world: World) -> Scene:
-    """Each kit's in turn, made anew for each test, its calls gone from the journal."""
+    """Return a fresh AWS setup with an empty call journal, so that the test runs once for each kit."""
     return request.param.make_scene(aws_server, world)  # type: ignore[no-any-return]
 
 
 @pytest.fixture
 def old(scene: Scene, agent: Agent) -> Kit[Any]:
-    """The kit of the node that has the address at first."""
+    """Return the kit of db-01, which initially has the address."""
     return scene.kit(agent, "db-01")
 
 
 @pytest.fixture
 def new(scene: Scene, agent: Agent) -> Kit[Any]:
-    """The kit of the node that is to take over."""
+    """Return the kit of the node that takes over the address."""
     return scene.kit(agent, scene.taker)
 
 
 @pytest.fixture
 def run(agent: Agent) -> Run:
-    """Runs an action to its end."""
+    """Return a function that runs a coroutine to completion on the agent's event loop."""
     return agent.runner.run

@@ -1,4 +1,4 @@
-"""A scene of the kit elastic-ip."""
+"""AWS setup for the tests of the `elastic-ip` kit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kits.moved_address.scene import LOOK, MOVE
 
 @dataclass(frozen=True)
 class Elastic:
-    """The reference cluster behind an internet gateway, its Elastic IP on db-01's eth0."""
+    """The reference cluster with an internet gateway, and an Elastic IP associated with db-01's eth0."""
 
     server: AwsServer
     world: World
@@ -27,15 +27,15 @@ class Elastic:
     operations: ClassVar = {MOVE: "ec2:AssociateAddress", LOOK: "ec2:DescribeAddresses"}
 
     def interface(self, node: str) -> str:
-        """The node's eth0."""
+        """Return the id of the ENI behind the node's eth0."""
         return self.world.node(node).interfaces[0].id
 
     def instance(self, node: str) -> str:
-        """The node's."""
+        """Return the node's EC2 instance id."""
         return self.world.node(node).instance_id
 
     def machine(self, node: str) -> Machine:
-        """What the node's IMDS would say."""
+        """Return the identity that the node's instance metadata would report."""
         known = self.world.node(node)
         return Machine(
             instance_id=known.instance_id,
@@ -45,36 +45,40 @@ class Elastic:
         )
 
     def place(self) -> tuple[str, str]:
-        """The ENI that has the Elastic IP, and to which of its addresses it leads."""
+        """Return the ENI and the private address that the Elastic IP is associated with, or empty strings."""
         with closing(self.server.ec2()) as client:
             (address,) = client.describe_addresses(AllocationIds=[self.allocation])["Addresses"]
         return address.get("NetworkInterfaceId", ""), address.get("PrivateIpAddress", "")
 
     def holder(self) -> str:
-        """The node whose ENI has it, by one look: it may just be moving."""
-        there, _ = self.place()
-        (holder,) = (node.name for node in self.world.nodes if there in [each.id for each in node.interfaces])
+        """Return the node that has the Elastic IP. It is read only once, because it may be moving."""
+        associated_eni, _ = self.place()
+        (holder,) = (
+            node.name for node in self.world.nodes if associated_eni in [eni.id for eni in node.interfaces]
+        )
         return holder
 
     def kit(self, agent: Agent, node: str, authority: Authority = ALWAYS, **changes: Any) -> ElasticIpKit:
-        """The node's kit, acting through `agent`; the parameters as usual unless told otherwise."""
-        usual = {"allocation_id": self.allocation, "interface": self.interface(node)}
+        """Create the node's kit, which uses `agent`'s AWS session. `changes` overrides the default
+        parameters.
+        """
+        defaults = {"allocation_id": self.allocation, "interface": self.interface(node)}
         aws: Aws = Known(agent.aws, self.machine(node))
         tools = Tools(tag=self.tag, node=node, run=no_command, aws=aws, authority=authority)
-        return ElasticIpKit(ElasticIpParameters(**(usual | changes)), tools)
+        return ElasticIpKit(ElasticIpParameters(**(defaults | changes)), tools)
 
     def late_kit(self, agent: Agent) -> ElasticIpKit:
-        """Of db-01 for its other ENI: to the first the address leads already."""
+        """Create a kit for db-01's second ENI, because a restore to the first ENI would change nothing."""
         return self.kit(agent, "db-01", interface=self.world.node("db-01").interfaces[1].id)
 
 
 def make_scene(aws_server: AwsServer, world: World) -> Elastic:
-    """A new one, its calls gone from the journal."""
+    """Create the gateway and the Elastic IP in the fake AWS, and clear the call journal."""
     with closing(aws_server.ec2()) as client:
         gateway = client.create_internet_gateway()["InternetGateway"]["InternetGatewayId"]
         client.attach_internet_gateway(InternetGatewayId=gateway, VpcId=world.vpc_id)
-        made = client.allocate_address(Domain="vpc")
-        scene = Elastic(aws_server, world, made["AllocationId"], made["PublicIp"])
+        allocated = client.allocate_address(Domain="vpc")
+        scene = Elastic(aws_server, world, allocated["AllocationId"], allocated["PublicIp"])
         client.associate_address(AllocationId=scene.allocation, NetworkInterfaceId=scene.interface("db-01"))
     aws_server.forget_calls()
     return scene

@@ -1,4 +1,4 @@
-"""A scene of the kit private-ip."""
+"""AWS setup for the tests of the `private-ip` kit."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ ADDRESS = "10.0.3.50"
 
 @dataclass(frozen=True)
 class Private:
-    """db-01 and db-03 in one subnet, the address at db-01's eth0; db-02 in another zone."""
+    """A cluster with db-01 and db-03 in one subnet and db-02 in another zone. The address starts on db-01's
+    eth0.
+    """
 
     server: AwsServer
     world: World
-    interfaces: dict[str, str]  # node -> its eth0
+    interfaces: dict[str, str]  # Node name -> id of the ENI behind its eth0.
     instances: dict[str, str]  # node -> instance id
     tag = "private-ip-app"
     taker = "db-03"
@@ -34,25 +36,25 @@ class Private:
     }
 
     def interface(self, node: str) -> str:
-        """The node's eth0."""
+        """Return the id of the ENI behind the node's eth0."""
         return self.interfaces[node]
 
     def instance(self, node: str) -> str:
-        """The node's."""
+        """Return the node's EC2 instance id."""
         return self.instances[node]
 
     def holders(self, address: str = ADDRESS) -> list[str]:
-        """The ENIs that have the address."""
+        """Return the ids of the ENIs that have the address."""
         with closing(self.server.ec2()) as client:
             enis = client.describe_network_interfaces()["NetworkInterfaces"]
         return [
             eni["NetworkInterfaceId"]
             for eni in enis
-            if address in [each["PrivateIpAddress"] for each in eni["PrivateIpAddresses"]]
+            if address in [entry["PrivateIpAddress"] for entry in eni["PrivateIpAddresses"]]
         ]
 
     def holder(self) -> str:
-        """The node whose eth0 has it, by one look: it may just be moving."""
+        """Return the node whose eth0 has the address. It is read only once, because it may be moving."""
         holders = self.holders()
         (holder,) = (node for node, interface in self.interfaces.items() if [interface] == holders)
         return holder
@@ -65,12 +67,14 @@ class Private:
         peers: dict[str, tuple[str, ...]] | None = None,
         **changes: Any,
     ) -> PrivateIpKit:
-        """The node's kit, acting through `agent`; the parameters as usual unless told otherwise."""
+        """Create the node's kit, which uses `agent`'s AWS session. `changes` overrides the default
+        parameters.
+        """
         site = Site(nodes=peers or {"db-01": ("10.0.3.4", "10.0.12.4"), "db-03": ("10.0.3.5",)})
         machine = Machine(
             instance_id=self.instances[node],
             region=self.world.region,
-            availability_zone="",  # the kit asks EC2 for the ENI's
+            availability_zone="",  # The kit reads the ENI's zone from EC2.
             interfaces={},
         )
         aws: Aws = Known(agent.aws, machine)
@@ -82,21 +86,23 @@ class Private:
             authority=authority,
             site=site,
         )
-        usual: dict[str, Any] = {"address": IPv4Address(ADDRESS), "interface": self.interfaces[node]}
-        return PrivateIpKit(PrivateIpParameters(**(usual | changes)), tools)
+        defaults: dict[str, Any] = {"address": IPv4Address(ADDRESS), "interface": self.interfaces[node]}
+        return PrivateIpKit(PrivateIpParameters(**(defaults | changes)), tools)
 
     def late_kit(self, agent: Agent) -> PrivateIpKit:
-        """Of db-01: it assigns the address again though it has it."""
+        """Create db-01's kit, whose restore assigns the address again even though db-01 already has it."""
         return self.kit(agent, "db-01")
 
 
 def make_scene(aws_server: AwsServer, world: World) -> Private:
-    """A new one, its calls gone from the journal."""
+    """Launch db-03 and assign the address to db-01 in the fake AWS, and clear the call journal."""
     interfaces = {node.name: node.interfaces[0].id for node in world.nodes}
     instances = {node.name: node.instance_id for node in world.nodes}
     with closing(aws_server.ec2()) as client:
-        made = client.create_network_interface(SubnetId=world.subnets["db-01-0"], PrivateIpAddress="10.0.3.5")
-        interfaces["db-03"] = made["NetworkInterface"]["NetworkInterfaceId"]
+        created = client.create_network_interface(
+            SubnetId=world.subnets["db-01-0"], PrivateIpAddress="10.0.3.5"
+        )
+        interfaces["db-03"] = created["NetworkInterface"]["NetworkInterfaceId"]
         started = client.run_instances(
             ImageId=IMAGE,
             InstanceType="t3.medium",

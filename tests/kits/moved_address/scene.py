@@ -1,4 +1,4 @@
-"""What the tests of both kits have: an address that leads to db-01, and a node that is to take it."""
+"""The interface through which shared tests drive both the `elastic-ip` and the `private-ip` kit."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tests.aws_server import AwsServer
 from tests.kits.acting import Agent
 
 Run = Callable[[Any], Any]
-MOVE, LOOK = "move", "look"  # the scene knows their operations
+MOVE, LOOK = "move", "look"  # Placeholders that each scene maps to its EC2 operations.
 
 
 class Scene(Protocol):
-    """An address that db-01 has, and a node that is to take it."""
+    """An AWS setup in which db-01 has an address and another node can take it over."""
 
     @property
     def server(self) -> AwsServer: ...
@@ -22,22 +22,26 @@ class Scene(Protocol):
     def tag(self) -> str: ...
     @property
     def taker(self) -> str:
-        """The node that is to take it."""
+        """Return the name of the node that takes over the address."""
 
     @property
     def operations(self) -> dict[str, str]:
-        """MOVE and LOOK, as fault rules call them."""
+        """Return the kit's EC2 operations for moving and describing the address, keyed by their
+        placeholders.
+        """
 
     def interface(self, node: str) -> str:
-        """The ENI that the address leads to there."""
+        """Return the id of the ENI that receives the address on the node."""
 
     def instance(self, node: str) -> str: ...
 
     def holder(self) -> str:
-        """The node that has the address."""
+        """Return the name of the node that has the address."""
 
     def kit(self, agent: Agent, node: str, authority: Authority = ALWAYS, **changes: Any) -> Kit[Any]:
-        """The node's, acting through `agent`; the parameters as usual unless told otherwise."""
+        """Create the node's kit, which uses `agent`'s AWS session. `changes` overrides the default
+        parameters.
+        """
 
     def late_kit(self, agent: Agent) -> Kit[Any]:
-        """A kit of db-01 whose restore changes something."""
+        """Create a kit for db-01 whose restore sends a change, which a test can then delay."""

@@ -1,7 +1,8 @@
-"""A small AWS for what the test server doesn't do: an address that moves late, a device's ENI, no IMDS.
+"""A minimal fake AWS for cases that the test server cannot produce: a slow move, device lookup, and no IMDS.
 
-Faithful in this: the move is accepted at once and shows after some looks, at neither ENI meanwhile
-(EC2 API reference, AssignPrivateIpAddresses: "Remapping an IP address is an asynchronous operation").
+As in EC2, a move is accepted immediately and becomes visible only after several polls (EC2 API reference,
+AssignPrivateIpAddresses: "Remapping an IP address is an asynchronous operation"). Until then, a search finds
+the address on no ENI.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ ADDRESS = "10.0.3.50"
 
 @dataclass
 class Devices:
-    """An identity in which devices have ENIs without there being any such device."""
+    """A fake instance identity that maps device names to ENIs, without requiring the devices to exist."""
 
     interfaces: dict[str, str]  # device -> ENI
     instance_id: str = "i-0123456789abcdef0"
@@ -25,7 +26,7 @@ class Devices:
     availability_zone: str = "ap-northeast-1a"
 
     def interface(self, device: str) -> str:
-        """As a Machine's."""
+        """Return the device's ENI, like `Machine.interface`."""
         if device in self.interfaces:
             return self.interfaces[device]
         raise AwsError(
@@ -35,12 +36,12 @@ class Devices:
 
 @dataclass
 class SlowAws:
-    """`Aws` for one address; it is at `holder`, after a move once it was looked for often enough."""
+    """A fake `Aws` with one address, on the ENI `holder`. A move completes after a set number of polls."""
 
     holder: str
     looks_until_moved: int = 0
-    known: Devices = field(default_factory=lambda: Devices({}))  # as IMDS was read
-    fresh: Devices | None = None  # as IMDS says by now; None: it doesn't answer
+    known: Devices = field(default_factory=lambda: Devices({}))  # The cached identity.
+    fresh: Devices | None = None  # The identity that IMDS reports now, or None if IMDS is down.
     calls: list[str] = field(default_factory=list)
     _taker: str = ""
     _looks: int = 0
@@ -53,7 +54,7 @@ class SlowAws:
         role: str | None = None,
         **parameters: Any,
     ) -> dict[str, Any]:
-        """Assign the address, or tell where it is."""
+        """Start moving the address, or describe the ENI that has it."""
         assert role is None
         self.calls.append(operation)
         if operation == "assign_private_ip_addresses":
@@ -62,7 +63,7 @@ class SlowAws:
             self._taker, self._looks = parameters["NetworkInterfaceId"], 0
             return {}
         assert operation == "describe_network_interfaces"
-        if "NetworkInterfaceIds" not in parameters:  # where else is it?
+        if "NetworkInterfaceIds" not in parameters:  # A search for the address on any ENI.
             shown = [] if self._taker else [{"NetworkInterfaceId": self.holder}]
             return {"NetworkInterfaces": shown}
         self._looks += 1
@@ -72,15 +73,15 @@ class SlowAws:
         return {"NetworkInterfaces": [{"VpcId": "vpc-0", "PrivateIpAddresses": has}]}
 
     async def call(self, service: Any, operation: str, **parameters: Any) -> dict[str, Any]:
-        """The kit needs no other service."""
+        """Fail the test, because the kit must not call any service other than EC2."""
         raise AssertionError((service, operation, parameters))
 
     async def identity(self) -> Devices:
-        """As it was read."""
+        """Return the cached identity."""
         return self.known
 
     async def refresh_identity(self) -> Devices:
-        """Read anew."""
+        """Read the identity from the fake IMDS again and cache it."""
         if self.fresh is None:
             raise AwsError(AwsFault.NETWORK, "instance metadata", "TimedOut", text="no answer")
         self.known = self.fresh

@@ -1,4 +1,4 @@
-"""What the kits elastic-ip and private-ip promise alike while AWS works."""
+"""Tests of the behaviour that the `elastic-ip` and `private-ip` kits share when AWS is healthy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def operations(scene: Scene) -> list[str]:
     return [call.operation for call in scene.server.control.journal()]
 
 
-def test_restore_takes_the_address_and_again_is_success(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_restore_moves_address_and_is_idempotent(new: Kit[Any], scene: Scene, run: Run) -> None:
     for _ in range(2):
         run(new.restore())
         assert scene.holder() == scene.taker
@@ -26,12 +26,12 @@ def test_restore_takes_the_address_and_again_is_success(new: Kit[Any], scene: Sc
 
 
 @pytest.mark.usefixtures("at_once")
-def test_restore_is_one_change_and_one_look(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_restore_makes_one_write_and_one_read(new: Kit[Any], scene: Scene, run: Run) -> None:
     run(new.restore())
     assert operations(scene) == [scene.operations[MOVE], scene.operations[LOOK]]
 
 
-def test_remove_calls_nothing_and_leaves_the_address(old: Kit[Any], scene: Scene, run: Run) -> None:
+def test_remove_makes_no_calls_and_leaves_address(old: Kit[Any], scene: Scene, run: Run) -> None:
     for _ in range(2):
         run(old.remove())
     assert operations(scene) == []
@@ -39,7 +39,7 @@ def test_remove_calls_nothing_and_leaves_the_address(old: Kit[Any], scene: Scene
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_check_says_who_has_the_address_and_recover_takes_it_back(
+def test_check_names_holder_and_recover_takes_address_back(
     old: Kit[Any], new: Kit[Any], scene: Scene, run: Run
 ) -> None:
     run(new.restore())
@@ -51,14 +51,14 @@ def test_a_check_says_who_has_the_address_and_recover_takes_it_back(
         assert scene.holder() == "db-01"
 
 
-def test_a_check_is_one_call_every_30_s(old: Kit[Any], scene: Scene, run: Run) -> None:
+def test_check_makes_one_call_every_30_seconds(old: Kit[Any], scene: Scene, run: Run) -> None:
     for _ in range(2):
         assert run(old.quick_check()).health is Health.OK
     assert operations(scene) == [scene.operations[LOOK]] * 2
     assert old.default_check_interval_ms == 30_000
 
 
-def test_an_interface_that_is_not_there_is_a_failure_and_moves_nothing(
+def test_nonexistent_interface_fails_restore_without_moving_address(
     scene: Scene, agent: Agent, run: Run
 ) -> None:
     kit = scene.kit(agent, scene.taker, interface=NO_INTERFACE)
@@ -70,8 +70,8 @@ def test_an_interface_that_is_not_there_is_a_failure_and_moves_nothing(
     assert finding.problem == f"{NO_INTERFACE} doesn't exist in this region"
 
 
-def test_an_interface_of_another_node_is_found(scene: Scene, agent: Agent, run: Run) -> None:
-    """Named once for all nodes, so that a takeover would change nothing and yet succeed."""
+def test_validate_reports_interface_of_other_node(scene: Scene, agent: Agent, run: Run) -> None:
+    """If all nodes named the same ENI, a takeover would succeed without moving the address."""
     first = scene.interface("db-01")
     (finding,) = run(scene.kit(agent, scene.taker, interface=first).validate())
     here, there = scene.instance(scene.taker), scene.instance("db-01")
@@ -79,15 +79,15 @@ def test_an_interface_of_another_node_is_found(scene: Scene, agent: Agent, run: 
     assert "`node.NAME.interface`" in finding.remedy
 
 
-def test_nothing_is_found_where_all_is_well_and_nothing_is_changed(
+def test_validate_accepts_healthy_setup_and_changes_nothing(
     old: Kit[Any], new: Kit[Any], scene: Scene, run: Run
 ) -> None:
-    """Another node's having it is no problem: it has it until this one is asked to take over."""
+    """It is normal for another node to have the address until the validating node takes over."""
     assert run(old.validate()) == run(new.validate()) == []
     assert scene.holder() == "db-01"
 
 
-def test_what_it_calls_is_what_its_permissions_name(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_declared_permissions_match_calls_made(new: Kit[Any], scene: Scene, run: Run) -> None:
     for action in (new.validate, new.restore, new.quick_check, new.recover, new.reassert, new.remove):
         run(action())
     permitted = {each for one in new.permissions(new.parameters) for each in one.actions}

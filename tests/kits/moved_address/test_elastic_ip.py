@@ -1,4 +1,4 @@
-"""What the elastic-ip kit promises while AWS works."""
+"""Tests specific to the `elastic-ip` kit."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ NO_INTERFACE = "eni-0123456789abcdef0"
 
 @pytest.fixture
 def scene(aws_server: AwsServer, world: World) -> Elastic:
-    """Only this kit's."""
+    """Return the setup for the `elastic-ip` kit only, overriding the parametrized fixture."""
     return make_scene(aws_server, world)
 
 
 class NoMetadata(Known):
-    """An AWS session of a machine that can't ask who it is."""
+    """An AWS session whose instance metadata service does not respond."""
 
     async def identity(self) -> Machine:
         raise AwsError(AwsFault.NETWORK, "instance metadata", "TimedOut", text="no answer")
@@ -49,9 +49,7 @@ def second_address(scene: Elastic, node: str, address: str) -> None:
         )
 
 
-def test_an_address_that_is_associated_with_nothing_is_taken(
-    new: ElasticIpKit, scene: Elastic, run: Run
-) -> None:
+def test_restore_associates_unassociated_address(new: ElasticIpKit, scene: Elastic, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         client.disassociate_address(PublicIp=scene.public)
     assert run(new.quick_check()).why == f"{scene.public} is associated with nothing"
@@ -60,7 +58,7 @@ def test_an_address_that_is_associated_with_nothing_is_taken(
 
 
 @pytest.mark.usefixtures("at_once")
-def test_the_address_may_be_named_by_itself(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_address_can_be_configured_by_public_ip(scene: Elastic, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     run(kit.restore())
     assert operations(scene) == [DESCRIBE, ASSOCIATE, DESCRIBE]
@@ -68,7 +66,7 @@ def test_the_address_may_be_named_by_itself(scene: Elastic, agent: Agent, run: R
     assert run(kit.quick_check()).health is Health.OK
 
 
-def test_it_leads_to_the_private_address_that_is_named(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_restore_associates_with_configured_private_address(scene: Elastic, agent: Agent, run: Run) -> None:
     second_address(scene, "db-01", "10.0.3.60")
     kit = scene.kit(agent, "db-01", private_address=IPv4Address("10.0.3.60"))
     check = run(kit.quick_check())
@@ -83,7 +81,7 @@ def test_it_leads_to_the_private_address_that_is_named(scene: Elastic, agent: Ag
 @pytest.mark.parametrize(
     "name", [{"allocation_id": NO_ALLOCATION}, {"allocation_id": None, "public_ip": IPv4Address("192.0.2.1")}]
 )
-def test_an_address_that_is_not_there_is_a_failure(
+def test_nonexistent_address_fails_restore_check_and_validate(
     scene: Elastic, agent: Agent, run: Run, name: dict[str, Any]
 ) -> None:
     kit = scene.kit(agent, "db-02", **name)
@@ -97,7 +95,7 @@ def test_an_address_that_is_not_there_is_a_failure(
     assert finding.remedy == "`aws ec2 describe-addresses` lists those there are"
 
 
-def test_an_interface_of_no_node_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_unattached_interface(scene: Elastic, agent: Agent, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         made = client.create_network_interface(SubnetId=scene.world.subnets["db-02-0"])
     scene.server.control.catch_up()
@@ -106,7 +104,9 @@ def test_an_interface_of_no_node_is_found(scene: Elastic, agent: Agent, run: Run
     assert finding.problem == f"{loose} is at no instance, but this node is {scene.instance('db-02')}"
 
 
-def test_without_metadata_whatever_else_there_is_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_other_problems_during_metadata_outage(
+    scene: Elastic, agent: Agent, run: Run
+) -> None:
     kit = scene.kit(agent, "db-02", private_address=IPv4Address("10.0.6.77"))
     kit.tools = replace(kit.tools, aws=NoMetadata(agent.aws, scene.machine("db-02")))
     unknown, lacking = run(kit.validate())
@@ -115,13 +115,13 @@ def test_without_metadata_whatever_else_there_is_is_found(scene: Elastic, agent:
     assert lacking.problem.startswith("10.0.6.77 is not an address of")
 
 
-def test_a_device_that_is_not_there_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_missing_device(scene: Elastic, agent: Agent, run: Run) -> None:
     (finding,) = run(scene.kit(agent, "db-02", interface=None, device="eth9").validate())
     assert (finding.certain, finding.remedy) == (True, "correct `device` for this node")
     assert "there is no device eth9" in finding.problem
 
 
-def test_any_node_may_look_whether_it_is_permitted(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_checks_permission_without_authority(scene: Elastic, agent: Agent, run: Run) -> None:
     class Never:
         def ms_left(self) -> int:
             return 0
@@ -134,7 +134,9 @@ def test_any_node_may_look_whether_it_is_permitted(scene: Elastic, agent: Agent,
     assert finding.remedy == "give the node's role ec2:AssociateAddress"
 
 
-def test_a_private_address_that_the_interface_lacks_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_private_address_missing_from_interface(
+    scene: Elastic, agent: Agent, run: Run
+) -> None:
     kit = scene.kit(agent, "db-02", private_address=IPv4Address("10.0.6.77"))
     (finding,) = run(kit.validate())
     interface = scene.interface("db-02")
@@ -146,14 +148,14 @@ def test_a_private_address_that_the_interface_lacks_is_found(scene: Elastic, age
         run(kit.restore())
 
 
-def test_an_elastic_ip_is_the_same_by_its_address_and_by_its_allocation(
+def test_public_ip_and_allocation_id_resolve_to_same_managed_object(
     new: ElasticIpKit, scene: Elastic, agent: Agent, run: Run
 ) -> None:
     by_address = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     assert run(by_address.touches_here()) == run(new.touches_here())
 
 
-def test_another_elastic_ip_that_would_be_driven_out_is_found(
+def test_validate_reports_other_elastic_ip_that_would_be_displaced(
     new: ElasticIpKit, scene: Elastic, agent: Agent, run: Run
 ) -> None:
     with closing(scene.server.ec2()) as client:
@@ -169,7 +171,7 @@ def test_another_elastic_ip_that_would_be_driven_out_is_found(
     assert run(beside.validate()) == []
 
 
-def test_a_vpc_without_an_internet_gateway_is_found(new: ElasticIpKit, scene: Elastic, run: Run) -> None:
+def test_validate_reports_vpc_without_internet_gateway(new: ElasticIpKit, scene: Elastic, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         (gateway,) = client.describe_internet_gateways()["InternetGateways"]
         client.detach_internet_gateway(
@@ -179,16 +181,14 @@ def test_a_vpc_without_an_internet_gateway_is_found(new: ElasticIpKit, scene: El
     assert finding.problem.startswith(f"{scene.world.vpc_id} has no internet gateway")
 
 
-def test_an_address_from_before_vpcs_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_ec2_classic_address(scene: Elastic, agent: Agent, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         old = client.allocate_address(Domain="standard")["PublicIp"]
     (finding,) = run(scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(old)).validate())
     assert "standard" in finding.problem
 
 
-def test_named_by_itself_too_it_calls_what_its_permissions_name(
-    scene: Elastic, agent: Agent, run: Run
-) -> None:
+def test_declared_permissions_match_calls_made_with_public_ip(scene: Elastic, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     for action in (kit.validate, kit.restore, kit.quick_check, kit.recover, kit.reassert, kit.remove):
         run(action())
@@ -196,7 +196,7 @@ def test_named_by_itself_too_it_calls_what_its_permissions_name(
     assert set(operations(scene)) == permitted
 
 
-def test_permissions_are_for_this_address_and_this_interface_only() -> None:
+def test_permissions_are_scoped_to_address_and_interface() -> None:
     arn = "arn:{partition}:ec2:{region}:{account}:"
     named = ElasticIpParameters(allocation_id=NO_ALLOCATION, interface=NO_INTERFACE)
     address, interface, _ = ElasticIpKit.permissions(named)
@@ -208,7 +208,7 @@ def test_permissions_are_for_this_address_and_this_interface_only() -> None:
     assert fnmatchcase(f"{arn}network-interface/{NO_INTERFACE}", interface.resources[0])
 
 
-def test_exactly_one_name_of_the_address_is_wanted() -> None:
+def test_exactly_one_of_allocation_id_and_public_ip_is_required() -> None:
     with pytest.raises(BadParameter, match="allocation_id: missing"):
         ElasticIpParameters()
     with pytest.raises(BadParameter, match="public_ip: leave it out"):

@@ -1,6 +1,7 @@
-"""What the kits elastic-ip and private-ip promise while AWS doesn't work.
+"""Tests of the `elastic-ip` and `private-ip` kits under AWS faults.
 
-An answer is FAILED or OK; what nobody answered is UNKNOWN, an alarm that moves no service.
+A check that gets a response is OK or FAILED. An unanswered check is UNKNOWN, which raises an alarm but causes
+no failover.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tests.support.waiting import wait_until
 
 
 def spoil(scene: Scene, *rules: Rule) -> None:
-    """From here on calls go wrong by these rules alone."""
+    """Replace the active fault rules with `rules`, resolving the scene's operation placeholders."""
     meant = [replace(rule, operation=scene.operations.get(rule.operation, rule.operation)) for rule in rules]
     scene.server.control.set_faults(*meant)
 
@@ -35,13 +36,13 @@ def spoil(scene: Scene, *rules: Rule) -> None:
         throttle(LOOK, left=2),
         broken(MOVE, left=1),
         Rule(operation=MOVE, fault="drop-before", left=2),
-        Rule(operation=MOVE, fault="drop-after"),  # each is applied, no reply ever comes
+        Rule(operation=MOVE, fault="drop-after"),  # The change is applied, but the response is lost.
         Rule(operation=MOVE, fault="hang", left=1),
         Rule(operation=LOOK, fault="drop-before", left=1),
     ],
     ids=name_of,
 )
-def test_restore_succeeds_in_spite_of(new: Kit[Any], scene: Scene, run: Run, rule: Rule) -> None:
+def test_restore_succeeds_despite_transient_fault(new: Kit[Any], scene: Scene, run: Run, rule: Rule) -> None:
     spoil(scene, rule)
     run(new.restore())
     spoil(scene)
@@ -59,7 +60,7 @@ def test_restore_succeeds_in_spite_of(new: Kit[Any], scene: Scene, run: Run, rul
     ],
     ids=name_of,
 )
-def test_nobody_can_tell_whether_restore_worked_after(
+def test_restore_raises_unanswered_on_persistent_fault(
     new: Kit[Any], scene: Scene, run: Run, hasty: Agent, rule: Rule
 ) -> None:
     spoil(scene, rule)
@@ -74,7 +75,7 @@ def test_nobody_can_tell_whether_restore_worked_after(
     [throttle(LOOK), broken(LOOK), Rule(operation=LOOK, fault="hang"), unauthorized(LOOK)],
     ids=name_of,
 )
-def test_what_is_accepted_is_in_service_though_nobody_can_see_it(
+def test_accepted_move_raises_not_shown_yet_when_read_back_fails(
     new: Kit[Any], scene: Scene, run: Run, rule: Rule
 ) -> None:
     spoil(scene, rule)
@@ -84,9 +85,7 @@ def test_what_is_accepted_is_in_service_though_nobody_can_see_it(
     assert scene.holder() == scene.taker
 
 
-def test_an_accepted_change_that_shows_after_minutes_is_no_failure(
-    new: Kit[Any], scene: Scene, run: Run
-) -> None:
+def test_slowly_propagating_move_is_unknown_instead_of_failed(new: Kit[Any], scene: Scene, run: Run) -> None:
     scene.server.control.mark()
     scene.server.control.set_habits(Habits(old_for_s=3_600))
     with pytest.raises(NotShownYet):
@@ -95,12 +94,12 @@ def test_an_accepted_change_that_shows_after_minutes_is_no_failure(
     assert (check.health, check.say_again) == (Health.UNKNOWN, True)
     scene.server.control.catch_up()
     assert run(new.quick_check()).health is Health.OK
-    spoil(scene, Rule(operation=LOOK, fault="stale", left=1))  # and again, from a server that is behind
+    spoil(scene, Rule(operation=LOOK, fault="stale", left=1))  # One more stale read, from a lagging server.
     assert run(new.quick_check()).health is Health.UNKNOWN
     assert run(new.quick_check()).health is Health.OK
 
 
-def test_a_refused_restore_fails_and_names_what_is_missing(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_restore_fails_and_names_missing_permission(new: Kit[Any], scene: Scene, run: Run) -> None:
     spoil(scene, unauthorized(MOVE))
     for _ in range(2):
         with pytest.raises(KitError, match=f"give the node's role {scene.operations[MOVE]}") as caught:
@@ -108,24 +107,20 @@ def test_a_refused_restore_fails_and_names_what_is_missing(new: Kit[Any], scene:
         assert not isinstance(caught.value, Unanswered)
 
 
-def test_a_refused_restore_fails_even_where_reading_back_is_not_answered(
-    new: Kit[Any], scene: Scene, run: Run
-) -> None:
+def test_denied_restore_fails_even_when_read_back_is_throttled(new: Kit[Any], scene: Scene, run: Run) -> None:
     spoil(scene, unauthorized(MOVE), throttle(LOOK))
     with pytest.raises(KitError, match="give the node's role") as caught:
         run(new.restore())
     assert not isinstance(caught.value, Unanswered)
 
 
-def test_what_is_here_already_is_success_though_the_change_is_refused(
-    old: Kit[Any], scene: Scene, run: Run
-) -> None:
+def test_denied_restore_succeeds_when_node_already_has_address(old: Kit[Any], scene: Scene, run: Run) -> None:
     spoil(scene, unauthorized(MOVE))
     run(old.restore())
     assert scene.holder() == "db-01"
 
 
-def test_a_throttled_call_is_tried_three_times_and_no_more(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_throttled_call_is_attempted_three_times(new: Kit[Any], scene: Scene, run: Run) -> None:
     spoil(scene, throttle(MOVE))
     with pytest.raises(Unanswered):
         run(new.restore())
@@ -144,7 +139,7 @@ def test_a_throttled_call_is_tried_three_times_and_no_more(new: Kit[Any], scene:
     ],
     ids=name_of,
 )
-def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
+def test_unanswered_check_is_unknown_and_not_retried(
     old: Kit[Any], scene: Scene, run: Run, rule: Rule
 ) -> None:
     spoil(scene, rule)
@@ -155,7 +150,7 @@ def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
         assert len(scene.server.control.journal()) == calls
 
 
-def test_remove_does_not_care_for_any_fault(old: Kit[Any], scene: Scene, run: Run) -> None:
+def test_remove_is_unaffected_by_aws_faults(old: Kit[Any], scene: Scene, run: Run) -> None:
     faults: tuple[Fault, ...] = ("error", "hang", "drop-before", "drop-after")
     for fault in faults:
         spoil(scene, Rule(fault=fault))
@@ -164,7 +159,7 @@ def test_remove_does_not_care_for_any_fault(old: Kit[Any], scene: Scene, run: Ru
     assert scene.server.control.journal() == []
 
 
-def test_a_restore_cut_short_is_finished_by_the_next(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_next_restore_completes_cancelled_restore(new: Kit[Any], scene: Scene, run: Run) -> None:
     async def cut_short() -> None:
         await asyncio.wait_for(new.restore(), 0.1)
 
@@ -175,19 +170,21 @@ def test_a_restore_cut_short_is_finished_by_the_next(new: Kit[Any], scene: Scene
     assert scene.holder() == scene.taker
 
 
-def test_without_authority_nothing_is_sent(scene: Scene, agent: Agent, run: Run) -> None:
+def test_actions_without_authority_send_nothing(scene: Scene, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, scene.taker, Brief(0))
     for action in (kit.restore, kit.recover, kit.reassert):
         with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
             run(action())
     assert scene.server.control.journal() == []
-    assert run(kit.quick_check()).health is Health.FAILED  # to look needs none
+    assert run(kit.quick_check()).health is Health.FAILED  # Reading needs no authority.
 
 
-def test_a_former_owners_change_that_lands_late_is_won_back(
+def test_reassert_overrides_delayed_write_of_former_owner(
     new: Kit[Any], scene: Scene, agent: Agent, run: Run
 ) -> None:
-    """db-01's first try is on its way when its second works; another node takes over; it lands."""
+    """A delayed first attempt of db-01 arrives after its retry has succeeded and another node has taken
+    over.
+    """
     spoil(scene, Rule(operation=MOVE, fault="late", left=1))
     run(scene.late_kit(agent).restore())
     run(new.restore())
@@ -195,7 +192,7 @@ def test_a_former_owners_change_that_lands_late_is_won_back(
     wait_until(lambda: scene.holder() == "db-01")
     scene.server.control.catch_up()
     check = run(new.quick_check())
-    assert (check.health, check.say_again) == (Health.UNKNOWN, True)  # it may be an old answer
+    assert (check.health, check.say_again) == (Health.UNKNOWN, True)  # The read may be stale.
     assert new.reasserts
     for _ in REASSERT_AFTER_MS:
         run(new.reassert())
@@ -203,15 +200,15 @@ def test_a_former_owners_change_that_lands_late_is_won_back(
     assert run(new.quick_check()).health is Health.OK
 
 
-def test_to_reassert_is_to_write_and_then_to_look(old: Kit[Any], scene: Scene, run: Run) -> None:
-    """Though the address is here as far as can be read."""
+def test_reassert_writes_before_reading(old: Kit[Any], scene: Scene, run: Run) -> None:
+    """The write is sent even though a read would show the address on this node."""
     scene.server.control.set_habits(Habits())
     run(old.reassert())
     calls = [call.operation for call in scene.server.control.journal()]
     assert calls == [scene.operations[MOVE], scene.operations[LOOK]]
 
 
-def test_what_validate_is_not_told_is_a_finding(new: Kit[Any], scene: Scene, run: Run) -> None:
+def test_validate_reports_denied_or_throttled_reads(new: Kit[Any], scene: Scene, run: Run) -> None:
     actions = [action for each in new.permissions(new.parameters) for action in each.actions]
     for looking in [each for each in actions if each.startswith("ec2:Describe")]:
         spoil(scene, unauthorized(looking))

@@ -1,4 +1,4 @@
-"""What the private-ip kit promises while AWS works."""
+"""Tests specific to the `private-ip` kit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NO_INTERFACE = "eni-0123456789abcdef0"
 
 @pytest.fixture
 def scene(aws_server: AwsServer, world: World) -> Private:
-    """Only this kit's."""
+    """Return the setup for the `private-ip` kit only, overriding the parametrized fixture."""
     return make_scene(aws_server, world)
 
 
@@ -29,7 +29,7 @@ def operations(scene: Private) -> list[str]:
     return [call.operation for call in scene.server.control.journal()]
 
 
-def test_an_address_that_no_interface_has_is_taken(scene: Private, agent: Agent, run: Run) -> None:
+def test_restore_assigns_unassigned_address(scene: Private, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, "db-03", address=IPv4Address("10.0.3.51"))
     check = run(kit.quick_check())
     assert check.health is Health.FAILED
@@ -38,9 +38,7 @@ def test_an_address_that_no_interface_has_is_taken(scene: Private, agent: Agent,
     assert scene.holders("10.0.3.51") == [scene.interfaces["db-03"]]
 
 
-def test_the_same_address_in_another_vpc_is_another_address(
-    old: PrivateIpKit, scene: Private, run: Run
-) -> None:
+def test_same_address_in_other_vpc_is_ignored(old: PrivateIpKit, scene: Private, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         vpc = client.create_vpc(CidrBlock="10.0.0.0/16")["Vpc"]["VpcId"]
         subnet = client.create_subnet(VpcId=vpc, CidrBlock="10.0.3.0/24")["Subnet"]["SubnetId"]
@@ -49,14 +47,14 @@ def test_the_same_address_in_another_vpc_is_another_address(
     assert run(old.validate()) == []
 
 
-def test_in_another_subnet_the_address_is_refused_and_stays(scene: Private, agent: Agent, run: Run) -> None:
+def test_restore_in_other_subnet_fails_without_moving_address(scene: Private, agent: Agent, run: Run) -> None:
     with pytest.raises(KitError, match="does not fall within the subnet's address range") as caught:
         run(scene.kit(agent, "db-02").restore())
     assert not isinstance(caught.value, Unanswered)
     assert scene.holders() == [scene.interfaces["db-01"]]
 
 
-def test_permissions_are_for_this_interface_only_where_it_is_named() -> None:
+def test_permissions_are_scoped_to_interface_when_configured() -> None:
     arn = "arn:{partition}:ec2:{region}:{account}:network-interface/"
     address = IPv4Address(ADDRESS)
     named, _ = PrivateIpKit.permissions(PrivateIpParameters(address=address, interface=NO_INTERFACE))

@@ -1,4 +1,4 @@
-"""What the private-ip kit finds in advance."""
+"""Tests of the problems that the `private-ip` kit's validation reports."""
 
 from __future__ import annotations
 
@@ -18,36 +18,32 @@ BOTH_ZONES: dict[str, tuple[str, ...]] = {"db-01": ("10.0.3.4",), "db-02": ("10.
 
 @pytest.fixture
 def scene(aws_server: AwsServer, world: World) -> Private:
-    """Only this kit's."""
+    """Return the setup for the `private-ip` kit only, overriding the parametrized fixture."""
     return make_scene(aws_server, world)
 
 
-def test_a_node_in_another_subnet_finds_that_it_can_not_have_the_address(
-    scene: Private, agent: Agent, run: Run
-) -> None:
+def test_validate_reports_address_outside_local_subnet(scene: Private, agent: Agent, run: Run) -> None:
     first, *_ = run(scene.kit(agent, "db-02", peers=BOTH_ZONES).validate())
     subnet = f"{scene.world.subnets['db-02-0']} (10.0.6.0/24, ap-northeast-1c)"
     assert first.problem.startswith(f"{ADDRESS} isn't of {subnet}")
     assert "use the kit route" in first.remedy
 
 
-def test_a_node_of_the_right_subnet_finds_that_another_is_in_another_zone(
-    scene: Private, agent: Agent, run: Run
-) -> None:
+def test_validate_reports_peer_in_other_zone(scene: Private, agent: Agent, run: Run) -> None:
     (finding,) = run(scene.kit(agent, "db-01", peers=BOTH_ZONES).validate())
     assert finding.problem == (f"db-02 is in ap-northeast-1c, but the subnet of {ADDRESS} in ap-northeast-1a")
     assert "use the kit route" in finding.remedy
 
 
 @pytest.mark.parametrize("address", ["10.0.3.0", "10.0.3.1", "10.0.3.3", "10.0.3.255"])
-def test_an_address_that_aws_keeps_for_itself_is_found(
+def test_validate_reports_address_reserved_by_aws(
     scene: Private, agent: Agent, run: Run, address: str
 ) -> None:
     (finding,) = run(scene.kit(agent, "db-01", address=IPv4Address(address)).validate())
     assert finding.problem.startswith(f"{address} is one of those that AWS keeps for itself")
 
 
-def test_the_primary_address_of_an_interface_is_found(scene: Private, agent: Agent, run: Run) -> None:
+def test_validate_reports_primary_address_of_interface(scene: Private, agent: Agent, run: Run) -> None:
     for node in ("db-01", "db-03"):
         (finding,) = run(scene.kit(agent, node, address=IPv4Address("10.0.3.5")).validate())
         assert finding.problem == (
@@ -55,7 +51,7 @@ def test_the_primary_address_of_an_interface_is_found(scene: Private, agent: Age
         )
 
 
-def test_an_address_that_a_stranger_has_is_found(old: PrivateIpKit, scene: Private, run: Run) -> None:
+def test_validate_reports_address_held_by_non_node(old: PrivateIpKit, scene: Private, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         made = client.create_network_interface(SubnetId=scene.world.subnets["db-01-0"])
         stranger = made["NetworkInterface"]["NetworkInterfaceId"]
@@ -67,18 +63,16 @@ def test_an_address_that_a_stranger_has_is_found(old: PrivateIpKit, scene: Priva
     assert f"unassign-private-ip-addresses --network-interface-id {stranger}" in finding.remedy
 
 
-def test_nobody_is_called_a_stranger_while_a_node_is_not_found(
+def test_validate_accepts_unknown_holder_while_peer_is_unidentified(
     scene: Private, agent: Agent, run: Run
 ) -> None:
-    """It may be that very node, whose comm paths run over other addresses."""
+    """The holder may be the unidentified node, whose comm paths use other addresses."""
     peers: dict[str, tuple[str, ...]] = {"db-03": ("10.0.3.5",), "db-04": ("192.168.0.4",)}
     assert run(scene.kit(agent, "db-03", peers=peers).validate()) == []
 
 
-def test_an_interface_without_room_for_another_address_is_found(
-    new: PrivateIpKit, scene: Private, run: Run
-) -> None:
-    """A t3.medium has six at each ENI, the primary one among them."""
+def test_validate_reports_interface_at_address_limit(new: PrivateIpKit, scene: Private, run: Run) -> None:
+    """A t3.medium allows six addresses per ENI, including the primary address."""
     more = [f"10.0.3.{host}" for host in range(60, 65)]
     with closing(scene.server.ec2()) as client:
         client.assign_private_ip_addresses(

@@ -1,4 +1,4 @@
-"""An address that moves late, and the ENI behind a device; over a scripted AWS."""
+"""Tests of the `private-ip` kit with a scripted AWS: slow address moves, and finding a device's ENI."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def kit(aws: SlowAws, interface: str | None = HERE) -> PrivateIpKit:
     return PrivateIpKit(PrivateIpParameters(address=IPv4Address(ADDRESS), interface=interface), tools)
 
 
-def test_restore_waits_until_the_address_has_come() -> None:
+def test_restore_waits_until_address_has_moved() -> None:
     aws = SlowAws(THERE, looks_until_moved=2)
     asyncio.run(kit(aws).restore())
     assert aws.holder == HERE
 
 
-def test_an_address_that_comes_late_counts_as_here_and_is_watched() -> None:
+def test_slow_move_raises_not_shown_yet_and_later_passes_check() -> None:
     aws = SlowAws(THERE, looks_until_moved=4)
     ours = kit(aws)
     with pytest.raises(NotShownYet, match=r"doesn't show it yet: 10\.0\.3\.50 is at no ENI"):
@@ -36,20 +36,20 @@ def test_an_address_that_comes_late_counts_as_here_and_is_watched() -> None:
     assert aws.holder == HERE
 
 
-def test_the_interface_is_the_one_behind_the_device() -> None:
+def test_interface_is_resolved_from_device() -> None:
     aws = SlowAws(THERE, known=Devices({"eth0": HERE}))
     asyncio.run(kit(aws, interface=None).restore())
     assert aws.holder == HERE
     assert asyncio.run(kit(aws, interface=None).quick_check()).health is Health.OK
 
 
-def test_an_interface_that_came_after_the_start_is_found() -> None:
+def test_interface_attached_after_agent_start_is_found() -> None:
     aws = SlowAws(THERE, fresh=Devices({"eth0": HERE}))
     asyncio.run(kit(aws, interface=None).restore())
     assert aws.holder == HERE
 
 
-def test_a_device_that_is_not_there_is_a_failure_and_nothing_is_called() -> None:
+def test_missing_device_fails_without_calling_aws() -> None:
     aws = SlowAws(THERE, fresh=Devices({"eth1": HERE}))
     with pytest.raises(KitError, match="there is no device eth0") as caught:
         asyncio.run(kit(aws, interface=None).restore())
@@ -58,7 +58,7 @@ def test_a_device_that_is_not_there_is_a_failure_and_nothing_is_called() -> None
     assert aws.calls == []
 
 
-def test_without_metadata_nobody_can_tell_and_nothing_is_called() -> None:
+def test_metadata_outage_is_inconclusive_and_makes_no_calls() -> None:
     aws = SlowAws(THERE)
     with pytest.raises(Unanswered, match="instance metadata"):
         asyncio.run(kit(aws, interface=None).restore())

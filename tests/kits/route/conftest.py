@@ -11,11 +11,11 @@ from tests.kits.route.harness import Node
 
 @pytest.fixture
 def db_01(agent: Agent, world: World, tmp_path: Path) -> Node:
-    """The node that the routes lead to at first."""
+    """Return the node that the routes initially point to."""
     return Node(agent, world, "db-01", state_dir=tmp_path / "db-01")
 
 
 @pytest.fixture
 def db_02(agent: Agent, world: World, tmp_path: Path) -> Node:
-    """The node that is to take over."""
+    """Return the node that takes over the routes."""
     return Node(agent, world, "db-02", state_dir=tmp_path / "db-02")

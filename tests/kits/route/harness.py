@@ -1,4 +1,4 @@
-"""A route kit on one node of the reference cluster, driven from plain tests."""
+"""Harness that runs the `route` kit synchronously on one node of the reference cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ T = TypeVar("T")
 
 
 class Node(Acting):
-    """`name` in the reference cluster, which acts through `agent`."""
+    """The node `name` of the reference cluster, whose `route` kit uses `agent`'s event loop and AWS
+    session.
+    """
 
     def __init__(
         self,
@@ -25,7 +27,7 @@ class Node(Acting):
         world: World,
         name: str,
         authority: Authority = ALWAYS,
-        state_dir: Path = Path("/nowhere"),  # only a search keeps anything
+        state_dir: Path = Path("/nowhere"),  # Only route table discovery writes state.
     ) -> None:
         self.agent, self.world = agent, world
         self.interface = world.node(name).interfaces[0].id
@@ -42,38 +44,38 @@ class Node(Acting):
         )
 
     def kit(self, **changes: Any) -> RouteKit:
-        """A new kit, as after an agent's restart, for the world's tables and this node's ENI, unless told
-        otherwise.
+        """Create a new kit, as after an agent restart. It defaults to the cluster's tables and this node's
+        ENI.
         """
-        usual: dict[str, Any] = {
+        defaults: dict[str, Any] = {
             "destination": ip_network(self.world.destination),
             "route_tables": () if "route_tables_by" in changes else self.world.route_tables,
             "interface": self.interface,
         }
-        return RouteKit(RouteParameters(**(usual | changes)), self._tools)
+        return RouteKit(RouteParameters(**(defaults | changes)), self._tools)
 
     def restore_in_vain(self, within_s: float) -> None:
-        """Cut the action short, as the agent does when its time is up."""
+        """Run a restore and cancel it after a timeout, as the agent does."""
         self.do(asyncio.wait_for(self.kit().restore(), within_s))
 
 
 def targets(server: AwsServer, world: World, destination: str | None = None) -> list[str | None]:
-    """Where each of the world's tables leads the destination: an ENI's id, or None."""
+    """Return the ENI that each of the cluster's route tables has for the destination, or None."""
     return [target(server, table, destination or world.destination) for table in world.route_tables]
 
 
 def target(server: AwsServer, table: str, destination: str) -> str | None:
-    """Where one table leads the destination."""
+    """Return the ENI that one route table has for the destination, or None."""
     wanted = ip_network(destination)
     with closing(server.ec2()) as client:
         routes = client.describe_route_tables(RouteTableIds=[table])["RouteTables"][0]["Routes"]
     for route in routes:
-        said = route.get("DestinationCidrBlock") or route["DestinationIpv6CidrBlock"]
-        if ip_network(said) == wanted:
+        cidr = route.get("DestinationCidrBlock") or route["DestinationIpv6CidrBlock"]
+        if ip_network(cidr) == wanted:
             return route.get("NetworkInterfaceId")
     return None
 
 
 def operations(server: AwsServer) -> list[str]:
-    """What was called, in its order."""
+    """Return the AWS operations that have been called, in order."""
     return [call.operation for call in server.control.journal()]

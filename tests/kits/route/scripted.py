@@ -1,6 +1,6 @@
-"""An EC2 in memory for what moto doesn't know: routes to prefix lists, and instances of other accounts.
+"""An in-memory EC2 for cases that moto does not support: routes to prefix lists, and cross-account ENIs.
 
-moto refuses to store a route to a prefix list, and always names the instance behind an ENI.
+moto rejects a route to a prefix list, and always reports the instance behind an ENI.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KEYS = ("DestinationCidrBlock", "DestinationIpv6CidrBlock", "DestinationPrefixLi
 
 
 class ScriptedAws(NoAws):
-    """Tables of one VPC; a route is its ENI, and no instance is named."""
+    """A fake `Aws` with the route tables of one VPC. Each route reports its ENI but no instance."""
 
     def __init__(self, *prefix_lists: str) -> None:
         self.routes: dict[str, dict[tuple[str, str], str]] = {table: {} for table in TABLES}
@@ -29,7 +29,7 @@ class ScriptedAws(NoAws):
     async def ec2(
         self, operation: str, *, authority: Authority | None = None, role: str | None = None, **given: Any
     ) -> dict[str, Any]:
-        """Answer one call."""
+        """Record an EC2 call and dispatch it to the method of the same name."""
         self.called.append(operation)
         answer: dict[str, Any] = getattr(self, f"_{operation}")(given)
         return answer
@@ -39,7 +39,7 @@ class ScriptedAws(NoAws):
 
     def _describe_managed_prefix_lists(self, given: dict[str, Any]) -> dict[str, Any]:
         (wanted,) = given["Filters"]
-        return {"PrefixLists": [each for each in self.prefix_lists if each in wanted["Values"]]}
+        return {"PrefixLists": [list_id for list_id in self.prefix_lists if list_id in wanted["Values"]]}
 
     def _describe_route_tables(self, _given: dict[str, Any]) -> dict[str, Any]:
         return {
@@ -71,6 +71,6 @@ class ScriptedAws(NoAws):
 
 
 def scripted_kit(aws: ScriptedAws, parameters: RouteParameters, site: Site) -> RouteKit:
-    """A kit that asks this EC2."""
+    """Create a `route` kit that uses the scripted EC2."""
     tools = Tools(tag="route-vip", node="db-01", run=no_command, aws=aws, site=site)  # type: ignore[arg-type]
     return RouteKit(parameters, tools)

@@ -1,4 +1,4 @@
-"""What the route kit promises while AWS works."""
+"""Tests of the `route` kit when AWS is healthy."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def delete_route(server: AwsServer, world: World, table: str) -> None:
         client.delete_route(RouteTableId=table, DestinationCidrBlock=world.destination)
 
 
-def test_a_route_that_a_gateway_propagates_is_never_taken_for_ours() -> None:
-    """EC2 may list it first; one that somebody made goes before it."""
+def test_read_tables_ignores_propagated_route() -> None:
+    """EC2 may list the propagated route first, but a static route takes precedence."""
     to = {"DestinationCidrBlock": "10.1.0.10/32", "State": "active"}
     theirs = to | {"GatewayId": "vgw-0123456789abcdef0", "Origin": "EnableVgwRoutePropagation"}
     ours = to | {"NetworkInterfaceId": OTHER_INTERFACE, "Origin": "CreateRoute"}
@@ -33,7 +33,7 @@ def test_a_route_that_a_gateway_propagates_is_never_taken_for_ours() -> None:
         assert read_tables(answer, ip_network("10.1.0.10/32"))[OTHER_TABLE].target == target
 
 
-def test_restore_leads_every_table_here_and_again_is_success(
+def test_restore_updates_every_table_and_is_idempotent(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     for _ in range(2):
@@ -42,14 +42,14 @@ def test_restore_leads_every_table_here_and_again_is_success(
         assert db_02.check().health is Health.OK
 
 
-def test_a_missing_route_is_created(db_02: Node, aws_server: AwsServer, world: World) -> None:
+def test_restore_creates_missing_route(db_02: Node, aws_server: AwsServer, world: World) -> None:
     delete_route(aws_server, world, world.route_tables[1])
     for _ in range(2):
         db_02.restore()
         assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_an_ipv6_destination_is_routed_however_it_is_spelt(
+def test_restore_routes_non_canonical_ipv6_destination(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     destination = ip_network("FD00:0:0:0::10/128")
@@ -57,15 +57,15 @@ def test_an_ipv6_destination_is_routed_however_it_is_spelt(
         db_02.restore(destination=destination)
         assert db_02.check(destination=destination).health is Health.OK
     assert targets(aws_server, world, "fd00::10/128") == [db_02.interface] * 2
-    assert targets(aws_server, world) != [db_02.interface] * 2  # the IPv4 routes are another resource's
+    assert targets(aws_server, world) != [db_02.interface] * 2  # The IPv4 routes are unchanged.
 
 
-def test_a_prefix_is_routed(db_02: Node, aws_server: AwsServer, world: World) -> None:
+def test_restore_routes_network_prefix(db_02: Node, aws_server: AwsServer, world: World) -> None:
     db_02.restore(destination=ip_network("10.2.0.0/24"))
     assert targets(aws_server, world, "10.2.0.0/24") == [db_02.interface] * 2
 
 
-def test_remove_calls_nothing_and_leaves_the_route(db_01: Node, aws_server: AwsServer, world: World) -> None:
+def test_remove_makes_no_calls_and_leaves_route(db_01: Node, aws_server: AwsServer, world: World) -> None:
     db_01.restore()
     aws_server.forget_calls()
     for _ in range(2):
@@ -87,13 +87,13 @@ def test_recover_takes_a_stolen_route_back(
 
 
 @pytest.mark.usefixtures("at_once")
-def test_all_tables_are_changed_before_one_reading_back(db_02: Node, aws_server: AwsServer) -> None:
+def test_restore_writes_all_tables_before_one_read_back(db_02: Node, aws_server: AwsServer) -> None:
     db_02.restore()
     assert operations(aws_server) == ["ec2:ReplaceRoute", "ec2:ReplaceRoute", "ec2:DescribeRouteTables"]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_check_is_one_call_for_all_tables(db_01: Node, aws_server: AwsServer) -> None:
+def test_check_makes_one_call_for_all_tables(db_01: Node, aws_server: AwsServer) -> None:
     for _ in range(2):
         assert db_01.check().health is Health.OK
     assert operations(aws_server) == ["ec2:DescribeRouteTables"] * 2
@@ -101,9 +101,7 @@ def test_a_check_is_one_call_for_all_tables(db_01: Node, aws_server: AwsServer) 
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_check_names_the_tables_that_lead_elsewhere_and_whither(
-    db_01: Node, db_02: Node, world: World
-) -> None:
+def test_check_names_misdirected_tables_and_their_targets(db_01: Node, db_02: Node, world: World) -> None:
     db_02.restore(route_tables=world.route_tables[1:])
     check = db_01.check()
     assert check.health is Health.FAILED
@@ -118,7 +116,7 @@ def test_a_check_names_missing_routes_and_tables(db_01: Node, aws_server: AwsSer
     assert check.why == f"{world.route_tables[0]} has no such route; {OTHER_TABLE} doesn't exist"
 
 
-def test_a_check_finds_a_blackhole(db_01: Node, aws_server: AwsServer, world: World) -> None:
+def test_check_fails_on_blackhole_route(db_01: Node, aws_server: AwsServer, world: World) -> None:
     with closing(aws_server.ec2()) as client:
         client.stop_instances(InstanceIds=[world.node("db-01").instance_id])
     check = db_01.check()
@@ -126,14 +124,14 @@ def test_a_check_finds_a_blackhole(db_01: Node, aws_server: AwsServer, world: Wo
     assert "blackhole" in check.why
 
 
-def test_restore_into_a_blackhole_is_no_success(db_02: Node, aws_server: AwsServer, world: World) -> None:
+def test_restore_fails_when_route_is_blackhole(db_02: Node, aws_server: AwsServer, world: World) -> None:
     with closing(aws_server.ec2()) as client:
         client.stop_instances(InstanceIds=[world.node("db-02").instance_id])
     with pytest.raises(KitError, match="blackhole"):
         db_02.restore()
 
 
-def test_a_table_that_fails_is_named_and_the_others_are_changed(
+def test_restore_names_failing_table_and_updates_others(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     with pytest.raises(KitError) as caught:
@@ -146,7 +144,7 @@ def test_a_table_that_fails_is_named_and_the_others_are_changed(
     assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_an_interface_that_does_not_exist_is_a_failure_and_moves_nothing(
+def test_nonexistent_interface_fails_restore_without_changing_routes(
     db_01: Node, aws_server: AwsServer, world: World
 ) -> None:
     with pytest.raises(KitError, match=r"InvalidNetworkInterfaceID\.NotFound") as caught:
@@ -155,13 +153,11 @@ def test_an_interface_that_does_not_exist_is_a_failure_and_moves_nothing(
     assert targets(aws_server, world) == [db_01.interface] * 2
 
 
-def test_nothing_is_found_where_all_is_well(db_01: Node) -> None:
+def test_validate_accepts_healthy_setup(db_01: Node) -> None:
     assert list(db_01.validate()) == []
 
 
-def test_the_source_dest_check_is_found_with_the_command_that_mends_it(
-    db_01: Node, aws_server: AwsServer
-) -> None:
+def test_validate_reports_source_dest_check_with_fix(db_01: Node, aws_server: AwsServer) -> None:
     with closing(aws_server.ec2()) as client:
         client.modify_network_interface_attribute(
             NetworkInterfaceId=db_01.interface, SourceDestCheck={"Value": True}
@@ -174,7 +170,7 @@ def test_the_source_dest_check_is_found_with_the_command_that_mends_it(
     )
 
 
-def test_a_missing_table_and_a_missing_interface_are_found(db_01: Node, world: World) -> None:
+def test_validate_reports_missing_table_and_interface(db_01: Node, world: World) -> None:
     tables = (*world.route_tables, OTHER_TABLE)
     problems = [each.problem for each in db_01.validate(route_tables=tables, interface=OTHER_INTERFACE)]
     assert problems == [
@@ -183,7 +179,7 @@ def test_a_missing_table_and_a_missing_interface_are_found(db_01: Node, world: W
     ]
 
 
-def test_a_table_of_another_vpc_is_found(db_01: Node, aws_server: AwsServer, world: World) -> None:
+def test_validate_reports_table_of_other_vpc(db_01: Node, aws_server: AwsServer, world: World) -> None:
     with closing(aws_server.ec2()) as client:
         vpc = client.create_vpc(CidrBlock="10.9.0.0/16")["Vpc"]["VpcId"]
         table = client.create_route_table(VpcId=vpc)["RouteTable"]["RouteTableId"]

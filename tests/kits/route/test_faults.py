@@ -1,6 +1,7 @@
-"""What the route kit promises while AWS doesn't work: for each fault and action, one outcome.
+"""Tests of the outcome of each `route` kit action under each AWS fault.
 
-An answer is FAILED or OK; what nobody answered is UNKNOWN, an alarm that moves no service.
+A check that gets a response is OK or FAILED. An unanswered check is UNKNOWN, which raises an alarm but causes
+no failover.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ REPLACE, DESCRIBE = "ec2:ReplaceRoute", "ec2:DescribeRouteTables"
         throttle(REPLACE, left=2),
         throttle(DESCRIBE, left=2),
         Rule(operation=REPLACE, fault="drop-before", left=2),
-        Rule(operation=REPLACE, fault="drop-after"),  # each is applied, no reply ever comes
+        Rule(operation=REPLACE, fault="drop-after"),  # The change is applied, but the response is lost.
         Rule(operation=REPLACE, fault="hang", left=1),
         Rule(operation=DESCRIBE, fault="drop-before", left=1),
         Rule(operation=REPLACE, fault="error", status=500, code="InternalError", left=1),
     ],
     ids=name_of,
 )
-def test_restore_succeeds_in_spite_of(db_02: Node, aws_server: AwsServer, world: World, rule: Rule) -> None:
+def test_restore_succeeds_despite_transient_fault(
+    db_02: Node, aws_server: AwsServer, world: World, rule: Rule
+) -> None:
     aws_server.control.set_faults(rule)
     db_02.restore()
     aws_server.control.set_faults()
@@ -50,7 +53,9 @@ def test_restore_succeeds_in_spite_of(db_02: Node, aws_server: AwsServer, world:
     ],
     ids=name_of,
 )
-def test_nobody_can_tell_whether_restore_worked_after(db_02: Node, aws_server: AwsServer, rule: Rule) -> None:
+def test_restore_raises_unanswered_on_persistent_fault(
+    db_02: Node, aws_server: AwsServer, rule: Rule
+) -> None:
     aws_server.control.set_faults(rule)
     for _ in range(2):
         with pytest.raises(Unanswered, match="route-vip: restore: rtb-"):
@@ -64,7 +69,7 @@ def test_nobody_can_tell_whether_restore_worked_after(db_02: Node, aws_server: A
     [throttle(DESCRIBE), broken(DESCRIBE), Rule(operation=DESCRIBE, fault="hang"), unauthorized(DESCRIBE)],
     ids=name_of,
 )
-def test_routes_that_were_accepted_are_in_service_though_nobody_can_see_them(
+def test_accepted_routes_raise_not_shown_yet_when_read_back_fails(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule
 ) -> None:
     aws_server.control.set_faults(rule)
@@ -74,7 +79,7 @@ def test_routes_that_were_accepted_are_in_service_though_nobody_can_see_them(
     assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_routes_that_show_after_minutes_are_no_failure(
+def test_stale_read_is_unknown_until_propagation_window_ends(
     db_02: Node, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kit = db_02.kit()
@@ -86,7 +91,7 @@ def test_routes_that_show_after_minutes_are_no_failure(
     monkeypatch.setattr(consistency, "SHOWS_WITHIN_S", 0.0)
     with pytest.raises(NotShownYet):
         db_02.do(kit.reassert())
-    assert db_02.do(kit.quick_check()).health is Health.FAILED  # by then it isn't that
+    assert db_02.do(kit.quick_check()).health is Health.FAILED  # The propagation window has passed.
 
 
 @pytest.mark.parametrize(
@@ -97,7 +102,7 @@ def test_routes_that_show_after_minutes_are_no_failure(
     ],
     ids=name_of,
 )
-def test_restore_fails_and_tells_the_operator_what_to_do_after(
+def test_restore_fails_with_remedy_on_denied_or_expired_request(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule, says: str
 ) -> None:
     aws_server.control.set_faults(rule)
@@ -108,7 +113,7 @@ def test_restore_fails_and_tells_the_operator_what_to_do_after(
         assert all(table in str(caught.value) for table in world.route_tables)
 
 
-def test_a_refused_table_makes_a_failure_and_hides_no_unanswered_one(
+def test_denied_table_fails_restore_and_throttled_table_is_also_named(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     first, second = world.route_tables
@@ -122,7 +127,7 @@ def test_a_refused_table_makes_a_failure_and_hides_no_unanswered_one(
     assert f"{second}: ReplaceRoute: RequestLimitExceeded" in str(caught.value)
 
 
-def test_one_throttled_table_keeps_no_other_from_being_changed(
+def test_throttled_table_does_not_block_other_tables(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     aws_server.control.set_faults(throttle(REPLACE, body=world.route_tables[0]))
@@ -142,10 +147,10 @@ def test_one_throttled_table_keeps_no_other_from_being_changed(
     ],
     ids=name_of,
 )
-def test_a_table_that_fails_is_named_at_each_try_until_the_api_recovers_and_one_try_mends_it(
+def test_failing_table_is_named_on_each_attempt_until_api_recovers(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule
 ) -> None:
-    """The core tries again for as long as nobody answers; how often, its RETRY_FIRST_MS says."""
+    """The core keeps retrying an unanswered restore, starting at an interval of `INITIAL_RETRY_MS`."""
     failing, working = world.route_tables
     rule.body = failing
     aws_server.control.set_faults(rule)
@@ -159,16 +164,16 @@ def test_a_table_that_fails_is_named_at_each_try_until_the_api_recovers_and_one_
     assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_a_route_created_by_a_lost_call_is_taken_as_ours(
+def test_restore_accepts_route_created_by_call_with_lost_response(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
-    """The second try is refused with RouteAlreadyExists: by the first, whose answer was lost."""
+    """The first attempt creates the route but loses its response, so the retry gets RouteAlreadyExists."""
     aws_server.control.set_faults(Rule(operation="ec2:CreateRoute", fault="drop-after", left=2))
     db_02.restore(destination=ip_network("10.3.0.0/24"))
     assert targets(aws_server, world, "10.3.0.0/24") == [db_02.interface] * 2
 
 
-def test_a_throttled_call_is_tried_three_times_and_no_more(db_02: Node, aws_server: AwsServer) -> None:
+def test_throttled_call_is_attempted_three_times(db_02: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(throttle(REPLACE))
     with pytest.raises(Unanswered):
         db_02.restore()
@@ -188,9 +193,7 @@ def test_a_throttled_call_is_tried_three_times_and_no_more(db_02: Node, aws_serv
     ],
     ids=name_of,
 )
-def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
-    db_01: Node, aws_server: AwsServer, rule: Rule
-) -> None:
+def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
     for calls in (1, 2):
         check = db_01.check()
@@ -207,16 +210,14 @@ def test_an_unauthorized_check_names_the_missing_action(db_01: Node, aws_server:
 
 
 @pytest.mark.parametrize("fault", ["error", "hang", "drop-before", "drop-after"])
-def test_remove_does_not_care_for_any_fault(db_01: Node, aws_server: AwsServer, fault: str) -> None:
+def test_remove_is_unaffected_by_aws_faults(db_01: Node, aws_server: AwsServer, fault: str) -> None:
     aws_server.control.set_faults(Rule(fault=fault))  # type: ignore[arg-type]
     for _ in range(2):
         db_01.remove()
     assert aws_server.control.journal() == []
 
 
-def test_a_restore_cut_short_is_finished_by_the_next(
-    db_02: Node, aws_server: AwsServer, world: World
-) -> None:
+def test_next_restore_completes_cancelled_restore(db_02: Node, aws_server: AwsServer, world: World) -> None:
     aws_server.control.set_faults(Rule(operation=REPLACE, body=world.route_tables[0], fault="hang", left=1))
     with pytest.raises(TimeoutError):
         db_02.restore_in_vain(within_s=0.1)

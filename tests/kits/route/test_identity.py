@@ -1,4 +1,4 @@
-"""Which ENI the route kit takes for its own."""
+"""Tests of how the `route` kit determines the local node's ENI."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ from tests.kits.route.harness import Node, targets
 
 @pytest.fixture
 def agent(imds: MetadataServer) -> Iterator[Agent]:
-    """A new one: an agent keeps the identity that it read."""
+    """Yield a new agent, because a shared one would have cached the instance identity."""
     with closing(Agent()) as agent:
         yield agent
 
 
 @pytest.fixture
 def imds(world: World, monkeypatch: pytest.MonkeyPatch, aws_server: AwsServer) -> MetadataServer:
-    """db-02's, whose eth0 is this machine's loopback link."""
+    """Return a fake IMDS for db-02, in which the node's first ENI has the MAC address of the loopback
+    device.
+    """
     node = world.node("db-02")
     profile = Profile(
         instance_id=node.instance_id,
@@ -37,7 +39,7 @@ def imds(world: World, monkeypatch: pytest.MonkeyPatch, aws_server: AwsServer) -
     return server
 
 
-def test_the_interface_is_the_one_behind_the_device(
+def test_interface_is_resolved_from_device(
     db_02: Node, imds: MetadataServer, aws_server: AwsServer, world: World
 ) -> None:
     db_02.restore(interface=None, device="lo")
@@ -45,14 +47,14 @@ def test_the_interface_is_the_one_behind_the_device(
     assert db_02.check(interface=None, device="lo").health is Health.OK
 
 
-def test_a_device_that_is_not_there_is_a_failure(db_02: Node, imds: MetadataServer) -> None:
+def test_missing_device_fails_restore_and_check(db_02: Node, imds: MetadataServer) -> None:
     with pytest.raises(KitError, match="no device eth77") as caught:
         db_02.restore(interface=None, device="eth77")
     assert not isinstance(caught.value, Unanswered)
     assert db_02.check(interface=None, device="eth77").health is Health.FAILED
 
 
-def test_without_metadata_nobody_can_tell_and_nothing_is_called(
+def test_metadata_outage_is_inconclusive_and_makes_no_calls(
     db_02: Node, imds: MetadataServer, aws_server: AwsServer
 ) -> None:
     imds.down = True
@@ -63,14 +65,14 @@ def test_without_metadata_nobody_can_tell_and_nothing_is_called(
     assert aws_server.control.journal() == []
 
 
-def test_an_interface_that_was_attached_after_the_start_is_found(
+def test_interface_attached_after_agent_start_is_found(
     db_02: Node, imds: MetadataServer, aws_server: AwsServer, world: World
 ) -> None:
     attached, imds.profile = (
         imds.profile,
         replace(imds.profile, interfaces={"02:00:00:00:00:99": "eni-other"}),
     )
-    assert db_02.check(interface=None, device="lo").health is Health.FAILED  # this is what the agent knows
+    assert db_02.check(interface=None, device="lo").health is Health.FAILED  # This caches the old identity.
     imds.profile = attached
     db_02.restore(interface=None, device="lo")
     assert targets(aws_server, world) == [db_02.interface] * 2

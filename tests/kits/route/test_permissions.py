@@ -1,4 +1,4 @@
-"""What the route kit calls is what its permissions name, on exactly these things."""
+"""Tests that the `route` kit declares exactly the IAM actions that it calls, on the narrowest resources."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ def for_action(action: str, **given: Any) -> Permission:
     [{}, {"route_tables_by": "vip"}, {"repair_source_dest_check": True}],
     ids=["named", "found", "repaired"],
 )
-def test_what_it_calls_is_what_its_permissions_name(
+def test_declared_permissions_match_calls_made(
     db_02: Node, aws_server: AwsServer, changes: dict[str, Any]
 ) -> None:
-    new = ip_network("10.3.0.0/24")  # so that a route has to be created
+    new = ip_network("10.3.0.0/24")  # A new destination makes the kit call CreateRoute.
     db_02.restore(destination=new)
     for action in (db_02.validate, db_02.restore, db_02.check, db_02.recover, db_02.reassert, db_02.remove):
         action(destination=new, **changes)
     assert set(operations(aws_server)) == permitted(db_02.kit(**changes).parameters)
 
 
-def test_a_prefix_list_is_looked_at_as_well(tmp_path: Path) -> None:
+def test_declared_permissions_match_calls_made_with_prefix_list(tmp_path: Path) -> None:
     aws, wanted = ScriptedAws("pl-01234567"), PrefixListId("pl-01234567")
     parameters = RouteParameters(destination=wanted, route_tables=TABLES, interface=INTERFACE)
     kit = scripted_kit(aws, parameters, Site(state_dir=tmp_path))
@@ -58,13 +58,13 @@ def test_a_prefix_list_is_looked_at_as_well(tmp_path: Path) -> None:
     assert called == permitted(parameters)
 
 
-def test_tables_that_are_named_are_the_only_ones() -> None:
+def test_permissions_are_scoped_to_configured_tables() -> None:
     move = for_action("ec2:ReplaceRoute", route_tables=TABLES)
     assert move.resources == tuple(f"{ARN}route-table/{table}" for table in TABLES)
     assert move.conditions == {}
 
 
-def test_tables_that_are_found_are_those_of_the_tag_and_the_vpc() -> None:
+def test_permissions_for_discovery_are_scoped_to_tag_and_vpc() -> None:
     by_tag = for_action("ec2:CreateRoute", route_tables_by="tag:cluster=garoon", vpc="vpc-00000000")
     assert by_tag.resources == (f"{ARN}route-table/*",)
     assert by_tag.conditions == {
@@ -74,13 +74,13 @@ def test_tables_that_are_found_are_those_of_the_tag_and_the_vpc() -> None:
     assert for_action("ec2:CreateRoute", route_tables_by="vip").conditions == {}
 
 
-def test_another_accounts_tables_need_the_right_to_assume_its_role_alone() -> None:
+def test_cross_account_tables_need_only_assume_role() -> None:
     parameters = RouteParameters(destination=VIP, route_tables=TABLES, role_arn=ROLE)
     assert permitted(parameters) == {"sts:AssumeRole", "ec2:DescribeNetworkInterfaces"}
     assert for_action("sts:AssumeRole", route_tables=TABLES, role_arn=ROLE).resources == (ROLE,)
 
 
-def test_an_interface_is_repaired_alone_where_it_is_named() -> None:
+def test_repair_permission_is_scoped_to_interface_when_configured() -> None:
     action = "ec2:ModifyNetworkInterfaceAttribute"
     named = for_action(action, route_tables=TABLES, repair_source_dest_check=True, interface=INTERFACE)
     assert named.resources == (f"{ARN}network-interface/{INTERFACE}",)
@@ -100,6 +100,6 @@ def test_an_interface_is_repaired_alone_where_it_is_named() -> None:
         ({"route_tables": (TABLES[0], TABLES[0])}, f"route_tables: {TABLES[0]} is listed twice"),
     ],
 )
-def test_what_can_not_be_meant_is_refused(given: dict[str, Any], complaint: str) -> None:
+def test_invalid_route_table_parameters_are_rejected(given: dict[str, Any], complaint: str) -> None:
     with pytest.raises(BadParameter, match=complaint):
         RouteParameters(destination=VIP, **given)

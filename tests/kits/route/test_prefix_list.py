@@ -1,4 +1,6 @@
-"""Routes to a managed prefix list, and an EC2 that names no instances (see scripted.py)."""
+"""Tests of routes to a managed prefix list, with a scripted EC2 that reports no instances (see
+scripted.py).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def kit(aws: ScriptedAws, tmp_path: Path, **changes: Any) -> RouteKit:
     return scripted_kit(aws, RouteParameters(**(given | changes)), Site(state_dir=tmp_path))
 
 
-def test_a_prefix_list_is_led_here_though_no_instance_is_named(aws: ScriptedAws, tmp_path: Path) -> None:
+def test_restore_routes_prefix_list_when_ec2_reports_no_instance(aws: ScriptedAws, tmp_path: Path) -> None:
     route = kit(aws, tmp_path)
     for _ in range(2):
         asyncio.run(route.restore())
@@ -37,22 +39,22 @@ def test_a_prefix_list_is_led_here_though_no_instance_is_named(aws: ScriptedAws,
         assert asyncio.run(route.quick_check()).health is Health.OK
 
 
-def test_a_stolen_route_to_a_prefix_list_is_seen(aws: ScriptedAws, tmp_path: Path) -> None:
+def test_check_detects_redirected_prefix_list_route(aws: ScriptedAws, tmp_path: Path) -> None:
     route = kit(aws, tmp_path)
     asyncio.run(route.restore())
     aws.routes[TABLES[0]][ROUTE] = OTHER_INTERFACE
     check = asyncio.run(route.quick_check())
-    assert (check.health, check.say_again) == (Health.UNKNOWN, True)  # perhaps it is what there was before
+    assert (check.health, check.say_again) == (Health.UNKNOWN, True)  # The read may be stale.
     assert f"{TABLES[0]} points at {OTHER_INTERFACE}" in check.why
 
 
-def test_tables_are_found_by_a_prefix_list_as_well(aws: ScriptedAws, tmp_path: Path) -> None:
+def test_tables_are_discovered_by_prefix_list_route(aws: ScriptedAws, tmp_path: Path) -> None:
     aws.routes[TABLES[1]][ROUTE] = OTHER_INTERFACE
     asyncio.run(kit(aws, tmp_path, route_tables_by="vip").restore())
     assert [aws.routes[table] for table in TABLES] == [{}, {ROUTE: INTERFACE}]
 
 
-def test_a_prefix_list_that_does_not_exist_is_found(aws: ScriptedAws, tmp_path: Path) -> None:
+def test_validate_reports_missing_prefix_list(aws: ScriptedAws, tmp_path: Path) -> None:
     assert asyncio.run(kit(aws, tmp_path).validate()) == []
     (finding,) = asyncio.run(kit(aws, tmp_path, destination=PrefixListId("pl-00000000")).validate())
     assert finding.problem == "prefix list pl-00000000 doesn't exist in this region"
@@ -60,6 +62,6 @@ def test_a_prefix_list_that_does_not_exist_is_found(aws: ScriptedAws, tmp_path: 
 
 
 @pytest.mark.parametrize("text", ["pl-", "pl-xyz", "PL-01234567", "10.0.0.0/8", "pl-01234567\n"])
-def test_what_can_be_no_prefix_list_is_refused(text: str) -> None:
+def test_malformed_prefix_list_id_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         PrefixListId(text)

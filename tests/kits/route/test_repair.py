@@ -1,4 +1,6 @@
-"""The ENI's source/dest check, turned off beside the routes where that is wished."""
+"""Tests of `repair_source_dest_check`, which disables the ENI's source/dest check while the routes are
+moved.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ def turn_on(server: AwsServer, interface: str) -> None:
     server.forget_calls()
 
 
-def test_it_is_turned_off_when_wished_and_again_is_success(
+def test_repair_disables_source_dest_check_and_is_idempotent(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     turn_on(aws_server, db_02.interface)
@@ -41,12 +43,14 @@ def test_it_is_turned_off_when_wished_and_again_is_success(
         assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_it_is_left_alone_unless_wished(db_02: Node, aws_server: AwsServer) -> None:
+def test_source_dest_check_is_untouched_by_default_and_by_reassert(
+    db_02: Node, aws_server: AwsServer
+) -> None:
     turn_on(aws_server, db_02.interface)
     db_02.restore()
     assert drops_packets(aws_server, db_02.interface)
     aws_server.forget_calls()
-    db_02.reassert(repair_source_dest_check=True)  # it is the routes that a former owner's call may undo
+    db_02.reassert(repair_source_dest_check=True)  # A former owner can undo only the routes.
     assert MODIFY not in operations(aws_server)
 
 
@@ -58,7 +62,7 @@ def test_it_is_left_alone_unless_wished(db_02: Node, aws_server: AwsServer) -> N
         Rule(operation=MODIFY, fault="hang", left=1),
     ],
 )
-def test_it_is_turned_off_in_spite_of(db_02: Node, aws_server: AwsServer, rule: Rule) -> None:
+def test_repair_succeeds_despite_transient_fault(db_02: Node, aws_server: AwsServer, rule: Rule) -> None:
     turn_on(aws_server, db_02.interface)
     aws_server.control.set_faults(rule)
     db_02.restore(repair_source_dest_check=True)
@@ -66,7 +70,7 @@ def test_it_is_turned_off_in_spite_of(db_02: Node, aws_server: AwsServer, rule: 
     assert not drops_packets(aws_server, db_02.interface)
 
 
-def test_routes_are_moved_and_what_is_not_permitted_is_told(
+def test_denied_repair_is_reported_and_routes_still_move(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     turn_on(aws_server, db_02.interface)
@@ -77,23 +81,25 @@ def test_routes_are_moved_and_what_is_not_permitted_is_told(
     assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_what_is_off_already_needs_no_permission(db_02: Node, aws_server: AwsServer) -> None:
+def test_denied_repair_is_ignored_when_check_is_already_disabled(db_02: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(NOT_PERMITTED)
     db_02.restore(repair_source_dest_check=True)
 
 
 @pytest.mark.parametrize("read_timeout_ms", [HANGS_MS])
-def test_routes_do_not_wait_for_it(db_02: Node, aws_server: AwsServer, world: World) -> None:
+def test_hung_repair_does_not_delay_routes(db_02: Node, aws_server: AwsServer, world: World) -> None:
     turn_on(aws_server, db_02.interface)
     aws_server.control.set_faults(Rule(operation=MODIFY, fault="hang"))
     with pytest.raises(Unanswered, match="ModifyNetworkInterfaceAttribute"):
         db_02.restore(repair_source_dest_check=True)
     assert targets(aws_server, world) == [db_02.interface] * 2
     called = operations(aws_server)
-    assert called.index("ec2:DescribeRouteTables") < called.index(LOOK)  # routes were done meanwhile
+    assert called.index("ec2:DescribeRouteTables") < called.index(LOOK)  # The routes finished first.
 
 
-def test_both_are_told_where_both_fail(db_02: Node, aws_server: AwsServer, world: World) -> None:
+def test_error_includes_both_repair_and_route_failures(
+    db_02: Node, aws_server: AwsServer, world: World
+) -> None:
     turn_on(aws_server, db_02.interface)
     aws_server.control.set_faults(NOT_PERMITTED, throttle("ec2:ReplaceRoute", body=world.route_tables[0]))
     with pytest.raises(KitError) as caught:
@@ -104,6 +110,6 @@ def test_both_are_told_where_both_fail(db_02: Node, aws_server: AwsServer, world
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_check_is_of_the_routes_alone(db_01: Node, aws_server: AwsServer) -> None:
+def test_quick_check_reads_only_routes(db_01: Node, aws_server: AwsServer) -> None:
     assert db_01.check(repair_source_dest_check=True).health is Health.OK
     assert operations(aws_server) == ["ec2:DescribeRouteTables"]

@@ -1,4 +1,4 @@
-"""Route tables that another account's role sees and changes."""
+"""Tests of route tables that the `route` kit accesses through an assumed role, as for another account."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ from tests.aws_server.fixtures import KEY
 from tests.kits.acting import Agent
 from tests.kits.route.harness import Node, operations, targets
 
-ROLE = "arn:aws:iam::123456789012:role/kagemusha-routes"  # moto: an ENI is known in its own account only
+# The role is in the same account, because moto resolves an ENI only in its own account.
+ROLE = "arn:aws:iam::123456789012:role/kagemusha-routes"
 REFUSED = Rule(operation="sts:AssumeRole", fault="error", status=403, code="AccessDenied")
 
 
 @pytest.fixture
 def agent(aws_server: AwsServer) -> Iterator[Agent]:
-    """A new one: an agent keeps a role's credentials, and the server forgets them."""
+    """Yield a new agent, because a shared one would cache role credentials that the reset server does not
+    know.
+    """
     with closing(Agent()) as agent:
         yield agent
 
 
-def test_the_role_sees_and_changes_tables_and_the_node_its_own_interface(
+def test_role_is_used_for_tables_and_node_credentials_for_interface(
     db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     db_02.restore(route_tables_by="vip", role_arn=ROLE, repair_source_dest_check=True)
@@ -43,9 +46,7 @@ def test_the_role_sees_and_changes_tables_and_the_node_its_own_interface(
     }
 
 
-def test_a_role_that_may_not_be_assumed_is_named_with_what_mends_it(
-    db_02: Node, aws_server: AwsServer
-) -> None:
+def test_denied_assume_role_is_reported_with_remedy(db_02: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(REFUSED)
     with pytest.raises(KitError, match=f"AssumeRole as {ROLE}: AccessDenied"):
         db_02.restore(role_arn=ROLE)
@@ -55,7 +56,7 @@ def test_a_role_that_may_not_be_assumed_is_named_with_what_mends_it(
     assert set(operations(aws_server)) == {"sts:AssumeRole"}
 
 
-def test_nobody_can_tell_while_no_credentials_are_given_out(db_02: Node, aws_server: AwsServer) -> None:
+def test_sts_outage_is_inconclusive(db_02: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(Rule(operation="sts:AssumeRole", fault="drop-before"))
     with pytest.raises(Unanswered):
         db_02.restore(role_arn=ROLE)

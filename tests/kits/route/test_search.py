@@ -1,4 +1,4 @@
-"""Route tables that are found rather than named: what is found when, and what is done meanwhile."""
+"""Tests of route table discovery (`route_tables_by`), and of the cache of discovered tables."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BY_VIP, BY_TAG = "vip", "tag:cluster=garoon"
 
 @pytest.fixture
 def account(aws_server: AwsServer, world: World) -> Account:
-    """The world's tables have the tag as well as the route."""
+    """Return the account, after adding the discovery tag to the cluster's route tables."""
     account = Account(aws_server, world)
     account.tag(*world.route_tables)
     return account
@@ -29,7 +29,7 @@ def account(aws_server: AwsServer, world: World) -> Account:
 
 @dataclass(frozen=True)
 class Account:
-    """What other people do to the account."""
+    """Helpers that change route tables outside the kit, as an operator would."""
 
     server: AwsServer
     world: World
@@ -69,7 +69,7 @@ class Account:
 
 
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_every_table_that_is_found_leads_here_and_no_other(
+def test_restore_updates_only_discovered_tables(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, by: str
 ) -> None:
     other = account.make_table()
@@ -80,7 +80,7 @@ def test_every_table_that_is_found_leads_here_and_no_other(
     assert account.target(other) is None
 
 
-def test_a_tag_chooses_a_table_that_has_no_route_yet(db_02: Node, account: Account) -> None:
+def test_tag_discovery_includes_table_without_route(db_02: Node, account: Account) -> None:
     table = account.make_table()
     account.tag(table)
     db_02.restore(route_tables_by=BY_TAG)
@@ -88,7 +88,7 @@ def test_a_tag_chooses_a_table_that_has_no_route_yet(db_02: Node, account: Accou
 
 
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_another_vpc_has_the_same_address_and_tag_and_is_left_alone(
+def test_discovery_ignores_matching_table_in_other_vpc(
     db_02: Node, account: Account, aws_server: AwsServer, by: str
 ) -> None:
     with closing(aws_server.ec2()) as client:
@@ -103,7 +103,7 @@ def test_another_vpc_has_the_same_address_and_tag_and_is_left_alone(
 
 
 @pytest.mark.usefixtures("at_once")
-def test_the_first_search_asks_for_the_vpc_and_later_ones_cost_no_call_more(
+def test_only_first_discovery_needs_extra_call_for_vpc(
     db_02: Node, account: Account, aws_server: AwsServer
 ) -> None:
     db_02.check(route_tables_by=BY_VIP)
@@ -112,18 +112,18 @@ def test_the_first_search_asks_for_the_vpc_and_later_ones_cost_no_call_more(
     db_02.check(route_tables_by=BY_VIP)
     assert operations(aws_server) == [DESCRIBE]
     aws_server.forget_calls()
-    db_02.restore(route_tables_by=BY_VIP)  # as quick as if they were named: nobody is asked first
+    db_02.restore(route_tables_by=BY_VIP)  # Cached tables are written without a prior read.
     assert operations(aws_server) == [REPLACE, REPLACE, DESCRIBE]
 
 
 @pytest.mark.usefixtures("at_once")
-def test_a_vpc_that_is_named_is_not_asked_for(db_02: Node, account: Account, aws_server: AwsServer) -> None:
+def test_configured_vpc_is_not_looked_up(db_02: Node, account: Account, aws_server: AwsServer) -> None:
     db_02.check(route_tables_by=BY_VIP, vpc=account.world.vpc_id)
     assert operations(aws_server) == [DESCRIBE]
 
 
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_a_table_that_was_added_later_is_found_by_the_check_and_led_here(
+def test_check_discovers_new_table_and_recover_updates_it(
     db_01: Node, db_02: Node, account: Account, by: str
 ) -> None:
     db_01.restore(route_tables_by=by)
@@ -139,9 +139,7 @@ def test_a_table_that_was_added_later_is_found_by_the_check_and_led_here(
 
 
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_a_table_that_was_added_later_is_found_by_the_restore(
-    db_02: Node, db_01: Node, account: Account, by: str
-) -> None:
+def test_restore_discovers_new_table(db_02: Node, db_01: Node, account: Account, by: str) -> None:
     db_02.check(route_tables_by=by)
     table = account.make_table()
     account.tag(table)
@@ -151,7 +149,7 @@ def test_a_table_that_was_added_later_is_found_by_the_restore(
 
 
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_a_route_that_somebody_deleted_is_missed_and_put_back(
+def test_deleted_route_fails_check_and_is_recreated(
     db_01: Node, account: Account, world: World, by: str
 ) -> None:
     db_01.restore(route_tables_by=by)
@@ -162,8 +160,8 @@ def test_a_route_that_somebody_deleted_is_missed_and_put_back(
     assert account.target(world.route_tables[1]) == db_01.interface
 
 
-def test_a_table_that_has_lost_its_tag_is_not_written_to(db_02: Node, account: Account, world: World) -> None:
-    """This node found it long ago; since then it was given to somebody else."""
+def test_restore_creates_no_route_in_untagged_table(db_02: Node, account: Account, world: World) -> None:
+    """The table is still in the node's cache, but has since been reassigned."""
     db_02.check(route_tables_by=BY_TAG)
     account.untag(world.route_tables[1])
     account.delete_route(world.route_tables[1])
@@ -172,7 +170,7 @@ def test_a_table_that_has_lost_its_tag_is_not_written_to(db_02: Node, account: A
     assert db_02.check(route_tables_by=BY_TAG).health is Health.OK
 
 
-def test_a_table_that_is_gone_is_nobodys_failure(
+def test_deleted_cached_table_does_not_fail_restore(
     db_02: Node, account: Account, aws_server: AwsServer
 ) -> None:
     table = account.make_table()
@@ -186,7 +184,7 @@ def test_a_table_that_is_gone_is_nobodys_failure(
 
 @pytest.mark.parametrize("fault", [throttle(DESCRIBE), Rule(operation=DESCRIBE, fault="drop-before")])
 @pytest.mark.parametrize("by", [BY_VIP, BY_TAG])
-def test_a_restore_that_aws_does_not_tell_the_tables_moves_those_found_last(
+def test_restore_uses_cached_tables_when_discovery_fails(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, by: str, fault: Rule
 ) -> None:
     db_02.check(route_tables_by=by)
@@ -197,7 +195,7 @@ def test_a_restore_that_aws_does_not_tell_the_tables_moves_those_found_last(
     assert targets(aws_server, world) == [db_02.interface] * 2
 
 
-def test_without_an_answer_no_route_is_created_in_a_table_found_long_ago(
+def test_restore_creates_no_route_in_cached_table_when_discovery_fails(
     db_02: Node, account: Account, aws_server: AwsServer, world: World
 ) -> None:
     db_02.check(route_tables_by=BY_VIP)
@@ -208,7 +206,7 @@ def test_without_an_answer_no_route_is_created_in_a_table_found_long_ago(
     assert CREATE not in operations(aws_server)
 
 
-def test_a_table_gone_since_it_was_found_proves_nothing_while_aws_does_not_tell(
+def test_deleted_cached_table_is_inconclusive_when_discovery_fails(
     db_02: Node, account: Account, aws_server: AwsServer
 ) -> None:
     table = account.make_table()
@@ -222,7 +220,7 @@ def test_a_table_gone_since_it_was_found_proves_nothing_while_aws_does_not_tell(
 
 
 @pytest.mark.parametrize("operation", [DESCRIBE, FIND_VPC])
-def test_nobody_can_tell_when_nothing_is_known_and_nothing_is_answered(
+def test_failed_discovery_without_cache_is_inconclusive(
     db_02: Node, account: Account, aws_server: AwsServer, operation: str
 ) -> None:
     aws_server.control.set_faults(throttle(operation))
@@ -239,7 +237,7 @@ def test_nobody_can_tell_when_nothing_is_known_and_nothing_is_answered(
         (BY_TAG, "has the tag cluster=garoon", "aws ec2 create-tags --resources rtb-… --tags Key=cluster,V"),
     ],
 )
-def test_to_find_no_table_is_a_failure_that_says_what_to_do(
+def test_empty_discovery_fails_with_remedy(
     db_02: Node, account: Account, world: World, by: str, problem: str, remedy: str
 ) -> None:
     for table in world.route_tables:
@@ -256,7 +254,7 @@ def test_to_find_no_table_is_a_failure_that_says_what_to_do(
     assert db_02.check(route_tables_by=by).health is Health.FAILED
 
 
-def test_validate_finds_nothing_and_keeps_nothing(db_02: Node, account: Account) -> None:
+def test_validate_passes_without_writing_cache(db_02: Node, account: Account) -> None:
     assert list(db_02.validate(route_tables_by=BY_VIP)) == []
     assert not db_02.memory.exists()
 
@@ -274,7 +272,7 @@ def test_validate_finds_nothing_and_keeps_nothing(db_02: Node, account: Account)
         b" " * (LONGEST_FILE + 1),
     ],
 )
-def test_a_memory_that_is_damaged_or_anothers_counts_as_none(
+def test_corrupt_or_foreign_cache_is_ignored(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, content: bytes
 ) -> None:
     db_02.memory.parent.mkdir(parents=True)
@@ -284,7 +282,7 @@ def test_a_memory_that_is_damaged_or_anothers_counts_as_none(
     assert world.route_tables[0] in db_02.memory.read_text()
 
 
-def test_a_disk_that_takes_nothing_keeps_no_route_from_being_moved(
+def test_unwritable_cache_does_not_block_restore(
     db_02: Node, account: Account, aws_server: AwsServer, world: World
 ) -> None:
     db_02.memory.parent.parent.mkdir()
@@ -294,24 +292,24 @@ def test_a_disk_that_takes_nothing_keeps_no_route_from_being_moved(
     assert any("can't be saved for the next start" in line for line in db_02.log)
 
 
-def test_a_disk_that_hangs_keeps_no_route_from_being_moved(
+def test_hung_cache_read_does_not_block_restore(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.route.cache.LIMIT_S", 0.5)
     db_02.memory.parent.mkdir(parents=True)
-    os.mkfifo(db_02.memory)  # opening it hangs until there is a writer
+    os.mkfifo(db_02.memory)  # Opening a FIFO blocks until it has a writer.
     fifo = db_02.memory.with_suffix(".fifo")
-    os.link(db_02.memory, fifo)  # what is found is written in its place
+    os.link(db_02.memory, fifo)  # Keep a link, because the kit replaces the cache file.
     try:
         db_02.restore(route_tables_by=BY_VIP)
         assert targets(aws_server, world) == [db_02.interface] * 2
         assert any("found last can't be read" in line for line in db_02.log)
     finally:
-        os.close(os.open(fifo, os.O_RDWR))  # let the thread go
+        os.close(os.open(fifo, os.O_RDWR))  # Unblock the reading thread.
 
 
 @pytest.mark.usefixtures("account")
-def test_tables_that_are_found_are_the_same_as_those_that_are_named(db_02: Node) -> None:
+def test_discovered_and_listed_tables_are_same_managed_objects(db_02: Node) -> None:
     named = set(db_02.do(db_02.kit().touches_here()))
     assert named
     for by in (BY_VIP, BY_TAG):

@@ -1,6 +1,6 @@
-"""A node whose authority is over changes no route; what it sent before that is won back.
+"""Tests that a node whose authority has expired changes no route, and that its delayed writes are overridden.
 
-EC2 applies whatever arrives, in the order in which it arrives: a former owner's change may be the last.
+EC2 applies changes in the order of arrival, so a former owner's change can be applied last.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ REPLACE, DESCRIBE = "ec2:ReplaceRoute", "ec2:DescribeRouteTables"
 
 @pytest.fixture
 def old_agent(aws_server: AwsServer, agents: Callable[[int], Agent]) -> Agent:
-    """The former owner's: not the new one's, and soon out of patience."""
+    """Return a separate agent for the former owner, with a short read timeout."""
     return agents(400)
 
 
 @pytest.mark.parametrize("action", [Node.restore, Node.recover, Node.reassert])
-def test_a_node_without_authority_calls_nothing_and_tells_that_it_does_not_know(
+def test_action_without_authority_raises_unanswered_and_sends_nothing(
     agent: Agent, aws_server: AwsServer, world: World, action: Callable[[Node], None]
 ) -> None:
     node = Node(agent, world, "db-02", Brief(0))
@@ -40,8 +40,8 @@ def test_a_node_without_authority_calls_nothing_and_tells_that_it_does_not_know(
     assert operations(aws_server) == []
 
 
-def test_authority_is_asked_before_each_change(agent: Agent, aws_server: AwsServer, world: World) -> None:
-    """Here it lasts for the ReplaceRoute that finds no route, and not for the CreateRoute after it."""
+def test_authority_is_checked_before_each_change(agent: Agent, aws_server: AwsServer, world: World) -> None:
+    """The authority lasts for the ReplaceRoute that finds no route, but not for the following CreateRoute."""
     node = Node(agent, world, "db-02", Brief(CALL))
     with pytest.raises(Unanswered, match="CreateRoute: NoAuthority"):
         node.restore(destination=ip_network("10.3.0.0/24"), route_tables=world.route_tables[:1])
@@ -49,7 +49,7 @@ def test_authority_is_asked_before_each_change(agent: Agent, aws_server: AwsServ
     assert targets(aws_server, world, "10.3.0.0/24") == [None, None]
 
 
-def test_a_change_that_was_throttled_is_not_tried_again_without_authority(
+def test_throttled_change_is_not_retried_without_authority(
     agent: Agent, aws_server: AwsServer, world: World
 ) -> None:
     aws_server.control.set_faults(throttle(REPLACE, left=1))
@@ -63,8 +63,8 @@ def test_a_check_needs_no_authority(agent: Agent, world: World) -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_to_reassert_is_to_write_and_then_to_read(db_01: Node, aws_server: AwsServer) -> None:
-    """Though the routes lead here as far as can be read."""
+def test_reassert_writes_before_reading(db_01: Node, aws_server: AwsServer) -> None:
+    """The writes are sent even though a read would show the routes pointing to this node."""
     assert RouteKit.reasserts
     for _ in range(2):
         db_01.reassert()
@@ -72,20 +72,21 @@ def test_to_reassert_is_to_write_and_then_to_read(db_01: Node, aws_server: AwsSe
 
 
 @pytest.mark.parametrize("held", ["in its thread", "on its way"])
-def test_a_former_owners_change_that_lands_late_is_won_back(
+def test_reassert_overrides_delayed_write_of_former_owner(
     old_agent: Agent,
     db_02: Node,
     aws_server: AwsServer,
     world: World,
     held: Literal["in its thread", "on its way"],
 ) -> None:
-    """db-01 passes its last check, and its change is held; db-02 takes over; then the change lands."""
+    """A change of db-01 is delayed after its last authority check, and arrives after db-02 has taken over."""
     last_yes = Brief(CALL, frozen=held == "in its thread")
     db_01 = Node(old_agent, world, "db-01", last_yes)
     if held == "on its way":
         aws_server.control.set_faults(Rule(operation=REPLACE, fault="late", left=1))
     try:
-        with pytest.raises(Unanswered, match="NoAuthority"):  # the second try, for the first hasn't ended
+        # The retry fails while the first attempt is pending.
+        with pytest.raises(Unanswered, match="NoAuthority"):
             db_01.restore(route_tables=world.route_tables[:1])
         db_02.restore()
         assert targets(aws_server, world) == [db_02.interface] * 2

@@ -1,4 +1,4 @@
-"""How a route is written in the file."""
+"""Tests of parsing a `route` resource from TOML."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TABLES = 'route_tables = ["rtb-0000000a"]\n'
 
 
 def read(text: str) -> tuple[Any, list[str]]:
-    """The parameters, and what is wrong."""
+    """Parse a `route` resource and return its parameters and the problems found."""
     text = 'kit = "route"\n' + text
     problems = Problems(find_lines(text))
     resource = read_resource(
@@ -36,18 +36,18 @@ def parameters(text: str) -> RouteParameters:
     return found
 
 
-def test_a_destination_is_a_network_or_a_prefix_list() -> None:
+def test_destination_accepts_network_or_prefix_list() -> None:
     assert parameters(TABLES + 'destination = "pl-0123abcd"').destination == PrefixListId("pl-0123abcd")
     assert str(parameters(TABLES + 'destination = "FD00:0::10/128"').destination) == "fd00::10/128"
 
 
 @pytest.mark.parametrize("destination", ["pl-nonsense", "10.1.0.10/24", "everywhere"])
-def test_any_other_destination_is_refused(destination: str) -> None:
+def test_invalid_destination_is_rejected(destination: str) -> None:
     _, (problem,) = read(TABLES + f'destination = "{destination}"')
     assert "destination" in problem
 
 
-def test_tables_are_named_or_looked_for() -> None:
+def test_tables_can_be_listed_or_discovered() -> None:
     to = 'destination = "10.1.0.10/32"\n'
     assert parameters(to + TABLES).route_tables == ("rtb-0000000a",)
     assert parameters(to + 'route_tables_by = "vip"').tag is None
@@ -56,12 +56,12 @@ def test_tables_are_named_or_looked_for() -> None:
 
 
 @pytest.mark.parametrize("by", ["VIP", "tag:cluster", "tag:=x", "tag:cluster=*", "tag:${aws:username}=x", ""])
-def test_any_other_way_to_find_tables_is_refused(by: str) -> None:
+def test_invalid_route_tables_by_is_rejected(by: str) -> None:
     _, (problem,) = read(f'destination = "10.1.0.10/32"\nroute_tables_by = "{by}"')
     assert 'such as "vip" or "tag:cluster=garoon"' in problem
 
 
-def test_a_role_is_an_arn() -> None:
+def test_role_arn_must_be_valid_arn() -> None:
     to = 'destination = "10.1.0.10/32"\n' + TABLES
     arn = "arn:aws-us-gov:iam::210987654321:role/path/kagemusha-routes"
     assert parameters(to + f'role_arn = "{arn}"').role_arn == arn

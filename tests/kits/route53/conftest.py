@@ -12,7 +12,7 @@ from tests.kits.route53.harness import Node, Zone
 
 @pytest.fixture
 def zone(aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Zone]:
-    """example.com, without any record of a cluster; and a kit that asks it at once again."""
+    """Yield the hosted zone example.com without any cluster records, and shorten the kit's poll interval."""
     monkeypatch.setattr(kit, "POLL_S", 0.01)
     made = Zone(aws_server)
     yield made
@@ -21,11 +21,9 @@ def zone(aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Zon
 
 @pytest.fixture
 def db_01(agent: Agent, zone: Zone) -> Node:
-    """One node."""
     return Node(agent, zone, "db-01")
 
 
 @pytest.fixture
 def db_02(agent: Agent, zone: Zone) -> Node:
-    """The other."""
     return Node(agent, zone, "db-02")

@@ -1,4 +1,4 @@
-"""A route53 kit on one node of the reference cluster, and the zone as an operator sees it."""
+"""Harness for the `route53` kit: a node of the reference cluster, and direct access to the hosted zone."""
 
 from __future__ import annotations
 
@@ -19,51 +19,51 @@ NAME, OWNER = "groupware.example.com", "_kagemusha-a.groupware.example.com"
 
 
 class Zone:
-    """The hosted zone example.com; close it."""
+    """The hosted zone example.com in the fake AWS. The caller must close it."""
 
     def __init__(self, server: AwsServer) -> None:
         self.server, self._client = server, server._client("route53")
-        made = self._client.create_hosted_zone(Name="example.com", CallerReference="test")
-        self.id: str = made["HostedZone"]["Id"].rpartition("/")[2]
+        created = self._client.create_hosted_zone(Name="example.com", CallerReference="test")
+        self.id: str = created["HostedZone"]["Id"].rpartition("/")[2]
         server.forget_calls()
 
     def record(self, name: str = NAME, kind: str = "A") -> list[str] | None:
-        """The record's values; None if there is no such record."""
+        """Return the record's values, or None if the record does not exist."""
         listed = self._client.list_resource_record_sets(HostedZoneId=self.id)["ResourceRecordSets"]
-        found = [each for each in listed if (each["Name"], each["Type"]) == (f"{name}.", kind)]
-        return [each["Value"] for each in found[0]["ResourceRecords"]] if found else None
+        found = [entry for entry in listed if (entry["Name"], entry["Type"]) == (f"{name}.", kind)]
+        return [entry["Value"] for entry in found[0]["ResourceRecords"]] if found else None
 
     def put(self, *values: str, name: str = NAME, kind: str = "A", ttl_s: int = 30, **more: Any) -> None:
-        """Create or change a record as an operator does."""
+        """Create or update a record outside the kit, as an operator would."""
         self._change("UPSERT", name, kind, TTL=ttl_s, ResourceRecords=[{"Value": v} for v in values], **more)
 
     def put_many(self, names: Iterable[str]) -> None:
-        """Create a record for each."""
+        """Create an A record for each name."""
         described: dict[str, Any] = {"Type": "A", "TTL": 30, "ResourceRecords": [{"Value": "10.0.0.1"}]}
         changes: Any = [{"Action": "CREATE", "ResourceRecordSet": {"Name": n} | described} for n in names]
         self._client.change_resource_record_sets(HostedZoneId=self.id, ChangeBatch={"Changes": changes})
         self.server.forget_calls()
 
     def put_alias(self, name: str = NAME) -> None:
-        """Create an alias as an operator does."""
+        """Create an alias record outside the kit, as an operator would."""
         alias = {"HostedZoneId": "Z2", "DNSName": "lb.example.net", "EvaluateTargetHealth": False}
         self._change("UPSERT", name, "A", AliasTarget=alias)
 
     def delete(self, name: str = NAME, kind: str = "A", ttl_s: int = 30) -> None:
-        """Delete a record as an operator does."""
-        values = [{"Value": each} for each in self.record(name, kind) or ()]
+        """Delete a record outside the kit, as an operator would."""
+        values = [{"Value": value} for value in self.record(name, kind) or ()]
         self._change("DELETE", name, kind, TTL=ttl_s, ResourceRecords=values)
 
     def close(self) -> None:
-        """Drop the connection."""
+        """Close the Route 53 client."""
         self._client.close()
 
     def operations(self) -> list[str]:
-        """The names of the calls since the scene was set, by which IAM knows them."""
+        """Return the IAM action names of the calls made since the call journal was last cleared."""
         return [_name(call.operation, self.id) for call in self.server.control.journal()]
 
     def rule_for(self, operation: str) -> str:
-        """The same in the words of fault rules."""
+        """Convert an IAM action name to the operation pattern that fault rules use."""
         path = f"/2013-04-01/hostedzone/{self.id}/rrset"
         return {
             "ChangeResourceRecordSets": f"route53:POST {path}/",
@@ -81,7 +81,7 @@ class Zone:
 
 @dataclass
 class Node(Acting):
-    """`name` in the reference cluster, which acts through `agent`."""
+    """The node `name` of the reference cluster, whose `route53` kit runs on `agent`'s event loop."""
 
     agent: Agent
     zone: Zone
@@ -90,12 +90,12 @@ class Node(Acting):
     cluster: str = "lab"
     tag: str = "dns"
     run: Run = no_command
-    aws: Aws | None = None  # None: the agent's
-    lines: list[str] = field(default_factory=list)  # what the kit has logged
+    aws: Aws | None = None  # Defaults to the agent's session.
+    lines: list[str] = field(default_factory=list)  # The kit's log lines.
 
     def kit(self, **changes: Any) -> Route53Kit:
-        """A kit for the zone and NAME, unless told otherwise."""
-        usual: dict[str, Any] = {"hosted_zone_id": self.zone.id, "name": NAME}
+        """Create a kit for the record `NAME` in the zone. `changes` overrides the default parameters."""
+        defaults: dict[str, Any] = {"hosted_zone_id": self.zone.id, "name": NAME}
         tools = Tools(
             tag=self.tag,
             node=self.name,
@@ -105,17 +105,17 @@ class Node(Acting):
             site=Site(cluster=self.cluster, nodes=ADDRESSES),
             log=self.lines.append,
         )
-        return Route53Kit(Route53Parameters(**(usual | changes)), tools)
+        return Route53Kit(Route53Parameters(**(defaults | changes)), tools)
 
     def restored(self, **changes: Any) -> Route53Kit:
-        """A kit that has restored it."""
+        """Create a kit, run its restore, and return the kit."""
         kit = self.kit(**changes)
         self.do(kit.restore())
         return kit
 
 
 def owner(node: str, serial: int, *, cluster: str = "lab", tag: str = "dns") -> str:
-    """The owner's TXT value."""
+    """Return the value of the TXT record that marks `node` as the owner."""
     return f'"kagemusha cluster={cluster} resource={tag} node={node} serial={serial}"'
 
 

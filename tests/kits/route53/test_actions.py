@@ -1,4 +1,4 @@
-"""What the route53 kit promises while Route 53 works."""
+"""Tests of the `route53` kit when Route 53 is healthy."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.kits.route53.harness import NAME, OWNER, Node, Zone, owner
 LIST, CHANGE, ASK = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
 
 
-def test_restore_leads_the_name_here_and_again_is_success(db_01: Node, zone: Zone) -> None:
-    """Again is a new claim: it makes every change fail that was made of an older reading."""
+def test_restore_points_record_at_node_and_increments_serial(db_01: Node, zone: Zone) -> None:
+    """Each restore increments the serial, which invalidates every change that is based on an older read."""
     for serial in (1, 2):
         db_01.restore()
         assert zone.record() == ["10.0.3.4"]
@@ -31,19 +31,17 @@ def test_restore_leads_the_name_here_and_again_is_success(db_01: Node, zone: Zon
         assert db_01.check().health is Health.OK
 
 
-def test_the_other_node_takes_record_and_owner_over_in_one_change(
-    db_01: Node, db_02: Node, zone: Zone
-) -> None:
+def test_takeover_updates_record_and_owner_in_one_change(db_01: Node, db_02: Node, zone: Zone) -> None:
     db_01.restore()
     zone.server.forget_calls()
     db_02.restore()
-    assert zone.operations() == [LIST, CHANGE, ASK, ASK, LIST]  # pending at first, then in sync
+    assert zone.operations() == [LIST, CHANGE, ASK, ASK, LIST]  # GetChange returns PENDING, then INSYNC.
     assert zone.record() == ["10.0.6.4"]
     assert zone.record(OWNER, "TXT") == [owner("db-02", 2)]
     assert db_02.check().health is Health.OK
 
 
-def test_remove_calls_nothing_and_leaves_the_record(db_01: Node, zone: Zone) -> None:
+def test_remove_makes_no_calls_and_leaves_record(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.server.forget_calls()
     for _ in range(2):
@@ -52,7 +50,7 @@ def test_remove_calls_nothing_and_leaves_the_record(db_01: Node, zone: Zone) -> 
     assert zone.record() == ["10.0.3.4"]
 
 
-def test_a_check_is_one_call(db_01: Node, zone: Zone) -> None:
+def test_quick_check_makes_one_call(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.server.forget_calls()
     for _ in range(2):
@@ -70,7 +68,7 @@ def test_a_check_is_one_call(db_01: Node, zone: Zone) -> None:
         (Zone.delete, "doesn't exist"),
     ],
 )
-def test_drift_is_seen_and_put_back(
+def test_record_drift_fails_check_and_is_recovered(
     db_01: Node, zone: Zone, change: Callable[[Zone], None], why: str
 ) -> None:
     db_01.restore()
@@ -82,10 +80,10 @@ def test_drift_is_seen_and_put_back(
     assert zone.record() == ["10.0.3.4"]
 
 
-def test_what_another_node_has_claimed_is_taken_back_by_no_recovery(
-    db_01: Node, db_02: Node, zone: Zone
-) -> None:
-    """Two nodes that both believe to own it don't take it from each other for ever: the first gives way."""
+def test_recover_does_not_reclaim_record_from_other_node(db_01: Node, db_02: Node, zone: Zone) -> None:
+    """If two nodes both consider themselves the owner, the earlier one yields, so the record does not
+    flap.
+    """
     db_01.restore()
     db_02.restore()
     check = db_01.check()
@@ -94,11 +92,11 @@ def test_what_another_node_has_claimed_is_taken_back_by_no_recovery(
         db_01.recover()
     assert not isinstance(caught.value, Unanswered)
     assert zone.record() == ["10.0.6.4"]
-    db_01.restore()  # a takeover is another matter
+    db_01.restore()  # Unlike a recovery, a takeover may claim the record.
     assert zone.record() == ["10.0.3.4"]
 
 
-def test_a_record_that_no_cluster_owns_is_left_alone_unless_adopted(db_01: Node, zone: Zone) -> None:
+def test_unowned_record_is_overwritten_only_with_adopt(db_01: Node, zone: Zone) -> None:
     zone.put("10.0.9.9", ttl_s=300)
     for _ in range(2):
         with pytest.raises(
@@ -113,9 +111,7 @@ def test_a_record_that_no_cluster_owns_is_left_alone_unless_adopted(db_01: Node,
 
 
 @pytest.mark.parametrize("other", [{"cluster": "other"}, {"tag": "dns-2"}])
-def test_another_owners_record_is_left_alone_though_adoption_was_allowed(
-    db_01: Node, other: dict[str, Any]
-) -> None:
+def test_adopt_does_not_overwrite_record_of_other_owner(db_01: Node, other: dict[str, Any]) -> None:
     replace(db_01, **other).restore()
     check = db_01.check()
     assert check.health is Health.FAILED
@@ -126,7 +122,7 @@ def test_another_owners_record_is_left_alone_though_adoption_was_allowed(
     assert replace(db_01, **other).check().health is Health.OK
 
 
-def test_words_that_a_later_version_adds_to_the_owner_are_read_over(db_01: Node, zone: Zone) -> None:
+def test_unknown_fields_in_owner_record_are_ignored(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.delete(OWNER, "TXT", ttl_s=60)
     zone.put(owner("db-02", 7)[:-1] + ' mood=good"', name=OWNER, kind="TXT")
@@ -135,14 +131,14 @@ def test_words_that_a_later_version_adds_to_the_owner_are_read_over(db_01: Node,
 
 
 @pytest.mark.parametrize("text", ['"v=spf1 -all"', '"kagemusha cluster=lab"'])
-def test_an_owner_that_cannot_be_read_is_another(db_01: Node, zone: Zone, text: str) -> None:
+def test_unparsable_owner_record_counts_as_other_owner(db_01: Node, zone: Zone, text: str) -> None:
     zone.put(text, name=OWNER, kind="TXT")
     with pytest.raises(KitError, match="belongs to another"):
         db_01.restore(adopt=True)
     assert zone.record(OWNER, "TXT") == [text]
 
 
-def test_an_alias_and_a_routing_policy_are_left_alone(db_01: Node, zone: Zone) -> None:
+def test_restore_rejects_alias_and_routing_policy_records(db_01: Node, zone: Zone) -> None:
     zone.put_alias()
     with pytest.raises(KitError, match="alias or has a routing policy"):
         db_01.restore(adopt=True)
@@ -151,7 +147,7 @@ def test_an_alias_and_a_routing_policy_are_left_alone(db_01: Node, zone: Zone) -
         db_01.restore(name="www.example.com", adopt=True)
 
 
-def test_an_owner_lost_is_a_failure_and_not_made_up(db_01: Node, zone: Zone) -> None:
+def test_deleted_owner_record_fails_check_and_is_not_recreated(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.delete(OWNER, "TXT", ttl_s=60)
     check = db_01.check()
@@ -161,7 +157,7 @@ def test_an_owner_lost_is_a_failure_and_not_made_up(db_01: Node, zone: Zone) -> 
         db_01.recover()
 
 
-def test_each_type_has_an_owner_of_its_own(db_01: Node, zone: Zone) -> None:
+def test_each_record_type_has_separate_owner_record(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     six = replace(db_01, tag="dns6")
     six.restore(record_type="AAAA", value="FD00:0::4")
@@ -170,14 +166,14 @@ def test_each_type_has_an_owner_of_its_own(db_01: Node, zone: Zone) -> None:
     assert six.check(record_type="AAAA", value="FD00:0::4").health is Health.OK
 
 
-def test_a_cname_leads_to_another_name(db_01: Node, zone: Zone) -> None:
+def test_restore_writes_normalized_cname(db_01: Node, zone: Zone) -> None:
     for _ in range(2):
         db_01.restore(record_type="CNAME", value="DB-01.example.net.")
         assert zone.record(kind="CNAME") == ["db-01.example.net"]
     assert db_01.check(record_type="CNAME", value="db-01.example.net").health is Health.OK
 
 
-def test_the_value_is_the_devices_own_address(db_01: Node, zone: Zone) -> None:
+def test_value_is_primary_global_address_of_device(db_01: Node, zone: Zone) -> None:
     addresses: list[dict[str, Any]] = [
         {"family": "inet6", "local": "fe80::1", "scope": "link"},
         {"family": "inet", "local": "10.0.3.50", "scope": "global", "secondary": True},
@@ -193,7 +189,7 @@ def test_the_value_is_the_devices_own_address(db_01: Node, zone: Zone) -> None:
     assert zone.record(kind="AAAA") == ["fd00::7"]
 
 
-def test_a_node_without_such_an_address_fails_and_says_what_to_write(db_01: Node, zone: Zone) -> None:
+def test_node_without_ipv6_address_fails_with_remedy(db_01: Node, zone: Zone) -> None:
     wish = "db-01's comm paths have no IPv6 address"
     with pytest.raises(KitError, match=f"{wish}: set `value` for db-01"):
         db_01.restore(record_type="AAAA")
@@ -202,7 +198,7 @@ def test_a_node_without_such_an_address_fails_and_says_what_to_write(db_01: Node
     assert zone.operations() == []
 
 
-def test_an_answer_that_cannot_be_read_is_not_taken_for_a_missing_address(db_01: Node) -> None:
+def test_malformed_response_is_not_reported_as_missing_address(db_01: Node) -> None:
     kit = db_01.kit()
 
     async def look_at_nothing() -> Reading:
@@ -217,16 +213,16 @@ def test_an_answer_that_cannot_be_read_is_not_taken_for_a_missing_address(db_01:
 @pytest.mark.parametrize(
     "name", ["example.com", "_a-b.example.com", "a.b-c.9.example.com", f"{'a' * 63}.com"]
 )
-def test_a_name_is_a_dns_name(name: str) -> None:
+def test_hostname_pattern_accepts_valid_names(name: str) -> None:
     assert re.fullmatch(HOSTNAME, name)
 
 
 @pytest.mark.parametrize("name", ["com", "a..com", ".com", "-a.example.com", f"{'a' * 64}.com", "a.com."])
-def test_what_is_no_dns_name_is_none(name: str) -> None:
+def test_hostname_pattern_rejects_invalid_names(name: str) -> None:
     assert not re.fullmatch(HOSTNAME, name)
 
 
-def test_the_owner_is_found_beyond_hundreds_of_other_names(db_01: Node, zone: Zone) -> None:
+def test_owner_record_is_found_past_hundreds_of_subdomains(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.put_many(f"{number:03}.{NAME}" for number in range(301))
     zone.server.forget_calls()
@@ -245,6 +241,6 @@ def test_the_owner_is_found_beyond_hundreds_of_other_names(db_01: Node, zone: Zo
         ({"value": "10.0.3.4", "device": "eth0"}, "device: write either"),
     ],
 )
-def test_what_cannot_be_is_refused(given: dict[str, Any], says: str) -> None:
+def test_invalid_parameters_are_rejected(given: dict[str, Any], says: str) -> None:
     with pytest.raises(BadParameter, match=says):
         Route53Parameters(hosted_zone_id="Z1", name=NAME, **given)

@@ -1,4 +1,4 @@
-"""What the route53 kit promises while Route 53 doesn't work: for each fault and action, one outcome."""
+"""Tests of the outcome of each `route53` kit action under each Route 53 fault."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def break_(zone: Zone, operation: str, fault: Mapping[str, object], left: int | 
         (CHANGE, CUT, 2),
         (CHANGE, LOST, 1),
         (CHANGE, SILENT, 1),
-        (CHANGE, LOST, None),  # each is applied, no reply ever comes
+        (CHANGE, LOST, None),  # The change is applied, but every response is lost.
         (ASK, THROTTLED, 3),
         (ASK, SILENT, 1),
     ],
 )
-def test_restore_succeeds_in_spite_of(
+def test_restore_succeeds_despite_transient_fault(
     db_01: Node, db_02: Node, zone: Zone, operation: str, fault: dict[str, object], left: int | None
 ) -> None:
     db_01.restore()
@@ -70,7 +70,7 @@ def test_restore_succeeds_in_spite_of(
         ("*", SILENT),
     ],
 )
-def test_nobody_can_tell_whether_restore_worked_after(
+def test_restore_raises_unanswered_on_persistent_fault(
     db_01: Node, zone: Zone, hasty: Agent, operation: str, fault: dict[str, object]
 ) -> None:
     break_(zone, operation, fault)
@@ -90,7 +90,7 @@ def test_nobody_can_tell_whether_restore_worked_after(
         (CHANGE, EXPIRED, "instance profile"),
     ],
 )
-def test_restore_fails_and_tells_the_operator_what_to_do_after(
+def test_restore_fails_with_remedy_on_denied_or_expired_request(
     db_01: Node, zone: Zone, operation: str, fault: dict[str, object], says: str
 ) -> None:
     break_(zone, operation, fault)
@@ -102,22 +102,20 @@ def test_restore_fails_and_tells_the_operator_what_to_do_after(
     assert zone.record() is None
 
 
-def test_a_change_whose_answer_was_lost_is_claimed_once_more_to_learn_when_it_is_in_sync(
-    db_01: Node, zone: Zone
-) -> None:
+def test_change_with_lost_response_is_repeated_to_track_sync(db_01: Node, zone: Zone) -> None:
     break_(zone, CHANGE, LOST, left=1)
     assert db_01.restored().details() == {"in_sync": True}
     assert zone.record(OWNER, "TXT") == [owner("db-01", 2)]
 
 
-def test_a_change_is_tried_three_times_and_no_more(db_01: Node, zone: Zone) -> None:
+def test_throttled_change_is_attempted_three_times(db_01: Node, zone: Zone) -> None:
     break_(zone, CHANGE, THROTTLED)
     with pytest.raises(Unanswered):
         db_01.restore()
     assert zone.operations().count(CHANGE) == 3
 
 
-def test_why_route_53_does_not_take_a_change_is_told(db_01: Node, zone: Zone) -> None:
+def test_restore_reports_reason_for_rejected_change(db_01: Node, zone: Zone) -> None:
     zone.put("db-09.example.net", kind="CNAME")
     with pytest.raises(KitError, match="conflicts with a CNAME") as caught:
         db_01.restore()
@@ -126,10 +124,10 @@ def test_why_route_53_does_not_take_a_change_is_told(db_01: Node, zone: Zone) ->
 
 
 @pytest.mark.parametrize("fault", [THROTTLED, DENIED, SILENT])
-def test_an_accepted_change_counts_though_nobody_tells_when_it_is_in_sync(
+def test_restore_succeeds_when_sync_status_is_unavailable(
     db_01: Node, zone: Zone, fault: dict[str, object]
 ) -> None:
-    """It can't be taken back, and no other node would be faster."""
+    """An accepted change cannot be withdrawn, and failing over would not make it propagate faster."""
     break_(zone, ASK, fault)
     assert db_01.restored(in_sync_within_ms=100).details() == {"in_sync": False}
     (line,) = db_01.lines
@@ -137,13 +135,13 @@ def test_an_accepted_change_counts_though_nobody_tells_when_it_is_in_sync(
     assert zone.record() == ["10.0.3.4"]
 
 
-def test_a_restore_may_be_told_not_to_wait(db_01: Node, zone: Zone) -> None:
+def test_zero_sync_timeout_skips_waiting_for_sync(db_01: Node, zone: Zone) -> None:
     assert db_01.restored(in_sync_within_ms=0).details() == {"in_sync": None}
     assert zone.operations() == [LIST, CHANGE, LIST]
 
 
 @pytest.mark.parametrize("fault", [THROTTLED, BROKEN, DENIED, EXPIRED, SILENT, CUT, LOST])
-def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
+def test_unanswered_check_is_unknown_and_not_retried(
     db_01: Node, zone: Zone, fault: dict[str, object]
 ) -> None:
     db_01.restore()
@@ -156,14 +154,14 @@ def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
         assert len(zone.operations()) == calls
 
 
-def test_a_zone_that_is_gone_is_a_failure(db_01: Node) -> None:
+def test_missing_hosted_zone_fails_check_and_restore(db_01: Node) -> None:
     assert db_01.check(hosted_zone_id="Z0").health is Health.FAILED
     with pytest.raises(KitError, match="NoSuchHostedZone") as caught:
         db_01.restore(hosted_zone_id="Z0")
     assert not isinstance(caught.value, Unanswered)
 
 
-def test_remove_does_not_care_for_any_fault(db_01: Node, zone: Zone) -> None:
+def test_remove_is_unaffected_by_aws_faults(db_01: Node, zone: Zone) -> None:
     for fault in (THROTTLED, SILENT, CUT, LOST):
         break_(zone, "*", fault)
         for _ in range(2):
@@ -171,7 +169,7 @@ def test_remove_does_not_care_for_any_fault(db_01: Node, zone: Zone) -> None:
     assert zone.operations() == []
 
 
-def test_a_restore_cut_short_is_finished_by_the_next(db_01: Node, zone: Zone) -> None:
+def test_next_restore_completes_cancelled_restore(db_01: Node, zone: Zone) -> None:
     async def cut_short() -> None:
         await asyncio.wait_for(db_01.kit().restore(), 0.1)
 
@@ -183,7 +181,7 @@ def test_a_restore_cut_short_is_finished_by_the_next(db_01: Node, zone: Zone) ->
         assert db_01.check().health is Health.OK
 
 
-def test_as_another_accounts_role_it_does_everything(db_01: Node, zone: Zone) -> None:
+def test_assumed_role_is_used_for_all_calls(db_01: Node, zone: Zone) -> None:
     role = f"arn:aws:iam::123456789012:role/{zone.id}"
     assert list(db_01.validate(role_arn=role)) == []
     db_01.restore(role_arn=role)
@@ -192,14 +190,14 @@ def test_as_another_accounts_role_it_does_everything(db_01: Node, zone: Zone) ->
     assert as_itself == {"sts:AssumeRole"}
 
 
-def test_nothing_is_found_where_all_is_well(db_01: Node, db_02: Node) -> None:
+def test_validate_accepts_healthy_setup(db_01: Node, db_02: Node) -> None:
     assert list(db_01.validate()) == []
     db_01.restore()
     for node in (db_01, db_02):
         assert list(node.validate()) == []
 
 
-def test_what_would_fail_is_found(db_01: Node, zone: Zone) -> None:
+def test_validate_reports_each_problem_that_would_fail_restore(db_01: Node, zone: Zone) -> None:
     zone.put("10.0.9.9")
     (finding,) = db_01.validate()
     assert finding.problem == (
@@ -222,13 +220,13 @@ def test_what_would_fail_is_found(db_01: Node, zone: Zone) -> None:
     assert finding.remedy.startswith("correct hosted_zone_id")
 
 
-def test_a_missing_permission_is_found(db_01: Node, zone: Zone) -> None:
+def test_validate_reports_missing_permission(db_01: Node, zone: Zone) -> None:
     break_(zone, LIST, DENIED)
     (finding,) = db_01.validate()
     assert finding.remedy == "give the node's role route53:ListResourceRecordSets"
 
 
-def test_the_permissions_are_exactly_what_is_called(db_01: Node, zone: Zone) -> None:
+def test_declared_permissions_match_calls_made(db_01: Node, zone: Zone) -> None:
     kit = db_01.restored()
     db_01.check()
     db_01.recover()
@@ -237,7 +235,7 @@ def test_the_permissions_are_exactly_what_is_called(db_01: Node, zone: Zone) -> 
     assert {f"route53:{operation}" for operation in zone.operations()} == allowed
 
 
-def test_only_this_record_and_its_owner_may_be_changed(db_01: Node, zone: Zone) -> None:
+def test_permissions_are_scoped_to_record_and_owner_record(db_01: Node, zone: Zone) -> None:
     kit = db_01.kit()
     change = kit.permissions(kit.parameters)[0]
     assert change.resources == (f"arn:{{partition}}:route53:::hostedzone/{zone.id}",)
@@ -246,7 +244,7 @@ def test_only_this_record_and_its_owner_may_be_changed(db_01: Node, zone: Zone) 
     assert allowed["route53:ChangeResourceRecordSetsActions"] == ("CREATE", "DELETE")
 
 
-def test_with_a_role_only_that_role_is_needed(db_01: Node) -> None:
+def test_role_arn_needs_only_assume_role_permission(db_01: Node) -> None:
     role = "arn:aws:iam::123456789012:role/dns"
     kit = db_01.kit(role_arn=role)
     (needed,) = kit.permissions(kit.parameters)

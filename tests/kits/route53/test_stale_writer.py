@@ -1,4 +1,4 @@
-"""Two nodes and one record: what was made of an older reading fails, however late it arrives."""
+"""Tests of the `route53` kit's compare-and-swap: a change based on a stale read fails whenever it arrives."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ LIST, CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets"
 
 @pytest.fixture
 def old_owner(aws_server: AwsServer, agents: Callable[[int], Agent], zone: Zone) -> Node:
-    """db-01 with an agent of its own, soon out of patience, and authority for one more call."""
+    """Return db-01 with a separate agent, a short read timeout, and authority for only one more call."""
     return Node(agents(400), zone, "db-01", authority=Brief(CALL))
 
 
 def hold_one_change(zone: Zone, node: Node) -> None:
-    """Let the node's next change be held on its way; its try after that is without authority."""
+    """Run a restore whose change is delayed in transit, and whose retry fails because the authority has
+    expired.
+    """
     zone.server.control.set_faults(Rule(operation=zone.rule_for(CHANGE), fault="late", left=1))
     with pytest.raises(Unanswered, match="NoAuthority"):
         node.restore()
 
 
 def land_it(zone: Zone, node: Node) -> None:
-    """Let the change that was held arrive."""
+    """Deliver the delayed change and wait for the node's calls to finish."""
     zone.server.control.release_late()
     node.do(node.agent.until_idle())
 
 
 @pytest.mark.parametrize("action", [Node.restore, Node.recover])
-def test_without_authority_nothing_is_changed(
+def test_action_without_authority_changes_nothing(
     db_01: Node, zone: Zone, action: Callable[[Node], None]
 ) -> None:
     node = replace(db_01, authority=Brief(0))
@@ -49,7 +51,7 @@ def test_without_authority_nothing_is_changed(
     assert zone.record() is None
 
 
-def test_a_throttled_change_is_not_tried_again_without_authority(db_01: Node, zone: Zone) -> None:
+def test_throttled_change_is_not_retried_without_authority(db_01: Node, zone: Zone) -> None:
     rule = Rule(operation=zone.rule_for(CHANGE), fault="error", status=400, code="Throttling", left=1)
     zone.server.control.set_faults(rule)
     with pytest.raises(Unanswered, match="NoAuthority"):
@@ -63,10 +65,10 @@ def test_a_check_needs_no_authority(db_01: Node) -> None:
 
 
 @pytest.mark.parametrize("before", [None, "db-01", "db-02"])
-def test_a_former_owners_change_that_lands_late_changes_nothing(
+def test_delayed_write_of_former_owner_has_no_effect(
     old_owner: Node, db_01: Node, db_02: Node, zone: Zone, before: str | None
 ) -> None:
-    """Whoever owned the record when it was read; also where the new owner had it all along."""
+    """This holds for any owner at the time of the read, including the new owner itself."""
     assert not Route53Kit.reasserts
     for node in (db_01, db_02):
         if node.name == before:
@@ -82,10 +84,10 @@ def test_a_former_owners_change_that_lands_late_changes_nothing(
     assert db_02.check().why == ""
 
 
-def test_a_late_change_fails_though_the_record_looks_again_as_it_was_read(
+def test_delayed_write_fails_after_ownership_returns_to_same_node(
     old_owner: Node, db_01: Node, db_02: Node, zone: Zone
 ) -> None:
-    """db-02 had it, db-01 wanted it; since then db-01 has had it, and db-02 has it again."""
+    """Ownership moves from db-02 to db-01 and back while the change is delayed (the ABA problem)."""
     db_02.restore()
     try:
         hold_one_change(zone, old_owner)
@@ -97,10 +99,10 @@ def test_a_late_change_fails_though_the_record_looks_again_as_it_was_read(
     assert zone.record(OWNER, "TXT") == [owner("db-02", 3)]
 
 
-def test_a_change_that_comes_between_reading_and_writing_is_seen_and_taken_over(
+def test_restore_retries_after_write_between_its_read_and_write(
     old_owner: Node, db_02: Node, zone: Zone
 ) -> None:
-    """The old owner's change lands after the new one has read: that one's first claim fails."""
+    """The former owner's change arrives after the new owner's read, so the new owner's first write fails."""
     hold_one_change(zone, old_owner)
     zone.server.forget_calls()
     kit = db_02.kit()
@@ -120,10 +122,8 @@ def test_a_change_that_comes_between_reading_and_writing_is_seen_and_taken_over(
     assert zone.operations().count(CHANGE) == 2
 
 
-def test_a_reading_that_is_out_of_date_costs_a_try_and_nothing_else(
-    db_01: Node, db_02: Node, zone: Zone
-) -> None:
-    """Also when the next one is out of date as well: a refusal is no reason to believe it."""
+def test_stale_reads_only_cause_retries(db_01: Node, db_02: Node, zone: Zone) -> None:
+    """The read after a rejected change may also be stale, so the kit must not trust it either."""
     db_01.restore()
     kit = db_02.kit()
     look = kit._look
@@ -140,7 +140,7 @@ def test_a_reading_that_is_out_of_date_costs_a_try_and_nothing_else(
     assert zone.record(OWNER, "TXT") == [owner("db-02", 3)]
 
 
-def test_what_another_owner_writes_meanwhile_is_left_alone(db_01: Node, zone: Zone) -> None:
+def test_concurrently_created_foreign_record_is_not_overwritten(db_01: Node, zone: Zone) -> None:
     kit = db_01.kit()
     look = kit._look
 
@@ -157,7 +157,7 @@ def test_what_another_owner_writes_meanwhile_is_left_alone(db_01: Node, zone: Zo
     assert zone.record() == ["10.0.9.9"]
 
 
-def test_what_an_operator_changes_while_restore_waits_is_told(db_01: Node, zone: Zone) -> None:
+def test_restore_reports_record_changed_while_waiting_for_sync(db_01: Node, zone: Zone) -> None:
     kit = db_01.kit()
     wait = kit._wait_for_sync
 
@@ -168,5 +168,5 @@ def test_what_an_operator_changes_while_restore_waits_is_told(db_01: Node, zone:
     kit._wait_for_sync = wait_and_lose  # type: ignore[method-assign]
     with pytest.raises(Unanswered, match=r"leads to 10\.0\.9\.9; it may have been changed again"):
         db_01.do(kit.restore())
-    db_01.restore()  # as the agent tries again: no other node would fare better
+    db_01.restore()  # The agent retries locally, because a failover would not help.
     assert zone.record() == ["10.0.3.4"]

@@ -12,18 +12,20 @@ from tests.kits.target_group.harness import PORT, Node
 
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine's remove deregisters in the end."""
+    """Raise the kit's remove timeout, so that deregistration completes on a busy test host."""
     monkeypatch.setattr(kit, "REMOVE_LIMIT_S", 30.0)
 
 
 @pytest.fixture
 def groups(aws_server: AwsServer, world: World) -> tuple[str, ...]:
-    """Two target groups of instances, behind a load balancer in both nodes' zones."""
+    """Create two instance target groups behind a load balancer in both nodes' zones, and return their
+    ARNs.
+    """
     with closing(aws_server.elbv2()) as client:
         balancer = client.create_load_balancer(
             Name="groupware", Type="network", Subnets=[world.subnets["app-a"], world.subnets["app-c"]]
         )["LoadBalancers"][0]["LoadBalancerArn"]
-        made = []
+        arns = []
         for number, name in enumerate(("web", "api")):
             group = client.create_target_group(
                 Name=name, Protocol="TCP", Port=PORT, VpcId=world.vpc_id, TargetType="instance"
@@ -34,18 +36,16 @@ def groups(aws_server: AwsServer, world: World) -> tuple[str, ...]:
                 Port=PORT + number,
                 DefaultActions=[{"Type": "forward", "TargetGroupArn": group}],
             )
-            made.append(group)
+            arns.append(group)
     aws_server.forget_calls()
-    return tuple(made)
+    return tuple(arns)
 
 
 @pytest.fixture
 def db_01(agent: Agent, world: World, groups: tuple[str, ...]) -> Node:
-    """One node."""
     return Node(agent, world, groups, "db-01")
 
 
 @pytest.fixture
 def db_02(agent: Agent, world: World, groups: tuple[str, ...]) -> Node:
-    """The other."""
     return Node(agent, world, groups, "db-02")

@@ -1,4 +1,4 @@
-"""A target-group kit on one node of the reference cluster, driven from plain tests."""
+"""Harness that runs the `target-group` kit synchronously on one node of the reference cluster."""
 
 from __future__ import annotations
 
@@ -17,21 +17,25 @@ ELB = "elasticloadbalancing"
 
 
 class Placed:
-    """The agent's AWS as one node has it: with an identity of its own, or none."""
+    """A wrapper for the agent's AWS session that reports one node's identity, or an injected metadata
+    error.
+    """
 
     def __init__(self, agent: Agent, machine: Machine | AwsError) -> None:
         self.machine, self.ec2, self.call = machine, agent.aws.ec2, agent.aws.call
         self.refresh_identity = self.identity
 
     async def identity(self) -> Machine:
-        """What IMDS says."""
+        """Return the node's instance identity, or raise the injected error."""
         if isinstance(self.machine, AwsError):
             raise self.machine
         return self.machine
 
 
 class Node(Acting):
-    """`name` in the reference cluster, which acts through `agent`."""
+    """The node `name` of the reference cluster, whose `target-group` kit uses `agent`'s loop and AWS
+    session.
+    """
 
     def __init__(
         self, agent: Agent, world: World, groups: Sequence[str], name: str, authority: Authority = ALWAYS
@@ -50,19 +54,21 @@ class Node(Acting):
         self._tools = Tools("targets", name, no_command, self.aws, authority, log=self.lines.append)
 
     def kit(self, **changes: Any) -> TargetGroupKit:
-        """A kit for all groups and instances, unless told otherwise."""
-        usual: dict[str, Any] = {"target_groups": self.groups, "port": PORT, "instances": self.instances}
-        return TargetGroupKit(TargetGroupParameters(**(usual | changes)), self._tools)
+        """Create a kit for all target groups and instances. `changes` overrides the default parameters."""
+        defaults: dict[str, Any] = {"target_groups": self.groups, "port": PORT, "instances": self.instances}
+        return TargetGroupKit(TargetGroupParameters(**(defaults | changes)), self._tools)
 
 
 def registered(server: AwsServer, groups: Sequence[str]) -> list[list[str]]:
-    """The targets of each group."""
+    """Return the ids of the targets in each group."""
     with closing(server.elbv2()) as client:
-        answers = [client.describe_target_health(TargetGroupArn=group) for group in groups]
-    return [[each["Target"]["Id"] for each in answer["TargetHealthDescriptions"]] for answer in answers]
+        responses = [client.describe_target_health(TargetGroupArn=group) for group in groups]
+    return [
+        [entry["Target"]["Id"] for entry in response["TargetHealthDescriptions"]] for response in responses
+    ]
 
 
 def register(server: AwsServer, group: str, target: str, port: int = PORT) -> None:
-    """As somebody else would."""
+    """Register a target outside the kit, as an operator would."""
     with closing(server.elbv2()) as client:
         client.register_targets(TargetGroupArn=group, Targets=[{"Id": target, "Port": port}])

@@ -1,4 +1,4 @@
-"""What the target-group kit promises while AWS works."""
+"""Tests of the `target-group` kit when AWS is healthy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kits.target_group.harness import PORT, Node, register, registered
 from tests.kits.target_group.operations import DEREGISTER, DESCRIBE, NO_GROUP, REGISTER, operations
 
 
-def test_restore_registers_this_node_and_again_is_success(db_01: Node, aws_server: AwsServer) -> None:
+def test_restore_registers_node_and_is_idempotent(db_01: Node, aws_server: AwsServer) -> None:
     assert db_01.check().health is Health.FAILED
     for _ in range(2):
         db_01.restore()
@@ -27,7 +27,7 @@ def test_restore_registers_this_node_and_again_is_success(db_01: Node, aws_serve
         assert db_01.check().health is Health.OK
 
 
-def test_a_takeover_leaves_the_new_owner_alone(db_01: Node, db_02: Node, aws_server: AwsServer) -> None:
+def test_takeover_leaves_only_new_owner_registered(db_01: Node, db_02: Node, aws_server: AwsServer) -> None:
     db_01.restore()
     db_02.restore()
     assert registered(aws_server, db_01.groups) == [[db_02.instance]] * 2
@@ -35,7 +35,7 @@ def test_a_takeover_leaves_the_new_owner_alone(db_01: Node, db_02: Node, aws_ser
     assert db_01.check().health is Health.FAILED
 
 
-def test_a_foreign_target_is_left_alone(
+def test_foreign_target_stays_registered(
     db_01: Node, db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
     with closing(aws_server.ec2()) as client:
@@ -47,7 +47,7 @@ def test_a_foreign_target_is_left_alone(
     assert registered(aws_server, db_01.groups) == [[foreign], []]
 
 
-def test_remove_deregisters_this_node_and_again_is_success(
+def test_remove_deregisters_only_local_node_and_is_idempotent(
     db_01: Node, db_02: Node, aws_server: AwsServer
 ) -> None:
     db_01.restore()
@@ -55,12 +55,12 @@ def test_remove_deregisters_this_node_and_again_is_success(
         db_01.remove()
         assert registered(aws_server, db_01.groups) == [[], []]
     db_02.restore()
-    db_01.remove()  # once more, late: the other's target isn't its affair
+    db_01.remove()  # A late remove must not deregister the new owner.
     assert registered(aws_server, db_01.groups) == [[db_02.instance]] * 2
     assert db_01.lines == []
 
 
-def test_remove_calls_nothing_where_it_is_not_to_deregister(db_01: Node, aws_server: AwsServer) -> None:
+def test_remove_makes_no_calls_when_deregistration_is_disabled(db_01: Node, aws_server: AwsServer) -> None:
     db_01.restore()
     aws_server.forget_calls()
     db_01.remove(deregister_on_remove=False)
@@ -68,7 +68,7 @@ def test_remove_calls_nothing_where_it_is_not_to_deregister(db_01: Node, aws_ser
     assert registered(aws_server, db_01.groups) == [[db_01.instance]] * 2
 
 
-def test_recover_takes_back_what_was_changed_and_deregisters_nothing_of_its_own(
+def test_recover_reverts_external_changes_and_keeps_own_target(
     db_01: Node, db_02: Node, aws_server: AwsServer
 ) -> None:
     db_01.restore()
@@ -87,14 +87,14 @@ def test_recover_takes_back_what_was_changed_and_deregisters_nothing_of_its_own(
 
 @pytest.mark.usefixtures("at_once")
 def test_the_node_is_registered_before_others_are_deregistered(db_01: Node, aws_server: AwsServer) -> None:
-    for action in (db_01.restore, db_01.reassert):  # to reassert is to write first, too
+    for action in (db_01.restore, db_01.reassert):  # Reassert also writes first.
         aws_server.forget_calls()
         action(target_groups=db_01.groups[:1])
         assert operations(aws_server) == [REGISTER, DEREGISTER, DESCRIBE]
     assert TargetGroupKit.reasserts
 
 
-def test_a_check_is_one_call_for_each_group(db_01: Node, aws_server: AwsServer) -> None:
+def test_check_makes_one_call_per_group(db_01: Node, aws_server: AwsServer) -> None:
     db_01.restore()
     aws_server.forget_calls()
     assert db_01.check().health is Health.OK
@@ -102,7 +102,7 @@ def test_a_check_is_one_call_for_each_group(db_01: Node, aws_server: AwsServer) 
     assert TargetGroupKit.default_check_interval_ms == 30_000
 
 
-def test_a_group_that_fails_is_named_and_the_others_are_changed(db_01: Node, aws_server: AwsServer) -> None:
+def test_restore_names_failing_group_and_updates_others(db_01: Node, aws_server: AwsServer) -> None:
     groups = (NO_GROUP, *db_01.groups)
     with pytest.raises(
         KitError, match="targets: restore: none: RegisterTargets: TargetGroupNotFound"
@@ -116,8 +116,8 @@ def test_a_group_that_fails_is_named_and_the_others_are_changed(db_01: Node, aws
     assert check.why.startswith("none: DescribeTargetHealth: TargetGroupNotFound")
 
 
-def test_addresses_are_targets_too(db_01: Node, aws_server: AwsServer) -> None:
-    """This machine has the loopback address: so that is this node's."""
+def test_restore_registers_ip_address_target(db_01: Node, aws_server: AwsServer) -> None:
+    """The kit treats the loopback address as this node's target, because the test host has that address."""
     addresses = (ip_address("192.0.2.7"), ip_address("127.0.0.1"))
     register(aws_server, db_01.groups[0], "192.0.2.7")
     for _ in range(2):
@@ -135,7 +135,7 @@ def test_addresses_are_targets_too(db_01: Node, aws_server: AwsServer) -> None:
     ],
     ids=["instances", "addresses", "two of them"],
 )
-def test_a_node_that_does_not_know_its_target_changes_nothing(
+def test_missing_or_ambiguous_local_target_fails_without_calls(
     db_01: Node, aws_server: AwsServer, changes: dict[str, Any]
 ) -> None:
     with pytest.raises(KitError, match=r"among the instances|this node has"):
@@ -147,7 +147,7 @@ def test_a_node_that_does_not_know_its_target_changes_nothing(
     assert operations(aws_server) == []
 
 
-def test_without_metadata_nobody_can_tell_and_nothing_is_called(db_01: Node, aws_server: AwsServer) -> None:
+def test_metadata_outage_is_inconclusive_and_makes_no_calls(db_01: Node, aws_server: AwsServer) -> None:
     db_01.aws.machine = AwsError(
         AwsFault.NETWORK, "instance metadata", "URLError", text="away", step="enable IMDSv2"
     )
@@ -160,7 +160,7 @@ def test_without_metadata_nobody_can_tell_and_nothing_is_called(db_01: Node, aws
     assert operations(aws_server) == []
 
 
-def test_its_permissions_are_just_what_it_calls(db_01: Node, aws_server: AwsServer) -> None:
+def test_declared_permissions_match_calls_made(db_01: Node, aws_server: AwsServer) -> None:
     db_01.validate()
     db_01.restore()
     db_01.check()
@@ -186,7 +186,7 @@ def test_its_permissions_are_just_what_it_calls(db_01: Node, aws_server: AwsServ
         ),
     ],
 )
-def test_what_is_named_twice_or_not_at_all_is_refused(changes: dict[str, Any], complaint: str) -> None:
+def test_missing_or_duplicate_parameters_are_rejected(changes: dict[str, Any], complaint: str) -> None:
     usual: dict[str, Any] = {
         "target_groups": (NO_GROUP,),
         "port": PORT,

@@ -1,4 +1,4 @@
-"""What the target-group kit promises while AWS doesn't work: for each fault and action, one outcome."""
+"""Tests of the outcome of each `target-group` kit action under each AWS fault."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ def broken(operation: str, left: int | None = None) -> Rule:
         throttled(DESCRIBE, left=2),
         broken(REGISTER, left=1),
         Rule(operation=REGISTER, fault="drop-before", left=2),
-        Rule(operation=REGISTER, fault="drop-after"),  # each is applied, no reply ever comes
+        Rule(operation=REGISTER, fault="drop-after"),  # The change is applied, but the response is lost.
         Rule(operation=DEREGISTER, fault="drop-after"),
         Rule(operation="*Targets", fault="drop-after"),
         Rule(operation=REGISTER, fault="hang", left=1),
     ],
     ids=name_of,
 )
-def test_restore_succeeds_in_spite_of(db_01: Node, db_02: Node, aws_server: AwsServer, rule: Rule) -> None:
+def test_restore_succeeds_despite_transient_fault(
+    db_01: Node, db_02: Node, aws_server: AwsServer, rule: Rule
+) -> None:
     db_01.restore()
     aws_server.control.set_faults(rule)
     db_02.restore()
@@ -63,12 +65,12 @@ def test_restore_succeeds_in_spite_of(db_01: Node, db_02: Node, aws_server: AwsS
     ],
     ids=name_of,
 )
-def test_nobody_can_tell_whether_restore_worked_after(
+def test_restore_is_inconclusive_on_persistent_fault(
     db_01: Node, db_02: Node, aws_server: AwsServer, rule: Rule
 ) -> None:
     db_01.restore()
     aws_server.control.set_faults(rule)
-    unseen = rule.operation == DESCRIBE  # the changes were accepted; only reading back fails
+    unseen = rule.operation == DESCRIBE  # The writes are accepted, and only the read-back fails.
     with pytest.raises(WorksInPart if unseen else Unanswered, match=r"targets: restore: web: .*; api: "):
         db_02.restore()
     aws_server.control.set_faults()
@@ -87,7 +89,7 @@ def test_restore_fails_and_names_the_missing_permission(
     assert not isinstance(caught.value, Unanswered)
 
 
-def test_a_node_that_can_not_be_registered_takes_the_others_out_of_nothing(
+def test_failed_registration_does_not_deregister_other_nodes(
     db_01: Node, db_02: Node, aws_server: AwsServer
 ) -> None:
     db_01.restore()
@@ -97,7 +99,7 @@ def test_a_node_that_can_not_be_registered_takes_the_others_out_of_nothing(
     assert registered(aws_server, db_01.groups) == [[db_01.instance]] * 2
 
 
-def test_one_throttled_group_keeps_no_other_from_being_changed(db_01: Node, aws_server: AwsServer) -> None:
+def test_throttled_group_does_not_block_other_groups(db_01: Node, aws_server: AwsServer) -> None:
     rule = throttled(REGISTER)
     rule.body = "targetgroup%2Fweb"
     aws_server.control.set_faults(rule)
@@ -119,9 +121,7 @@ def test_one_throttled_group_keeps_no_other_from_being_changed(db_01: Node, aws_
     ],
     ids=name_of,
 )
-def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
-    db_01: Node, aws_server: AwsServer, rule: Rule
-) -> None:
+def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
     check = db_01.check()
     assert check.health is Health.UNKNOWN
@@ -141,20 +141,18 @@ def test_a_check_that_is_not_answered_is_unknown_and_asks_once(
     ],
     ids=name_of,
 )
-def test_remove_succeeds_whatever_aws_does_and_says_so(
-    db_01: Node, aws_server: AwsServer, rule: Rule
-) -> None:
+def test_remove_succeeds_and_logs_any_aws_fault(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
     db_01.remove()
     assert db_01.lines
     assert all(line.startswith("may stay registered until another node takes over: ") for line in db_01.lines)
-    assert len(aws_server.control.journal(DEREGISTER)) == len(db_01.groups)  # each tried, and once
+    assert len(aws_server.control.journal(DEREGISTER)) == len(db_01.groups)  # One attempt per group.
 
 
-def test_remove_waits_for_its_own_limit_and_not_for_aws(
+def test_remove_returns_after_own_timeout_when_aws_hangs(
     db_01: Node, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kit, "REMOVE_LIMIT_S", 0.05)  # a call may take twenty times that
+    monkeypatch.setattr(kit, "REMOVE_LIMIT_S", 0.05)  # Much shorter than the AWS read timeout.
     aws_server.control.set_faults(Rule(fault="hang"))
     db_01.remove()
     assert db_01.lines == ["may stay registered until another node takes over: no answer within 0.05 s"]

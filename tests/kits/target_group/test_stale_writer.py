@@ -1,4 +1,6 @@
-"""A node whose authority is over registers nothing; what it sent before that is won back."""
+"""Tests that a node whose authority has expired registers nothing, and that its delayed writes are
+overridden.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("action", [Node.restore, Node.recover, Node.reassert])
-def test_a_node_without_authority_calls_nothing_and_tells_that_it_does_not_know(
+def test_action_without_authority_raises_unanswered_and_sends_nothing(
     agent: Agent,
     aws_server: AwsServer,
     world: World,
@@ -30,7 +32,7 @@ def test_a_node_without_authority_calls_nothing_and_tells_that_it_does_not_know(
     assert operations(aws_server) == []
 
 
-def test_a_node_without_authority_is_removed_without_a_call(
+def test_remove_without_authority_succeeds_without_calls(
     agent: Agent, aws_server: AwsServer, world: World, groups: tuple[str, ...]
 ) -> None:
     node = Node(agent, world, groups, "db-01", Brief(0))
@@ -39,10 +41,10 @@ def test_a_node_without_authority_is_removed_without_a_call(
     assert len(node.lines) == len(groups)
 
 
-def test_authority_is_asked_before_each_change(
+def test_authority_is_checked_before_each_change(
     agent: Agent, aws_server: AwsServer, world: World, groups: tuple[str, ...]
 ) -> None:
-    """Here it lasts for the registration, and not for the deregistration after it."""
+    """The authority lasts for the registration, but not for the following deregistration."""
     node = Node(agent, world, groups[:1], "db-02", Brief(CALL))
     with pytest.raises(Unanswered, match="DeregisterTargets: NoAuthority"):
         node.restore()
@@ -54,15 +56,16 @@ def test_a_check_needs_no_authority(agent: Agent, world: World, groups: tuple[st
     assert Node(agent, world, groups, "db-01", Brief(0)).check().health is Health.OK
 
 
-def test_a_former_owners_changes_that_land_late_are_won_back(
+def test_reassert_overrides_delayed_write_of_former_owner(
     agents: Callable[[int], Agent], db_02: Node, aws_server: AwsServer, world: World, groups: tuple[str, ...]
 ) -> None:
-    """db-01's registration is held on its way; db-02 takes over; then it lands."""
+    """A registration by db-01 is delayed in transit, and arrives after db-02 has taken over."""
     old_agent = agents(400)
     db_01 = Node(old_agent, world, groups[:1], "db-01", Brief(CALL))
     aws_server.control.set_faults(Rule(operation=REGISTER, fault="late", left=1))
     try:
-        with pytest.raises(Unanswered, match="NoAuthority"):  # the next call, for the first hasn't ended
+        # The retry fails while the first attempt is pending.
+        with pytest.raises(Unanswered, match="NoAuthority"):
             db_01.restore()
         db_02.restore()
         assert registered(aws_server, groups) == [[db_02.instance]] * 2
@@ -77,10 +80,8 @@ def test_a_former_owners_changes_that_land_late_are_won_back(
     assert db_02.check().health is Health.OK
 
 
-def test_a_late_deregistration_at_remove_is_won_back_by_the_same_node(
-    db_01: Node, aws_server: AwsServer
-) -> None:
-    """The remove has given it up; the service comes back to the node; then it lands."""
+def test_reassert_overrides_own_delayed_deregistration(db_01: Node, aws_server: AwsServer) -> None:
+    """A deregistration that remove has abandoned arrives after the service has returned to the node."""
     db_01.restore()
     aws_server.control.set_faults(Rule(operation=DEREGISTER, fault="late", left=2))
     try:

@@ -1,4 +1,6 @@
-"""What each state of a target means: over a scripted AWS, for moto finds every target healthy."""
+"""Tests of how the kit interprets each target state. AWS is scripted, because moto reports every target
+healthy.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ def target(name: str, state: str, reason: str = "", *, port: int = PORT, text: s
 
 
 class Elb:
-    """An AWS with one target group, whose targets are as told; what changes it is kept in `changes`."""
+    """A fake AWS with one target group that has fixed targets. It records mutating calls in `changes`."""
 
     def __init__(self, *targets: Described) -> None:
         self.targets, self.changes = targets, list[tuple[str, Any]]()
@@ -61,7 +63,7 @@ def check(*targets: Described) -> Check:
         ("initial", "Elb.RegistrationInProgress", Health.OK),
         ("initial", "Elb.InitialHealthChecking", Health.OK),
         ("unavailable", "Target.HealthCheckDisabled", Health.OK),
-        # The load balancer's opinion is an alarm, and moves nothing.
+        # A target that the load balancer considers unhealthy raises an alarm, but causes no failover.
         ("unhealthy", "Target.Timeout", Health.UNKNOWN),
         ("unhealthy", "Target.FailedHealthChecks", Health.UNKNOWN),
         ("unhealthy", "Target.ResponseCodeMismatch", Health.UNKNOWN),
@@ -71,20 +73,18 @@ def check(*targets: Described) -> Check:
         ("unused", "Target.InvalidState", Health.UNKNOWN),
         ("unused", "Target.IpUnusable", Health.UNKNOWN),
         ("a state of years to come", "", Health.UNKNOWN),
-        # Not registered: somebody has taken it out.
+        # The target has been deregistered outside the kit.
         ("unused", "Target.NotRegistered", Health.FAILED),
         ("draining", "Target.DeregistrationInProgress", Health.FAILED),
     ],
 )
-def test_only_a_target_that_is_not_registered_fails_the_check(
-    state: str, reason: str, health: Health
-) -> None:
+def test_check_fails_only_for_unregistered_target(state: str, reason: str, health: Health) -> None:
     answer = check(target(OWN, state, reason))
     assert answer.health is health
     assert (answer.why == "") is (health is Health.OK)
 
 
-def test_what_the_load_balancer_says_is_told() -> None:
+def test_check_includes_health_reason_from_load_balancer() -> None:
     why = check(target(OWN, "unhealthy", "Target.Timeout", text="Request timed out")).why
     assert why == f"none: the load balancer finds {OWN} unhealthy: Target.Timeout, Request timed out"
 
@@ -96,20 +96,21 @@ def test_what_the_load_balancer_says_is_told() -> None:
         ("unused", "Target.NotRegistered", Health.OK),
         ("healthy", "", Health.FAILED),
         ("initial", "Elb.RegistrationInProgress", Health.FAILED),
-        ("unhealthy", "Target.Timeout", Health.FAILED),  # with no healthy one beside it, it gets connections
+        # The load balancer fails open when no target is healthy.
+        ("unhealthy", "Target.Timeout", Health.FAILED),
     ],
 )
 def test_another_nodes_target_must_be_gone_or_draining(state: str, reason: str, health: Health) -> None:
     assert check(target(OWN, "healthy"), target(OTHER, state, reason)).health is health
 
 
-def test_the_same_instances_on_another_port_are_another_services() -> None:
+def test_check_ignores_targets_on_other_port() -> None:
     aside = target(OTHER, "healthy", port=8_443)
     assert check(target(OWN, "healthy"), aside).health is Health.OK
     assert check(target(OWN, "healthy", port=8_443)).health is Health.FAILED
 
 
-def test_changes_name_the_port() -> None:
+def test_register_and_deregister_include_port() -> None:
     elb = Elb(target(OWN, "initial", "Elb.RegistrationInProgress"))
     asyncio.run(elb.kit().restore())
     assert elb.changes == [
@@ -118,13 +119,13 @@ def test_changes_name_the_port() -> None:
     ]
 
 
-def test_an_instance_that_is_terminated_needs_no_deregistration() -> None:
+def test_restore_tolerates_deregistering_terminated_instance() -> None:
     elb = Elb(target(OWN, "healthy"))
     elb.refuse["deregister_targets"] = "InvalidTarget"
     asyncio.run(elb.kit().restore())
 
 
-def test_an_instance_that_can_not_be_registered_is_a_failure() -> None:
+def test_restore_fails_when_registration_is_rejected() -> None:
     elb = Elb(target(OTHER, "healthy"))
     elb.refuse["register_targets"] = "InvalidTarget"
     with pytest.raises(KitError, match="none: register_targets: InvalidTarget"):
@@ -132,6 +133,6 @@ def test_an_instance_that_can_not_be_registered_is_a_failure() -> None:
     assert [operation for operation, _ in elb.changes] == ["register_targets"]
 
 
-def test_an_ipv6_target_is_known_however_it_is_spelt() -> None:
+def test_read_targets_normalizes_ipv6_address() -> None:
     answer = {"TargetHealthDescriptions": [target("FD00:0:0:0::4", "healthy")]}
     assert list(read_targets(answer, PORT)) == ["fd00::4"]

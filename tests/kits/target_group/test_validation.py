@@ -1,4 +1,4 @@
-"""What `kage check` finds about target groups before it matters."""
+"""Tests of the problems that the `target-group` kit's validation reports to `kage check`."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def make_group(server: AwsServer, vpc: str, kind: str = "instance") -> str:
     return made["TargetGroups"][0]["TargetGroupArn"]
 
 
-def test_nothing_is_found_where_all_is_well(db_01: Node, db_02: Node) -> None:
+def test_validate_accepts_healthy_setup(db_01: Node, db_02: Node) -> None:
     assert list(db_01.validate()) == []
     assert list(db_02.validate()) == []
 
 
-def test_a_missing_group_and_a_missing_instance_are_found(db_01: Node) -> None:
+def test_validate_reports_missing_group_and_instance(db_01: Node) -> None:
     missing = "i-0123456789abcdef0"
     findings = db_01.validate(target_groups=(NO_GROUP, *db_01.groups), instances=(*db_01.instances, missing))
     assert [each.problem for each in findings] == [
@@ -40,8 +40,8 @@ def test_a_missing_group_and_a_missing_instance_are_found(db_01: Node) -> None:
     ]
 
 
-def test_an_instance_that_was_terminated_long_ago_is_found() -> None:
-    """EC2 answers with an empty list for it, not with an error."""
+def test_validate_reports_long_terminated_instance() -> None:
+    """EC2 returns an empty list for such an instance, not an error."""
 
     async def ec2(_operation: str, **_parameters: Any) -> dict[str, Any]:
         return {"Reservations": []}
@@ -51,17 +51,17 @@ def test_an_instance_that_was_terminated_long_ago_is_found() -> None:
     assert finding.problem == "i-0a doesn't exist in this region"
 
 
-def test_a_group_that_no_load_balancer_uses_is_found(
+def test_validate_reports_group_without_load_balancer(
     db_01: Node, aws_server: AwsServer, world: World
 ) -> None:
     (finding,) = db_01.validate(target_groups=(make_group(aws_server, world.vpc_id),))
     assert (finding.problem, finding.remedy) == ("no load balancer uses alone", "forward a listener to it")
 
 
-def test_a_load_balancer_that_does_not_reach_this_zone_is_found(
+def test_validate_reports_load_balancer_not_enabled_in_zone(
     db_01: Node, db_02: Node, aws_server: AwsServer, world: World
 ) -> None:
-    """A failover into that zone would come to nothing."""
+    """After a failover into that zone, the node would receive no traffic."""
     group = make_group(aws_server, world.vpc_id)
     with closing(aws_server.elbv2()) as client:
         balancer = client.create_load_balancer(
@@ -80,7 +80,7 @@ def test_a_load_balancer_that_does_not_reach_this_zone_is_found(
     assert f"--load-balancer-arn {balancer}" in finding.remedy
 
 
-def test_another_target_type_is_found(db_01: Node, aws_server: AwsServer, world: World) -> None:
+def test_validate_reports_wrong_target_type(db_01: Node, aws_server: AwsServer, world: World) -> None:
     findings = db_01.validate(target_groups=(make_group(aws_server, world.vpc_id, "ip"),))
     assert findings[0].problem == "alone's target type is ip, not instance"
     assert findings[0].remedy == "name the nodes in `addresses`"
@@ -91,23 +91,21 @@ def test_another_target_type_is_found(db_01: Node, aws_server: AwsServer, world:
     ]
 
 
-def test_a_group_of_another_vpc_is_found(db_01: Node, aws_server: AwsServer) -> None:
+def test_validate_reports_group_of_other_vpc(db_01: Node, aws_server: AwsServer) -> None:
     with closing(aws_server.ec2()) as client:
         vpc = client.create_vpc(CidrBlock="10.9.0.0/16")["Vpc"]["VpcId"]
     findings = db_01.validate(target_groups=(make_group(aws_server, vpc),))
     assert sum(vpc in each.problem for each in findings) == len(db_01.instances)
 
 
-def test_a_missing_permission_is_found_by_the_name_that_iam_has_for_it(
-    db_01: Node, aws_server: AwsServer
-) -> None:
+def test_validate_reports_missing_permission_by_iam_name(db_01: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(Rule(fault="error", status=403, code="AccessDenied"))
     (finding,) = db_01.validate()
     assert finding.remedy == f"give the node's role {ELB}:DescribeTargetGroups"
 
 
-def test_what_aws_refuses_for_another_reason_is_found_as_certain(db_01: Node, aws_server: AwsServer) -> None:
-    """A group of another region, for one; trying again when AWS answers would help nobody."""
+def test_validate_reports_rejected_call_as_certain(db_01: Node, aws_server: AwsServer) -> None:
+    """An example is a group in another region. AWS gave a definite response, so a retry would not help."""
     aws_server.control.set_faults(Rule(fault="error", status=400, code="ValidationError"))
     (finding,) = db_01.validate()
     assert finding.certain

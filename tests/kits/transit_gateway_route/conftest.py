@@ -11,7 +11,9 @@ from tests.kits.transit_gateway_route.harness import Gateway, Node
 
 @pytest.fixture
 def gateway(aws_server: AwsServer, world: World) -> Iterator[Gateway]:
-    """A transit gateway with two tables between db-01's VPC and another, where db-02 is to be."""
+    """Yield a transit gateway with two route tables, attached to db-01's VPC and to a second VPC for
+    db-02.
+    """
     made = Gateway(aws_server, world)
     yield made
     made.close()
@@ -19,11 +21,11 @@ def gateway(aws_server: AwsServer, world: World) -> Iterator[Gateway]:
 
 @pytest.fixture
 def db_01(agent: Agent, gateway: Gateway) -> Node:
-    """The node in the world's own VPC."""
+    """Return the node in the reference cluster's VPC."""
     return Node(agent, gateway, "db-01")
 
 
 @pytest.fixture
 def db_02(agent: Agent, gateway: Gateway) -> Node:
-    """The node in the other VPC."""
+    """Return the node that uses the second VPC's attachment."""
     return Node(agent, gateway, "db-02")

@@ -1,4 +1,4 @@
-"""A transit-gateway-route kit on one node, and the transit gateway as an operator sees it."""
+"""Harness for the `transit-gateway-route` kit: a node, and direct access to the transit gateway."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ DESTINATION = "10.1.0.10/32"
 
 
 class Gateway:
-    """The transit gateway, its attachments by node, and two tables; close it."""
+    """A transit gateway in the fake AWS, with one VPC attachment per node and two route tables. The caller
+    must close it.
+    """
 
     def __init__(self, server: AwsServer, world: World) -> None:
         self.server, self.world, self.client = server, world, server.ec2()
@@ -34,26 +36,26 @@ class Gateway:
         server.forget_calls()
 
     def table(self, gateway: str) -> str:
-        """A new table of that transit gateway."""
-        made = self.client.create_transit_gateway_route_table(TransitGatewayId=gateway)
-        return made["TransitGatewayRouteTable"]["TransitGatewayRouteTableId"]
+        """Create a route table in the given transit gateway and return its id."""
+        created = self.client.create_transit_gateway_route_table(TransitGatewayId=gateway)
+        return created["TransitGatewayRouteTable"]["TransitGatewayRouteTableId"]
 
     def leads_to(self, destination: str = DESTINATION) -> list[str | None]:
-        """Where each table leads it: an attachment, or None."""
+        """Return the attachment that each route table has for the destination, or None."""
         return [self._leads_to(table, destination) for table in self.tables]
 
     def delete_route(self, table: str) -> None:
-        """As an operator may."""
+        """Delete the table's route outside the kit, as an operator would."""
         self.client.delete_transit_gateway_route(
             TransitGatewayRouteTableId=table, DestinationCidrBlock=DESTINATION
         )
 
     def operations(self) -> list[str]:
-        """The calls since the scene was set."""
+        """Return the AWS operations called since the call journal was last cleared."""
         return [call.operation for call in self.server.control.journal()]
 
     def close(self) -> None:
-        """Drop the connection."""
+        """Close the EC2 client."""
         self.client.close()
 
     def _leads_to(self, table: str, destination: str) -> str | None:
@@ -64,15 +66,17 @@ class Gateway:
         return found[0]["TransitGatewayAttachments"][0]["TransitGatewayAttachmentId"] if found else None
 
     def _attach(self, gateway: str, vpc: str, subnet: str) -> str:
-        made = self.client.create_transit_gateway_vpc_attachment(
+        created = self.client.create_transit_gateway_vpc_attachment(
             TransitGatewayId=gateway, VpcId=vpc, SubnetIds=[subnet]
         )
-        return made["TransitGatewayVpcAttachment"]["TransitGatewayAttachmentId"]
+        return created["TransitGatewayVpcAttachment"]["TransitGatewayAttachmentId"]
 
 
 @dataclass
 class Node(Acting):
-    """`name` in the reference cluster, which acts through `agent`."""
+    """The node `name` of the reference cluster, whose `transit-gateway-route` kit runs on `agent`'s event
+    loop.
+    """
 
     agent: Agent
     gateway: Gateway
@@ -81,12 +85,14 @@ class Node(Acting):
 
     @property
     def attachment(self) -> str:
-        """Its VPC's."""
+        """Return the id of the transit gateway attachment of the node's VPC."""
         return self.gateway.attachments[self.name]
 
     def kit(self, **changes: Any) -> TransitGatewayRouteKit:
-        """A kit for both tables and this node's attachment, unless told otherwise."""
-        usual: dict[str, Any] = {
+        """Create a kit for both tables and this node's attachment. `changes` overrides the default
+        parameters.
+        """
+        defaults: dict[str, Any] = {
             "destination": ip_network(DESTINATION),
             "route_tables": self.gateway.tables,
             "attachments": (self.attachment,),
@@ -100,4 +106,4 @@ class Node(Acting):
         )
         aws: Aws = Known(self.agent.aws, machine)
         tools = Tools(tag="transit", node=self.name, run=no_command, aws=aws, authority=self.authority)
-        return TransitGatewayRouteKit(TransitGatewayRouteParameters(**(usual | changes)), tools)
+        return TransitGatewayRouteKit(TransitGatewayRouteParameters(**(defaults | changes)), tools)

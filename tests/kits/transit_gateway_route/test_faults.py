@@ -1,4 +1,4 @@
-"""What the kit promises while AWS doesn't work, and of a node whose authority is over."""
+"""Tests of the `transit-gateway-route` kit under AWS faults, and on a node whose authority has expired."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ SEARCH = "ec2:SearchTransitGatewayRoutes"
         throttle(SEARCH, left=2),
         broken(CREATE, left=1),
         Rule(operation=CREATE, fault="drop-before", left=2),
-        Rule(operation=CREATE, fault="drop-after", left=2),  # then the second try is to replace it
+        Rule(operation=CREATE, fault="drop-after", left=2),  # The retry must replace the route.
         Rule(operation=REPLACE, fault="hang", left=1),
         Rule(operation=SEARCH, fault="drop-before", left=1),
     ],
     ids=name_of,
 )
-def test_restore_succeeds_in_spite_of(db_01: Node, gateway: Gateway, rule: Rule) -> None:
+def test_restore_succeeds_despite_transient_fault(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     gateway.server.control.set_faults(rule)
     db_01.restore()
     gateway.server.control.set_faults()
     assert gateway.leads_to() == [db_01.attachment] * 2
 
 
-def test_changes_that_were_made_count_though_no_answer_ever_comes(
+def test_restore_succeeds_when_every_write_response_is_lost(
     db_01: Node, db_02: Node, gateway: Gateway
 ) -> None:
     db_01.restore()
@@ -68,17 +68,17 @@ def test_changes_that_were_made_count_though_no_answer_ever_comes(
     ],
     ids=name_of,
 )
-def test_nobody_can_tell_whether_restore_worked_after(db_01: Node, gateway: Gateway, rule: Rule) -> None:
+def test_restore_is_inconclusive_on_persistent_fault(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     gateway.server.control.set_faults(rule)
     for _ in range(2):
-        unseen = rule.operation == SEARCH  # the changes were accepted; only reading back fails
+        unseen = rule.operation == SEARCH  # The writes are accepted, and only the read-back fails.
         with pytest.raises(WorksInPart if unseen else Unanswered, match="transit: restore: tgw-rtb-"):
             db_01.restore()
     gateway.server.control.set_faults()
     db_01.restore()
 
 
-def test_restore_fails_and_tells_which_permission_is_missing(db_01: Node, gateway: Gateway) -> None:
+def test_restore_fails_and_names_missing_permission(db_01: Node, gateway: Gateway) -> None:
     gateway.server.control.set_faults(unauthorized(REPLACE))
     with pytest.raises(KitError, match="give the node's role ec2:ReplaceTransitGatewayRoute") as caught:
         db_01.restore()
@@ -86,7 +86,7 @@ def test_restore_fails_and_tells_which_permission_is_missing(db_01: Node, gatewa
     assert gateway.operations().count(CREATE) == 0
 
 
-def test_a_throttled_table_keeps_no_other_from_being_changed(db_01: Node, gateway: Gateway) -> None:
+def test_throttled_table_does_not_block_other_tables(db_01: Node, gateway: Gateway) -> None:
     first, second = gateway.tables
     gateway.server.control.set_faults(throttle(REPLACE, body=first))
     with pytest.raises(Unanswered) as caught:
@@ -107,7 +107,7 @@ def test_a_throttled_table_keeps_no_other_from_being_changed(db_01: Node, gatewa
     ],
     ids=name_of,
 )
-def test_a_check_that_is_not_answered_is_unknown(db_01: Node, gateway: Gateway, rule: Rule) -> None:
+def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     db_01.restore()
     gateway.server.forget_calls()
     gateway.server.control.set_faults(rule)
@@ -117,9 +117,7 @@ def test_a_check_that_is_not_answered_is_unknown(db_01: Node, gateway: Gateway, 
     assert len(gateway.operations()) == 2
 
 
-def test_one_table_seen_wrong_is_a_failure_though_another_is_not_answered(
-    db_01: Node, gateway: Gateway
-) -> None:
+def test_wrong_table_fails_check_even_if_other_is_unanswered(db_01: Node, gateway: Gateway) -> None:
     first, second = gateway.tables
     gateway.server.control.set_faults(throttle(SEARCH, body=first))
     check = db_01.check()
@@ -130,10 +128,10 @@ def test_one_table_seen_wrong_is_a_failure_though_another_is_not_answered(
 
 
 @pytest.mark.parametrize("before", ["static", "of another attachment"])
-def test_a_blackhole_that_nobody_answered_about_is_no_failure(
+def test_throttled_restore_over_existing_blackhole_is_unanswered(
     db_01: Node, db_02: Node, gateway: Gateway, before: str
 ) -> None:
-    """It is what the takeover is to mend: it says nothing of whether that works."""
+    """The blackhole predates the takeover, so it does not show that the takeover has failed."""
     db_02.restore()
     if before == "static":
         for table in gateway.tables:
@@ -150,9 +148,7 @@ def test_a_blackhole_that_nobody_answered_about_is_no_failure(
     assert gateway.leads_to() == [db_01.attachment] * 2
 
 
-def test_a_blackhole_that_is_seen_after_the_change_may_be_an_old_reading(
-    db_01: Node, gateway: Gateway
-) -> None:
+def test_restore_tolerates_stale_read_of_replaced_blackhole(db_01: Node, gateway: Gateway) -> None:
     for table in gateway.tables:
         gateway.client.create_transit_gateway_route(
             TransitGatewayRouteTableId=table, DestinationCidrBlock=DESTINATION, Blackhole=True
@@ -164,7 +160,7 @@ def test_a_blackhole_that_is_seen_after_the_change_may_be_an_old_reading(
     assert gateway.leads_to() == [db_01.attachment] * 2
 
 
-def test_an_attachment_that_is_gone_is_a_failure_at_once(db_01: Node, gateway: Gateway) -> None:
+def test_deleted_attachment_fails_restore_despite_throttling(db_01: Node, gateway: Gateway) -> None:
     db_01.restore()
     gateway.client.delete_transit_gateway_vpc_attachment(TransitGatewayAttachmentId=db_01.attachment)
     gateway.server.control.set_faults(throttle(REPLACE))
@@ -174,7 +170,7 @@ def test_an_attachment_that_is_gone_is_a_failure_at_once(db_01: Node, gateway: G
 
 
 def pending(node: Node, looks: int) -> TransitGatewayRouteKit:
-    """A kit of one table, whose route here is pending for so many looks; with no waits between them."""
+    """Create a kit for one table, whose route to this node is pending for a given number of polls."""
     kit, left = node.kit(route_tables=node.gateway.tables[:1]), iter(range(looks))
 
     async def look(table: str) -> Route | None:
@@ -185,11 +181,11 @@ def pending(node: Node, looks: int) -> TransitGatewayRouteKit:
     return kit
 
 
-def test_a_pending_route_is_waited_for(db_01: Node) -> None:
+def test_restore_waits_for_pending_route(db_01: Node) -> None:
     db_01.do(pending(db_01, len(consistency.WAITS_S) - 1).restore())
 
 
-def test_a_route_that_stays_pending_counts_and_is_watched(db_01: Node) -> None:
+def test_long_pending_route_raises_not_shown_yet_and_later_passes_check(db_01: Node) -> None:
     kit = pending(db_01, len(consistency.WAITS_S) + 1)
     with pytest.raises(NotShownYet, match="is pending"):
         db_01.do(kit.restore())
@@ -197,19 +193,17 @@ def test_a_route_that_stays_pending_counts_and_is_watched(db_01: Node) -> None:
     assert db_01.do(kit.quick_check()).health is Health.OK
 
 
-def test_a_change_that_is_refused_while_an_earlier_one_is_pending_is_unknown(
-    db_01: Node, gateway: Gateway
-) -> None:
+def test_rejected_change_is_unanswered_while_route_is_pending(db_01: Node, gateway: Gateway) -> None:
     refused = Rule(operation="ec2:*Route", fault="error", status=400, code="IncorrectState")
     gateway.server.control.set_faults(refused)
     with pytest.raises(Unanswered, match=r"is pending; .*IncorrectState"):
         db_01.do(pending(db_01, looks=1).restore())
     with pytest.raises(KitError, match="IncorrectState") as caught:
-        db_01.restore()  # nothing is pending: it is a failure
+        db_01.restore()  # With no pending route, the rejection is a failure.
     assert not isinstance(caught.value, Unanswered)
 
 
-def test_a_restore_cut_short_is_finished_by_the_next(db_01: Node, gateway: Gateway) -> None:
+def test_next_restore_completes_cancelled_restore(db_01: Node, gateway: Gateway) -> None:
     async def cut_short() -> None:
         await asyncio.wait_for(db_01.kit().restore(), 0.1)
 
@@ -220,9 +214,7 @@ def test_a_restore_cut_short_is_finished_by_the_next(db_01: Node, gateway: Gatew
     assert gateway.leads_to() == [db_01.attachment] * 2
 
 
-def test_as_another_accounts_role_it_does_all_but_see_where_this_node_is(
-    db_01: Node, gateway: Gateway
-) -> None:
+def test_assumed_role_is_used_except_to_describe_local_node(db_01: Node, gateway: Gateway) -> None:
     role = f"arn:aws:iam::123456789012:role/network-{gateway.id}"
     assert list(db_01.validate(role_arn=role)) == []
     db_01.restore(role_arn=role)
@@ -231,13 +223,13 @@ def test_as_another_accounts_role_it_does_all_but_see_where_this_node_is(
     assert as_itself == {"sts:AssumeRole", "ec2:DescribeInstances", "ec2:DescribeSubnets"}
 
 
-def test_a_missing_permission_is_found(db_01: Node, gateway: Gateway) -> None:
+def test_validate_reports_missing_permission(db_01: Node, gateway: Gateway) -> None:
     gateway.server.control.set_faults(unauthorized(SEARCH))
     (finding,) = db_01.validate()
     assert finding.remedy == "give the node's role ec2:SearchTransitGatewayRoutes"
 
 
-def test_remove_does_not_care_for_any_fault(db_01: Node, gateway: Gateway) -> None:
+def test_remove_is_unaffected_by_aws_faults(db_01: Node, gateway: Gateway) -> None:
     faults: tuple[Fault, ...] = ("error", "hang", "drop-before", "drop-after")
     for fault in faults:
         gateway.server.control.set_faults(Rule(fault=fault))
@@ -246,25 +238,25 @@ def test_remove_does_not_care_for_any_fault(db_01: Node, gateway: Gateway) -> No
     assert gateway.operations() == []
 
 
-def test_a_node_without_authority_changes_nothing(db_01: Node, gateway: Gateway) -> None:
+def test_actions_without_authority_send_nothing(db_01: Node, gateway: Gateway) -> None:
     for action in (Node.restore, Node.recover, Node.reassert):
         with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
             action(replace(db_01, authority=Brief(0)))
     assert gateway.operations() == []
 
 
-def test_authority_is_asked_before_each_change(db_01: Node, gateway: Gateway) -> None:
-    """Here it lasts for the replacement that finds no route, and not for the creation after it."""
+def test_authority_is_checked_before_each_change(db_01: Node, gateway: Gateway) -> None:
+    """The authority lasts for the replacement that finds no route, but not for the following creation."""
     with pytest.raises(Unanswered, match="CreateTransitGatewayRoute: NoAuthority"):
         replace(db_01, authority=Brief(CALL)).restore(route_tables=gateway.tables[:1])
     assert gateway.operations() == [REPLACE]
     assert gateway.leads_to() == [None, None]
 
 
-def test_a_former_owners_change_that_lands_late_is_won_back(
+def test_reassert_overrides_delayed_write_of_former_owner(
     aws_server: AwsServer, agents: Callable[[int], Agent], gateway: Gateway
 ) -> None:
-    """db-01's change is held on its way; db-02 takes over; then the change lands."""
+    """A change by db-01 is delayed in transit, and arrives after db-02 has taken over."""
     old = Node(agents(400), gateway, "db-01", Brief(CALL))
     db_02 = Node(agents(2_000), gateway, "db-02")
     db_02.restore()
