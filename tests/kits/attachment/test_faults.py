@@ -20,7 +20,7 @@ LOOK, ATTACH, DETACH, INSTANCES = "look", "attaching", "detaching", "DescribeIns
 
 
 def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -> None:
-    """Inject a fault into `operation`, which is DESCRIBE, ATTACH, DETACH, INSTANCES, or "" for all operations."""
+    """Inject a fault into `operation`: DESCRIBE, ATTACH, DETACH, INSTANCES, or "" for all operations."""
     name = f"ec2:{getattr(thing, operation, operation)}" if operation else "*"
     thing.zone.server.control.set_faults(Rule(operation=name, fault=fault, **more))
 
