@@ -1,6 +1,6 @@
 """The cluster of examples/nfs on virtual machines: two NFS servers with agents, and a client guest.
 
-Each server's agent runs in a chroot (`tests.lab.own_root`). The client is in an application subnet, and
+Each server's agent runs in a chroot (`tests.lab.nfs_chroot`). The client is in an application subnet, and
 reaches the servers through that subnet's VPC route table, as an application server does.
 """
 

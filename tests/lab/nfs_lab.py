@@ -2,7 +2,7 @@
 
 The exported filesystem is on the disk of db-03, which the active server attaches over NBD, like an EBS
 volume. db-03 is also the NFS client, and mounts the export through the virtual IP address. The test decides
-which server is active. The servers' kits run in a chroot (`tests.lab.own_root`).
+which server is active. The servers' kits run in a chroot (`tests.lab.nfs_chroot`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""md on a real kernel: legs that were written apart, replaced, cut off in mid-copy, broken or hung."""
+"""Tests of md arrays on a real kernel: legs that diverge, are replaced, fail, hang or leave during a
+resync.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +20,24 @@ pytestmark = pytest.mark.long
 CHUNK = 65536
 LEG_MIB, DATA_AT = 48, 1 << 20
 SECTORS = LEG_MIB << 11
-LIMIT_S = 240.0  # the guests are emulated
+LIMIT_S = 240.0  # Emulated guests are slow.
 LEGS = {"loop1": "/tmp/leg1", "loop2": "/tmp/leg2", "loop3": "/tmp/leg3"}
 ARRAY = "/dev/md/r0"
-HANGS = "/mnt/disk"  # a filesystem that can be frozen, and what is on it hangs then
-NO_UDEV = "export DM_DISABLE_UDEV=1"  # dmsetup makes its device nodes itself
+HANGS = "/mnt/disk"  # Freezing this filesystem makes a leg that is stored on it hang.
+NO_UDEV = "export DM_DISABLE_UDEV=1"  # Makes dmsetup create its device nodes without udev.
 Call = str | tuple[Any, ...]
 
 
 class Node:
-    """A guest whose legs are loop devices; any of them may play this node's disk (`on`)."""
+    """A guest whose mirror legs are loop devices. The call `on` selects which of them is the local disk."""
 
     def __init__(self, guest: Guest) -> None:
         self.guest = guest
 
     def do(self, *calls: Call) -> list[Any]:
-        """What tests.lab.array_hands answers to each call; an {"error": …} is last, if there is one."""
+        """Run the calls in `tests.lab.array_hands` and return their results. An {"error": …} ends the
+        list.
+        """
         plain = [[call] if isinstance(call, str) else list(call) for call in calls]
         wanted = json.dumps({"device": ARRAY, "disk": "/dev/loop1", "calls": plain})
         argv = (sys.executable, "-m", "tests.lab.array_hands", wanted)
@@ -42,20 +46,20 @@ class Node:
         return [each["answer"] if "answer" in each else {"error": each["error"]} for each in done]
 
     def last(self, *calls: Call) -> Any:
-        """The last answer; all of them are done."""
+        """Run the calls, assert that all of them ran, and return the result of the last."""
         answers = self.do(*calls)
         assert len(answers) == len(calls), answers[-1]
         return answers[-1]
 
 
 def differing(one: str, other: str) -> Call:
-    """Chunks in which two legs differ, read from what is below them."""
+    """Return the driver call that lists the chunks in which the backing files of two legs differ."""
     return ("differing", LEGS[one], LEGS[other], DATA_AT)
 
 
 DROP: tuple[Call, ...] = (("settled", "/dev/loop1"), ("fail", "loop2"), ("remove", "loop2"))
 PAIR: tuple[Call, ...] = ("create", ("add", "loop2"), "idle", ("write", 0, 100))
-APART: tuple[Call, ...] = (  # leg 1 is written without leg 2, then leg 2 without leg 1; leg 2 runs
+APART: tuple[Call, ...] = (  # Writes to each leg without the other, and leaves the array running on leg 2.
     *PAIR, *DROP, ("write", 10, 20), "stop",
     ("on", "/dev/loop2"), "assemble", ("write", 20, 15), ("write", 200, 5),
 )  # fmt: skip
@@ -71,7 +75,7 @@ def guest() -> Iterator[Guest]:
 
 @pytest.fixture
 def node(guest: Guest) -> Iterator[Node]:
-    """With three blank legs."""
+    """Provide the guest with three blank legs."""
     for loop, file in LEGS.items():
         guest.shell(f"truncate -s {LEG_MIB}M {file} && losetup /dev/{loop} {file}")
     yield Node(guest)
@@ -82,13 +86,14 @@ def node(guest: Guest) -> Iterator[Node]:
     )
 
 
-ON_LEG: tuple[Call, ...] = (  # the node's disk is a device that can be made to err or hang
+# Makes the local disk a device-mapper device, into which a test can inject errors.
+ON_LEG: tuple[Call, ...] = (
     ("shell", f"{NO_UDEV}; echo 0 {SECTORS} linear /dev/loop1 0 | dmsetup create leg"),
     ("on", "/dev/mapper/leg"),
 )
 
 
-def test_legs_that_were_written_apart_are_equal_after_the_union_was_copied(node: Node) -> None:
+def test_diverged_legs_are_equal_after_resync_of_both_bitmaps(node: Node) -> None:
     before = node.last(*APART, differing("loop1", "loop2"))
     assert before == [*range(10, 35), *range(200, 205)]
     copied, missing, again, *_, after = node.do(
@@ -103,20 +108,20 @@ def test_legs_that_were_written_apart_are_equal_after_the_union_was_copied(node:
     assert after == []
 
 
-def test_an_array_that_was_begun_and_not_started_does_not_keep_the_leg(node: Node) -> None:
-    """As udev leaves it, and an mdadm that was killed: md hasn't read its uuid yet."""
+def test_assemble_reclaims_leg_from_inactive_array(node: Node) -> None:
+    """udev or a killed mdadm can leave an inactive array whose uuid md has not read yet."""
     begin = "MDADM_NO_UDEV=1 mdadm --incremental --config=none /dev/loop1; grep inactive /proc/mdstat"
     node.last(*PAIR, "stop", ("shell", begin))
     begun, _, started = node.do("state", "assemble", "state")
     assert (begun["state"], started["degraded"]) == ("inactive", 1)
 
 
-def test_md_alone_would_keep_what_only_the_old_source_wrote(node: Node) -> None:
+def test_plain_mdadm_re_add_leaves_divergent_writes_of_old_source(node: Node) -> None:
     node.last(*APART, ("shell", f"mdadm --manage {ARRAY} --re-add /dev/loop1"), "idle")
     assert node.last(("on", "/dev/loop2"), "stop", differing("loop1", "loop2")) == list(range(10, 20))
 
 
-def test_a_rejoin_that_was_cut_short_is_done_again(node: Node) -> None:
+def test_interrupted_rejoin_completes_when_repeated(node: Node) -> None:
     folder = f"/sys/block/$(basename $(readlink {ARRAY}))/md"
     begun = f"cd {folder}; echo frozen >sync_action; echo 10-34 >bitmap_set_bits"
     answers = node.do(
@@ -125,7 +130,7 @@ def test_a_rejoin_that_was_cut_short_is_done_again(node: Node) -> None:
     assert answers[-4:] == [30, 0, None, []]
 
 
-def test_a_full_copy_makes_the_legs_equal(node: Node) -> None:
+def test_full_resync_makes_legs_equal(node: Node) -> None:
     noise = f"dd if=/dev/urandom of=/dev/loop3 bs={CHUNK} seek=1 count=600 status=none"
     copied = node.last(
         *APART, ("shell", noise), ("add", "loop3"), "idle", "stop", differing("loop2", "loop3")
@@ -134,16 +139,17 @@ def test_a_full_copy_makes_the_legs_equal(node: Node) -> None:
     assert node.last(differing("loop2", "loop1")) != []
 
 
-def test_after_a_full_copy_was_begun_to_another_disk_the_old_leg_is_copied_in_full(node: Node) -> None:
+def test_old_leg_needs_full_resync_after_resync_of_another_disk(node: Node) -> None:
     replaced = (("add", "loop3"), "idle", ("settled", "/dev/loop1"), ("fail", "loop3"), ("remove", "loop3"))
     leg = node.last(*PAIR, *DROP, ("write", 10, 20), *replaced, ("leg", "/dev/loop1"))
-    assert leg["dirty"] == []  # though the old leg lacks 20 chunks: md forgets them as it copies
+    # The old leg lacks 20 chunks, but md cleared their bits during the full resync.
+    assert leg["dirty"] == []
     reason, missing, _, after = node.do(("rejoin", "loop2"), "idle", "stop", differing("loop1", "loop2"))
     assert "after the leg had left" in reason
     assert (missing, after) == (0, [])
 
 
-def test_a_leg_in_mid_copy_carries_nothing(node: Node) -> None:
+def test_partly_resynced_leg_cannot_be_assembled_alone(node: Node) -> None:
     slowly = ("set_speed_limit", 1024 * 1024)
     *_, state, leg, _, _, refused = node.do(
         "create",
@@ -162,32 +168,32 @@ def test_a_leg_in_mid_copy_carries_nothing(node: Node) -> None:
     assert (chunks > 700, missing) == (True, 0)
 
 
-def test_a_copy_keeps_to_a_limit_that_is_below_what_md_grants_every_copy(node: Node) -> None:
+def test_resync_obeys_speed_limit_below_md_default_minimum(node: Node) -> None:
     limited = ("set_speed_limit", 256 * 1024)
     state = node.last("create", limited, ("add", "loop2"), ("shell", "sleep 12"), "state")
     assert 0 < state["sync_bytes_per_s"] < 512 * 1024
 
 
-def test_a_leg_that_is_not_blank_is_not_made_one(node: Node) -> None:
+def test_create_rejects_disk_that_is_not_blank(node: Node) -> None:
     foreign = "dd if=/dev/urandom of=/dev/loop1 bs=4k seek=1 count=1 conv=notrunc,fsync status=none"
     _, refused = node.do(("shell", foreign), "create")
     assert "isn't blank" in refused["error"]
 
 
-def test_every_step_may_be_taken_twice(node: Node) -> None:
+def test_array_operations_are_idempotent(node: Node) -> None:
     steps: list[Call] = ["create", ("add", "loop2"), "idle", ("fail", "loop2"), ("remove", "loop2"), "stop"]
     steps += ["assemble", ("re_add", "loop2", [[0, 5]]), "thaw", "idle"]
     assert node.last(*(each for step in steps for each in (step, step))) == 0
 
 
-def test_a_local_disk_that_errors_is_left_and_the_other_leg_goes_on(node: Node) -> None:
+def test_array_continues_degraded_after_local_disk_error(node: Node) -> None:
     broken = f"{NO_UDEV}; dmsetup suspend leg; echo 0 {SECTORS} error | dmsetup load leg; dmsetup resume leg"
     state = node.last(*ON_LEG, *PAIR, ("shell", broken), ("write", 5, 10), "state")
     assert {member["name"]: member["faulty"] for member in state["members"]} == {"dm-0": True, "loop2": False}
     assert (state["degraded"], state["state"] in {"active", "clean"}) == (1, True)
 
 
-def test_the_state_answers_while_the_local_disk_hangs_and_shows_what_waits(node: Node) -> None:
+def test_state_reports_pending_writes_while_local_disk_hangs(node: Node) -> None:
     on_disk = f"truncate -s {LEG_MIB}M {HANGS}/leg; losetup /dev/loop4 {HANGS}/leg"
     node.last(("shell", on_disk), ("on", "/dev/loop4"), *PAIR, ("shell", f"fsfreeze -f {HANGS}"))
     text = f"dd if=/dev/zero of={ARRAY} bs={CHUNK} count=1 oflag=direct status=none"
@@ -199,14 +205,14 @@ def test_the_state_answers_while_the_local_disk_hangs_and_shows_what_waits(node:
     assert writing.wait(LIMIT_S) == 0
 
 
-def test_legs_that_differ_are_found(node: Node) -> None:
+def test_verify_detects_mismatch_between_legs(node: Node) -> None:
     below = ("write", DATA_AT // CHUNK + 3, 1, "/dev/loop2")
     state = node.last(*PAIR, below, "verify", "idle", "state")
     assert state["last_sync_action"] == "check"
     assert 0 < state["mismatch_bytes"] <= 2 * CHUNK
 
 
-def test_a_mirror_grows_with_its_disks(node: Node) -> None:
+def test_grow_extends_array_to_size_of_enlarged_disks(node: Node) -> None:
     before = node.last(*PAIR, "state")["size_bytes"]
     larger = "truncate -s 64M /tmp/leg1 /tmp/leg2; losetup -c /dev/loop1; losetup -c /dev/loop2"
     after = node.last(("shell", larger), "grow", "idle", "state")

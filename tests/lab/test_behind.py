@@ -1,4 +1,6 @@
-"""A mirror in mode async on real kernels: what a lost source costs, and how it is made whole again."""
+"""Tests of an asynchronous mirror on real kernels: the data loss when the source fails, and the resync after
+it.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,16 @@ from tests.lab.writes import LIMIT_S, MOUNT
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 DEVICE = "/dev/md/dir1"
-DISK_MB = 16  # an emulated machine relays slowly
+DISK_MB = 16  # Small, because the relay is slow in an emulated guest.
 RECORD_BYTES = 4_096
 MOST_BYTES, WITHIN_MS = 1 << 20, 20_000
 
 
 @pytest.fixture(scope="module")
 def mirror(built: None) -> Iterator[MirrorLab]:
-    """In service on one node, whole on both, mounted."""
+    """Provide an asynchronous mirror that is in service and mounted on one node, with both replicas in
+    sync.
+    """
     with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab, mode="async", lag_most_bytes=MOST_BYTES, lag_within_ms=WITHIN_MS)
@@ -31,7 +35,7 @@ def mirror(built: None) -> Iterator[MirrorLab]:
         yield mirror
 
 
-def test_in_good_order_nothing_is_lost_and_the_union_is_copied(mirror: MirrorLab) -> None:
+def test_switchover_loses_no_write_and_resyncs_only_changed_blocks(mirror: MirrorLab) -> None:
     source, target = roles(mirror)
     with mirror.writing(source.name, "kept") as writes:
         writes.go_on()
@@ -44,8 +48,8 @@ def test_in_good_order_nothing_is_lost_and_the_union_is_copied(mirror: MirrorLab
     assert mirror.wait_leg(target.name, "in-sync")["last_resync"]["kind"] == "union"
 
 
-def test_a_lost_source_costs_its_last_writes_within_the_bound_and_a_full_copy(mirror: MirrorLab) -> None:
-    """The last one: it ends with the guests off."""
+def test_source_failure_loses_at_most_max_lag_and_needs_full_resync(mirror: MirrorLab) -> None:
+    """This test must run last, because it powers off the guests."""
     source, target = roles(mirror)
     source.shell(f"touch {MOUNT}/lost; sync")
     look_until(lambda: mirror.leg(source.name).get("lag_bytes") == 0, LIMIT_S, "the target has the file")
@@ -65,7 +69,7 @@ def test_a_lost_source_costs_its_last_writes_within_the_bound_and_a_full_copy(mi
     assert lost == list(range(told))[-len(lost) :], "a later write is there and an earlier one isn't"
     assert 0 < lost_bytes <= lag_bytes <= MOST_BYTES
     target.run("umount", MOUNT)
-    target.run("fsck.ext4", "-fn", DEVICE)  # ends with 0 where all is well
+    target.run("fsck.ext4", "-fn", DEVICE)  # Exits with 0 only if the filesystem is clean.
 
     mirror.start(source.name)
     resync = mirror.wait_leg(target.name, "in-sync")["last_resync"]
@@ -76,7 +80,7 @@ def test_a_lost_source_costs_its_last_writes_within_the_bound_and_a_full_copy(mi
 
 
 def roles(mirror: MirrorLab) -> tuple[Guest, Guest]:
-    """Where it is in service now, and the other one."""
+    """Return the guests that are currently the source and the target of the mirror."""
     guests = [mirror.lab.guests[node] for node in NODES]
     source, target = sorted(guests, key=lambda guest: str(mirror.ask(guest.name, "details")["role"]))
     return source, target

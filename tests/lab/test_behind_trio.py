@@ -1,4 +1,6 @@
-"""A mirror on three nodes in mode async, over TLS: a target dies under load, then the source."""
+"""Test of an asynchronous, encrypted mirror on three nodes: a target fails under load, and then the
+source.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,16 @@ from tests.support.logs import LOGS, tails
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
 FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
-DISK_MB = 16  # an emulated machine encrypts slowly
+DISK_MB = 16  # Small, because encryption is slow in an emulated guest.
 RECORD_BYTES = 4_096
 MOST_BYTES, WITHIN_MS = 1 << 20, 20_000
 
 
 @pytest.fixture
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
-    """In service on the first node, whole on all, mounted."""
+    """Provide an asynchronous mirror that is in service and mounted on the first node, with all replicas in
+    sync.
+    """
     with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
@@ -33,7 +37,7 @@ def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
         yield mirror
 
 
-def test_a_lost_target_is_made_whole_and_a_lost_source_costs_no_more_than_the_bound(
+def test_failed_target_resyncs_and_source_failure_loses_at_most_max_lag(
     mirror: MirrorLab,
 ) -> None:
     lab, source, heir = mirror.lab, mirror.lab.guests[FIRST], mirror.lab.guests[THIRD]
@@ -72,7 +76,7 @@ def test_a_lost_target_is_made_whole_and_a_lost_source_costs_no_more_than_the_bo
     assert lost == list(range(told))[-len(lost) :], "a later write is there and an earlier one isn't"
     assert 0 < lost_bytes <= lag_bytes <= MOST_BYTES
 
-    # The other target may have got what this one never did: it has to be like this one as well.
+    # The other target may have writes that the new source never received, so it needs a full resync too.
     assert mirror.wait_leg(THIRD, "in-sync", node=SECOND)["last_resync"]["kind"] == "full"
     mirror.start(FIRST)
     assert mirror.wait_leg(THIRD, "in-sync", node=FIRST)["last_resync"]["kind"] == "full"

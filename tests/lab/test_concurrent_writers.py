@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(3
 
 DEVICE, DISK_MB = "/dev/md/dir1", 64
 BLOCKS = (48 << 20) // BLOCK_BYTES
-REJOIN_BLOCKS = BLOCKS // 8  # writes during a rejoin must not cover up what it failed to copy
-CHUNK_KIB = 16  # nor must chunks so large that a rejoin copies everything
+REJOIN_BLOCKS = BLOCKS // 8  # Few, so that writes during a rejoin do not hide blocks that the resync missed.
+CHUNK_KIB = 16  # Small, so that a rejoin does not copy the whole disk.
 PROGRAM = (sys.executable, "-I", "-S", block_writers.__file__)
 
 
@@ -40,28 +40,30 @@ class PowerCuts:
         self.lab, self.mirror = lab, MirrorLab(lab, tls=True, bitmap_chunk_kib=CHUNK_KIB)
         self.source, self.target = NODES
         self.history, self.rejoins = WriteHistory(), Counter[str]()
-        self.reordered_blocks = 0  # the most in which the legs have differed, as md permits
+        self.reordered_blocks = 0  # The maximum number of blocks in which the legs differed legitimately.
         self._writers: Spawned
         self._last_resync: object = None
         self.mirror.begin_without_copy()
-        self.start_writers(REJOIN_BLOCKS)  # md records a cleared bitmap only after a write
+        self.start_writers(REJOIN_BLOCKS)  # md records a cleared bitmap only after a write.
         self.wait_for_writes(50)
         self._stop_writers()
 
     def cut_both(self, keep: Keep) -> None:
-        """Cut the target first, so that it has no time to flush; then let it take over."""
+        """Cut the power of the target (first, so that it cannot flush) and the source, then promote the
+        target.
+        """
         self.lab.power_cut(self.target, keep)
         self.lab.power_cut(self.source, keep)
         self.mirror.start(self.target)
         self._take_over()
 
     def cut_source(self, keep: Keep) -> None:
-        """Let the target take over with its server still running."""
+        """Cut the source's power, and promote the target while its disk server is still running."""
         self.lab.power_cut(self.source, keep)
         self._take_over()
 
     def cut_target(self, keep: Keep) -> None:
-        """Keep the target off until the source has dropped it."""
+        """Cut the target's power, and restart it only after the source has dropped it."""
         self._cut_target(keep)
         self.mirror.wait_leg(self.source, "dropped", "unreachable")
         self.wait_for_writes(50)
@@ -70,7 +72,9 @@ class PowerCuts:
         self.start_writers(REJOIN_BLOCKS)
 
     def restart_target(self, keep: Keep) -> None:
-        """Start the target at once, so that the source can resend its outstanding writes without a resync."""
+        """Cut the target's power and restart it at once, so that the source resends its writes without a
+        resync.
+        """
         self._cut_target(keep)
         self.mirror.start(self.target)
 
@@ -81,7 +85,7 @@ class PowerCuts:
         self._writers = self.lab.guests[self.source].spawn(*argv, log=f"writers.{first}")
 
     def wait_for_writes(self, more: int) -> None:
-        """Wait for that many further acknowledgements."""
+        """Wait until `more` additional writes have been acknowledged."""
 
         def acknowledged() -> int:
             assert self._writers.running, self._writers.said[-2_000:]

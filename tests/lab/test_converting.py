@@ -1,4 +1,4 @@
-"""An existing filesystem becomes a mirror in place and back, with real agents and `kage`."""
+"""Tests that convert an existing filesystem to a mirror in place and back, with real agents and `kage`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [
 FIRST, SECOND = NODES
 MIB = 1 << 20
 MOUNT_POINT, BY_HAND = "/mnt/DIR1", "/mnt/by-hand"
-VOLUME = "/dev/dm-0"  # a part of the guest's disk, which can be enlarged while it is in use
+VOLUME = "/dev/dm-0"  # A mapping of part of the guest's disk, which can be enlarged while in use.
 CONVERT = ("mirror", "convert", TAG, FIRST)
 UNCONVERT = ("mirror", "unconvert", TAG, FIRST)
 FILESYSTEM_MB = 32
@@ -36,18 +36,21 @@ NO_UDEV = "export DM_DISABLE_UDEV=1"
 
 
 class Converting(Replicated):
-    """Two nodes; the first has a filesystem with files whose checksums the test remembers."""
+    """A two-node cluster whose first node has an existing filesystem, with files whose checksums are
+    recorded.
+    """
 
     def __init__(self, filesystem: str, disk: str) -> None:
         mirror = {"kit": "mirror", "disk": disk, "name": "dir1", "tls": False}
-        above = dict.fromkeys(f"{RESOURCE}.{tag}" for tag in ORDER[2:])  # only the filesystem stays
+        # Removes every resource above the filesystem.
+        above = dict.fromkeys(f"{RESOURCE}.{tag}" for tag in ORDER[2:])
         super().__init__({f"{RESOURCE}.{TAG}": mirror, **above}, filesystem, QUICK)
         self.disk = disk
         self._disk_mb_of = dict.fromkeys(NODES, FILESYSTEM_MB)
         self._checksums = ""
 
     def boot(self, *nodes: str) -> None:
-        """Power on, and create the device that stands for the node's volume."""
+        """Boot the given nodes, and create the device-mapper device that simulates each node's volume."""
         super().boot(*nodes)
         for node in nodes or NODES:
             volume = f"; modprobe dm-mod; dmsetup create volume {self._table(node)}"
@@ -223,14 +226,14 @@ def test_ext4_keeps_its_files_through_conversion_and_back_and_growth(request: py
         cluster.agents[FIRST].stop()
         cluster.agents[FIRST].start()
         cluster.wait_in_service(FIRST, WITHIN_S)
-        grow(cluster, FIRST)  # the mapping grows under md
+        grow(cluster, FIRST)  # The mapping grows while md uses it.
         cluster.switch_over(SECOND)
         cluster.wait_whole(SECOND)
         cluster.command("mirror", "full-resync", TAG, FIRST)
         cluster.wait_until(
             lambda: cluster.last_resync(SECOND, FIRST).kind == "full", WITHIN_S, "it is refilled"
         )
-        grow(cluster, SECOND)  # and under the disk server
+        grow(cluster, SECOND)  # The mapping grows while the disk server uses it.
         cluster.command("out-of-service", HIERARCHY)
         cluster.refuses("has grown since the conversion", *UNCONVERT)
         check_snapshot_recipe(cluster)

@@ -1,4 +1,4 @@
-"""A mirror's first copy whose making is cut short."""
+"""Test of a mirror whose creation is interrupted by a power cut."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.lab.writes import LIMIT_S, MOUNT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-# It is gone after a power cut, as is everything in a guest's root.
+# Replaces mkfs with a script that hangs. The script is in the guest's tmpfs root, so a power cut removes it.
 ENDLESS_MKFS = """
 mkdir -p /usr/local/sbin
 printf '#!/bin/sh\\ntouch /run/mkfs-runs\\nexec sleep 900\\n' >/usr/local/sbin/mkfs.ext4
@@ -22,7 +22,7 @@ chmod +x /usr/local/sbin/mkfs.ext4
 
 
 @pytest.mark.usefixtures("built")
-def test_after_a_power_cut_in_mkfs_the_disk_is_left_alone_and_the_refusal_names_what_helps() -> None:
+def test_create_after_power_cut_in_mkfs_requires_overwrite_option() -> None:
     with VmLab((SOURCE,), disk_mb=16, kind=QUICK) as lab:
         lab.start()
         mirror, guest = MirrorLab(lab), lab.guests[SOURCE]

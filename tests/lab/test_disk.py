@@ -1,4 +1,4 @@
-"""What a guest's disk promises, seen by a client of its own."""
+"""Tests of the lab's simulated disk (write cache, power cuts and faults), through a minimal NBD client."""
 
 from __future__ import annotations
 
@@ -20,60 +20,60 @@ BLOCK = 4096
 
 
 class Client:
-    """As much of an NBD client as the tests need."""
+    """A minimal NBD client for testing the simulated disk."""
 
     def __init__(self, path: Path) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(20)
         self._socket.connect(str(path))
         self._stream = self._socket.makefile("rb")
-        self._stream.read(18)  # the greeting
+        self._stream.read(18)  # The server's greeting.
         name = b"data"
         go = struct.pack(">I", len(name)) + name + struct.pack(">H", 0)
         self._socket.sendall(struct.pack(">IQII", 3, 0x49484156454F5054, 7, len(go)) + go)
         info = struct.unpack(">QIIIHQH", self._stream.read(32))
         self.size_bytes, self.flags = info[5:]
-        self._stream.read(20)  # that was all
+        self._stream.read(20)  # The final acknowledgement of the handshake.
 
     def begin(self, command: Command, block: int = 0, data: bytes = b"", length: int = 0) -> None:
-        """Send a request whose answer nobody waits for yet."""
+        """Send an NBD request without waiting for its reply."""
         head = struct.pack(">IHHQQI", 0x25609513, 0, command, 7, block * BLOCK, length or len(data))
         self._socket.sendall(head + data)
 
     def answers(self, within_s: float) -> bool:
-        """Whether an answer comes so soon."""
+        """Return whether a reply arrives within `timeout_s` seconds."""
         return bool(select.select([self._socket], [], [], within_s)[0])
 
     def error(self) -> int:
-        """The errno that the next answer has."""
+        """Read the next reply and return its errno value, which is 0 for success."""
         _magic, error, cookie = struct.unpack(">IIQ", self._stream.read(16))
         assert cookie == 7
         return int(error)
 
     def write(self, block: int, letter: str) -> None:
-        """Fill a block."""
+        """Fill a block with the given letter, and assert that the write succeeds."""
         self.begin(Command.WRITE, block, letter.encode() * BLOCK)
         assert self.error() == 0
 
     def read(self, block: int) -> bytes:
-        """A block."""
+        """Read a block and return its contents."""
         self.begin(Command.READ, block, length=BLOCK)
         assert self.error() == 0
         return self._stream.read(BLOCK)
 
     def flush(self) -> None:
-        """Make everything durable."""
+        """Flush the disk's write cache, which makes all earlier writes durable."""
         self.begin(Command.FLUSH)
         assert self.error() == 0
 
     def close(self) -> None:
-        """Go away without a word, as a killed QEMU does."""
+        """Close the socket without an NBD disconnect request, as a killed QEMU does."""
         self._stream.close()
         self._socket.close()
 
 
 class Rig:
-    """A disk of one megabyte, and its client."""
+    """A simulated disk of 1 MiB with a connected NBD client."""
 
     def __init__(self, folder: Path) -> None:
         self.disk = Disk(folder / "image", size_mb=1)
@@ -81,12 +81,14 @@ class Rig:
         self.connect()
 
     def connect(self) -> None:
-        """Power on."""
+        """Start serving the disk and connect a new client."""
         self.disk.plug_in(self._path)
         self.client = Client(self._path)
 
     def power_cut(self, keep: disk.Keep = nothing) -> str:
-        """What the first blocks begin with then, "." for one never written."""
+        """Simulate a power cut, and return the letter in each of the first 16 blocks ("." for an unwritten
+        block).
+        """
         self.client.close()
         self.disk.unplug(keep)
         data = self.disk.image.read_bytes()
@@ -103,14 +105,14 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
     rig.disk.unplug()
 
 
-def test_what_was_written_can_be_read(rig: Rig) -> None:
+def test_read_returns_written_data(rig: Rig) -> None:
     assert rig.client.size_bytes == 1 << 20
     rig.client.write(3, "a")
     assert rig.client.read(3) == b"a" * BLOCK
     assert rig.client.read(4) == bytes(BLOCK)
 
 
-def test_a_power_cut_loses_what_was_not_flushed_and_that_alone(rig: Rig) -> None:
+def test_power_cut_loses_only_unflushed_writes(rig: Rig) -> None:
     rig.client.write(0, "a")
     rig.client.write(1, "a")
     rig.client.flush()
@@ -120,13 +122,13 @@ def test_a_power_cut_loses_what_was_not_flushed_and_that_alone(rig: Rig) -> None
     assert rig.power_cut().startswith("aa.")
 
 
-def test_it_can_keep_all_of_it(rig: Rig) -> None:
+def test_power_cut_can_keep_all_unflushed_writes(rig: Rig) -> None:
     rig.client.write(1, "b")
     rig.client.write(1, "c")
     assert rig.power_cut(everything).startswith(".c.")
 
 
-def test_it_can_keep_some_of_it_the_same_for_the_same_seed(rig: Rig) -> None:
+def test_power_cut_keeps_same_random_writes_for_same_seed(rig: Rig) -> None:
     seen = set[str]()
     for seed in (1, 2, 1):
         for block in range(16):
@@ -140,27 +142,27 @@ def test_it_can_keep_some_of_it_the_same_for_the_same_seed(rig: Rig) -> None:
     assert all(set(kept) == {"a", "b"} for kept in seen)
 
 
-def test_a_write_that_survives_survives_over_the_older_ones_of_its_block(rig: Rig) -> None:
+def test_newest_surviving_write_to_block_wins(rig: Rig) -> None:
     for letter in "abc":
         rig.client.write(0, letter)
     assert rig.power_cut(lambda index: index != 2).startswith("b")
 
 
-def test_a_power_cut_forgets_nothing_twice(rig: Rig) -> None:
+def test_write_that_survived_power_cut_is_durable(rig: Rig) -> None:
     rig.client.write(0, "a")
     rig.power_cut(everything)
     rig.connect()
     assert rig.power_cut(nothing).startswith("a"), "what survived the first is on the medium"
 
 
-def test_a_full_cache_writes_down_its_oldest(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_cache_persists_oldest_writes(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "CACHE_BYTES", 2 * BLOCK)
     for block, letter in enumerate("abcd"):
         rig.client.write(block, letter)
     assert rig.power_cut().startswith("ab..")
 
 
-def test_a_failing_disk_says_so_and_changes_nothing(rig: Rig) -> None:
+def test_failing_disk_returns_eio_and_stays_unchanged(rig: Rig) -> None:
     rig.disk.trouble(Trouble.FAIL)
     rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
     assert rig.client.error() == errno.EIO
@@ -168,7 +170,7 @@ def test_a_failing_disk_says_so_and_changes_nothing(rig: Rig) -> None:
     assert rig.client.read(0) == bytes(BLOCK)
 
 
-def test_a_full_disk_takes_no_write_and_is_read_as_ever(rig: Rig) -> None:
+def test_full_disk_rejects_writes_but_serves_reads(rig: Rig) -> None:
     rig.client.write(0, "a")
     rig.disk.trouble(Trouble.FULL)
     rig.client.begin(Command.WRITE, 0, b"b" * BLOCK)
@@ -176,7 +178,7 @@ def test_a_full_disk_takes_no_write_and_is_read_as_ever(rig: Rig) -> None:
     assert rig.client.read(0) == b"a" * BLOCK
 
 
-def test_a_hanging_disk_answers_when_it_is_mended(rig: Rig) -> None:
+def test_hanging_disk_replies_when_fault_is_cleared(rig: Rig) -> None:
     rig.disk.trouble(Trouble.HANG)
     rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
     assert not rig.client.answers(within_s=0.2)
@@ -185,12 +187,12 @@ def test_a_hanging_disk_answers_when_it_is_mended(rig: Rig) -> None:
     assert rig.client.read(0) == b"a" * BLOCK
 
 
-def test_a_slow_disk_answers_late_and_at_once_when_it_is_mended(rig: Rig) -> None:
+def test_slow_disk_delays_replies_until_fault_is_cleared(rig: Rig) -> None:
     rig.disk.trouble(Trouble.SLOW)
     began = time.monotonic()
     rig.client.write(0, "a")
     assert time.monotonic() - began >= rig.disk.slow_s
-    rig.disk.slow_s = 60.0  # longer than the client waits
+    rig.disk.slow_s = 60.0  # Longer than the client's timeout.
     rig.client.begin(Command.WRITE, 0, b"b" * BLOCK)
     assert not rig.client.answers(within_s=0.2)
     rig.disk.trouble(Trouble.NONE)
@@ -198,13 +200,13 @@ def test_a_slow_disk_answers_late_and_at_once_when_it_is_mended(rig: Rig) -> Non
     assert rig.client.read(0) == b"b" * BLOCK
 
 
-def test_the_power_can_be_cut_while_it_hangs(rig: Rig) -> None:
+def test_power_cut_of_hanging_disk_drops_pending_write(rig: Rig) -> None:
     rig.disk.trouble(Trouble.HANG)
     rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
     assert rig.power_cut(everything).startswith(".")
 
 
-def test_the_power_can_be_cut_before_anyone_connected(tmp_path: Path) -> None:
+def test_unplug_succeeds_before_client_connects(tmp_path: Path) -> None:
     disk = Disk(tmp_path / "image", size_mb=1)
     disk.plug_in(tmp_path / "socket")
     disk.unplug()

@@ -1,4 +1,4 @@
-"""A mirror over TLS between real kernels: relays carry what the kernel's network block devices say."""
+"""Tests of an encrypted mirror between real kernels, where relay processes carry the NBD traffic over TLS."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 SOURCE, TARGET = "db-01", "db-02"
 NODES = (SOURCE, TARGET)
-DISK_MB = 16  # an emulated machine encrypts slowly
+DISK_MB = 16  # Small, because encryption is slow in an emulated guest.
 
 
 @pytest.fixture(scope="module")
 def mirror(built: None) -> Iterator[MirrorLab]:
-    """In service on db-01, whole on both, mounted."""
+    """Provide an encrypted mirror that is in service and mounted on db-01, with both replicas in sync."""
     with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         lab.start()
-        mirror = MirrorLab(lab, tls=None)  # as where the file doesn't say
-        mirror.dead_after_ms = 20_000  # to load what speaks TLS takes seconds here
+        mirror = MirrorLab(lab, tls=None)  # The default, as when cluster.toml does not set `tls`.
+        mirror.dead_after_ms = 20_000  # Importing the TLS modules takes seconds in a guest.
         mirror.begin()
         yield mirror
 
 
 def relays(mirror: MirrorLab) -> list[str]:
-    """The pids of the source's, in the order in which they were started."""
+    """Return the pids of the source's relay processes, oldest first."""
     return mirror.lab.guests[SOURCE].shell("pgrep -P 1 -f '[/]relay /run' || true").split()
 
 
-def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) -> None:
+def test_new_encrypted_target_joins_in_sync_set_after_full_resync(mirror: MirrorLab) -> None:
     look_until(lambda: mirror.asked(SOURCE)[-1] == list(NODES), LIMIT_S, "the voters are asked")
     assert mirror.asked(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
@@ -42,7 +42,7 @@ def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) ->
     assert mirror.ask(TARGET, "details")["encrypted"]
 
 
-def test_a_killed_relay_costs_a_pause_and_no_copy(mirror: MirrorLab) -> None:
+def test_killed_relay_is_replaced_without_resync(mirror: MirrorLab) -> None:
     asked, before = len(mirror.asked(SOURCE)), mirror.leg(SOURCE)["last_resync"]
     with mirror.writing(SOURCE) as writes:
         look_until(lambda: len(relays(mirror)) == 2, LIMIT_S, "one carries the writes, one is ready")
@@ -55,8 +55,8 @@ def test_a_killed_relay_costs_a_pause_and_no_copy(mirror: MirrorLab) -> None:
     assert len(mirror.asked(SOURCE)) == asked
 
 
-def test_a_mirror_of_the_first_release_is_encrypted_while_it_is_written_to(mirror: MirrorLab) -> None:
-    """The link is made anew. If that takes longer than `dead_after`, what was written meanwhile is copied."""
+def test_unencrypted_mirror_switches_to_tls_under_load_without_full_resync(mirror: MirrorLab) -> None:
+    """Enabling TLS reconnects the link. If that exceeds `dead_after`, the missed writes are resynced."""
     mirror.make_clear(SOURCE)
     look_until(lambda: len(relays(mirror)) == 1, LIMIT_S, "writes go in the clear, one relay is ready")
     with mirror.writing(SOURCE) as writes:

@@ -1,4 +1,4 @@
-"""A mirror gets a third node, and loses its second, while it is written to."""
+"""Test that adds a third node to a mirror and then removes the second, under write load."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ def servers(mirror: MirrorLab, node: str) -> list[str]:
 
 
 @pytest.mark.usefixtures("built")
-def test_a_target_that_stays_keeps_its_connection_while_other_nodes_come_and_leave() -> None:
+def test_target_keeps_connection_while_other_nodes_are_added_and_removed() -> None:
     with VmLab(NODES, disk_mb=16, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab)
-        mirror.nodes, mirror.dead_after_ms = (FIRST, SECOND), 60_000  # no busy machine ends a connection
+        # Long, so that a busy host cannot cause a reconnect.
+        mirror.nodes, mirror.dead_after_ms = (FIRST, SECOND), 60_000
         mirror.begin()
         with mirror.writing(FIRST) as writes:
             (server,) = servers(mirror, SECOND)
@@ -48,5 +49,6 @@ def test_a_target_that_stays_keeps_its_connection_while_other_nodes_come_and_lea
         left = lab.disk(SECOND).read_bytes()
         mirror.ask(SECOND, "withdraw")
         assert mirror.in_use()[SECOND][-2:] == [0, 0], "nothing serves the disk of the node that has left"
-        lab.guests[SECOND].run("mkfs.ext4", "-F", "-n", "/dev/vda")  # writes nothing; needs a free disk
+        # A dry run, which fails if the disk is still in use.
+        lab.guests[SECOND].run("mkfs.ext4", "-F", "-n", "/dev/vda")
         assert lab.disk(SECOND).read_bytes() == left

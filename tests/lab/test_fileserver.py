@@ -1,6 +1,6 @@
-"""A file server on a mirror, with agents: its clients see pauses, whatever becomes of the servers.
+"""Tests of an NFS server on a mirror, with agents. A switchover or a server failure only pauses the clients.
 
-No stale handle, no lost lock, no lost write.
+The clients must see no stale file handle, no lost lock and no lost write.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
 @pytest.fixture(scope="module")
 def servers(built: None, request: pytest.FixtureRequest) -> Iterator[FileServers]:
-    """In service, both copies whole. Each test leaves it so."""
+    """Provide the NFS cluster in service with both replicas in sync. Each test must leave it in that
+    state.
+    """
     with FileServers() as servers:
         request.node.stash[LOGS] = servers.log_tails
         servers.begin()
@@ -29,12 +31,12 @@ def servers(built: None, request: pytest.FixtureRequest) -> Iterator[FileServers
 
 @pytest.fixture(scope="module")
 def writers(servers: FileServers) -> list[Writer]:
-    """One for each version of NFS, all of them writing, each with a lock."""
+    """Provide one running writer per NFS version, each of which holds a file lock."""
     return [write(servers.client, version) for version in VERSIONS]
 
 
 def go_on(servers: FileServers, writers: list[Writer], before: list[int], what: str) -> None:
-    """All writers do, and the owner holds their locks."""
+    """Assert that all writers make progress and that the owner still holds their locks. Print each pause."""
     for writer, number in zip(writers, before, strict=True):
         writer.go_on()
         print(f"NFS {writer.version}, {what}: {writer.pause_s(number):.1f} s")
@@ -44,7 +46,9 @@ def go_on(servers: FileServers, writers: list[Writer], before: list[int], what: 
         assert try_lock(servers.machines[owner], file) == "refused", version
 
 
-def test_a_switchover_is_a_pause(servers: FileServers, writers: list[Writer]) -> None:
+def test_nfs_clients_keep_locks_and_continue_after_switchover(
+    servers: FileServers, writers: list[Writer]
+) -> None:
     owner = servers.any_owner()
     before = [len(writer.times_s()) for writer in writers]
     servers.switch_over(OTHER[owner])
@@ -54,7 +58,9 @@ def test_a_switchover_is_a_pause(servers: FileServers, writers: list[Writer]) ->
     servers.wait_whole(OTHER[owner])
 
 
-def test_a_power_cut_is_a_pause(servers: FileServers, writers: list[Writer]) -> None:
+def test_nfs_clients_keep_locks_and_continue_after_power_cut(
+    servers: FileServers, writers: list[Writer]
+) -> None:
     owner = servers.any_owner()
     before = [len(writer.times_s()) for writer in writers]
     servers.power_cut(owner, some(seed=1))
@@ -64,7 +70,7 @@ def test_a_power_cut_is_a_pause(servers: FileServers, writers: list[Writer]) -> 
     servers.wait_whole(OTHER[owner])
 
 
-def test_a_server_that_is_cut_off_is_a_pause_and_what_it_wrote_alone_is_gone(
+def test_isolated_server_self_fences_and_nfs_clients_continue(
     servers: FileServers, writers: list[Writer]
 ) -> None:
     owner = servers.any_owner()
@@ -79,17 +85,17 @@ def test_a_server_that_is_cut_off_is_a_pause_and_what_it_wrote_alone_is_gone(
     servers.wait_whole(OTHER[owner])
 
 
-def test_afterwards_every_write_is_there_and_both_copies_are_the_same(
+def test_all_writes_survive_failovers_and_replicas_are_identical(
     servers: FileServers, writers: list[Writer]
 ) -> None:
-    """The last one: it ends with the servers off."""
+    """This test must run last, because it powers off the servers."""
     owner = servers.any_owner()
     server = servers.machines[owner]
     for writer in writers:
         writer.stop()
         file = servers.exported(name_of(writer.version))
         assert server.read(file).startswith(writer.written())
-        wait_unlocked(server, file)  # so it was the writer that had it
+        wait_unlocked(server, file)  # Proves that the writer was the holder of the lock.
         print(f"NFS {writer.version}: {len(writer.times_s())} writes")
     servers.end(owner)
     assert servers.differing_chunks() == []

@@ -1,4 +1,6 @@
-"""The reference cluster on a real mirror, when a disk is neither well nor dead, or full."""
+"""Tests of gray failures in the reference cluster on a real mirror: disks that hang, fail, are slow or are
+full.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +16,26 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.cluster,
     pytest.mark.timeout(1_500),
-]  # eight minutes on a quiet machine
+]  # The tests take eight minutes on an idle host.
 
 FILESYSTEM, STATE, FILLER = "/mnt/DIR1", "/mnt/disk/state", "filler"
-DEAD_AFTER_MS = 10_000  # of the conservative preset
-SLOW_S = 0.1  # what the application can live with
+DEAD_AFTER_MS = 10_000  # The value in the conservative preset.
+SLOW_S = 0.1  # A disk latency that the application still tolerates.
 
 
 @pytest.fixture(scope="module")
 def settings() -> Settings:
-    """A disk counts as slow before the application gives up."""
+    """Lower `slow_after`, so that the mirror reports a slow disk before the application times out."""
     return {f"{RESOURCE}.{TAG}.slow_after": "80ms"}
 
 
 def slow_down(cluster: Replicated, node: str) -> None:
-    """Its disk, from now on."""
+    """Delay every request to the node's mirror disk by SLOW_S."""
     cluster.machines[node].data.slow_s = SLOW_S
     cluster.machines[node].data.trouble(Trouble.SLOW)
 
 
-def test_a_node_whose_disk_hangs_makes_itself_harmless_and_the_other_one_takes_over(
+def test_owner_with_hanging_disk_self_fences_and_standby_takes_over(
     cluster: Replicated,
 ) -> None:
     owner = cluster.any_owner()
@@ -43,8 +45,8 @@ def test_a_node_whose_disk_hangs_makes_itself_harmless_and_the_other_one_takes_o
     cluster.wait_in_service(heir, WITHIN_S)
     records.wait_more(20, WITHIN_S)
     print(f"longest wait {records.longest_wait_s():.1f} s")
-    machine.data.trouble(Trouble.NONE)  # QEMU waits for its disk before it ends
-    # What hangs can't be killed: its node got rid of the service by a reset of its own, and by no other way.
+    machine.data.trouble(Trouble.NONE)  # QEMU does not exit while disk requests are pending.
+    # A process that is blocked on the disk cannot be killed, so the node can only stop it by self-fencing.
     cluster.wait_until(lambda: not machine.on, WITHIN_S, f"{owner} is off")
     assert "sysrq: Resetting" in machine.console.read_text()
     cluster.start(owner)
@@ -56,7 +58,7 @@ def test_a_node_whose_disk_hangs_makes_itself_harmless_and_the_other_one_takes_o
 
 
 @pytest.mark.parametrize("trouble", [Trouble.FAIL, Trouble.FULL], ids=str)
-def test_a_disk_that_fails_or_takes_no_write_moves_the_service_in_good_order_and_gets_what_it_missed(
+def test_failed_or_full_owner_disk_causes_clean_failover_and_resync(
     cluster: Replicated, trouble: Trouble
 ) -> None:
     owner = cluster.any_owner()
@@ -73,10 +75,11 @@ def test_a_disk_that_fails_or_takes_no_write_moves_the_service_in_good_order_and
     cluster.wait_whole(heir)
     records.stop()
     assert cluster.missing(records, heir) == []
-    assert cluster.api(owner).recover(TAG).accepted  # it has failed there: else nothing would be moved back
+    # Clear the failure, or the service could not move back to this node.
+    assert cluster.api(owner).recover(TAG).accepted
 
 
-def test_a_slow_disk_is_told_of_and_moves_nothing(cluster: Replicated) -> None:
+def test_slow_target_disk_is_reported_without_failover(cluster: Replicated) -> None:
     owner = cluster.any_owner()
     other = OTHER[owner]
     records = cluster.start_records()
@@ -96,7 +99,7 @@ def test_a_slow_disk_is_told_of_and_moves_nothing(cluster: Replicated) -> None:
     assert cluster.missing(records, owner) == []
 
 
-def test_a_slow_copy_can_be_done_without_until_it_is_asked_for_again(cluster: Replicated) -> None:
+def test_slow_target_is_dropped_until_operator_requests_resync(cluster: Replicated) -> None:
     owner = cluster.any_owner()
     other = OTHER[owner]
     reconfigure(cluster, "drop")
@@ -116,7 +119,7 @@ def test_a_slow_copy_can_be_done_without_until_it_is_asked_for_again(cluster: Re
 
 
 def reconfigure(cluster: Replicated, slow_target: str) -> None:
-    """On both nodes, while the service is out."""
+    """Set `slow_target` on both nodes. The hierarchy is out of service during the change."""
     owner = cluster.any_owner()
     assert cluster.api(owner).take_out_of_service(HIERARCHY).accepted
     cluster.wait_until(lambda: cluster.hierarchy(owner).owner is None, WITHIN_S, "it is out of service")
@@ -129,7 +132,7 @@ def reconfigure(cluster: Replicated, slow_target: str) -> None:
     cluster.wait_whole(owner)
 
 
-def test_a_full_filesystem_is_told_of_and_moves_nothing(cluster: Replicated) -> None:
+def test_full_filesystem_is_reported_without_failover(cluster: Replicated) -> None:
     owner = cluster.any_owner()
     machine, before = cluster.machines[owner], newest(cluster, owner)
     fill(machine, FILESYSTEM)
@@ -148,10 +151,10 @@ def test_a_full_filesystem_is_told_of_and_moves_nothing(cluster: Replicated) -> 
     assert cluster.missing(records, owner) == []
 
 
-def test_as_long_as_it_cant_be_written_down_no_copy_is_done_without_and_writes_wait(
+def test_writes_block_until_reduced_in_sync_set_can_be_persisted(
     cluster: Replicated,
 ) -> None:
-    """The owner's records of its own are on a full disk, and the other node is lost."""
+    """The owner's state directory is on a full disk when the other node fails."""
     owner = cluster.any_owner()
     other, machine, before = OTHER[owner], cluster.machines[owner], newest(cluster, owner)
     records = cluster.start_records()
@@ -162,7 +165,7 @@ def test_as_long_as_it_cant_be_written_down_no_copy_is_done_without_and_writes_w
     cluster.wait_until(
         lambda: stalled_ms(cluster, owner, other) > 2 * DEAD_AFTER_MS, WITHIN_S, "writes wait for long"
     )
-    assert len(records.acknowledged()) - waiting <= 1  # one may have been on its way
+    assert len(records.acknowledged()) - waiting <= 1  # One write may have been in flight.
     machine.run("rm", f"{STATE}/{FILLER}")
     records.wait_more(20, WITHIN_S)
     assert cluster.hierarchy(owner).in_sync == [owner]
@@ -174,23 +177,25 @@ def test_as_long_as_it_cant_be_written_down_no_copy_is_done_without_and_writes_w
 
 
 def fill(machine: Guest, folder: str) -> None:
-    """To the last block."""
+    """Fill the filesystem that contains `folder` to its last block."""
     machine.run(
         "dd", "if=/dev/zero", f"of={folder}/{FILLER}", "bs=64k", "conv=fsync", check=False, within_s=WITHIN_S
     )
 
 
 def stalled_ms(cluster: Replicated, source: str, node: str) -> int:
-    """For how long a node's copy hasn't answered."""
+    """Return how long the replica on `node` has not responded to the source, in milliseconds."""
     leg = cluster.mirror(source).leg(node)
     return leg.stalled_ms if leg is not None else 0
 
 
 def newest(cluster: Replicated, node: str) -> int:
-    """The number of the node's newest event."""
+    """Return the id of the node's most recent event."""
     return max(each.id for each in cluster.events(node))
 
 
 def told(cluster: Replicated, node: str, kind: str, after: int, tag: str | None = TAG) -> str:
-    """The node's events of this kind about that resource, after that one."""
+    """Return the texts of the node's events with the given kind and tag, and with an id greater than
+    `after`.
+    """
     return "\n".join(each.text for each in cluster.events(node, kind) if each.tag == tag and each.id > after)

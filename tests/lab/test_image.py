@@ -1,4 +1,4 @@
-"""A machine that can't run guests is told why."""
+"""Tests that the VM lab reports the reason when the host cannot run guests or the images are not built."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from tests.lab.lab import VmLab
 
 @pytest.fixture
 def able(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if this machine had all it takes."""
+    """Make the host appear to meet all requirements of the VM lab."""
     monkeypatch.setattr(image, "why_not", lambda: "")
 
 
-def test_without_root_there_is_no_lab(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vm_lab_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(image.NotBuilt, match="needs root"):
         VmLab()
 
 
-def test_a_machine_that_can_run_no_guests_has_nothing_to_build(capsys: pytest.CaptureFixture[str]) -> None:
+def test_build_is_skipped_with_message_on_unsupported_host(capsys: pytest.CaptureFixture[str]) -> None:
     built = list[str]()
     image.build_if_possible("the VM lab needs a moon", lambda: built.append("an image"))
     assert built == []
@@ -31,7 +31,7 @@ def test_a_machine_that_can_run_no_guests_has_nothing_to_build(capsys: pytest.Ca
 
 
 @pytest.mark.usefixtures("able")
-def test_a_lab_that_is_not_built_says_how_to_build_it(
+def test_missing_or_stale_image_error_names_build_command(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(image, "BUILD", tmp_path)

@@ -1,4 +1,4 @@
-"""Guests boot, do what they are asked, lose what a power cut or a network fault says, and leave nothing."""
+"""Tests of the VM lab itself: boot, commands, disk and network faults, power cuts and cleanup."""
 
 from __future__ import annotations
 
@@ -21,29 +21,32 @@ from tests.machines.machine import PROJECT, CommandFailed, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
-FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")  # from db-01 to db-02
+# (source, destination) from db-01 to db-02.
+FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")
 GATEWAY = ("10.0.3.4", "10.0.3.1")
 BLOCKS = 16
 
 
 def reaches(lab: VmLab, way: tuple[str, str], within_s: int = 1) -> bool:
-    """Whether an echo request from db-01 is answered."""
+    """Return whether a ping from db-01 along the given (source, destination) path gets a reply."""
     ping = (guests.BUSYBOX, "ping", "-c1", f"-W{within_s}", "-I", *way)
     return "1 packets received" in lab.guests["db-01"].run(*ping, check=False)
 
 
 def wait_reached(lab: VmLab, *ways: tuple[str, str]) -> None:
-    """Until these ways work, or both networks: a guest on a busy machine may answer late."""
+    """Wait until ping works on the given paths (default: both networks). On a busy host, replies can be
+    late.
+    """
     for way in ways or (FIRST, SECOND):
         wait_until(partial(reaches, lab, way), 60, f"{way[1]} answers {way[0]}")
 
 
 def boot_id(lab: VmLab, node: str) -> str:
-    """Changes with every boot."""
+    """Return the boot id of the guest's kernel, which changes with every boot."""
     return lab.guests[node].read("/proc/sys/kernel/random/boot_id")
 
 
-def test_a_guest_has_a_kernel_a_name_disks_and_the_reference_addresses(lab: VmLab) -> None:
+def test_guest_has_own_kernel_hostname_disks_and_reference_addresses(lab: VmLab) -> None:
     guest = lab.guests["db-02"]
     assert guest.run("hostname") == "db-02\n"
     links = json.loads(guest.run("ip", "-json", "address", "show"))
@@ -57,7 +60,7 @@ def test_a_guest_has_a_kernel_a_name_disks_and_the_reference_addresses(lab: VmLa
     )
 
 
-def test_a_guests_clock_runs_as_quickly_as_the_hosts(lab: VmLab) -> None:
+def test_guest_clock_runs_at_host_rate(lab: VmLab) -> None:
     def look() -> tuple[float, float, float]:
         return time.monotonic(), float(lab.guests["db-01"].read("/proc/uptime").split()[0]), time.monotonic()
 
@@ -68,7 +71,7 @@ def test_a_guests_clock_runs_as_quickly_as_the_hosts(lab: VmLab) -> None:
 
 
 @pytest.mark.lab
-def test_a_guest_has_the_tools_and_modules_that_replication_needs(lab: VmLab) -> None:
+def test_guest_has_tools_and_kernel_modules_for_replication(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     guest.shell(
         "mdadm --version; nbdkit --version; mkfs.xfs -V; rpc.nfsd -h || [ $? = 2 ]; type nbd-client mount.nfs"
@@ -78,13 +81,13 @@ def test_a_guest_has_the_tools_and_modules_that_replication_needs(lab: VmLab) ->
 
 
 @pytest.mark.lab
-def test_the_project_and_its_interpreter_run_in_a_guest(lab: VmLab) -> None:
+def test_guest_can_import_project_with_host_interpreter(lab: VmLab) -> None:
     assert "kage" in lab.guests["db-01"].run(
         sys.executable, "-c", "import agent; print('kage')", within_s=120
     )
 
 
-def test_a_command_that_fails_says_where_and_why(lab: VmLab) -> None:
+def test_failed_command_reports_guest_exit_code_and_output(lab: VmLab) -> None:
     with pytest.raises(CommandFailed, match=r"db-01: ls /none: exit 2: .*No such file") as caught:
         lab.guests["db-01"].run("ls", "/none")
     assert caught.value.code == 2
@@ -94,7 +97,7 @@ def test_a_command_that_fails_says_where_and_why(lab: VmLab) -> None:
         lab.guests["db-01"].spawn("no-such-program", log="none.log")
 
 
-def test_files_go_in_and_out(lab: VmLab) -> None:
+def test_guest_file_round_trips_with_content_and_mode(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     text = "Größe: 影武者\n" * 10_000
     guest.write("/tmp/a/b", text, 0o400)
@@ -102,7 +105,7 @@ def test_files_go_in_and_out(lab: VmLab) -> None:
     assert guest.run("stat", "-c", "%a", "/tmp/a/b") == "400\n"
 
 
-def test_a_spawned_program_runs_beside_the_others_and_writes_to_a_log(lab: VmLab) -> None:
+def test_spawned_process_runs_in_background_and_writes_log(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     program = guest.spawn(
         "sh", "-c", "echo begun; trap 'echo told; exit 7' TERM; while :; do sleep 0.1; done", log="s.log"
@@ -114,10 +117,10 @@ def test_a_spawned_program_runs_beside_the_others_and_writes_to_a_log(lab: VmLab
     wait_until(lambda: "told" in program.log.read_text(), 20, "its last words arrive")
 
 
-def test_a_command_stuck_in_the_kernel_holds_nothing_up(lab: VmLab) -> None:
+def test_command_in_d_state_times_out_without_blocking_others(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     read = ("dd", "if=/dev/vda", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
-    guest.run(*read)  # what it consists of is in the guest's memory now
+    guest.run(*read)  # Loads dd and its libraries into the guest's page cache.
     guest.data.trouble(Trouble.HANG)
     try:
         with pytest.raises(subprocess.TimeoutExpired):
@@ -128,7 +131,7 @@ def test_a_command_stuck_in_the_kernel_holds_nothing_up(lab: VmLab) -> None:
     guest.run(*read)
 
 
-def test_a_failing_disk_is_an_error_in_the_guest(lab: VmLab) -> None:
+def test_failing_disk_causes_io_error_in_guest(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     guest.data.trouble(Trouble.FAIL)
     try:
@@ -138,7 +141,7 @@ def test_a_failing_disk_is_an_error_in_the_guest(lab: VmLab) -> None:
         guest.data.trouble(Trouble.NONE)
 
 
-def test_a_cut_device_loses_everything_and_the_other_nothing(lab: VmLab) -> None:
+def test_cut_drops_packets_only_on_named_device(lab: VmLab) -> None:
     lab.cut("db-02", "eth1")
     try:
         wait_reached(lab, FIRST)
@@ -149,7 +152,7 @@ def test_a_cut_device_loses_everything_and_the_other_nothing(lab: VmLab) -> None
     wait_reached(lab)
 
 
-def test_parted_guests_still_reach_the_host(lab: VmLab) -> None:
+def test_partitioned_guests_still_reach_gateway(lab: VmLab) -> None:
     lab.part("db-01", "db-02")
     try:
         wait_reached(lab, GATEWAY)
@@ -160,7 +163,7 @@ def test_parted_guests_still_reach_the_host(lab: VmLab) -> None:
     wait_reached(lab)
 
 
-def test_a_pulled_cable_is_seen_by_the_guest(lab: VmLab) -> None:
+def test_guest_sees_carrier_loss_when_link_is_down(lab: VmLab) -> None:
     guest = lab.guests["db-02"]
     guest.carrier("eth0", up=False)
     try:
@@ -172,7 +175,7 @@ def test_a_pulled_cable_is_seen_by_the_guest(lab: VmLab) -> None:
     wait_reached(lab)
 
 
-def test_a_frozen_guest_does_nothing_until_it_is_thawed(lab: VmLab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_guest_does_not_respond_until_thawed(lab: VmLab, monkeypatch: pytest.MonkeyPatch) -> None:
     guest, boot = lab.guests["db-02"], boot_id(lab, "db-02")
     guest.freeze()
     try:
@@ -187,7 +190,7 @@ def test_a_frozen_guest_does_nothing_until_it_is_thawed(lab: VmLab, monkeypatch:
     assert boot_id(lab, "db-02") == boot
 
 
-def test_a_restart_keeps_every_write_but_nothing_in_memory(lab: VmLab) -> None:
+def test_reboot_keeps_disk_writes_and_loses_memory(lab: VmLab) -> None:
     guest, boot = lab.guests["db-01"], boot_id(lab, "db-01")
     seen = PROJECT / "build/lab/seen-by-guests"
     seen.write_text("before")
@@ -208,7 +211,7 @@ def test_a_restart_keeps_every_write_but_nothing_in_memory(lab: VmLab) -> None:
 @pytest.mark.parametrize(
     ("keep", "left"), [(nothing, {"a"}), (some(seed=3), {"a", "b"})], ids=["nothing", "some"]
 )
-def test_a_power_cut_loses_of_unflushed_writes_what_it_is_told_to(
+def test_power_cut_drops_unflushed_writes_according_to_keep_policy(
     lab: VmLab, keep: Keep, left: set[str]
 ) -> None:
     guest, boot = lab.guests["db-01"], boot_id(lab, "db-01")
@@ -224,7 +227,7 @@ def test_a_power_cut_loses_of_unflushed_writes_what_it_is_told_to(
     assert guest.shell("cat /mnt/disk/kept; ls /run/lost || true; pgrep sleep || true") == "kept\n"
 
 
-def test_a_frozen_guest_can_lose_its_power(lab: VmLab) -> None:
+def test_frozen_guest_can_be_powered_off(lab: VmLab) -> None:
     lab.guests["db-02"].freeze()
     lab.power_cut("db-02")
     assert not lab.guests["db-02"].on
@@ -234,19 +237,19 @@ def test_a_frozen_guest_can_lose_its_power(lab: VmLab) -> None:
 
 
 def write_blocks(lab: VmLab, letter: str) -> None:
-    """Fill the first blocks of db-01's disk, each by one write, flushing nothing."""
+    """Fill the first blocks of db-01's disk with a letter, using one write per block and no flush."""
     size = BLOCKS * 4096
     dd = "dd of=/dev/vda bs=4k iflag=fullblock oflag=direct status=none"
     lab.guests["db-01"].shell(f"head -c {size} /dev/zero | tr '\\0' {letter} | {dd}")
 
 
 def blocks(lab: VmLab) -> str:
-    """The letters of those blocks, as the image has them."""
+    """Return the letter in each of the first blocks of db-01's disk image."""
     data = lab.disk("db-01").read_bytes()
     return "".join(chr(data[index * 4096]) for index in range(BLOCKS))
 
 
-def test_nothing_is_left_when_the_lab_ends_by_an_error(built: None) -> None:
+def test_lab_leaks_nothing_after_exception(built: None) -> None:
     host, pids = HostState.now(), list[int]()
     lab = VmLab(nodes=("db-03",))
 
@@ -272,7 +275,7 @@ with VmLab(nodes=("db-01",)) as lab:
 """
 
 
-def test_no_process_is_left_when_the_labs_user_is_killed(built: None) -> None:
+def test_lab_leaks_no_process_when_owning_process_is_killed(built: None) -> None:
     host = HostState.now()
     with subprocess.Popen(
         [sys.executable, "-c", USER], cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL

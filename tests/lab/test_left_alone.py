@@ -1,4 +1,6 @@
-"""The reference cluster on a real mirror, when the node that has everything is gone: who may go on."""
+"""Tests of which node may take over a real mirror after both nodes have failed, depending on its replica's
+state.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +16,18 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 
 def leave_alone(cluster: Replicated, owner: str, records: Records) -> None:
-    """The other one loses its power, and the owner goes on without it, for a while."""
+    """Cut the standby's power, and wait until the owner has stored 20 records as the only in-sync replica."""
     cluster.power_cut(OTHER[owner], some(seed=1))
     cluster.wait_until(lambda: cluster.hierarchy(owner).in_sync == [owner], WITHIN_S, "it goes on alone")
     records.wait_more(20, WITHIN_S)
 
 
 def what_to_do(cluster: Replicated, node: str) -> str:
-    """As `kage mirror status` says it there."""
+    """Return the advice that `kage mirror status` prints on the node."""
     return "\n".join(remarks(cluster.mirror(node)))
 
 
-def test_whoever_lacks_writes_starts_nothing_and_names_what_helps(cluster: Replicated) -> None:
+def test_node_with_stale_replica_starts_nothing_and_advises_operator(cluster: Replicated) -> None:
     owner = cluster.any_owner()
     other = OTHER[owner]
     records = cluster.start_records()
@@ -46,7 +48,7 @@ def test_whoever_lacks_writes_starts_nothing_and_names_what_helps(cluster: Repli
     assert cluster.missing(records, owner) == []
 
 
-def test_of_two_that_were_down_the_first_that_returns_goes_on_if_its_copy_is_whole(
+def test_first_node_back_after_total_outage_takes_over_if_in_sync(
     cluster: Replicated,
 ) -> None:
     owner = cluster.any_owner()
@@ -64,16 +66,16 @@ def test_of_two_that_were_down_the_first_that_returns_goes_on_if_its_copy_is_who
     assert cluster.missing(records, other) == []
 
 
-def test_force_loses_what_it_named_and_nothing_else_and_the_old_owner_loses_it_too(
+def test_force_discards_only_unreplicated_writes_on_both_nodes(
     cluster: Replicated,
 ) -> None:
-    """The last one: it ends with the guests off."""
+    """This test must run last, because it powers off the guests."""
     owner = cluster.any_owner()
     other = OTHER[owner]
     records = cluster.start_records()
     records.wait_more(20, WITHIN_S)
     leave_alone(cluster, owner, records)
-    alone = records.acknowledged()[-20:]  # by the owner alone
+    alone = records.acknowledged()[-20:]  # Only the owner's replica has these records.
     cluster.power_cut(owner, some(seed=4))
     records.stop()
     cluster.start(other)

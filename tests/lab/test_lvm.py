@@ -1,4 +1,4 @@
-"""The `lvm` kit with LVM and a kernel that has device mapper."""
+"""Test of the `lvm` kit with real LVM tools and device mapper in a guest."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.machines.machine import PROJECT, wait_until
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 LIMIT_S = 120.0
-# Two disks as one, with a filesystem on a volume that is larger than either. No udev makes device files here.
+# Creates a filesystem on a logical volume that spans two disks. The guest has no udev to create device nodes.
 MAKE = """
 mkdir -p /etc/lvm
 echo 'activation { udev_sync=0 udev_rules=0 }' >/etc/lvm/lvmlocal.conf
@@ -40,7 +40,9 @@ RESOURCES = (
 
 @pytest.fixture
 def guest(built: None) -> Iterator[Guest]:
-    """A machine with a group that isn't active, and with the kits for it."""
+    """Provide a guest with an inactive volume group and a running driver for the `lvm` and `filesystem`
+    kits.
+    """
     with VmLab(("db-01",)) as lab:
         lab.start()
         guest = lab.guests["db-01"]
@@ -53,7 +55,7 @@ def guest(built: None) -> Iterator[Guest]:
         yield guest
 
 
-def test_a_group_of_two_disks_is_activated_for_its_filesystem_and_gone_afterwards(guest: Guest) -> None:
+def test_volume_group_is_activated_by_restore_and_deactivated_by_remove(guest: Guest) -> None:
     assert ask(guest, LIMIT_S, "validate")["lvm-data"] == []
     assert ask(guest, LIMIT_S, "quick_check")["lvm-data"] == "volume group my-data isn't active"
     for _ in range(2):

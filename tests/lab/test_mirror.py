@@ -1,4 +1,4 @@
-"""The mirror kit on real kernels, disks and networks: what it promises when nodes and networks fail."""
+"""Tests of the mirror kit's guarantees under node and network failures, on real kernels and disks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [
 ALONE = b"written by a source that nobody followed "
 
 
-def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) -> None:
+def test_new_target_joins_in_sync_set_only_after_full_resync(mirror: MirrorLab) -> None:
     mirror.wait_asked(SOURCE, BOTH)
     assert mirror.asked(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
@@ -34,14 +34,14 @@ def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) ->
     assert mirror.ask(TARGET, "validate") == []
 
 
-def test_a_mirror_in_use_is_neither_stopped_nor_overwritten(calm: MirrorLab) -> None:
+def test_mounted_mirror_rejects_remove_create_and_wipe(calm: MirrorLab) -> None:
     assert f"mounted on {MOUNT}" in calm.refusal(SOURCE, "remove")
     calm.attend_again(SOURCE)
     for verb in ("create", "wipe"):
         assert "the mirror is in service here" in calm.refused_job(SOURCE, verb, overwrite="yes")
 
 
-def test_one_network_less_costs_a_pause_and_no_copy(calm: MirrorLab) -> None:
+def test_replication_moves_to_other_network_without_resync(calm: MirrorLab) -> None:
     before = calm.leg(SOURCE)
     in_use = before["address"]
     device = "eth0" if in_use == "10.0.6.4" else "eth1"
@@ -51,10 +51,10 @@ def test_one_network_less_costs_a_pause_and_no_copy(calm: MirrorLab) -> None:
         wait_until(lambda: calm.leg(SOURCE)["address"] != in_use, 90, "it goes on over the other network")
         writes.go_on()
     assert calm.wait_leg(SOURCE, "in-sync")["last_resync"] == before["last_resync"]
-    assert [SOURCE] not in calm.asked(SOURCE)[asked:]  # that both count may be asked for once more
+    assert [SOURCE] not in calm.asked(SOURCE)[asked:]  # The kit may request the unchanged in-sync set again.
 
 
-def test_without_the_target_writes_wait_for_the_voters_and_then_go_on(calm: MirrorLab) -> None:
+def test_writes_block_until_voters_agree_to_drop_unreachable_target(calm: MirrorLab) -> None:
     with calm.writing(SOURCE) as writes:
         calm.ask(SOURCE, "voters", open=False)
         calm.lab.cut(TARGET)
@@ -62,16 +62,17 @@ def test_without_the_target_writes_wait_for_the_voters_and_then_go_on(calm: Mirr
         calm.ask(SOURCE, "voters", open=True)
         writes.go_on()
         calm.lab.mend()
-        calm.wait_leg(SOURCE, "in-sync")  # by a full copy, if the leg left soon after its last one
+        # This takes a full resync if the leg dropped out soon after its previous one.
+        calm.wait_leg(SOURCE, "in-sync")
         writes.go_on()
     calm.wait_asked(SOURCE, BOTH)
 
 
-def test_a_target_that_is_killed_under_load_gets_what_it_missed_and_leaves_nothing_behind(
+def test_target_killed_under_load_resyncs_changed_blocks_without_leaks(
     calm: MirrorLab,
 ) -> None:
-    """Its power is cut, or its server and its agent are killed, in turns."""
-    had = calm.in_use()  # with the server of a connection that was cut before, perhaps
+    """The test alternates between cutting the target's power and killing its disk server and agent."""
+    had = calm.in_use()  # May include the server process of a connection that an earlier test cut.
 
     def nothing_more() -> bool:
         has = calm.in_use()
@@ -100,7 +101,7 @@ def test_a_target_that_is_killed_under_load_gets_what_it_missed_and_leaves_nothi
     assert calm.job(SOURCE)["text"] == "the copies are the same"
 
 
-def test_an_agent_that_was_killed_finds_all_as_it_was(calm: MirrorLab) -> None:
+def test_restarted_agents_adopt_running_mirror_without_resync(calm: MirrorLab) -> None:
     with calm.writing(SOURCE) as writes:
         for node in BOTH:
             calm.kill_hands(node)
@@ -113,7 +114,7 @@ def test_an_agent_that_was_killed_finds_all_as_it_was(calm: MirrorLab) -> None:
     assert calm.asked(SOURCE) == [BOTH]
 
 
-def test_a_pause_outlives_the_agent_and_ends_with_what_was_missed(calm: MirrorLab) -> None:
+def test_pause_survives_agent_restart_and_resume_resyncs_changed_blocks(calm: MirrorLab) -> None:
     calm.control(SOURCE, "pause", node=TARGET)
     calm.wait_leg(SOURCE, "paused")
     assert calm.asked(SOURCE)[-1] == [SOURCE]
@@ -128,7 +129,7 @@ def test_a_pause_outlives_the_agent_and_ends_with_what_was_missed(calm: MirrorLa
     assert 2 << 20 <= resync["bytes"] < SIZE_BYTES // 2
 
 
-def test_a_full_resync_copies_everything(calm: MirrorLab) -> None:
+def test_full_resync_copies_entire_disk(calm: MirrorLab) -> None:
     begin_full_copy(calm)
     assert calm.asked(SOURCE)[-1] == [SOURCE]
     calm.control(SOURCE, "throttle", bytes_per_s="0")
@@ -137,7 +138,7 @@ def test_a_full_resync_copies_everything(calm: MirrorLab) -> None:
     assert resync["bytes"] > SIZE_BYTES * 3 // 4
 
 
-def test_a_source_that_loses_its_power_in_a_full_copy_has_the_only_one_that_can_be_used(
+def test_only_source_can_restore_after_power_cut_during_full_resync(
     calm: MirrorLab,
 ) -> None:
     source = calm.lab.guests[SOURCE]
@@ -156,7 +157,7 @@ def test_a_source_that_loses_its_power_in_a_full_copy_has_the_only_one_that_can_
     calm.wait_leg(SOURCE, "in-sync")
 
 
-def test_a_source_that_nobody_followed_loses_what_it_wrote_alone(calm: MirrorLab) -> None:
+def test_old_source_discards_unreplicated_writes_when_it_rejoins(calm: MirrorLab) -> None:
     source, target = calm.lab.guests[SOURCE], calm.lab.guests[TARGET]
     source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
     calm.wait_settled(LITTLE_BYTES)
@@ -165,7 +166,7 @@ def test_a_source_that_nobody_followed_loses_what_it_wrote_alone(calm: MirrorLab
     source.shell(f"yes '{ALONE.decode()}' | head -c 8M >{MOUNT}/alone; sync {MOUNT}/alone")
     calm.power_cut(SOURCE, nothing)
     assert holds(calm.lab.disk(SOURCE), ALONE)
-    # As if the voters had never heard of the source's last word: then the target may take over.
+    # Pretend that the voters never received the source's last in-sync set, so the target may take over.
     calm.promote(TARGET, in_sync=NODES)
     assert calm.asked(TARGET)[0] == [TARGET]
     assert target.shell(f"mount /dev/md/dir1 {MOUNT}; cat {MOUNT}/kept; ls {MOUNT}").startswith("kept\n")

@@ -1,4 +1,6 @@
-"""`rebuild-bitmap` on a mirror in use, with and without a power cut between its steps, and `grow`."""
+"""Tests of `grow`, and of `rebuild-bitmap` on a mirror in use, with and without a power cut between its
+steps.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ def test_grow_completes_a_run_that_left_the_filesystem_smaller(calm: MirrorLab) 
     assert_legs_equal(calm, SOURCE)
 
 
-def test_bitmap_changes_only_by_the_command_and_without_a_copy(calm: MirrorLab) -> None:
+def test_chunk_size_changes_only_by_rebuild_bitmap_and_without_resync(calm: MirrorLab) -> None:
     configure(calm, 256)
     assert chunk_kib(calm, SOURCE) == 64
     with calm.writing(SOURCE) as writes:

@@ -1,4 +1,4 @@
-"""The mirror kit on real kernels: what it promises when disks fail, hang or are meddled with."""
+"""Tests of the mirror kit's guarantees when disks fail, hang or are modified directly, on real kernels."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.clust
 
 
 def quick_check(mirror: MirrorLab) -> str:
-    """Why the source's quick check fails, or ""."""
+    """Return the reason why the source's quick check fails, or "" if it passes."""
     why: str = mirror.ask(SOURCE, "quick_check")["why"]
     return why
 
 
-def test_a_copy_that_is_served_can_not_be_assembled_or_mounted_by_hand(calm: MirrorLab) -> None:
+def test_served_target_disk_cannot_be_assembled_or_formatted_manually(calm: MirrorLab) -> None:
     for argv in (
         ("mdadm", "--assemble", "--run", "--config=none", "/dev/md/by-hand", "/dev/vda"),
         ("mkfs.ext4", "-F", "/dev/vda"),
@@ -31,7 +31,7 @@ def test_a_copy_that_is_served_can_not_be_assembled_or_mounted_by_hand(calm: Mir
     assert calm.leg(SOURCE)["state"] == "in-sync"
 
 
-def test_what_a_filesystem_frees_makes_no_difference(calm: MirrorLab) -> None:
+def test_discard_is_unsupported_and_replicas_stay_identical(calm: MirrorLab) -> None:
     source = calm.lab.guests[SOURCE]
     source.shell(f"dd if=/dev/urandom of={MOUNT}/freed bs=1M count=8 conv=fsync 2>&1; rm {MOUNT}/freed")
     with pytest.raises(CommandFailed, match="not supported"):
@@ -40,8 +40,8 @@ def test_what_a_filesystem_frees_makes_no_difference(calm: MirrorLab) -> None:
     assert calm.job(SOURCE)["text"] == "the copies are the same"
 
 
-def test_a_copy_that_was_changed_behind_the_mirrors_back_is_found_and_made_anew(calm: MirrorLab) -> None:
-    """In the middle of the disk, which md copies and nothing uses."""
+def test_verify_detects_corrupted_replica_and_full_resync_repairs_it(calm: MirrorLab) -> None:
+    """The test corrupts the middle of the disk, which md replicates but the filesystem does not use."""
     calm.lab.guests[TARGET].shell(
         f"dd if=/dev/urandom of=/dev/vda bs=64k seek={SIZE_BYTES // 2 >> 16} count=1 conv=fsync 2>&1"
     )
@@ -58,13 +58,13 @@ def test_a_copy_that_was_changed_behind_the_mirrors_back_is_found_and_made_anew(
 
 
 @pytest.mark.parametrize("trouble", [Trouble.HANG, Trouble.FAIL, Trouble.FULL], ids=str)
-def test_a_target_whose_disk_takes_no_write_is_gone_on_without_once_the_voters_agree(
+def test_target_with_unwritable_disk_is_dropped_only_after_voters_agree(
     calm: MirrorLab, trouble: Trouble
 ) -> None:
-    """Whether the disk says so or not: md hears of no error, or it would decide by itself."""
+    """Whether the disk hangs or fails, md must see no error, or it would drop the leg without the voters."""
     disk = calm.lab.guests[TARGET].data
     with calm.writing(SOURCE) as writes:
-        calm.wait_settled(LITTLE_BYTES)  # md notes how far the legs go together with a write
+        calm.wait_settled(LITTLE_BYTES)  # md records the legs' common state only together with a write.
         calm.ask(SOURCE, "voters", open=False)
         try:
             disk.trouble(trouble)
@@ -84,9 +84,9 @@ def test_a_target_whose_disk_takes_no_write_is_gone_on_without_once_the_voters_a
     assert calm.job(SOURCE)["text"] == "the copies are the same"
 
 
-def test_a_target_that_is_slow_is_told_and_keeps_its_copy(calm: MirrorLab) -> None:
+def test_slow_target_is_reported_and_stays_in_sync(calm: MirrorLab) -> None:
     disk = calm.lab.guests[TARGET].data
-    disk.slow_s = 1.0  # twice `slow_after`
+    disk.slow_s = 1.0  # Twice `slow_after`.
     with calm.writing(SOURCE) as writes:
         try:
             disk.trouble(Trouble.SLOW)
@@ -100,7 +100,7 @@ def test_a_target_that_is_slow_is_told_and_keeps_its_copy(calm: MirrorLab) -> No
         wait_until(lambda: quick_check(calm) == "", 90, "it is quick again")
 
 
-def test_a_disk_that_hangs_is_told_and_holds_up_nobody_who_asks(calm: MirrorLab) -> None:
+def test_hanging_source_disk_is_reported_without_blocking_kit_actions(calm: MirrorLab) -> None:
     disk, guest = calm.lab.guests[SOURCE].data, calm.lab.guests[SOURCE]
     try:
         disk.trouble(Trouble.HANG)
@@ -113,7 +113,7 @@ def test_a_disk_that_hangs_is_told_and_holds_up_nobody_who_asks(calm: MirrorLab)
     wait_until(lambda: quick_check(calm) == "", 90, "it answers again")
 
 
-def test_a_source_whose_disk_fails_says_whose_copy_is_whole_and_gets_its_own_back(calm: MirrorLab) -> None:
+def test_source_with_failed_disk_leaves_in_sync_set_and_resyncs_later(calm: MirrorLab) -> None:
     source, target = calm.lab.guests[SOURCE], calm.lab.guests[TARGET]
     source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
     calm.wait_settled(LITTLE_BYTES)

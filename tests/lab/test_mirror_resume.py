@@ -1,4 +1,4 @@
-"""An interrupted full copy continues where it stopped, and leaves identical legs."""
+"""Tests that an interrupted full resync continues where it stopped, and leaves identical legs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def dirty_bytes(image: Path) -> int:
 
 
 def copy_a_third(mirror: MirrorLab) -> None:
-    """Make all of the target's data differ, start a full copy, and slow it down once a third is recorded."""
+    """Make all of the target's data differ, start a full resync, and slow it down once a third is
+    recorded.
+    """
     mirror.lab.guests[TARGET].shell(
         f"yes stale | dd of=/dev/vda bs=1M seek=1 count={DISK_MB - 1} iflag=fullblock oflag=direct conv=fsync"
     )
@@ -43,7 +45,7 @@ def copy_a_third(mirror: MirrorLab) -> None:
 
 
 def write_everywhere(mirror: MirrorLab) -> None:
-    """Change blocks before and after the position of the copy."""
+    """Change blocks both before and after the current position of the resync."""
     mirror.lab.guests[SOURCE].shell(
         f"fallocate -l {DISK_MB * 3 // 4}M {MOUNT}/spread\n"
         f"for at in $(seq 0 6 {DISK_MB * 3 // 4 - 1}); do\n"
@@ -62,7 +64,7 @@ def assert_copy_resumes(mirror: MirrorLab) -> None:
     assert_legs_equal(mirror, SOURCE)
 
 
-def test_full_copy_resumes_after_a_power_cut_of_the_target_and_again_after_a_pause(calm: MirrorLab) -> None:
+def test_full_resync_resumes_after_target_power_cut_and_after_pause(calm: MirrorLab) -> None:
     copy_a_third(calm)
     with calm.writing(SOURCE) as writes:
         calm.power_cut(TARGET, some(seed=1))
@@ -79,7 +81,7 @@ def test_full_copy_resumes_after_a_power_cut_of_the_target_and_again_after_a_pau
     assert calm.lab.guests[SOURCE].shell("cat /sys/block/md*/md/sync_speed_max") == "2147483647 (local)\n"
 
 
-def test_full_copy_resumes_after_a_power_cut_of_the_source(calm: MirrorLab) -> None:
+def test_full_resync_resumes_after_source_power_cut(calm: MirrorLab) -> None:
     source = calm.lab.guests[SOURCE]
     copy_a_third(calm)
     with calm.writing(SOURCE) as writes:

@@ -1,6 +1,6 @@
-"""Mirrors with default settings on sparse disks of realistic sizes, and disks with different sector sizes.
+"""Tests of mirrors with default settings on sparse disks of realistic sizes, and with different sector sizes.
 
-The disks are loop devices on files in the guests' memory, so no test waits for a large full copy.
+The disks are loop devices on files in the guests' memory, so no test waits for a large full resync.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
 DISK, FILE, ARRAY = "/dev/loop1", "/tmp/leg", "/dev/md/dir1"
-SLOW = str(256 << 10)  # bytes a second: a copy must not fill the guests' memory
+SLOW = str(256 << 10)  # In bytes per second, so that a resync does not fill the guests' memory.
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ def kits(guests: VmLab) -> MirrorLab:
 
 @pytest.fixture
 def blank(kits: MirrorLab) -> Iterator[MirrorLab]:
-    """Provide kits without a mirror, and stop the mirror that the test has created."""
+    """Provide kits without a mirror, and afterwards stop the mirror that the test has created."""
     yield kits
     for node in NODES:
         kits.lab.guests[node].run("umount", MOUNT, check=False)

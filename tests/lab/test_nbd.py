@@ -1,4 +1,6 @@
-"""The kernel's nbd devices, served by another machine: what becomes of writes when links and servers die."""
+"""Tests of kernel NBD devices that are served by another guest: how writes behave when links and servers
+fail.
+"""
 
 from __future__ import annotations
 
@@ -28,23 +30,23 @@ LEG: dict[str, Any] = {
 }
 IDENTIFIER = "kagemusha/dir1/db-02"
 TIMEOUT_S = 3
-LIMIT_S = 120.0  # the guests are emulated
+LIMIT_S = 120.0  # Emulated guests are slow.
 
 
 class Hand:
-    """What tests.lab.link_hands does in one guest; each verb is a new process there."""
+    """Runs the NBD test driver (`tests.lab.link_hands`) in a guest, with a new process for each operation."""
 
     def __init__(self, guest: Guest) -> None:
         self.guest = guest
 
     def do(self, verb: str, **arguments: Any) -> Any:
-        """The verb's answer."""
+        """Run one NBD operation in the guest and return its decoded result."""
         env = {"PYTHONPATH": str(PROJECT)}
         argv = (sys.executable, "-m", "tests.lab.link_hands", verb, json.dumps(arguments))
         return json.loads(self.guest.run(*argv, env=env, within_s=LIMIT_S))
 
     def watch(self, log: str) -> Spawned:
-        """Listens for dead links from now on."""
+        """Start a process in the guest that prints each dead-link notification, and wait until it listens."""
         argv = (sys.executable, "-m", "tests.lab.link_hands", "watch")
         watching = self.guest.spawn(*argv, log=log, env={"PYTHONPATH": str(PROJECT)})
         wait_until(lambda: "listening" in watching.said, LIMIT_S, "it listens for dead links")
@@ -59,7 +61,7 @@ def source(lab: VmLab) -> Hand:
 
 @pytest.fixture
 def target(lab: VmLab) -> Iterator[Hand]:
-    """Serves the leg."""
+    """Provide the target guest with a running disk server."""
     hand = Hand(lab.guests[TARGET])
     assert hand.do("serve", **LEG) is None
     yield hand
@@ -69,7 +71,7 @@ def target(lab: VmLab) -> Iterator[Hand]:
 
 @contextmanager
 def link(source: Hand, timeout_s: int = TIMEOUT_S) -> Iterator[int]:
-    """The index of a device that is connected over the first comm path."""
+    """Connect an NBD device over the first comm path and yield its index. Disconnect it afterwards."""
     index = source.do("connect", **by(0), timeout_s=timeout_s)
     assert isinstance(index, int), index
     try:
@@ -79,26 +81,28 @@ def link(source: Hand, timeout_s: int = TIMEOUT_S) -> Iterator[int]:
 
 
 def by(path: int) -> dict[str, Any]:
-    """How to reach the leg over a comm path."""
+    """Return the connection arguments for reaching the target's leg over the comm path with the given
+    index.
+    """
     address = ADDRESSES[TARGET][path]
     return {"address": address, "port": LEG["port"], "name": LEG["name"], "identifier": IDENTIFIER}
 
 
 def write(source: Hand, index: int, letter: str, how: str = "bs=256K count=4 oflag=direct") -> Spawned:
-    """Fill the device's first MiB with one letter, around the page cache; or as dd is told."""
+    """Start dd to fill the NBD device with one letter. The default options write the first MiB with
+    O_DIRECT.
+    """
     text = f"yes {letter} | tr -d '\\n' | dd of=/dev/nbd{index} iflag=fullblock {how}"
     return source.guest.spawn("bash", "-c", text, log=f"write-{letter}.log")
 
 
 def leg_holds(target: Hand, letter: str) -> bool:
-    """Whether the target's own disk starts with a block of that letter."""
+    """Return whether the first block of the target's local disk consists of the given letter."""
     text = f"dd if=/dev/vda bs=4K count=1 iflag=direct status=none | tr -d {letter} | wc -c"
     return target.guest.shell(text).strip() == "0"
 
 
-def test_a_link_writes_through_and_a_new_process_finds_it_and_takes_it_away(
-    source: Hand, target: Hand
-) -> None:
+def test_link_writes_through_and_new_process_finds_and_disconnects_it(source: Hand, target: Hand) -> None:
     with link(source) as index:
         assert write(source, index, "a").wait(LIMIT_S) == 0
         assert leg_holds(target, "a")
@@ -113,7 +117,7 @@ def test_a_link_writes_through_and_a_new_process_finds_it_and_takes_it_away(
     assert isinstance(source.do("disconnect", index=index), float)
 
 
-def test_a_cut_link_is_told_dead_and_the_write_goes_on_over_the_other_network(
+def test_cut_link_is_reported_dead_and_write_completes_over_other_network(
     lab: VmLab, source: Hand, target: Hand
 ) -> None:
     with link(source) as index:
@@ -130,7 +134,7 @@ def test_a_cut_link_is_told_dead_and_the_write_goes_on_over_the_other_network(
         watching.stop()
 
 
-def test_a_server_that_was_killed_is_started_again_and_the_write_goes_on(source: Hand, target: Hand) -> None:
+def test_write_completes_after_killed_server_is_restarted(source: Hand, target: Hand) -> None:
     with link(source) as index:
         watching = source.watch("killed.log")
         target.guest.run("pkill", "-KILL", "-f", "server/listener.py")
@@ -143,10 +147,8 @@ def test_a_server_that_was_killed_is_started_again_and_the_write_goes_on(source:
         watching.stop()
 
 
-def test_a_write_that_the_target_s_disk_fails_is_not_answered_before_it_is_done(
-    lab: VmLab, source: Hand, target: Hand
-) -> None:
-    """Not as if it were done: the copy counts, and lacks it. Not with an error: md would decide by that."""
+def test_write_stays_pending_while_target_disk_fails(lab: VmLab, source: Hand, target: Hand) -> None:
+    """A success would leave an in-sync replica without the write, and an error would make md drop the leg."""
     with link(source) as index:
         watching = source.watch("failed.log")
         lab.guests[TARGET].data.trouble(Trouble.FAIL)
@@ -162,8 +164,9 @@ def test_a_write_that_the_target_s_disk_fails_is_not_answered_before_it_is_done(
         watching.stop()
 
 
-def test_disconnecting_ends_a_write_that_hangs_on_a_cut_link(lab: VmLab, source: Hand, target: Hand) -> None:
-    with link(source, timeout_s=300) as index:  # the kernel doesn't know that it is dead
+def test_disconnect_fails_write_that_hangs_on_cut_link(lab: VmLab, source: Hand, target: Hand) -> None:
+    # The long timeout keeps the kernel from noticing the dead link.
+    with link(source, timeout_s=300) as index:
         lab.cut(TARGET, "eth0")
         writing = write(source, index, "d", "bs=1M count=16 oflag=direct")
         wait_until(lambda: in_flight(source, index) > 0, LIMIT_S, "the write is under way")
@@ -174,9 +177,7 @@ def test_disconnecting_ends_a_write_that_hangs_on_a_cut_link(lab: VmLab, source:
         assert source.do("find", identifier=IDENTIFIER) is None
 
 
-def test_a_server_stuck_in_the_kernel_is_not_called_stopped_and_no_client_comes_after_it(
-    source: Hand, target: Hand
-) -> None:
+def test_server_in_d_state_fails_stop_and_refuses_new_clients(source: Hand, target: Hand) -> None:
     frozen = {**LEG, "name": "dir2", "device": "/mnt/disk/leg", "port": 10_810}
     target.guest.run("truncate", "-s", "8M", "/mnt/disk/leg")
     assert target.do("serve", **frozen) is None
@@ -200,11 +201,11 @@ def test_a_server_stuck_in_the_kernel_is_not_called_stopped_and_no_client_comes_
 
 
 def in_flight(source: Hand, index: int) -> int:
-    """Requests that the device hasn't answered."""
+    """Return the number of requests that are in flight on the NBD device."""
     return sum(int(each) for each in source.guest.read(f"/sys/block/nbd{index}/inflight").split())
 
 
 def states_of_servers(target: Hand) -> str:
-    """The states of all their threads."""
+    """Return the scheduler state (such as D) of every thread of the target's disk server processes."""
     text = "for pid in $(pgrep -x kage-nbd); do cat /proc/$pid/task/*/stat; done | sed 's/.*) //; s/ .*//'"
     return target.guest.shell(text)

@@ -1,4 +1,4 @@
-"""Disks that read as random bytes, as new encrypted EBS volumes do, with real agents and `kage`."""
+"""Test of disks that read as random bytes, as new encrypted EBS volumes do, with real agents and `kage`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Clients of an exported filesystem see a pause: no stale handle, no lost lock, no lost write."""
+"""Tests of the NFS kit on real kernels. A failover pauses clients, without stale handles, lost locks or lost
+writes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(9
 
 @pytest.fixture(scope="module")
 def nfs(built: None) -> Iterator[NfsLab]:
-    """db-01 serves."""
+    """Provide the NFS lab with db-01 as the active server."""
     with VmLab((*SERVERS, CLIENT), DISK_MB, kind=QUICK) as lab:
         nfs = NfsLab(lab)
         nfs.begin()
@@ -39,50 +41,54 @@ def nfs(built: None) -> Iterator[NfsLab]:
 
 @pytest.fixture(scope="module")
 def writers(nfs: NfsLab) -> list[Writer]:
-    """One for each version of NFS, all of them writing."""
+    """Provide one running writer per NFS version."""
     return [write(nfs.client, version) for version in VERSIONS]
 
 
 def listed(nfs: NfsLab, path: str) -> list[str]:
-    """What the client finds in a folder."""
+    """Return the entries of a directory, as the NFS client sees them."""
     return nfs.client.run("ls", path, within_s=LIMIT_S).split()
 
 
 def check(nfs: NfsLab, server: str) -> str:
-    """What the quick check complains about."""
+    """Return the reason why the NFS resource's quick check fails on the server, or "" if it passes."""
     complaint: str = nfs.ask(server, "quick_check")[NFS]
     return complaint
 
 
 def assert_locks_are_held(nfs: NfsLab, server: str) -> None:
-    """Asked of the filesystem itself, where the server holds them for its clients."""
+    """Assert that the server holds each writer's lock, by trying to take it on the server's local
+    filesystem.
+    """
     for version in VERSIONS:
         file = f"{ROOT}{SHARE}/{name_of(version)}"
         assert try_lock(nfs.lab.guests[server], file) == "refused", version
 
 
 def harm(nfs: NfsLab, command: str) -> None:
-    """Have db-01 lose something of its server, see that it is noticed, and have it repaired."""
+    """Break the NFS server on db-01 with `command`, wait until the quick check fails, and recover the
+    resource.
+    """
     nfs.lab.guests["db-01"].run("chroot", ROOT, "sh", "-ec", command)
     look_until(lambda: check(nfs, "db-01"), LIMIT_S, "it is noticed")
     nfs.ask("db-01", "recover", tag=NFS)
     assert check(nfs, "db-01") == ""
 
 
-def test_a_fit_server_has_no_findings_and_one_that_serves_is_in_order(nfs: NfsLab) -> None:
+def test_validate_passes_and_quick_check_detects_missing_server_or_exports(nfs: NfsLab) -> None:
     assert nfs.ask("db-02", "validate")[NFS] == []
     assert check(nfs, "db-02") == "no NFS server runs here"
     assert check(nfs, "db-01") == ""
     harm(nfs, "exportfs -au")
 
 
-def test_a_client_whose_locks_would_be_lost_is_refused(nfs: NfsLab) -> None:
+def test_nfs_4_0_mount_is_refused(nfs: NfsLab) -> None:
     with pytest.raises(CommandFailed, match="not supported"):
         mount(nfs.client, "4.0")
 
 
 @pytest.mark.parametrize("daemon", ["nfsdcld", "rpc.mountd"])
-def test_a_daemon_that_is_gone_is_started_again_while_clients_write(
+def test_recover_restarts_killed_daemon_while_clients_write(
     nfs: NfsLab, writers: list[Writer], daemon: str
 ) -> None:
     harm(nfs, f"kill $(pidof {daemon})")
@@ -90,9 +96,7 @@ def test_a_daemon_that_is_gone_is_started_again_while_clients_write(
         writer.go_on()
 
 
-def test_a_switchover_is_a_pause_and_another_client_gets_no_lock_meanwhile(
-    nfs: NfsLab, writers: list[Writer]
-) -> None:
+def test_switchover_preserves_file_handles_and_locks(nfs: NfsLab, writers: list[Writer]) -> None:
     before = [len(writer.times_s()) for writer in writers]
     top = mount(nfs.client, "4.2", "/")
     files = [name_of(each) for each in sorted(VERSIONS)]
@@ -105,13 +109,13 @@ def test_a_switchover_is_a_pause_and_another_client_gets_no_lock_meanwhile(
         print(f"NFS {writer.version}, switchover: {writer.pause_s(number):.1f} s")
     assert_locks_are_held(nfs, "db-02")
     assert listed(nfs, f"{top}{SHARE}") == files
-    other = nfs.lab.guests["db-01"]  # who has just served is a client now
+    other = nfs.lab.guests["db-01"]  # The former server now acts as a second client.
     point = mount(other, "4.2")
     assert try_lock(other, f"{point}/{name_of('4.2')}") == "refused"
     other.run("umount", point)
 
 
-def test_a_power_cut_is_a_pause_and_loses_no_lock_and_no_write(nfs: NfsLab, writers: list[Writer]) -> None:
+def test_failover_after_power_cut_loses_no_lock_or_write(nfs: NfsLab, writers: list[Writer]) -> None:
     for writer in writers:
         writer.go_on()
     before = [len(writer.times_s()) for writer in writers]
@@ -125,4 +129,4 @@ def test_a_power_cut_is_a_pause_and_loses_no_lock_and_no_write(nfs: NfsLab, writ
         writer.stop()
         file, server = f"{ROOT}{SHARE}/{name_of(writer.version)}", nfs.lab.guests["db-01"]
         assert server.read(file).startswith(writer.written())
-        wait_unlocked(server, file)  # so it was the writer that had it
+        wait_unlocked(server, file)  # Proves that the writer was the holder of the lock.

@@ -1,6 +1,7 @@
-"""Nights as operators have them: whatever happens while a copy is made, no acknowledged record is missing.
+"""Tests of operational incidents on a real mirror, many during a resync. None may lose an acknowledged
+record.
 
-One cluster for most of them: each night ends with the service up, both copies whole and the same, and a
+Most tests share one cluster. Each ends with the service running, both replicas in sync and identical, and a
 filesystem without errors.
 """
 
@@ -26,22 +27,26 @@ from tests.machines.settings import Settings
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 MOUNTED, BY_HAND = "/mnt/DIR1", "/run/by-hand"
-SLOWLY = 2_000_000  # bytes/s: a copy of the whole disk takes most of a minute
-PAUSE_S = 0.2  # between two records: guests that answer as fast as they can have time for nothing else
+SLOWLY = 2_000_000  # In bytes per second. A full resync then takes almost a minute.
+PAUSE_S = 0.2  # Pause between two records. Without it, the guests have no CPU time for anything else.
 FLAPS_FOR_S = 60.0
-FLAPS_S = (1, 3, 7, 12)  # a copy under way is let go of after 5 s, one that counts after 10
+FLAPS_S = (1, 3, 7, 12)  # A resyncing leg is dropped after 5 s, and an in-sync leg after 10 s.
 
 
 @pytest.fixture(scope="module")
 def settings() -> Settings:
-    """The filesystem tells the mirror what it has freed, as many do; a check may take as long as it needs."""
+    """Mount the filesystem with `discard`, as is common, and give the quick checks a generous timeout."""
     patient = {f"{RESOURCE}.{tag}.limits": {"quick_check": "2min"} for tag in ("fs-dir1", "cyde_5_0")}
     return {f"{RESOURCE}.fs-dir1.options": "discard", **patient}
 
 
 @contextmanager
 def night(cluster: Replicated) -> Iterator[tuple[str, str, Records]]:
-    """The owner, the other one, and a client that writes: nothing of it may be missing at the end."""
+    """Yield the owner, the standby and a running record writer for one incident.
+
+    Afterwards, assert that no acknowledged record is missing and, on ext4, that both replicas are identical
+    and clean.
+    """
     owner = begin_whole(cluster)
     records = cluster.start_records(PAUSE_S)
     yield owner, OTHER[owner], records
@@ -55,7 +60,9 @@ def night(cluster: Replicated) -> Iterator[tuple[str, str, Records]]:
 
 
 def begin_whole(cluster: Replicated) -> str:
-    """The owner, once all is well: a night that failed shall not have the next one fail."""
+    """Bring the cluster back to a healthy state and return its owner, so that one failed test does not fail
+    the next.
+    """
     cluster.network.heal()
     if off := [node for node in NODES if not cluster.machines[node].on]:
         cluster.start(*off)
@@ -67,7 +74,9 @@ def begin_whole(cluster: Replicated) -> str:
 
 
 def compare(cluster: Replicated, owner: str) -> None:
-    """Look at both disks from outside while nobody writes: a frozen ext4 is one that was unmounted."""
+    """Assert that both disk images are identical and clean. A frozen ext4 is as consistent as an unmounted
+    one.
+    """
     cluster.machines[owner].run("fsfreeze", "--freeze", MOUNTED)
     try:
         assert cluster.differing_chunks() == []
@@ -77,7 +86,10 @@ def compare(cluster: Replicated, owner: str) -> None:
 
 
 def ask(cluster: Replicated, node: str, verb: str, /, **body: object) -> str:
-    """Ask it until it is accepted: a busy machine may say that it is finding out; then what was answered."""
+    """Repeat a mirror command until the agent accepts it, and return the reply.
+
+    An agent on a busy host may reject the command while it is still probing its resources.
+    """
     answers = list[str]()
 
     def accepted() -> bool:
@@ -90,7 +102,10 @@ def ask(cluster: Replicated, node: str, verb: str, /, **body: object) -> str:
 
 
 def copy_everything(cluster: Replicated, owner: str, to: str, percent: float) -> None:
-    """Begin a full copy, slowly, and return when it has come so far; sysfs tells that by sixteenths only."""
+    """Start a throttled full resync and wait until it reaches `percent`.
+
+    The progress is read from /proc/mdstat, because sysfs updates it only in steps of one sixteenth.
+    """
     ask(cluster, owner, "throttle", bytes_per_s=SLOWLY)
     ask(cluster, owner, "full-resync", node=to)
 
@@ -102,7 +117,7 @@ def copy_everything(cluster: Replicated, owner: str, to: str, percent: float) ->
 
 
 def stop_copying_at(cluster: Replicated, owner: str, percent: int) -> None:
-    """Have md stop a copy there until the array is assembled anew: a busy machine would look too late."""
+    """Make md halt a resync at `percent` until the array is reassembled. Polling could miss that point."""
     cluster.machines[owner].shell(
         f"""
         cd "/sys/block/$(basename "$(readlink -f /dev/md/dir1)")"
@@ -112,19 +127,19 @@ def stop_copying_at(cluster: Replicated, owner: str, percent: int) -> None:
 
 
 def holds(cluster: Replicated, seen_by: str, node: str) -> str:
-    """What a node's disk holds, as its kit has told."""
+    """Return the state of a node's mirror disk (such as "partial"), as the node `seen_by` reports it."""
     return cluster.mirror(seen_by).nodes[node].holds
 
 
-def test_on_xfs_nothing_is_different(built: None, settings: Settings) -> None:
-    """It comes first, while there is no other cluster: four emulated machines are slow."""
+def test_xfs_survives_power_cut_during_resync_and_full_filesystem(built: None, settings: Settings) -> None:
+    """This test runs first, before the shared cluster exists, because four emulated guests are too slow."""
     with Replicated(settings, "xfs") as cluster:
         cluster.begin()
         lose_power_in_a_copy(cluster, 50)
         fill_and_discard(cluster)
         cluster.end(cluster.any_owner())
         assert cluster.differing_chunks() == []
-        cluster.boot()  # without agents
+        cluster.boot()  # Boots without starting the agents.
         for node in NODES:
             cluster.machines[node].shell(
                 """
@@ -135,14 +150,14 @@ def test_on_xfs_nothing_is_different(built: None, settings: Settings) -> None:
 
 
 @pytest.mark.parametrize("percent", [5, 50, 95])
-def test_the_source_loses_its_power_in_a_full_copy_and_nobody_can_choose_the_other(
-    cluster: Replicated, percent: int
-) -> None:
+def test_partial_replica_cannot_be_forced_after_source_power_cut(cluster: Replicated, percent: int) -> None:
     lose_power_in_a_copy(cluster, percent)
 
 
 def lose_power_in_a_copy(cluster: Replicated, percent: int) -> None:
-    """The source does, when so much is copied; the other one knows what its copy is good for."""
+    """Cut the source's power at `percent` of a full resync, and assert that the partial replica cannot be
+    forced.
+    """
     with night(cluster) as (owner, other, _records):
         stop_copying_at(cluster, owner, percent)
         copy_everything(cluster, owner, other, percent - 1)
@@ -158,7 +173,7 @@ def lose_power_in_a_copy(cluster: Replicated, percent: int) -> None:
         cluster.wait_in_service(owner, WITHIN_S)
 
 
-def test_both_nodes_lose_their_power_and_the_one_that_is_back_first_goes_on_with_everything(
+def test_standby_that_returns_first_after_total_outage_has_every_record(
     cluster: Replicated,
 ) -> None:
     with night(cluster) as (owner, other, _records):
@@ -169,7 +184,7 @@ def test_both_nodes_lose_their_power_and_the_one_that_is_back_first_goes_on_with
         cluster.start(owner)
 
 
-def test_the_old_source_back_alone_starts_nothing_until_the_newer_copy_is_there(cluster: Replicated) -> None:
+def test_stale_former_source_starts_nothing_until_newer_replica_returns(cluster: Replicated) -> None:
     with night(cluster) as (old, new, records):
         cluster.power_cut(old, some(seed=7))
         cluster.wait_in_service(new, WITHIN_S)
@@ -177,7 +192,7 @@ def test_the_old_source_back_alone_starts_nothing_until_the_newer_copy_is_there(
         records.wait_more(20, WITHIN_S)
         cluster.power_cut(new, some(seed=8))
         cluster.start(old)
-        # Until it has asked for votes it knows no better than that both copies count.
+        # Until the node has requested votes, it still believes that both replicas are in sync.
         dated = lambda: cluster.mirror(old).nodes[old].as_of_time is not None  # noqa: E731
         cluster.wait_until(dated, WITHIN_S, "it knows until when its copy got every write")
         said = f"the copy of {old} lacks writes that {new} may have: start {new}"
@@ -187,7 +202,7 @@ def test_the_old_source_back_alone_starts_nothing_until_the_newer_copy_is_there(
         cluster.wait_in_service(new, WITHIN_S)
 
 
-def test_a_network_that_flaps_for_a_minute_costs_a_copy_time_and_nothing_else(cluster: Replicated) -> None:
+def test_resync_completes_without_data_loss_despite_flapping_network(cluster: Replicated) -> None:
     with night(cluster) as (owner, other, records):
         copy_everything(cluster, owner, other, 5)
         until = time.monotonic() + FLAPS_FOR_S
@@ -199,7 +214,7 @@ def test_a_network_that_flaps_for_a_minute_costs_a_copy_time_and_nothing_else(cl
         records.wait_more(20, WITHIN_S)
 
 
-def test_a_switchover_in_the_middle_of_a_copy_is_refused_and_the_copy_goes_on(cluster: Replicated) -> None:
+def test_switchover_during_resync_is_rejected_and_resync_continues(cluster: Replicated) -> None:
     with night(cluster) as (owner, other, _records):
         copy_everything(cluster, owner, other, 5)
         asked = cluster.api(owner).bring_in_service(HIERARCHY, other)
@@ -208,7 +223,7 @@ def test_a_switchover_in_the_middle_of_a_copy_is_refused_and_the_copy_goes_on(cl
 
 
 @pytest.mark.parametrize("size", ["empty", "larger", "smaller"])
-def test_a_replaced_disk_is_filled_and_one_that_is_too_small_is_told(cluster: Replicated, size: str) -> None:
+def test_replacement_disk_is_resynced_or_reported_as_too_small(cluster: Replicated, size: str) -> None:
     with night(cluster) as (owner, other, records):
         disk = cluster.machines[other].data
         whole = DISK_MB[cluster.filesystem] << 20
@@ -226,7 +241,7 @@ def test_a_replaced_disk_is_filled_and_one_that_is_too_small_is_told(cluster: Re
             cluster.start(other)
 
 
-def test_a_standbys_copy_is_not_mounted_by_hand_and_is_made_a_copy_again_where_it_was(
+def test_manual_mount_of_standby_replica_is_blocked_or_undone_by_recover(
     cluster: Replicated,
 ) -> None:
     by_hand = f"""
@@ -243,7 +258,7 @@ def test_a_standbys_copy_is_not_mounted_by_hand_and_is_made_a_copy_again_where_i
         cluster.agents[other].stop()
         with pytest.raises(CommandFailed, match="busy"):
             guest.shell(by_hand)
-        kill_server(guest)  # as an operator who insists would
+        kill_server(guest)  # A persistent operator would do this.
         guest.shell(by_hand)
         cluster.agents[other].start()
         told = f"in use: mounted on {BY_HAND}; stop that, then: kage recover {TAG}"
@@ -258,29 +273,32 @@ def test_a_standbys_copy_is_not_mounted_by_hand_and_is_made_a_copy_again_where_i
         assert "by-hand" not in cluster.machines[owner].shell(f"ls {MOUNTED}")
 
 
-def test_a_filesystem_that_is_frozen_during_a_switchover_costs_no_record(cluster: Replicated) -> None:
-    """The engine waits to write and can't be killed, so the node resets itself, and the other takes over."""
+def test_switchover_of_frozen_filesystem_loses_no_record(cluster: Replicated) -> None:
+    """The application blocks in a write and cannot be killed, so the owner self-fences and the standby takes
+    over.
+    """
     with night(cluster) as (owner, other, _records):
         cluster.machines[owner].shell(f"fsfreeze --freeze {MOUNTED}")
         cluster.switch_over(other)
         cluster.wait_whole(other)
-        cluster.kage(owner, "recover", "cyde_5_0")  # what the node was reset for keeps it from running this
+        # Clear the failure that caused the reset, which makes the node ineligible.
+        cluster.kage(owner, "recover", "cyde_5_0")
 
 
-def test_a_filesystem_that_is_full_to_the_last_block_moves_and_discards_make_no_difference(
+def test_full_filesystem_switches_over_and_replicas_match_after_discard(
     cluster: Replicated,
 ) -> None:
     fill_and_discard(cluster)
 
 
 def fill_and_discard(cluster: Replicated) -> None:
-    """Fill the filesystem, move it, make room again, and have both copies compared while it runs."""
+    """Fill the filesystem, switch over, free the space, and verify the replicas while the service runs."""
     with night(cluster) as (owner, other, records):
         guest, filler = cluster.machines[owner], f"{MOUNTED}/filler"
-        patience_s = WITHIN_S * DISK_MB[cluster.filesystem] / DISK_MB["ext4"]
+        timeout_s = WITHIN_S * DISK_MB[cluster.filesystem] / DISK_MB["ext4"]
         guest.shell(
             f"! dd if=/dev/urandom of={filler} bs=64k; ! dd if=/dev/zero of={filler}2; sync -f {MOUNTED}",
-            within_s=patience_s,
+            within_s=timeout_s,
         )
         cluster.switch_over(other)
         guest = cluster.machines[other]
@@ -295,18 +313,19 @@ def fill_and_discard(cluster: Replicated) -> None:
             details = cluster.mirror(other).nodes[other].details
             assert details is not None
             assert details.job is not None
-            if "ask again when all are complete" in details.job.text:  # a starved guest was done without
+            # An overloaded guest was dropped from the in-sync set.
+            if "ask again when all are complete" in details.job.text:
                 cluster.wait_whole(other)
                 ask(cluster, other, "verify")
                 return False
             assert details.job.state != "failed", details.job
             return details.job.state == "done"
 
-        cluster.wait_until(compared, patience_s, "the copies are compared")
+        cluster.wait_until(compared, timeout_s, "the copies are compared")
 
 
-def test_two_blank_disks_are_begun_anew_by_the_commands_that_status_names(cluster: Replicated) -> None:
-    """As instance stores are after a stop."""
+def test_commands_suggested_by_status_recreate_mirror_on_blank_disks(cluster: Replicated) -> None:
+    """Both disks are blank, as instance store volumes are after the instances were stopped."""
     for node in NODES:
         if cluster.machines[node].on:
             cluster.power_off(node)

@@ -65,7 +65,9 @@ class Database(Replicated):
     """The reference cluster with PostgreSQL as its application; the clients run outside the guests."""
 
     def create(self, first: str) -> None:
-        """Create the mirror through the agent, but clone the sparse image in place of the first copy."""
+        """Create the mirror through the agent, but clone the sparse disk image instead of running a full
+        resync.
+        """
         creating.create_disk(self.api(first), TAG, first, self.filesystem, self._wait)
         clone_leg(self.machines[first].data.image, self.machines[OTHER[first]].data.image)
         creating.begin(self.api(first), TAG, first, self._wait)
@@ -97,7 +99,7 @@ class Database(Replicated):
         return {f"{client}|{number}" for client, number, latency_us, *_ in lines if latency_us.isdigit()}
 
     def query(self, sql: str) -> list[str]:
-        """Return the rows with which the server at the virtual address answers."""
+        """Run SQL on the server at the virtual IP address, and return the result rows."""
         return self.vpc.run("psql", "-XAtqw", "--command", sql, SERVER, within_s=WITHIN_S).split()
 
 

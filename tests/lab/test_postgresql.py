@@ -1,6 +1,8 @@
-"""examples/postgresql, typed to the letter into two instances with Debian; then they lose their power.
+"""Tests that run the README of examples/postgresql verbatim on two Debian instances, and then cut their
+power.
 
-They do so under load, as often as KAGE_KILLS says. Each run is further cuts: no two meet the same moment.
+The power cuts happen under load, and KAGE_KILLS sets their number. Their timing differs in every run, so
+repeated runs cover more cases.
 """
 
 from __future__ import annotations
@@ -28,13 +30,13 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.cluster,
     pytest.mark.timeout(1_800 + 300 * KILLS),
-]  # a third on a quiet machine
+]  # The tests need a third of this timeout on an idle host.
 
 PAGE = (EXAMPLE / "README.md").read_text()
 BACKUPS = (PROJECT / "docs/backups.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
-DISK_MB = 400  # xfs wants 300
-# A database of the reader's, which other machines use.
+DISK_MB = 400  # xfs needs at least 300 MB.
+# Turns Debian's default database into an existing production database that accepts remote clients.
 THEIRS = """
 cd /etc/postgresql/15/main
 echo "listen_addresses = '*'" >conf.d/clients.conf
@@ -44,7 +46,7 @@ pg_ctlcluster 15 main restart
 
 
 def section(title: str) -> list[Step]:
-    """What a part of the page has somebody type."""
+    """Return the shell blocks in the README section with the given title."""
     found = steps(PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0])
     assert found, title
     return found
@@ -52,13 +54,15 @@ def section(title: str) -> list[Step]:
 
 @pytest.fixture(scope="module", params=[NEW, MOVE_IN])
 def way(request: pytest.FixtureRequest) -> str:
-    """The part of the page by which a database comes onto the mirror."""
+    """Provide the title of the README section that puts a database on the mirror: a new one or an existing
+    one.
+    """
     return request.param
 
 
 @pytest.fixture(scope="module")
 def shop(way: str, request: pytest.FixtureRequest) -> Iterator[Shop]:
-    """Two instances, and nothing done yet; new ones for each way."""
+    """Provide two fresh instances without any setup. Each value of `way` gets a new pair."""
     (package,) = made.current().glob("*.deb")
     try:
         lab = Instances(DISK_MB, {f"/root/{package.name}": package})
@@ -70,7 +74,7 @@ def shop(way: str, request: pytest.FixtureRequest) -> Iterator[Shop]:
         yield shop
 
 
-def test_the_page_leads_from_nothing_to_a_database_that_moves(shop: Shop, way: str) -> None:
+def test_readme_builds_database_cluster_that_switches_over(shop: Shop, way: str) -> None:
     shop.type(*section("1. Install"), *section("2. A place for the data"))
     if way == NEW:
         shop.type(*section(NEW))
@@ -99,7 +103,7 @@ def test_the_page_leads_from_nothing_to_a_database_that_moves(shop: Shop, way: s
     assert shop.missing(rows, "db-02") == []
 
 
-def test_a_dropped_table_comes_back_from_a_snapshot_of_the_standby_taken_under_load(shop: Shop) -> None:
+def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: Shop) -> None:
     shop.wait_whole("db-02")
     rows = shop.start_rows()
     rows.wait_more(100, WITHIN_S)
@@ -117,21 +121,21 @@ def test_a_dropped_table_comes_back_from_a_snapshot_of_the_standby_taken_under_l
     shop.wait_in_service("db-02")
 
 
-def test_no_acknowledged_row_is_missing_however_often_the_active_node_loses_its_power(
-    shop: Shop, way: str
-) -> None:
+def test_repeated_owner_power_cuts_lose_no_acknowledged_row(shop: Shop, way: str) -> None:
     chance = random.Random(25)
     owner = "db-02"
     for kill in range(KILLS if way == NEW else 1):
         shop.wait_whole(owner)
-        if kill % 10 != 1:  # else it may be alone with the arbiter, whose vote the heir waits long for
+        # In the other runs, the owner may have only the arbiter's vote, for which the standby must wait
+        # longer.
+        if kill % 10 != 1:
             shop.wait_granted(owner)
         rows = shop.start_rows()
         rows.wait_more(chance.randrange(5, 200), WITHIN_S)
         since, heir = now_s(), OTHER[owner]
         shop.lab.power_cut(owner, some(seed=kill))
         shop.wait_owner(heir)
-        shop.lab.start(owner, within_s=WITHIN_S)  # meanwhile the database recovers
+        shop.lab.start(owner, within_s=WITHIN_S)  # The database recovers on the new owner in the meantime.
         rows.wait_more(20, WITHIN_S)
         rows.stop()
         assert shop.missing(rows, heir) == []

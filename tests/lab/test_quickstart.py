@@ -1,6 +1,6 @@
-"""docs/quickstart.md, typed to the letter into two machines with nothing but Debian on them.
+"""Tests that run docs/quickstart.md verbatim on two guests with a bare Debian system.
 
-What systemd does to that cluster then is the table of docs/systemd.md, on real kernels.
+The later tests check the resulting cluster against the table of systemd behaviour in docs/systemd.md.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ PAGE = (PROJECT / "docs/quickstart.md").read_text()
 STEPS = page.steps(PAGE)
 CONNECT = "</dev/tcp/10.1.0.10/8000"
 POWER_CUT = "sync\necho o >/proc/sysrq-trigger\n"
-FORGETFUL = "echo 0 >/proc/sys/vm/dirty_writeback_centisecs"  # what nobody syncs stays in memory
-# The device of the virtual address belongs to systemd-networkd. That waits for udev, which a bare Debian
-# hasn't got.
+# Disables periodic writeback, so unsynced data stays in memory.
+FORGETFUL = "echo 0 >/proc/sys/vm/dirty_writeback_centisecs"
+# Puts the device of the virtual address under the control of systemd-networkd. The script fakes the udev
+# entry that networkd waits for, because a bare Debian has no udev.
 UNDER_NETWORKD = """
 device=$(ip -4 -oneline address show to 10.1.0.10 | cut -d " " -f 2)
 mkdir -p /run/udev/data
@@ -45,7 +46,7 @@ echo I:1 >"/run/udev/data/n$(cat "/sys/class/net/$device/ifindex")"
 systemctl start systemd-networkd
 sleep 2
 """
-# Sends an echo request every 5 ms, and says at its end for how long no answer came at most.
+# Sends an ICMP echo request every 5 ms, and prints the longest gap between replies when it is terminated.
 CLIENT = """
 import select, signal, socket, struct, sys, time
 def end(*_):
@@ -58,7 +59,7 @@ signal.signal(signal.SIGTERM, end)
 while True:
     told = select.select([client], [], [], max(0.0, next_at - time.monotonic()))[0]
     now = time.monotonic()
-    if now - looked > 0.1:  # the whole machine stood still
+    if now - looked > 0.1:  # The whole guest stalled, which is not an outage.
         last += now - looked
     looked = now
     if now >= next_at:
@@ -74,12 +75,12 @@ while True:
             longest = max(longest, now - last)
         last, answers = now, answers + 1
 """
-WITHIN_S = 240.0  # for a busy host
+WITHIN_S = 240.0  # Allows for a busy host.
 
 
 @pytest.fixture(scope="module")
 def package() -> Path:
-    """What stands in for `make packages`, without the RPM."""
+    """Provide the Debian package, as `make packages` builds it."""
     if shutil.which("dpkg-deb") is None:
         pytest.skip("dpkg-deb is missing (make setup installs it, as root)")
     (package,) = made.current().glob("*.deb")
@@ -90,7 +91,7 @@ def package() -> Path:
 def lab(
     package: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[VmLab]:
-    """Two bare machines with the package in /root."""
+    """Provide two bare Debian guests with the package file in /root."""
     try:
         debian.BARE.require()
     except image.NotBuilt as exc:
@@ -107,22 +108,24 @@ def lab(
 
 
 class Reader(page.Reader):
-    """Types what the page says, and sees what becomes of it."""
+    """Runs the shell blocks of the quick start, and waits for their effect on the cluster."""
 
     def __init__(self, lab: VmLab) -> None:
         super().__init__(lab, WITHIN_S)
 
     def type_on(self, guest: Guest, text: str) -> str:
-        """The same; a block that cuts the power has no answer."""
+        """Run a shell block in one guest. For the block that cuts the power, wait until the guest is off."""
         if text != POWER_CUT:
             return super().type_on(guest, text)
-        with suppress(Silent):  # it may have the time to answer
+        with suppress(Silent):  # The guest may power off before it responds.
             guest.shell(text)
         wait_until(lambda: not guest.on, 60.0, f"{guest.name} is off")
         return ""
 
     def wait_in_service(self, on: str, seen_by: str) -> None:
-        """As `kage status` there would say, at less cost; and until the web server has come up."""
+        """Wait until `seen_by` reports the hierarchy in service on node `on`, and its web server accepts
+        connections.
+        """
         what = f"{seen_by} sees hello in service on {on}"
         try:
             wait_until(lambda: self._owner(seen_by) == on, WITHIN_S, what, 1.0)
@@ -146,12 +149,12 @@ class Reader(page.Reader):
         return hello.owner if running else None
 
 
-def test_every_block_of_the_quick_start_says_where_to_type_it() -> None:
+def test_every_quick_start_block_names_its_nodes() -> None:
     assert PAGE.count("```sh") == len(STEPS) > 0
     assert [step.nodes for step in STEPS if step.text == POWER_CUT] == [("db-01",)]
 
 
-def test_the_quick_start_leads_from_two_bare_machines_to_a_failover(lab: VmLab) -> None:
+def test_quick_start_builds_cluster_that_fails_over(lab: VmLab) -> None:
     reader = Reader(lab)
     install, protect, configure, check, start, look, cut, after = STEPS
     for step in (install, protect, configure):
@@ -170,15 +173,15 @@ def test_the_quick_start_leads_from_two_bare_machines_to_a_failover(lab: VmLab) 
     assert said.split()[-1] == "db-02"
 
 
-def test_the_node_that_was_cut_joins_by_itself_and_the_service_stays(lab: VmLab) -> None:
+def test_failed_node_rejoins_after_boot_without_switchback(lab: VmLab) -> None:
     lab.start("db-01", within_s=WITHIN_S)
     Reader(lab).wait_in_service("db-02", seen_by="db-01")
 
 
-def test_a_killed_agent_is_started_again_and_its_service_goes_on(lab: VmLab) -> None:
+def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: VmLab) -> None:
     node, peer = lab.guests["db-02"], lab.guests["db-01"]
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
-    peer.shell("systemctl stop kagemusha")  # a slow agent may start for longer than its peer is patient
+    peer.shell("systemctl stop kagemusha")  # A slow agent restart may outlast the peer's `dead_after`.
     node.shell(f"kill -KILL {agent}")
     wait_until(lambda: main_pid(lab, "kagemusha") not in ("0", agent), WITHIN_S, "it is started again", 1.0)
     Reader(lab).wait_in_service("db-02", seen_by="db-02")
@@ -188,7 +191,7 @@ def test_a_killed_agent_is_started_again_and_its_service_goes_on(lab: VmLab) -> 
 
 
 @pytest.mark.long
-def test_an_upgrade_restarts_the_agent_and_leaves_its_service_running(lab: VmLab) -> None:
+def test_package_upgrade_restarts_agent_and_leaves_service_running(lab: VmLab) -> None:
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
     lab.guests["db-02"].shell("dpkg --install /root/kagemusha_*.deb", within_s=WITHIN_S)
     assert main_pid(lab, "kagemusha") not in ("0", agent)
@@ -197,8 +200,8 @@ def test_an_upgrade_restarts_the_agent_and_leaves_its_service_running(lab: VmLab
 
 
 @pytest.mark.long
-def test_clients_hardly_notice_that_systemd_networkd_is_restarted(lab: VmLab) -> None:
-    """It removes each address that it didn't make: docs/systems.md."""
+def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: VmLab) -> None:
+    """systemd-networkd removes every address that it did not configure; see docs/systems.md."""
     node = lab.guests["db-02"]
     node.shell(UNDER_NETWORKD, within_s=WITHIN_S)
     Reader(lab).wait_in_service("db-02", seen_by="db-02")
@@ -212,21 +215,21 @@ def test_clients_hardly_notice_that_systemd_networkd_is_restarted(lab: VmLab) ->
     client.wait(WITHIN_S)
     print(client.said)
     (longest_ms,) = re.findall(r"longest wait (\d+) ms", client.said)
-    assert int(longest_ms) < 1_000  # and not until the next check
+    assert int(longest_ms) < 1_000  # The address must be back well before the next periodic check.
     events = GuestClient(node).events(100, after=before)
     back = [event.text for event in events if event.kind == "resource-recovered"]
     assert len(back) == 3, [event.text for event in events]
 
 
 def main_pid(lab: VmLab, unit: str) -> str:
-    """The unit's process on db-02."""
+    """Return the main pid of a systemd unit on db-02, or "0" if the unit is not running."""
     return lab.guests["db-02"].shell(f"systemctl show --property MainPID --value {unit}").strip()
 
 
 @pytest.mark.parametrize(
     ("verb", "active", "other"), [("reboot", "db-02", "db-01"), ("poweroff", "db-01", "db-02")]
 )
-def test_an_active_machine_hands_over_before_it_goes_off(
+def test_owner_hands_over_service_before_reboot_or_poweroff(
     lab: VmLab, verb: str, active: str, other: str
 ) -> None:
     reader, there = Reader(lab), GuestClient(lab.guests[other])
@@ -236,19 +239,19 @@ def test_an_active_machine_hands_over_before_it_goes_off(
 
     wait_until(may_take_over, WITHIN_S, f"{active} knows that {other} may take over", 1.0)
     before = there.events(1)[-1].id
-    with suppress(Silent):  # the lab's hands may be stopped before they answer
+    with suppress(Silent):  # The shutdown may stop the guest's control server before it responds.
         lab.guests[active].shell(f"systemctl --no-block {verb}")
     wait_until(lambda: not lab.guests[active].on, WITHIN_S, f"{active} is off")
     reader.wait_in_service(other, seen_by=other)
     kinds = [event.kind for event in there.events(100, after=before)]
     assert "in-service" in kinds
-    assert "peer-lost" not in kinds  # nobody had to notice a silence
+    assert "peer-lost" not in kinds  # The handover did not rely on a heartbeat timeout.
 
     lab.start(active, within_s=WITHIN_S)
     reader.wait_in_service(other, seen_by=active)
 
 
-def test_a_removal_leaves_the_service_running_and_the_configuration_there(lab: VmLab) -> None:
+def test_package_removal_keeps_service_running_and_configuration(lab: VmLab) -> None:
     web = main_pid(lab, "hello")
     lab.guests["db-02"].shell("apt-get remove --yes kagemusha", within_s=WITHIN_S)
     assert main_pid(lab, "kagemusha") == "0"

@@ -1,6 +1,6 @@
-"""A client writes to a mirror while machines are replaced, as the manual says.
+"""Tests that replace cluster nodes as the manual describes, while a client writes to a mirror.
 
-The tests follow each other, on one cluster.
+The tests share one cluster and depend on their order.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from tests.machines.client import now_s
 from tests.machines.records import Records
 from tests.packaging import made
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
+# The tests take a few minutes on an idle host.
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]
 
-FURTHER = 40  # the new machine's addresses, on the same subnets
-VOLUME = "/dev/disk/by-id/another-volume"  # a new one has another name
+FURTHER = 40  # Added to the old addresses to get those of the new instance, on the same subnets.
+VOLUME = "/dev/disk/by-id/another-volume"  # A new EBS volume has a different device name.
 NAME_IT = f"""
 echo 'KERNEL=="vda", SYMLINK="{VOLUME.removeprefix("/dev/")}"' >/etc/udev/rules.d/99-volume.rules
 udevadm control --reload
@@ -32,7 +33,7 @@ SERVER = ("systemctl", "show", "--property", "InvocationID,ActiveState", "record
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replaceable]:
-    """In service on db-01, both copies whole."""
+    """Provide a cluster that is in service on db-01, with both replicas in sync."""
     (package,) = made.current().glob("*.deb")
     (empty := tmp_path_factory.mktemp("files") / "empty").touch()
     try:
@@ -46,13 +47,13 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replaceable]:
 
 @pytest.fixture
 def records(shop: Replaceable) -> Iterator[Records]:
-    """A client that writes all the while."""
+    """Provide a client that writes records throughout the test."""
     records = shop.start_records()
     yield records
     records.stop()
 
 
-def test_a_machine_with_other_addresses_and_an_empty_disk_takes_the_place_of_a_lost_one(
+def test_instance_with_new_addresses_and_blank_disk_replaces_failed_node(
     shop: Replaceable, records: Records
 ) -> None:
     shop.power_cut("db-01", some(seed=1))
@@ -69,10 +70,8 @@ def test_a_machine_with_other_addresses_and_an_empty_disk_takes_the_place_of_a_l
     _move(shop, records, "db-01")
 
 
-def test_the_leg_of_a_node_that_leaves_the_hierarchy_is_detached_and_it_may_come_again(
-    shop: Replaceable, records: Records
-) -> None:
-    """A mirror has two nodes at least: the one that takes its place has no machine yet."""
+def test_unextend_detaches_leg_and_extend_adds_node_again(shop: Replaceable, records: Records) -> None:
+    """A mirror needs at least two nodes, so the test substitutes db-03, which has no instance."""
     with _undisturbed(shop, records, "db-01"):
         shop.type("db-01", "kage node add db-03 eni-0=10.0.7.4 eni-1=10.0.15.4")
         shop.wait(lambda: len(shop.api("db-01").status().nodes) == 3, "the owner has restarted for it")
@@ -91,20 +90,24 @@ def test_the_leg_of_a_node_that_leaves_the_hierarchy_is_detached_and_it_may_come
 
 @contextmanager
 def _undisturbed(shop: Replaceable, records: Records, owner: str) -> Iterator[None]:
-    """No resource is touched meanwhile, and writes go on; how long they wait is a busy machine's."""
+    """Assert that the owner restarts no resource during the `with` block, and that writes continue
+    afterwards.
+
+    The longest write latency is only printed, because it depends on the load of the host.
+    """
     records.wait_more(20, WITHIN_S)
     since, server = now_s(), shop.guests[owner].run(*SERVER)
     mark = shop.api(owner).events(1)[-1].id
     yield
     records.wait_more(20, WITHIN_S)
     assert shop.guests[owner].run(*SERVER) == server
-    told = [each for each in shop.api(owner).events(1_000) if each.id > mark]
-    assert [each for each in told if each.action in {"restore", "remove", "recover"}] == []
+    events = [each for each in shop.api(owner).events(1_000) if each.id > mark]
+    assert [each for each in events if each.action in {"restore", "remove", "recover"}] == []
     print(f"undisturbed for {now_s() - since:.0f} s: longest wait {records.longest_wait_s(since):.1f} s")
 
 
 def _move(shop: Replaceable, records: Records, node: str) -> None:
-    """All that was acknowledged is there then."""
+    """Switch over to `node`, and assert that it has every acknowledged record."""
     since = now_s()
     shop.type(node, f"kage in-service {HIERARCHY} --node {node}")
     shop.wait_in_service(node)

@@ -1,4 +1,6 @@
-"""The reference cluster on a real mirror: whatever loses its power, no acknowledged record is missing."""
+"""Tests that the reference cluster on a real mirror loses no acknowledged record in a failover or a
+partition.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ pytestmark = [
     pytest.mark.start_first,
     pytest.mark.cluster,
     pytest.mark.timeout(1_500 + 300 * KILLS),
-]  # a third on a quiet machine
+]  # The tests need a third of this timeout on an idle host.
 
 
-def test_the_reference_hierarchy_starts_and_moves_in_its_order_and_keeps_every_record(
+def test_start_and_switchover_follow_dependency_order_and_lose_no_record(
     cluster: Replicated,
 ) -> None:
     source, target = NODES
-    already = [tag for tag in ORDER if tag != "route-vip"]  # the routes lead there from the beginning
+    already = [tag for tag in ORDER if tag != "route-vip"]  # The routes initially point to the source.
     assert cluster.restored(source) in ([*ORDER], already)
     records = cluster.start_records()
     cluster.switch_over(target)
@@ -37,13 +39,13 @@ def test_the_reference_hierarchy_starts_and_moves_in_its_order_and_keeps_every_r
     print(f"longest wait {records.longest_wait_s():.1f} s")
 
 
-def test_no_acknowledged_record_is_missing_however_often_the_owner_loses_its_power(
+def test_repeated_owner_power_cuts_lose_no_acknowledged_record(
     cluster: Replicated,
 ) -> None:
     cut_often(cluster, KILLS)
 
 
-def test_parted_nodes_go_on_with_one_copy_and_are_the_same_again_when_they_meet(cluster: Replicated) -> None:
+def test_owner_continues_alone_in_partition_and_resyncs_target_afterwards(cluster: Replicated) -> None:
     owner = cluster.any_owner()
     other = OTHER[owner]
     records = cluster.start_records()

@@ -1,4 +1,6 @@
-"""A mirror on three nodes: sources die one after the other, and every copy ends the same."""
+"""Test of a mirror on three nodes whose sources fail one after the other. All replicas must end up
+identical.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.cluster,
     pytest.mark.timeout(1_500),
-]  # two minutes on a quiet machine
+]  # The test takes two minutes on an idle host.
 
 FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
 LEG_MB, LARGER_MB = 20, 24
@@ -25,7 +27,7 @@ SIZE_BYTES = LEG_MB << 20
 
 @pytest.fixture
 def mirror(built: None) -> Iterator[MirrorLab]:
-    """In service on the first node, whole on all, mounted."""
+    """Provide a mirror that is in service and mounted on the first node, with all three replicas in sync."""
     with VmLab(NODES, disk_mb=LARGER_MB, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab, "/dev/dm-0", leg_mb=LEG_MB)
@@ -34,18 +36,18 @@ def mirror(built: None) -> Iterator[MirrorLab]:
 
 
 def take_over(mirror: MirrorLab, node: str, *, in_sync: tuple[str, ...]) -> None:
-    """As the voters know these copies as whole."""
+    """Bring the mirror in service on `node` and mount it, with `in_sync` as the voters' in-sync set."""
     mirror.promote(node, in_sync=in_sync)
     mirror.lab.guests[node].run("mount", "/dev/md/dir1", MOUNT)
 
 
 def all_count(mirror: MirrorLab) -> None:
-    """As the third node has had it agreed."""
+    """Wait until the third node has requested an in-sync set with all three replicas."""
     look_until(lambda: mirror.asked(THIRD)[-1] == list(NODES), LIMIT_S, "all copies count")
 
 
 def grow(mirror: MirrorLab, node: str) -> str:
-    """What the operator is told; the filesystem is larger."""
+    """Grow the mirror, assert that its filesystem is larger, and return the message for the operator."""
     blocks = f"stat -f -c %b {MOUNT}"
     before = int(mirror.lab.guests[node].shell(blocks))
     mirror.control(node, "grow")
@@ -55,7 +57,7 @@ def grow(mirror: MirrorLab, node: str) -> str:
     return str(job["text"])
 
 
-def test_two_sources_die_one_after_the_other_and_nothing_acknowledged_is_missing(mirror: MirrorLab) -> None:
+def test_two_consecutive_source_failures_lose_no_acknowledged_write(mirror: MirrorLab) -> None:
     lab, guests = mirror.lab, mirror.lab.guests
     counted = [[FIRST], [FIRST, SECOND], [FIRST, THIRD], list(NODES)]
     assert all(asked in counted for asked in mirror.asked(FIRST))
@@ -85,7 +87,8 @@ def test_two_sources_die_one_after_the_other_and_nothing_acknowledged_is_missing
 
         lab.cut(FIRST)
         mirror.wait_leg(THIRD, "dropped", "unreachable", node=FIRST)
-        assert mirror.asked(THIRD)[-1] == [SECOND, THIRD]  # one target is lost, the other goes on
+        # One target is dropped, and the other stays in sync.
+        assert mirror.asked(THIRD)[-1] == [SECOND, THIRD]
         assert mirror.leg(THIRD, SECOND)["state"] == "in-sync"
         third.go_on()
         lab.mend()

@@ -1,4 +1,6 @@
-"""Three nodes with agents: a service goes from one to the next, and only where its data is whole."""
+"""Test of three nodes with agents: the service fails over twice, and only to a node with an in-sync
+replica.
+"""
 
 from __future__ import annotations
 
@@ -12,26 +14,27 @@ from tests.lab.trio import HIERARCHY, NODES, Trio
 from tests.lab.writes import writing
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
+# The test takes a few minutes on an idle host.
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]
 
 FIRST, SECOND, THIRD = NODES
 
 
 @pytest.fixture
 def trio(built: None, request: pytest.FixtureRequest) -> Iterator[Trio]:
-    """In service on the first node, with a copy on the second."""
+    """Provide a three-node cluster that is in service on the first node, with a replica on the second."""
     with Trio() as trio:
         request.node.stash[LOGS] = lambda: tails(trio.logs)
         trio.begin()
         yield trio
 
 
-def test_a_third_node_joins_and_a_service_goes_from_node_to_node_only_where_its_data_is_whole(
+def test_mirror_extended_to_three_nodes_fails_over_only_to_in_sync_replicas(
     trio: Trio,
 ) -> None:
     guests = trio.guests
     with writing(guests[FIRST], "first") as first:
-        trio.extend()  # the array was made for two
+        trio.extend()  # The array was created with two legs.
         trio.wait_counted(FIRST, *NODES)
         first.go_on()
         trio.power_cut(FIRST, some(seed=1))
@@ -43,10 +46,11 @@ def test_a_third_node_joins_and_a_service_goes_from_node_to_node_only_where_its_
         second.go_on()
         trio.power_cut(SECOND, some(seed=2))
     trio.wait(lambda: trio.told(THIRD, "peer-lost", SECOND), f"{THIRD} has noticed")
-    trio.start(FIRST)  # first in the list, but what the second one wrote it never saw
+    trio.start(FIRST)  # This node has the highest priority, but lacks the second node's writes.
     trio.wait_in_service(THIRD)
     lost, heard = trio.told(THIRD, "peer-lost", SECOND), trio.told(THIRD, "peer-alive", FIRST)
-    assert 0 < lost < heard < trio.told(THIRD, "in-service")  # one vote of three wasn't enough
+    # The third node had no majority until the first returned.
+    assert 0 < lost < heard < trio.told(THIRD, "in-service")
     for writes, name in ((first, "first"), (second, "second")):
         assert writes.missing(guests[THIRD], name) == []
 

@@ -1,4 +1,4 @@
-"""Guests of User-Mode Linux can't touch this machine, whatever becomes of their kernel."""
+"""Tests that User-Mode Linux guests are isolated from the host, even if their kernel fails."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.machines.machine import PROJECT, processes, wait_until
 
 pytestmark = pytest.mark.cluster
 
-# What a guest needs to start programs without end.
+# The minimum set of files with which a guest can run a shell that forks forever.
 SHELL = ("/bin/sh", "/lib64/ld-linux-x86-64.so.2", "/lib/x86_64-linux-gnu/libc.so.6")
 INIT = """#!/bin/sh
 echo it runs{more}
@@ -28,7 +28,9 @@ while :; do (:); done
 
 @pytest.fixture
 def guest(built: None, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[UmlGuest]:
-    """One that does no more than that; its parameter: what else it says."""
+    """Provide a minimal guest that only forks. The fixture's parameter is extra text that it prints at
+    boot.
+    """
     if why := debian.why_not():
         pytest.skip(why)
     tree, root = tmp_path / "tree", tmp_path / "root.img"
@@ -50,20 +52,24 @@ def guest(built: None, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
 
 @pytest.fixture
 def inside(guest: UmlGuest) -> Iterator[Path]:
-    """Its PID namespace, held open: the number of one that is gone goes to the next that anybody makes."""
+    """Provide the guest's PID namespace, and hold it open so that a new namespace cannot reuse its inode
+    number.
+    """
     link = Path(f"/proc/{guest.kernel}/ns/pid")
     with link.open("rb"):
         yield link.readlink()
 
 
 def rights(pid: int) -> tuple[set[str], set[str]]:
-    """Whom a process of this machine runs as, and all capabilities that it has or could get."""
+    """Return the user and group ids of a host process, and its permitted, effective and bounding capability
+    sets.
+    """
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     words = {key: set(values.split()) for key, values in (line.split(":", 1) for line in lines)}
     return words["Uid"] | words["Gid"], words["CapPrm"] | words["CapEff"] | words["CapBnd"]
 
 
-def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGuest, inside: Path) -> None:
+def test_guest_processes_are_unprivileged_and_exit_with_guest_kernel(guest: UmlGuest, inside: Path) -> None:
     guest.freeze()
     status = Path(f"/proc/{guest.kernel}/status")
     wait_until(lambda: "(stopped)" in status.read_text(), 20, "it stands still: no program of it ends")
@@ -77,24 +83,23 @@ def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGue
 
 
 @pytest.mark.parametrize("guest", [", reboot: Power down"], indirect=True)
-def test_a_kernel_that_says_that_it_has_ended_and_goes_on_loses_its_power(
-    guest: UmlGuest, inside: Path
-) -> None:
+def test_kernel_that_keeps_running_after_shutdown_message_is_killed(guest: UmlGuest, inside: Path) -> None:
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
 
 
-def test_a_kernel_runs_with_what_keeps_it_from_losing_interrupts(guest: UmlGuest) -> None:
-    """A library that can't be preloaded costs only a warning, and a rare hang of some other test."""
+def test_kernel_has_interrupt_workaround_preloaded(guest: UmlGuest) -> None:
+    """A failed preload causes only a warning, but would make other tests hang occasionally."""
     assert "/preload\n" in Path(f"/proc/{guest.kernel}/maps").read_text()
 
 
-def test_a_guest_that_sees_this_machine_s_programs_can_write_to_nothing_but_its_own(built: None) -> None:
+def test_guest_can_read_but_not_write_shared_host_directories(built: None) -> None:
     with VmLab(("db-01",), kind=UmlGuest) as lab:
         lab.start()
         guest = lab.guests["db-01"]
         assert "Invariants" in guest.read(str(PROJECT / "tests/lab/guest.py"))
         mounts = [line.split() for line in Path(f"/proc/{guest.kernel}/mountinfo").read_text().splitlines()]
         writable = {place for _, _, _, _, place, options, *_ in mounts if "rw" in options.split(",")}
-        assert writable == {"/", "/tmp", "/data", "/state"}  # two in memory, and the sockets of its disks
+        # Two tmpfs mounts, and the sockets of the guest's disks.
+        assert writable == {"/", "/tmp", "/data", "/state"}
         assert rights(guest.kernel) == ({str(USER)}, {f"{0:016x}"})

@@ -1,4 +1,6 @@
-"""Whole agents with the kernel's own watchdog, softdog: it fires where it must, and nowhere else."""
+"""Tests of real agents with the kernel's softdog watchdog, which must fire when required and never
+otherwise.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +20,15 @@ from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 OWNER, STANDBY = NODES
-DEVICE = "/dev/watchdog1"  # the first is User-Mode Linux's own, which the host would have to keep
-TIMEOUT_S = 10  # of the preset conservative
+DEVICE = "/dev/watchdog1"  # The first device is User-Mode Linux's own watchdog, which depends on the host.
+TIMEOUT_S = 10  # The value in the conservative preset.
 WITHIN_S = 120.0
 FIRED = "softdog: Initiating system reboot"
 
 
 @pytest.fixture
 def watched(built: None, request: pytest.FixtureRequest) -> Iterator[VmCluster]:
-    """In service on OWNER."""
+    """Provide a cluster with softdog on both nodes, in service on OWNER."""
     with VmCluster({"watchdog": {"device": DEVICE}}, kind=UmlGuest) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.boot()
@@ -43,13 +45,13 @@ def has_fired(cluster: VmCluster, node: str) -> bool:
 
 
 def leave_the_owner_alone(cluster: VmCluster) -> None:
-    """Its agent is stopped with a majority's consent; then nobody answers any more."""
+    """Stop the owner's agent with a majority's consent, then make the arbiter and the standby unreachable."""
     cluster.agents[OWNER].stop()
     cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
     cluster.power_off(STANDBY)
 
 
-def test_it_fires_where_agent_and_guardian_hang_before_another_node_starts(watched: VmCluster) -> None:
+def test_watchdog_fires_before_takeover_when_agent_and_guardian_hang(watched: VmCluster) -> None:
     watched.machines[OWNER].run("pkill", "-STOP", "--exact", NAME)
     watched.agents[OWNER].signal(signal.SIGSTOP)
     watched.wait_until(lambda: watched.hierarchy(STANDBY).owner == STANDBY, WITHIN_S, "it is taken over")
@@ -57,7 +59,7 @@ def test_it_fires_where_agent_and_guardian_hang_before_another_node_starts(watch
     watched.wait_in_service(STANDBY, WITHIN_S)
 
 
-def test_no_node_is_reset_whose_agent_was_stopped(watched: VmCluster) -> None:
+def test_watchdog_does_not_fire_after_clean_agent_stop(watched: VmCluster) -> None:
     client = watched.start_client()
     for node in NODES:
         watched.agents[node].stop()
@@ -67,7 +69,7 @@ def test_no_node_is_reset_whose_agent_was_stopped(watched: VmCluster) -> None:
     watched.wait_until(lambda: client.working_since(since_s), WITHIN_S, "clients are served")
 
 
-def test_nor_one_whose_next_agent_finds_no_majority(watched: VmCluster) -> None:
+def test_watchdog_does_not_fire_when_unattended_owner_restarts_without_quorum(watched: VmCluster) -> None:
     leave_the_owner_alone(watched)
     watched.agents[OWNER].start()
     watched.wait_until(lambda: watched.status(OWNER), WITHIN_S, "the agent answers")
@@ -78,10 +80,10 @@ def test_nor_one_whose_next_agent_finds_no_majority(watched: VmCluster) -> None:
     watched.wait_in_service(OWNER, WITHIN_S)
 
 
-def test_it_fires_where_the_next_agent_finds_neither_a_majority_nor_a_note_of_consent(
+def test_watchdog_fires_when_owner_restarts_without_quorum_or_consent_record(
     watched: VmCluster,
 ) -> None:
-    """As after an agent of the first release, which writes none."""
+    """This simulates an upgrade from the first release, whose agent does not write left-running.json."""
     leave_the_owner_alone(watched)
     watched.machines[OWNER].run("rm", f"{RUNTIME}/left-running.json")
     assert not has_fired(watched, OWNER)

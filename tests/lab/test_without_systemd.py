@@ -1,4 +1,4 @@
-"""The Debian package on a Debian 12 with next to nothing, as containers and minimal images are."""
+"""Test of the Debian package on a minimal Debian 12 without systemd, as in containers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PLACES = "/etc/kagemusha /var/lib/kagemusha"
 
 @pytest.fixture
 def bare(tmp_path: Path) -> Iterator[ScratchRoot]:
-    """The lab's Debian, less what only its guests need."""
+    """Provide the lab's Debian root without systemd, D-Bus and ssh."""
     try:
         debian.BARE.require()
     except image.NotBuilt as exc:
@@ -28,7 +28,7 @@ def bare(tmp_path: Path) -> Iterator[ScratchRoot]:
         yield root
 
 
-def test_the_package_installs_without_systemd_says_what_is_missing_and_leaves_nothing(
+def test_package_installs_with_warning_and_purges_cleanly_without_systemd(
     bare: ScratchRoot,
 ) -> None:
     (package,) = made.current().glob("*.deb")

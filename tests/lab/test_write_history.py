@@ -1,4 +1,4 @@
-"""The checker of the power-cut test rejects lost writes and accepts what concurrency permits."""
+"""Tests that the checker of the power-cut test rejects lost writes and accepts what concurrency permits."""
 
 from __future__ import annotations
 
