@@ -1,5 +1,4 @@
-"""Test driver that runs a chain of resources in a guest without an agent: `python -m tests.lab.kit_hands
-JSON`.
+"""Test driver for a chain of resources in a guest without an agent: `python -m tests.lab.kit_hands JSON`.
 
 JSON is {"node": …, "cluster": …, "resources": [[tag, {"kit": …, other TOML keys}], …]}, with dependencies
 first. The driver serves these requests (see `tests.lab.kit_rpc`):

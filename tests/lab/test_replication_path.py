@@ -1,4 +1,4 @@
-"""`kage config apply` changes a mirror's comm path while the service keeps running."""
+"""Test that `kage config apply` changes a mirror's comm path while the service keeps running."""
 
 from __future__ import annotations
 
