@@ -9,15 +9,15 @@ from tests.simulated import world
 
 @pytest.fixture(autouse=True)
 def every_world_keeps_the_rules_to_its_end(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Each world that a test made is verified when the test is over."""
-    made: list[world.World] = []
-    begin = world.World.__init__
+    """Run the final invariant checks, after the test, on every simulated cluster that the test created."""
+    worlds: list[world.World] = []
+    original_init = world.World.__init__
 
     def remembered(self: world.World, *args: object, **settings: object) -> None:
-        begin(self, *args, **settings)  # type: ignore[arg-type]
-        made.append(self)
+        original_init(self, *args, **settings)  # type: ignore[arg-type]
+        worlds.append(self)
 
     monkeypatch.setattr(world.World, "__init__", remembered)
     yield
-    for each in made:
-        each.verify()
+    for created in worlds:
+        created.verify()

@@ -1,4 +1,4 @@
-"""One node whose kits do what they are asked, for tests of what it does about its own resources."""
+"""A harness that drives the core of a single node, for tests of how the node handles its own resources."""
 
 from __future__ import annotations
 
@@ -54,12 +54,17 @@ CLUSTER = Cluster(
 
 
 def with_resources(*resources: Resource) -> Cluster:
-    """The cluster with these in the place of its hierarchy's."""
+    """Return the test cluster with these resources in its only hierarchy."""
     return replace(CLUSTER, hierarchies=(replace(SPEC, resources=resources),))
 
 
 class Host:
-    """Node `a`; its peer `b` is heard as soon as it has said something."""
+    """The core of node `a`, with fake kits and a disk that respond immediately.
+
+    Its peer `b` is silent until `receive_peer_report` is called, and sends heartbeats from then on. `failing`
+    makes actions fail, `done` lists the successful actions other than checks, `runs` holds the running
+    resources, and `self_fence_reasons` has an entry for each self-fence order of the current agent.
+    """
 
     def __init__(
         self,
@@ -72,18 +77,22 @@ class Host:
         self.cluster, self.machine, self.now = cluster, machine, 0
         self.done, self.runs = list[tuple[Action, Tag]](), set[Tag]()
         self.failing = dict[tuple[Action, Tag], Fault]()
-        self.comes_up = set[Tag]()  # with the machine
+        self.comes_up = set[Tag]()  # The resources that the operating system starts at boot.
         self.checks_take_ms = dict[Tag, int]()
-        self._under_way = dict[ActionId, tuple[int, Tag]]()  # until when
+        self._under_way = dict[ActionId, tuple[int, Tag]]()  # The end time and resource of each slow check.
         self.notices, self.ended = list[Notice](), list[str]()
         self.disk = disk or Durable()
-        self.boot = self.written_in = 0  # lives of the machine; that in which the agent wrote last
+        # The number of the current boot, and of the boot in which the agent last wrote to disk.
+        self.boot = self.written_in = 0
         self.said: Report | None = None
         if starts:
             self.begin(same_boot=False)
 
     def begin(self, *, same_boot: bool, addressed: bool = True) -> None:
-        """The agent starts, with what it had written; after a reboot nothing runs but what `comes_up`."""
+        """Start a new agent from the state on disk, and run it for 2 s.
+
+        Unless `same_boot` is set, the host reboots first, after which only `starts_at_boot` is running.
+        """
         self.now += 1_000
         if not same_boot:
             self.boot += 1
@@ -121,10 +130,14 @@ class Host:
     def with_message(self, id_: str, **values: object) -> list[Notice]:
         """Return the notices that contain this message with these values."""
         found = ((notice, find(notice, id_)) for notice in self.notices)
-        return [notice for notice, has in found if has is not None and values.items() <= has.items()]
+        return [
+            notice
+            for notice, found_values in found
+            if found_values is not None and values.items() <= found_values.items()
+        ]
 
     def told(self, words: str) -> list[Notice]:
-        return [each for each in self.notices if words in each.text]
+        return [notice for notice in self.notices if words in notice.text]
 
     def _follow(self, effects: list[Effect]) -> None:
         at = Instant(self.now)
@@ -142,8 +155,8 @@ class Host:
                     self.happens(ActionFinished(at, action, Outcome.CANCELLED))
                 case StartAction(id=action, tag=tag, action=Action.CHECK) if tag in self.checks_take_ms:
                     self._under_way[action] = self.now + self.checks_take_ms[tag], tag
-                case StartAction(id=action, tag=tag, action=what):
-                    self.happens(self._act(action, what, tag))
+                case StartAction(id=action, tag=tag, action=kind):
+                    self.happens(self._act(action, kind, tag))
 
     def _act(self, action: ActionId, what: Action, tag: Tag) -> ActionFinished:
         at = Instant(self.now)

@@ -1,4 +1,4 @@
-"""The report of a standby, for the tests of a single host."""
+"""A standby peer's report, for tests that use the single-node `Host` harness."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.core.host import APP
 
 
 def standby(*, fit: bool = True, name: str = "db", touches: tuple[str, ...] = ()) -> Report:
-    """What the peer says while it runs nothing."""
+    """Return the report of a peer that has the hierarchy stopped."""
     hierarchy = HierarchyReport(
         register=Register(hierarchy=HierarchyId(name)),
         phase=Phase.STOPPED,

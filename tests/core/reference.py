@@ -1,4 +1,4 @@
-"""The reference cluster of the documentation, as the core sees it, and worlds in which it has settled."""
+"""The manual's reference cluster as a core model, with helpers to simulate it and to build its commands."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ A, B, C = NodeId("db-01"), NodeId("db-02"), NodeId("db-03")
 ENI_0, ENI_1 = PathId("eni-0"), PathId("eni-1")
 GROUPWARE = HierarchyId("groupware")
 FS, CYDE, CYSS, ROUTE, IP = (Tag(t) for t in ("fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip"))
-CHAIN = (FS, CYDE, CYSS, ROUTE, IP)  # children first
+CHAIN = (FS, CYDE, CYSS, ROUTE, IP)  # Dependencies come first.
 
 
 def chain(*tags: Tag, **settings: Any) -> tuple[Resource, ...]:
-    """Each resource depends on the one before it."""
+    """Return generic resources with these tags, each of which depends on the one before it."""
     below = (None, *tags)
     return tuple(
         Resource(tag=tag, kit="generic", depends_on=(child,) if child else (), **settings)
@@ -28,19 +28,23 @@ def chain(*tags: Tag, **settings: Any) -> tuple[Resource, ...]:
 
 
 def groupware(*, nodes: tuple[NodeId, ...] = (A, B), **settings: Any) -> Hierarchy:
-    """The reference hierarchy."""
+    """Return the reference hierarchy, a chain of five resources, with optional overrides."""
     resources = settings.pop("resources", chain(*CHAIN))
     return Hierarchy(name=GROUPWARE, resources=resources, nodes=nodes, **settings)
 
 
 def with_resource(hierarchy: Hierarchy, tag: Tag, **settings: Any) -> Hierarchy:
-    """The same, with other settings for one resource."""
-    changed = tuple(replace(each, **settings) if each.tag == tag else each for each in hierarchy.resources)
+    """Return a copy of the hierarchy with changed settings for one resource."""
+    changed = tuple(
+        replace(resource, **settings) if resource.tag == tag else resource for resource in hierarchy.resources
+    )
     return replace(hierarchy, resources=changed)
 
 
 def cluster(*hierarchies: Hierarchy, nodes: tuple[NodeId, ...] = (A, B), **settings: Any) -> Cluster:
-    """The reference cluster; without hierarchies named, with the reference one."""
+    """Return the reference cluster with these hierarchies, or with the reference hierarchy if none is
+    given.
+    """
     return Cluster(
         name="garoon",
         nodes=nodes,
@@ -51,26 +55,26 @@ def cluster(*hierarchies: Hierarchy, nodes: tuple[NodeId, ...] = (A, B), **setti
 
 
 def running(*hierarchies: Hierarchy, **settings: Any) -> World:
-    """A world whose nodes have started and whose hierarchies are in service."""
+    """Return a simulated reference cluster in which all agents run and all hierarchies are in service."""
     setting = Setting(may_part=settings.pop("may_part", False))
     world = World(cluster(*hierarchies, **settings), setting)
     world.start()
-    names = [each.name for each in world.cluster.hierarchies]
+    names = [spec.name for spec in world.cluster.hierarchies]
     assert world.run_until(lambda: all(world.in_service(name) for name in names), within_ms=5_000)
     world.run(1_000)
     return world
 
 
 def bring(node: NodeId | None = None) -> BringInService:
-    """`kage in-service groupware [node]`."""
+    """Return the command for `kage in-service groupware [NODE]`."""
     return BringInService(hierarchy=GROUPWARE, node=node)
 
 
 def take_out() -> TakeOutOfService:
-    """`kage out-of-service groupware`."""
+    """Return the command for `kage out-of-service groupware`."""
     return TakeOutOfService(hierarchy=GROUPWARE)
 
 
 def recover(tag: Tag = CYDE) -> Recover:
-    """`kage recover TAG`."""
+    """Return the command for `kage recover TAG`."""
     return Recover(hierarchy=GROUPWARE, tag=tag)

@@ -1,4 +1,4 @@
-"""A service on replicated data, and what its kit and operators say of the copies."""
+"""Helpers for a reference hierarchy with a replicated filesystem: its kit's reports and operator commands."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ OTHER = Tag("mirror-dir2")
 
 
 def replicated(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> Hierarchy:
+    """Return the reference hierarchy with its filesystem marked as replicated."""
     return with_resource(groupware(nodes=nodes), FS, replicated=True, may_lose=may_lose)
 
 
 def beginning(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> World:
-    """Agents run; no copy is in sync yet."""
+    """Return a simulated cluster whose agents are running, but in which no replica is in sync yet."""
     world = World(cluster(replicated(nodes=nodes, may_lose=may_lose), nodes=nodes))
     world.start()
     world.run(40_000)
@@ -33,7 +34,11 @@ def trust(
     asked: NodeId | None = None,
     lose: tuple[NodeId, ...] | None = None,
 ) -> Answer:
-    """`kage mirror create` (first) or `force`, asked of a node; `lose` None: in an older agent's words."""
+    """Declare the replica on `node` authoritative, and return the answer to that command.
+
+    `first` selects `kage mirror create` instead of `kage mirror force`. The command is sent to `receiver`, by
+    default `node`. `lose` is `--lose-writes-of`, and None imitates an older agent that lacks this option.
+    """
     command = TrustReplica(hierarchy=GROUPWARE, node=node, first=first, lose_writes_of=lose)
     request = world.command(asked or node, command)
     assert world.run_until(lambda: request in world.answers, within_ms=6_000)
@@ -43,7 +48,7 @@ def trust(
 def begun(
     *, nodes: tuple[NodeId, ...] = (A, B), copies: tuple[NodeId, ...] = (A, B), may_lose: str = ""
 ) -> World:
-    """In service on A, with these copies whole."""
+    """Return a simulated cluster with the hierarchy in service on db-01 and the given replicas in sync."""
     world = beginning(nodes=nodes, may_lose=may_lose)
     assert trust(world, A, first=True).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
@@ -53,7 +58,7 @@ def begun(
 
 
 def say(world: World, node: NodeId, *whole: NodeId, tag: Tag = FS) -> None:
-    """The kit of a node says whose copies are whole."""
+    """Report the in-sync replicas to the node's core, as its mirror kit does."""
     machine = world.machines[node]
     assert machine.agent is not None
     at = machine.clock(world.now)
@@ -61,4 +66,5 @@ def say(world: World, node: NodeId, *whole: NodeId, tag: Tag = FS) -> None:
 
 
 def in_sync(world: World, node: NodeId) -> tuple[NodeId, ...]:
+    """Return the in-sync set in the node's register."""
     return world.node(node).parts.authority.register(GROUPWARE).in_sync

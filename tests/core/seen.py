@@ -1,4 +1,4 @@
-"""What a world has shown, in the words tests ask for it."""
+"""Queries that tests use to inspect the notices, actions and states of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.simulated.world import World
 
 
 def of_kind(world: World, kind: Kind, node: NodeId = A) -> list[Notice]:
-    """A node's notices of one kind."""
-    return [notice for _, teller, notice in world.notices if teller == node and notice.kind is kind]
+    """Return the notices of one kind that the node has emitted."""
+    return [notice for _, source, notice in world.notices if source == node and notice.kind is kind]
 
 
 def starts(world: World, action: Action, node: NodeId = A, tag: Tag | None = None) -> list[int]:
-    """When a node started an action (of one resource)."""
+    """Return the times at which the node started this action, optionally only for one resource."""
     return [
         at
         for at, where, start in world.actions
@@ -25,17 +25,17 @@ def starts(world: World, action: Action, node: NodeId = A, tag: Tag | None = Non
 
 
 def steps(world: World, node: NodeId) -> int:
-    """How many steps the living agent of a node has taken."""
+    """Return the number of steps that the node's running agent has taken, or 0 if it has no agent."""
     agent = world.machines[node].agent
     return len(agent.life) if agent is not None else 0
 
 
 def state(world: World, node: NodeId, tag: Tag) -> ResourceState:
-    """How a node shows a resource of the reference hierarchy."""
+    """Return the state that the node reports for a resource of the reference hierarchy."""
     reports = world.node(node).parts.machines[GROUPWARE].reports()
-    return next(each.state for each in reports if each.tag == tag)
+    return next(report.state for report in reports if report.tag == tag)
 
 
 def why_not(world: World, node: NodeId) -> str:
-    """Why a node isn't fit to run the reference hierarchy."""
+    """Return why the node is not eligible to run the reference hierarchy, or "" if it is eligible."""
     return why_not_fit(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now))

@@ -1,4 +1,4 @@
-"""A file that corrects a mistake counts at once, and what was found by the mistake doesn't any more."""
+"""Tests that corrected kit parameters apply immediately, and that results from the old ones are discarded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.core.seen import of_kind, starts
 from tests.simulated.script import FAILS, Turn
 
 
-def test_a_check_begun_by_the_old_parameters_repairs_nothing() -> None:
+def test_failed_check_with_old_parameters_triggers_no_recovery() -> None:
     world = running()
     world.script.once(A, CYDE, Action.CHECK, Turn(Outcome.FAILED, takes_ms=3_000))
     seen = len(starts(world, Action.CHECK, tag=CYDE))
@@ -25,7 +25,7 @@ def test_a_check_begun_by_the_old_parameters_repairs_nothing() -> None:
     assert not of_kind(world, Kind.RESOURCE_FAILED)
 
 
-def test_what_a_mistaken_check_called_failed_is_looked_at_before_it_is_repaired_again() -> None:
+def test_failed_resource_is_rechecked_before_recovery_after_correction() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.CHECK, FAILS)
@@ -39,7 +39,7 @@ def test_what_a_mistaken_check_called_failed_is_looked_at_before_it_is_repaired_
     assert len(starts(world, Action.RECOVER)) == repairs
 
 
-def test_what_a_mistake_below_it_kept_down_starts_as_the_file_is_corrected() -> None:
+def test_correcting_dependency_retries_failed_dependent_immediately() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RESTORE, FAILS)
@@ -52,8 +52,10 @@ def test_what_a_mistake_below_it_kept_down_starts_as_the_file_is_corrected() -> 
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_rests_on_it_starts_once_it_was_mended_by_the_corrected_parameters() -> None:
-    """A filesystem that was mounted read-only by mistake, and a database that can't start on it."""
+def test_dependent_is_restored_after_corrected_dependency_is_recovered() -> None:
+    """The case is a filesystem that was mounted read-only by mistake, with a database that cannot start on
+    it.
+    """
     world = running()
     world.power_off(B)
     world.command(A, take_out())
@@ -72,7 +74,7 @@ def test_what_rests_on_it_starts_once_it_was_mended_by_the_corrected_parameters(
 
 
 @pytest.mark.parametrize("asked", [A, B])
-def test_an_operator_who_mended_it_gives_it_all_its_local_repairs_again(asked: NodeId) -> None:
+def test_recover_command_resets_local_recovery_count(asked: NodeId) -> None:
     world = running()
     for _ in range(6):
         if len(starts(world, Action.RECOVER)) == 3:

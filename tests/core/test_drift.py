@@ -1,4 +1,6 @@
-"""Nodes whose configurations stay apart: a service isn't replaced by another one that nobody asked for."""
+"""Tests that a node does not automatically take over a hierarchy that it defines differently from the
+owner.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ VOTES = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
 
 
 def apart(*unlike: HierarchyId, **settings: Any) -> World:
-    """`db-01` runs it; `db-02` has another configuration, and would start these as something else."""
+    """Return a cluster in service on db-01, in which db-02 has drifted and defines these hierarchies
+    differently.
+    """
     world = running(groupware(nodes=(A, B)), **settings)
     machine = world.machines[B]
     assert machine.agent is not None
@@ -27,7 +31,7 @@ def apart(*unlike: HierarchyId, **settings: Any) -> World:
 
 
 @pytest.mark.parametrize("settings", [{}, VOTES])
-def test_a_node_that_would_start_something_else_waits_for_an_operators_word(settings: dict[str, Any]) -> None:
+def test_diverged_node_takes_over_only_with_owner_is_off(settings: dict[str, Any]) -> None:
     world = apart(GROUPWARE, **settings)
     request = world.command(A, bring(B))
     world.run(10_000)
@@ -42,13 +46,13 @@ def test_a_node_that_would_start_something_else_waits_for_an_operators_word(sett
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_other_differences_of_the_files_keep_no_service_down() -> None:
+def test_unrelated_drift_does_not_block_failover() -> None:
     world = apart()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
-def test_an_owner_that_stops_does_not_hand_it_to_a_node_that_would_start_something_else() -> None:
+def test_shutdown_does_not_switch_over_to_diverged_node() -> None:
     world = apart(GROUPWARE)
     world.shut_down(A)
     world.run(60_000)

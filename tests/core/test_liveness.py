@@ -1,4 +1,6 @@
-"""Who is alive: what one path, a silence, a goodbye, a pause and a new life of an agent mean."""
+"""Tests of peer failure detection: comm path failures, timeouts, goodbyes, local pauses and agent
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ def told(world: World, node: NodeId, kind: Kind) -> list[int]:
 
 
 @pytest.mark.parametrize("cut", [ENI_0, ENI_1])
-def test_any_one_path_keeps_a_peer_alive(cut: PathId) -> None:
+def test_one_working_path_keeps_peer_alive(cut: PathId) -> None:
     world = running()
     world.network.cut(cut, A, B)
     world.network.cut(cut, B, A)
@@ -35,7 +37,7 @@ def test_any_one_path_keeps_a_peer_alive(cut: PathId) -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_peer_is_lost_exactly_dead_after_its_last_heartbeat_on_the_last_path() -> None:
+def test_peer_is_lost_exactly_dead_after_since_last_heartbeat() -> None:
     world = running()
     last = max(path.heard_at for path in world.node(B).state.peers[A].paths.values())
     world.power_off(A)
@@ -43,7 +45,7 @@ def test_a_peer_is_lost_exactly_dead_after_its_last_heartbeat_on_the_last_path()
     assert [world.machines[B].clock(at) for at in told(world, B, Kind.PEER_LOST)] == [last + DEAD_AFTER_MS]
 
 
-def test_a_one_way_path_is_down_for_both() -> None:
+def test_one_way_cut_marks_path_down_on_both_nodes() -> None:
     world = running()
     world.network.cut(ENI_0, A, B)
     world.run(DEAD_AFTER_MS * 3)
@@ -52,27 +54,27 @@ def test_a_one_way_path_is_down_for_both() -> None:
         assert (paths[ENI_0].state, paths[ENI_1].state) == (PathState.DOWN, PathState.UP)
 
 
-def test_a_path_that_works_again_is_up_again() -> None:
+def test_healed_path_is_marked_up_again() -> None:
     world = running()
     world.network.cut(ENI_0, A, B)
     world.run(DEAD_AFTER_MS * 3)
     world.network.heal()
     world.run(1_000)
     assert world.node(B).state.peers[A].paths[ENI_0].state is PathState.UP
-    assert len(told(world, B, Kind.PATH_UP)) == 3  # both at the start, one again
+    assert len(told(world, B, Kind.PATH_UP)) == 3  # Once for each path at the start, and once after healing.
 
 
-def test_a_goodbye_is_believed_at_once_and_silence_means_nothing_then() -> None:
+def test_peer_that_said_goodbye_is_never_declared_lost() -> None:
     world = running()
     world.stop(A)
     world.run(10)
     assert standing(world, B, A) is PeerStanding.LEFT
     world.run(60_000)
     assert standing(world, B, A) is PeerStanding.LEFT
-    assert world.in_service(GROUPWARE) == [A]  # what it ran still runs there, and only there
+    assert world.in_service(GROUPWARE) == [A]  # The resources keep running on db-01 only.
 
 
-def test_a_new_life_of_an_agent_that_left_is_alive() -> None:
+def test_peer_is_alive_again_after_clean_restart() -> None:
     world = running()
     world.stop(A)
     world.run(5_000)
@@ -81,7 +83,7 @@ def test_a_new_life_of_an_agent_that_left_is_alive() -> None:
     assert standing(world, B, A) is PeerStanding.ALIVE
 
 
-def test_a_restarted_agent_is_believed_though_its_reports_count_from_one_again() -> None:
+def test_report_of_restarted_peer_is_accepted_despite_lower_revision() -> None:
     world = running()
     world.crash(A)
     world.run(500)
@@ -92,7 +94,7 @@ def test_a_restarted_agent_is_believed_though_its_reports_count_from_one_again()
     assert heard is not None
 
 
-def test_what_an_earlier_life_reported_is_forgotten_with_its_first_heartbeat() -> None:
+def test_new_incarnation_discards_previous_report() -> None:
     world = running()
     world.crash(B)
     world.run(500)
@@ -100,10 +102,10 @@ def test_what_an_earlier_life_reported_is_forgotten_with_its_first_heartbeat() -
     world.start(B)
     world.run(1_000)
     report = world.node(A).parts.reported(B, GROUPWARE)
-    assert report is None or not report.eligible  # it still looks what runs there
+    assert report is None or not report.eligible  # The new agent is still probing.
 
 
-def test_ones_own_pause_is_held_against_nobody() -> None:
+def test_local_pause_does_not_mark_peer_lost() -> None:
     world = running()
     world.pause(B, 1_900)
     world.run(1_950)
@@ -113,7 +115,7 @@ def test_ones_own_pause_is_held_against_nobody() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_peer_that_died_during_ones_own_pause_is_lost_dead_after_waking() -> None:
+def test_peer_timeout_restarts_after_local_pause() -> None:
     world = running()
     world.run(100)
     world.pause(B, 10_000)
@@ -126,22 +128,22 @@ def test_a_peer_that_died_during_ones_own_pause_is_lost_dead_after_waking() -> N
     assert told(world, B, Kind.PEER_LOST)[0] <= woke + DEAD_AFTER_MS + 250
 
 
-def test_a_quiet_node_asks_to_be_woken_once_an_interval_and_no_more() -> None:
+def test_node_waiting_for_retry_does_not_busy_loop() -> None:
     world = running()
     world.breaks(A, CHAIN[1])
     world.script.always(A, CHAIN[1], Action.RECOVER, FAILS)
-    world.power_off(B)  # nowhere to go: it waits for its next try
+    world.power_off(B)  # Without a failover target, db-01 waits for its next retry.
     world.run(20_000)
     seen = steps(world, A)
     world.run(5_000)
     assert steps(world, A) - seen <= 40
 
 
-def test_a_start_that_takes_long_costs_no_more_steps_than_waiting() -> None:
+def test_slow_restore_causes_no_extra_steps() -> None:
     world = World(cluster())
     world.script.always(A, CHAIN[0], Action.RESTORE, Turn(takes_ms=20_000))
     world.start()
     world.run(1_000)
     seen = steps(world, A)
     world.run(10_000)
-    assert steps(world, A) - seen <= 10 * 13  # 8 heartbeats, at most 5 ticks a second
+    assert steps(world, A) - seen <= 10 * 13  # Each second has 8 heartbeats and at most 5 ticks.

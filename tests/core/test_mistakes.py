@@ -1,4 +1,4 @@
-"""Mistakes of people who edit files: a running service bears them, and no node is reset for ever."""
+"""Tests that configuration mistakes neither disturb running resources nor put a node into a reboot loop."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ EVERY_REMOVE = (Action.REMOVE, Action.FORCE_REMOVE)
 
 
 def mistyped(host: Host) -> None:
-    """A resource is added whose scripts aren't there."""
+    """Load a configuration that adds a resource whose scripts do not exist."""
     for action in (Action.CHECK, Action.RESTORE, *EVERY_REMOVE):
         host.failing[action, NEW] = Fault.MISSING
     host.happens(ConfigLoaded(Instant(host.now), WITH_NEW))
@@ -44,7 +44,7 @@ def fails_over_for(host: Host, tag: str) -> bool:
     return any(in_english(fields(notice, "failing-over")["why"]).startswith(tag) for notice in notices)
 
 
-def test_a_new_resource_with_a_mistyped_script_leaves_alone_what_runs() -> None:
+def test_new_resource_with_missing_script_does_not_disturb_hierarchy() -> None:
     host = Host()
     host.peer_says(standby())
     host.done.clear()
@@ -55,7 +55,7 @@ def test_a_new_resource_with_a_mistyped_script_leaves_alone_what_runs() -> None:
 
 
 @pytest.mark.parametrize("action", [Action.RESTORE, Action.CHECK])
-def test_a_new_resource_that_does_not_work_moves_nothing(action: Action) -> None:
+def test_new_resource_causes_no_failover_until_it_has_worked(action: Action) -> None:
     host = Host()
     host.peer_says(standby())
     host.done.clear()
@@ -78,7 +78,7 @@ def test_a_new_resource_that_does_not_work_moves_nothing(action: Action) -> None
     assert fails_over_for(host, "new"), "it worked, and is one like the others"
 
 
-def test_a_real_failure_beside_it_moves_the_service_at_once() -> None:
+def test_failure_of_existing_resource_fails_over_despite_broken_new_one() -> None:
     host = Host()
     host.peer_says(standby())
     mistyped(host)
@@ -89,7 +89,7 @@ def test_a_real_failure_beside_it_moves_the_service_at_once() -> None:
     assert not host.runs
 
 
-def test_taking_it_out_of_service_then_ends_no_node() -> None:
+def test_out_of_service_with_missing_script_does_not_self_fence() -> None:
     host = Host()
     mistyped(host)
     host.asks(TakeOutOfService(hierarchy=DB))
@@ -98,7 +98,7 @@ def test_taking_it_out_of_service_then_ends_no_node() -> None:
     assert not host.ended
 
 
-def test_a_new_resource_whose_check_takes_long_holds_up_no_stop() -> None:
+def test_slow_probe_of_new_resource_does_not_block_stop() -> None:
     host = Host()
     host.checks_take_ms[NEW] = 1_000
     host.happens(ConfigLoaded(Instant(host.now), WITH_NEW))
@@ -109,13 +109,15 @@ def test_a_new_resource_whose_check_takes_long_holds_up_no_stop() -> None:
 
 
 def wants_a_word(host: Host, tag: Tag) -> None:
-    """Its one script is there, and does nothing but tell how it is to be called."""
+    """Make every action of the resource fail, as with a script that only prints its usage message."""
     for action in (Action.CHECK, Action.RESTORE, Action.RECOVER, *EVERY_REMOVE):
         host.failing[action, tag] = Fault.HERE
 
 
 def with_new_service() -> tuple[Host, HierarchyReport]:
-    """A file brought it just now, and its script wants a word; what the peer says of it."""
+    """Return a host whose file has a new hierarchy with a broken script, and the peer's report for that
+    hierarchy.
+    """
     host = Host()
     host.peer_says(standby())
     wants_a_word(host, NEW)
@@ -124,7 +126,7 @@ def with_new_service() -> tuple[Host, HierarchyReport]:
     return host, replace(standby().hierarchies[0], register=Register(hierarchy=new.name))
 
 
-def test_a_new_service_that_can_neither_start_nor_stop_resets_no_node() -> None:
+def test_new_hierarchy_that_cannot_start_or_stop_does_not_self_fence() -> None:
     host, there = with_new_service()
     host.happens(ConfigLoaded(Instant(host.now), host.cluster))
     host.peer_says(Report(revision=2, hierarchies=(*standby().hierarchies, there)))
@@ -137,7 +139,7 @@ def test_a_new_service_that_can_neither_start_nor_stop_resets_no_node() -> None:
     assert host.runs == {DISK, APP, ADDRESS}
 
 
-def test_a_clusters_first_file_resets_no_node_for_a_service_that_can_neither_start_nor_stop() -> None:
+def test_broken_hierarchy_in_first_configuration_does_not_self_fence() -> None:
     host = Host(starts=False)
     host.failing = {(action, APP): Fault.HERE for action in (Action.RESTORE, *EVERY_REMOVE)}
     for same_boot in (False, True):
@@ -148,7 +150,7 @@ def test_a_clusters_first_file_resets_no_node_for_a_service_that_can_neither_sta
         assert not host.ended
 
 
-def test_one_that_ran_elsewhere_is_worth_a_reset() -> None:
+def test_unremovable_hierarchy_self_fences_if_it_had_another_owner() -> None:
     host, there = with_new_service()
     for revision, owner in enumerate((PEER, None), 2):
         register = replace(there.register, term=revision, owner=owner)
@@ -160,7 +162,7 @@ def test_one_that_ran_elsewhere_is_worth_a_reset() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_new_resource_that_can_neither_start_nor_stop_resets_a_node_only_for_a_real_failure(
+def test_unremovable_new_resource_self_fences_only_during_failover(
     fails: bool,
 ) -> None:
     host = Host()
@@ -176,7 +178,7 @@ def test_a_new_resource_that_can_neither_start_nor_stop_resets_a_node_only_for_a
     assert host.ended == (["new can't be removed: scripted"] if fails else [])
 
 
-def test_what_an_earlier_agent_started_is_not_down_because_its_scripts_are_gone() -> None:
+def test_running_resource_with_missing_scripts_is_not_considered_stopped() -> None:
     host = Host()
     host.failing = {(action, APP): Fault.MISSING for action in (Action.RESTORE, *EVERY_REMOVE)}
     host.failing[Action.CHECK, APP] = Fault.HERE
@@ -188,7 +190,7 @@ def test_what_an_earlier_agent_started_is_not_down_because_its_scripts_are_gone(
     assert host.ended == ["app can't be removed: scripted"]
 
 
-def test_a_script_that_is_put_right_is_found_without_being_asked_for() -> None:
+def test_resource_starts_automatically_once_missing_script_appears() -> None:
     host = Host()
     mistyped(host)
     host.pass_time(2_000)
@@ -197,7 +199,7 @@ def test_a_script_that_is_put_right_is_found_without_being_asked_for() -> None:
     assert NEW in host.runs
 
 
-def test_a_takeover_goes_on_to_a_node_that_has_the_script() -> None:
+def test_missing_script_during_takeover_fails_over_without_self_fence() -> None:
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
     host.failing = {(Action.RESTORE, APP): Fault.MISSING, (Action.REMOVE, APP): Fault.MISSING}
     host.peer_says(standby())
@@ -206,7 +208,7 @@ def test_a_takeover_goes_on_to_a_node_that_has_the_script() -> None:
     assert not host.ended
 
 
-def test_a_fault_that_is_the_same_everywhere_moves_nothing() -> None:
+def test_cluster_wide_fault_alarms_without_failover() -> None:
     host = Host()
     host.peer_says(standby())
     host.done.clear()
@@ -217,7 +219,7 @@ def test_a_fault_that_is_the_same_everywhere_moves_nothing() -> None:
     assert told.severity is Severity.ALARM
 
 
-def test_what_cannot_be_removed_ends_the_node_once_and_then_waits_for_an_operator() -> None:
+def test_unremovable_resource_self_fences_once_then_waits_for_operator() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.asks(TakeOutOfService(hierarchy=DB))
@@ -237,7 +239,7 @@ def test_what_cannot_be_removed_ends_the_node_once_and_then_waits_for_an_operato
     assert not host.runs
 
 
-def test_what_waits_for_that_operator_is_not_said_to_move() -> None:
+def test_switchover_with_unremovable_resource_suggests_manual_stop() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.asks(TakeOutOfService(hierarchy=DB))
@@ -251,7 +253,7 @@ def test_what_waits_for_that_operator_is_not_said_to_move() -> None:
     assert "stop it manually there, then: kage recover app" in answer.text
 
 
-def test_an_agent_that_dies_before_it_ends_its_node_has_not_ended_it() -> None:
+def test_self_fence_without_reboot_does_not_count_as_done() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     for _ in range(2):
@@ -266,7 +268,7 @@ def test_an_agent_that_dies_before_it_ends_its_node_has_not_ended_it() -> None:
     assert not host.ended
 
 
-def test_a_node_that_was_reset_for_a_service_takes_it_from_nobody_until_it_is_mended() -> None:
+def test_self_fenced_node_is_ineligible_until_recover() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.asks(TakeOutOfService(hierarchy=DB))
@@ -285,8 +287,9 @@ def test_a_node_that_was_reset_for_a_service_takes_it_from_nobody_until_it_is_me
 
 
 @pytest.mark.parametrize("quorum", Quorum)
-def test_what_comes_up_with_the_machine_and_cannot_be_removed_resets_nothing(quorum: Quorum) -> None:
-    host = Host(replace(CLUSTER, quorum=quorum, startup_grace_ms=10_000))  # it hears its peer first
+def test_unremovable_resource_started_at_boot_does_not_self_fence(quorum: Quorum) -> None:
+    # The grace lets the node hear from its peer first.
+    host = Host(replace(CLUSTER, quorum=quorum, startup_grace_ms=10_000))
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.comes_up = {APP}
     for term, same_boot in enumerate((False, False, True, True), 9):
@@ -306,8 +309,8 @@ def test_what_comes_up_with_the_machine_and_cannot_be_removed_resets_nothing(quo
     assert why_not_fit(host.node.parts, DB, Instant(host.now)) == ""
 
 
-def test_what_somebody_starts_by_hand_on_a_standby_and_cannot_be_removed_resets_nothing() -> None:
-    """A mirror's copy that is mounted while the agent is stopped, say."""
+def test_unremovable_resource_started_by_hand_on_standby_does_not_self_fence() -> None:
+    """An example is a replica that an operator mounts while the agent is stopped."""
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
     runs = replace(standby().hierarchies[0], register=Register(hierarchy=DB, term=9, owner=PEER))
     host.begin(same_boot=False)
@@ -323,25 +326,26 @@ def test_what_somebody_starts_by_hand_on_a_standby_and_cannot_be_removed_resets_
     assert not host.ended
 
 
-def test_a_node_without_memory_ends_itself_once_for_what_it_may_have_started() -> None:
+def test_node_with_lost_state_self_fences_for_unremovable_resource() -> None:
     host = Host(machine="m", starts=False)
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.runs.add(APP)
-    host.begin(same_boot=True)  # nothing is on its disk
+    host.begin(same_boot=True)  # The agent has no stored state.
     runs = replace(standby().hierarchies[0], register=Register(hierarchy=DB, term=9, owner=PEER))
     host.peer_says(Report(revision=2, hierarchies=(runs,)))
     host.pass_time(20_000)
     assert host.ended == ["app can't be removed: scripted"]
 
 
-def test_what_an_earlier_agent_started_ends_the_node_again_once_it_is_another_nodes() -> None:
+def test_node_self_fences_again_if_peer_owns_its_unremovable_resource() -> None:
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
     host.pass_time(10_000)
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.asks(TakeOutOfService(hierarchy=DB))
     host.begin(same_boot=False)
     host.pass_time(10_000)
-    host.runs.remove(ADDRESS)  # so that a new agent doesn't take it up before it has heard its peer
+    # This keeps the new agent from adopting the hierarchy before it hears from its peer.
+    host.runs.remove(ADDRESS)
     host.begin(same_boot=True)
     runs = replace(standby().hierarchies[0], register=Register(hierarchy=DB, term=20, owner=PEER))
     host.peer_says(Report(revision=2, hierarchies=(runs,)))
@@ -349,7 +353,7 @@ def test_what_an_earlier_agent_started_ends_the_node_again_once_it_is_another_no
 
 
 @pytest.mark.parametrize("local", [True, False])
-def test_a_hierarchy_that_a_peer_has_under_another_name_does_not_start(local: bool) -> None:
+def test_hierarchy_known_to_peer_under_other_name_does_not_start(local: bool) -> None:
     thing = Thing("address 10.1.0.10", local=local)
     cluster = with_resources(replace(SPEC.resources[0], touches=(thing,)))
     there = Host(cluster)
@@ -366,7 +370,7 @@ def test_a_hierarchy_that_a_peer_has_under_another_name_does_not_start(local: bo
     assert "in b's configuration it is called database" in why_not_fit(host.node.parts, DB, Instant(host.now))
 
 
-def test_a_hierarchy_of_another_nodes_that_touches_nothing_of_this_one_does_not_matter() -> None:
+def test_unrelated_hierarchy_on_peer_does_not_block_start() -> None:
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
     host.peer_says(standby(name="other", touches=("0123456789ab",)))
     host.pass_time(12_000)

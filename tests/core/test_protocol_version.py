@@ -1,4 +1,4 @@
-"""A cluster is upgraded node by node, and put back, while agents of both versions understand each other."""
+"""Tests of protocol version negotiation and message downgrading during rolling upgrades and rollbacks."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from tests.simulated.world import World
 
 @dataclass(frozen=True)
 class Patience:
-    """What a later command may hold."""
+    """An example of a value that a command of a later release could contain."""
 
     most_ms: int = 5_000
 
 
 @pytest.fixture(autouse=True)
 def later_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if the first release had no word for what runs, and none for a wait."""
+    """Pretend that `Phase.RUNNING` and `Reason.VOTES` were added after the first release."""
     monkeypatch.setitem(WORDS, Phase.RUNNING, Word(since=NEWEST, before=Phase.STARTING))
     monkeypatch.setitem(WORDS, Reason.VOTES, Word(since=NEWEST, before=None))
 
 
 def begun(older: tuple[NodeId, ...], nodes: tuple[NodeId, ...] = (A, B)) -> World:
-    """A runs the hierarchy; on some nodes the first release is installed."""
+    """Return a cluster in service on db-01, in which the `older` nodes run the first release."""
     world = World(cluster(nodes=nodes))
     for name in older:
         world.machines[name].speaks = FIRST
@@ -50,7 +50,7 @@ def begun(older: tuple[NodeId, ...], nodes: tuple[NodeId, ...] = (A, B)) -> Worl
 
 
 def install(world: World, node: NodeId, speaks: int) -> None:
-    """Another version in the place of the one that runs there; applications go on."""
+    """Restart the node's agent with another protocol version, leaving its resources running."""
     world.stop(node)
     world.run(3_000)
     world.machines[node].speaks = speaks
@@ -59,13 +59,13 @@ def install(world: World, node: NodeId, speaks: int) -> None:
 
 
 def said(world: World, node: NodeId) -> Phase:
-    """How that node tells of the hierarchy."""
+    """Return the phase of the hierarchy as the node publishes it to its peers."""
     published = world.node(node).state.published
     assert published is not None
     return published.hierarchies[0].phase
 
 
-def test_a_later_word_is_said_once_every_node_knows_it_and_no_longer() -> None:
+def test_new_enum_value_is_sent_only_while_all_nodes_support_it() -> None:
     world = begun(older=(B, C), nodes=(A, B, C))
     assert said(world, A) is Phase.STARTING
     install(world, B, NEWEST)
@@ -77,7 +77,7 @@ def test_a_later_word_is_said_once_every_node_knows_it_and_no_longer() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_node_that_is_down_counts_by_what_it_last_spoke_also_for_an_agent_that_restarts_meanwhile() -> None:
+def test_last_version_of_offline_peer_applies_and_survives_restart() -> None:
     for speaks, phase in ((FIRST, Phase.STARTING), (NEWEST, Phase.RUNNING)):
         world = begun(older=(B,) if speaks == FIRST else ())
         world.power_off(B)
@@ -87,7 +87,7 @@ def test_a_node_that_is_down_counts_by_what_it_last_spoke_also_for_an_agent_that
         assert said(world, A) is phase
 
 
-def test_a_node_that_was_never_heard_counts_as_one_of_the_first_release() -> None:
+def test_peer_never_seen_is_assumed_to_run_first_release() -> None:
     world = World(cluster())
     world.start(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
@@ -97,7 +97,7 @@ def test_a_node_that_was_never_heard_counts_as_one_of_the_first_release() -> Non
     assert said(world, A) is Phase.RUNNING
 
 
-def test_a_command_that_its_node_does_not_know_is_refused_with_that_nodes_name(
+def test_command_unsupported_by_target_is_rejected_with_node_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(KINDS, TakeOutOfService, NEWEST)
@@ -111,7 +111,7 @@ def test_a_command_that_its_node_does_not_know_is_refused_with_that_nodes_name(
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_later_field_is_said_as_its_default_and_a_register_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_downgrade_resets_new_fields_but_keeps_register_intact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FIELDS, (HierarchyReport, "why_not"), NEWEST)
     monkeypatch.setitem(FIELDS, (Register, "owner"), NEWEST)
     register = Register(hierarchy=GROUPWARE, owner=A)
@@ -126,7 +126,7 @@ def test_a_later_field_is_said_as_its_default_and_a_register_whole(monkeypatch: 
     assert said_in(NEWEST, newer) is newer
 
 
-def test_a_command_is_said_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_using_new_field_is_not_sent_to_older_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FIELDS, (BringInService, "node"), NEWEST)
     anywhere, there = (Forward(request=RequestId("r1"), command=bring(node)) for node in (None, B))
     assert said_to(FIRST, anywhere) is anywhere
@@ -134,13 +134,14 @@ def test_a_command_is_said_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch) 
     assert said_to(NEWEST, there) is there
 
 
-def test_a_later_field_that_says_what_its_default_does_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_downgrade_keeps_object_whose_new_field_equals_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FIELDS, (Patience, "most_ms"), NEWEST)
-    patience = Patience(most_ms=int("5000"))  # equal, and another object, as one that came by the API
+    # Equal to the default but a different object, like a value from the API.
+    patience = Patience(most_ms=int("5000"))
     assert said_in(FIRST, patience) is patience
 
 
-def test_an_unknown_word_is_heard_as_what_moves_no_service() -> None:
+def test_unknown_enum_values_are_replaced_with_safe_fallbacks() -> None:
     says = {"phase": "dancing", "waits_for": "music", "why_not": "dancing", "resources": [{"state": "ISP"}]}
     heard = {"phase": "probing", "waits_for": None, "why_not": "dancing", "resources": [{"state": "ISP"}]}
     assert understood(says) == heard

@@ -1,4 +1,4 @@
-"""A new configuration while everything runs."""
+"""Tests of loading a new configuration into the core while hierarchies are in service."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def longer() -> Cluster:
     return cluster(groupware(resources=chain(*CHAIN, MAIL)))
 
 
-def test_an_added_resource_is_looked_at_then_restored_where_the_hierarchy_runs() -> None:
+def test_added_resource_is_probed_then_restored_on_owner() -> None:
     world = running()
     seen = len(world.actions)
     world.reload(longer())
@@ -50,7 +50,7 @@ def test_an_added_resource_is_looked_at_then_restored_where_the_hierarchy_runs()
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_after_a_resource_was_added_the_other_node_is_still_fit() -> None:
+def test_standby_stays_eligible_after_resource_is_added() -> None:
     world = running()
     world.reload(longer())
     world.run(1_000)
@@ -60,7 +60,7 @@ def test_after_a_resource_was_added_the_other_node_is_still_fit() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_removed_resource_is_left_as_it_is_and_not_looked_at_any_more() -> None:
+def test_deleted_resource_keeps_running_unmonitored() -> None:
     world = running()
     world.reload(cluster(groupware(resources=chain(*CHAIN[:-1]))))
     seen = len(world.actions)
@@ -69,19 +69,19 @@ def test_a_removed_resource_is_left_as_it_is_and_not_looked_at_any_more() -> Non
     assert IP not in {start.tag for _, _, start in world.actions[seen:]}
 
 
-def test_a_removed_resource_takes_its_trouble_with_it() -> None:
+def test_deleting_failed_resource_clears_its_failure() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, IP, Action.RECOVER, FAILS)
     world.breaks(A, IP)
-    world.run(20_000)  # nowhere to go
+    world.run(20_000)  # There is no failover target.
     world.reload(cluster(groupware(resources=chain(*CHAIN[:-1]))))
     world.run(60_000)
     assert world.in_service(GROUPWARE) == [A]
     assert world.node(A).parts.machines[GROUPWARE].phase is Phase.RUNNING
 
 
-def test_what_was_in_progress_for_a_removed_resource_is_cut_short() -> None:
+def test_deleting_resource_cancels_its_running_action() -> None:
     world = running()
     world.script.once(A, IP, Action.RECOVER, Turn(takes_ms=60_000))
     world.breaks(A, IP)
@@ -94,7 +94,7 @@ def test_what_was_in_progress_for_a_removed_resource_is_cut_short() -> None:
     assert any(isinstance(each, CancelAction) for each in agent.life[-1][1])
 
 
-def test_an_added_hierarchy_comes_up_on_its_first_node_and_only_there() -> None:
+def test_added_hierarchy_starts_only_on_preferred_node() -> None:
     world = running()
     world.reload(cluster(groupware(), OTHER))
     world.run(3_000)
@@ -102,17 +102,17 @@ def test_an_added_hierarchy_comes_up_on_its_first_node_and_only_there() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_node_that_reloads_later_learns_who_owns_the_added_hierarchy() -> None:
+def test_node_reloading_late_learns_owner_of_added_hierarchy() -> None:
     world = running()
     world.reload(cluster(groupware(), OTHER), B)
     world.run(40_000)
-    assert world.in_service(OTHER.name) == [B]  # the other doesn't know of it
+    assert world.in_service(OTHER.name) == [B]  # db-01 does not know the new hierarchy yet.
     world.reload(cluster(groupware(), OTHER), A)
-    world.run(40_000)  # the rules see that it is never on both
+    world.run(40_000)  # The checkers verify that it never runs on both nodes.
     assert world.in_service(OTHER.name) == [B]
 
 
-def test_nodes_that_reload_one_after_the_other_agree_on_the_first() -> None:
+def test_staggered_reload_starts_added_hierarchy_on_preferred_node() -> None:
     for gap_ms in (1, 5, 12, 100, 3_000):
         world = running()
         world.reload(cluster(groupware(), OTHER), B)
@@ -122,7 +122,7 @@ def test_nodes_that_reload_one_after_the_other_agree_on_the_first() -> None:
         assert world.in_service(OTHER.name) == [A]
 
 
-def test_a_removed_hierarchy_is_left_as_it_is() -> None:
+def test_deleted_hierarchy_keeps_running_unmonitored() -> None:
     world = running(groupware(), OTHER)
     world.reload(cluster(groupware()))
     seen = len(world.actions)
@@ -131,7 +131,7 @@ def test_a_removed_hierarchy_is_left_as_it_is() -> None:
     assert {start.hierarchy for _, _, start in world.actions[seen:]} == {GROUPWARE}
 
 
-def test_a_removed_hierarchy_that_comes_back_is_found_running() -> None:
+def test_readded_hierarchy_is_found_running() -> None:
     world = running(groupware(), OTHER)
     world.reload(cluster(groupware()))
     world.run(5_000)
@@ -141,8 +141,10 @@ def test_a_removed_hierarchy_that_comes_back_is_found_running() -> None:
 
 
 @pytest.mark.parametrize("quorum", Quorum)
-def test_a_removed_hierarchy_that_comes_back_is_held_as_it_was_by_whoever_ran_it_last(quorum: Quorum) -> None:
-    """Else it started by itself, on the node that the arbiter remembers: perhaps on an old copy."""
+def test_readded_hierarchy_keeps_its_register_and_hold(quorum: Quorum) -> None:
+    """Otherwise it would start automatically on the node in the arbiter's record, possibly on a stale
+    replica.
+    """
     world = running(groupware(), OTHER, quorum=quorum, arbiter=quorum is Quorum.MAJORITY)
     world.command(A, bring(B))
     world.run(5_000)
@@ -151,7 +153,7 @@ def test_a_removed_hierarchy_that_comes_back_is_held_as_it_was_by_whoever_ran_it
     before = [world.node(node).parts.authority.register(GROUPWARE) for node in (A, B)]
     world.reload(cluster(OTHER, quorum=quorum, arbiter=quorum is Quorum.MAJORITY))
     world.run(1_000)
-    world.crash(A)  # what a starting agent remembers is on its disk
+    world.crash(A)  # The register must be on disk to survive this restart.
     world.run(1_000)
     world.start(A)
     world.run(5_000)
@@ -164,7 +166,7 @@ def test_a_removed_hierarchy_that_comes_back_is_held_as_it_was_by_whoever_ran_it
     assert world.in_service(GROUPWARE)
 
 
-def test_the_failures_of_a_removed_hierarchy_are_forgotten() -> None:
+def test_deleting_hierarchy_clears_its_failures() -> None:
     world = running(groupware(), replace(OTHER, failure_timeout_ms=1_000))
     world.script.always(A, OTHER.resources[0].tag, Action.RECOVER, FAILS)
     world.breaks(A, OTHER.resources[0].tag)
@@ -174,7 +176,7 @@ def test_the_failures_of_a_removed_hierarchy_are_forgotten() -> None:
     assert world.node(A).state.failures == []
 
 
-def test_a_changed_time_limit_holds_from_the_next_action_on() -> None:
+def test_changed_timeout_applies_to_next_action() -> None:
     world = running()
     world.reload(cluster(with_resource(groupware(), CYDE, limits=Limits(check_ms=1_234))))
     seen = len(world.actions)
@@ -183,7 +185,7 @@ def test_a_changed_time_limit_holds_from_the_next_action_on() -> None:
     assert limits == {1_234}
 
 
-def test_a_changed_check_interval_holds_from_the_next_check_on() -> None:
+def test_changed_check_interval_applies_after_next_check() -> None:
     world = running()
     world.reload(cluster(with_resource(groupware(), CYDE, check_interval_ms=1_000)))
     world.run(11_000)
@@ -192,7 +194,7 @@ def test_a_changed_check_interval_holds_from_the_next_check_on() -> None:
     assert len([start for _, _, start in world.actions[seen:] if start.tag == CYDE]) >= 9
 
 
-def test_changed_dependencies_decide_the_order_of_the_next_move() -> None:
+def test_changed_dependencies_determine_order_of_next_switchover() -> None:
     world = running()
     world.reload(cluster(groupware(resources=chain(FS, CYDE, ROUTE, CHAIN[2], IP))))
     seen = len(world.actions)
@@ -202,7 +204,7 @@ def test_changed_dependencies_decide_the_order_of_the_next_move() -> None:
     assert restored == [FS, CYDE, ROUTE, CHAIN[2], IP]
 
 
-def test_what_is_being_started_runs_as_far_as_a_new_configuration_is_concerned() -> None:
+def test_resource_being_restored_counts_as_active() -> None:
     world = running()
     world.command(A, take_out())
     world.run(2_000)

@@ -1,4 +1,6 @@
-"""A plan comes true: what it says of a cluster is what then happens to it, and making it changes nothing."""
+"""Tests that `kage plan` predicts what then happens in a simulated cluster, and that planning changes no
+state.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +31,14 @@ from tests.simulation import options
 from tests.simulation.faults import Faults, draw
 from tests.simulation.run import begun
 
-STARTS_MS, STOPS_MS = 100, 60  # of the lowest resource; each above takes so much longer
+# For the lowest resource. Each resource above it takes this much longer than the one below.
+STARTS_MS, STOPS_MS = 100, 60
 
 
 def used(**settings: Any) -> World:
-    """A cluster whose service was moved to db-02 and back, so that lengths are known."""
+    """Return a cluster whose hierarchy was switched to db-02 and back, so that action durations are on
+    record.
+    """
     hierarchy = groupware(resources=chain(*CHAIN, check_interval_ms=500))
     world = World(cluster(hierarchy, quorum=Quorum.MAJORITY, arbiter=True, **settings), rules=())
     for node in (A, B):
@@ -54,13 +59,13 @@ def runs_on(world: World, node: NodeId) -> None:
 
 
 def written(world: World) -> dict[NodeId, bytes]:
-    """Everything that each living node knows."""
+    """Return the serialized state of every running agent."""
     agents = {name: each.agent for name, each in world.machines.items()}
     return {name: encode_header("", agent.node.state) for name, agent in agents.items() if agent is not None}
 
 
 def rehearsed(world: World, incident: Incident) -> tuple[Rehearsal, Course]:
-    """What becomes of the first hierarchy, as the nodes' states and notices tell."""
+    """Predict an incident from the nodes' states and notices. Return the simulation and the first outcome."""
     before = written(world)
     snapshots = {}
     for name, state in before.items():
@@ -78,6 +83,7 @@ def rehearsed(world: World, incident: Incident) -> tuple[Rehearsal, Course]:
 
 
 def happens(world: World, incident: Incident) -> None:
+    """Inject the incident into the simulated cluster."""
     match incident:
         case NodeLost(node):
             world.power_off(node)
@@ -94,7 +100,9 @@ def happens(world: World, incident: Incident) -> None:
 
 
 def outage_ms(world: World) -> int:
-    """Until it has been in service for a while, at the end."""
+    """Run until the hierarchy has been in service for 15 s without interruption, and return its total
+    downtime.
+    """
     out_ms = well_ms = 0
     while well_ms < 15_000:
         world.run(10)
@@ -104,7 +112,7 @@ def outage_ms(world: World) -> int:
 
 
 @pytest.mark.parametrize("incident", [NodeLost(A), NodeLeaves(A), ResourceFailed(CYDE), bring(B)], ids=repr)
-def test_a_planned_outage_is_as_long_as_the_one_that_follows(incident: Incident) -> None:
+def test_predicted_downtime_matches_actual_downtime(incident: Incident) -> None:
     world = used()
     _, course = rehearsed(world, incident)
     happens(world, incident)
@@ -112,19 +120,19 @@ def test_a_planned_outage_is_as_long_as_the_one_that_follows(incident: Incident)
     assert (course.before, course.after, world.in_service(GROUPWARE)) == (A, B, [B])
 
 
-def test_one_of_two_comm_paths_is_missed_by_nobody() -> None:
+def test_loss_of_one_comm_path_predicts_no_downtime() -> None:
     _, course = rehearsed(used(), PathLost(ENI_0))
     assert (course.before, course.after, course.out_ms) == (A, A, 0)
 
 
-def test_an_agent_that_stops_for_an_upgrade_leaves_its_service_running() -> None:
+def test_agent_stop_predicts_no_downtime() -> None:
     for node in (A, B):
         rehearsal, course = rehearsed(used(), AgentStops(node))
         assert (course.before, course.after, course.out_ms) == (A, A, 0)
         assert node not in rehearsal.nodes
 
 
-def test_an_upgrade_takes_as_long_as_agents_were_away_before() -> None:
+def test_agent_downtime_is_estimated_from_earlier_restarts() -> None:
     world = used()
     for _ in range(2):
         world.stop(B)
@@ -137,7 +145,7 @@ def test_an_upgrade_takes_as_long_as_agents_were_away_before() -> None:
     assert lengths.away(A) == Length(lengths.away(B).ms, 0), "guessed by the others"
 
 
-def test_a_new_configuration_stops_what_it_changes_for_as_long_as_that_takes() -> None:
+def test_replaced_resource_predicts_downtime_of_its_stop_and_start() -> None:
     world, top = used(), CHAIN[-1]
     changes = ConfigReplaced(cluster=world.cluster, replaced=(top,), removed=(), grown=(), altered=())
     _, course = rehearsed(world, changes)
@@ -147,7 +155,7 @@ def test_a_new_configuration_stops_what_it_changes_for_as_long_as_that_takes() -
     assert (course.after, course.out_ms) == (A, 0)
 
 
-def test_what_a_new_configuration_deletes_or_adds_is_no_outage_of_the_rest() -> None:
+def test_added_or_removed_resource_predicts_no_downtime() -> None:
     world, top = used(), CHAIN[-1]
     fewer = replace(world.cluster, hierarchies=(groupware(resources=chain(*CHAIN[:-1])),))
     changes = ConfigReplaced(cluster=fewer, replaced=(), removed=(top,), grown=(), altered=())
@@ -159,16 +167,16 @@ def test_what_a_new_configuration_deletes_or_adds_is_no_outage_of_the_rest() -> 
     assert "new" in rehearsal.nodes[A].working
 
 
-def test_what_would_stop_a_failover_is_told() -> None:
+def test_plan_reports_why_failover_would_be_blocked() -> None:
     world = used()
     world.arbiter.away = True
-    world.run(40_000)  # until that is noticed
+    world.run(40_000)  # Wait until the nodes notice the outage.
     _, course = rehearsed(world, NodeLost(A))
     assert (course.before, course.after) == (A, None)
     assert course.why_not == "db-02: too few voters answer to make a majority"
 
 
-def test_a_command_that_would_be_refused_is_refused_in_the_plan() -> None:
+def test_plan_predicts_command_rejection() -> None:
     world = used()
     world.power_off(A)
     runs_on(world, B)
@@ -177,14 +185,14 @@ def test_a_command_that_would_be_refused_is_refused_in_the_plan() -> None:
     assert (course.before, course.after, course.out_ms) == (B, B, 0)
 
 
-def test_a_plan_is_made_by_nodes_whose_configurations_differ() -> None:
+def test_plan_works_when_node_configurations_differ() -> None:
     world = used()
     world.edit(A, replace(world.cluster, hierarchies=()))
     _, course = rehearsed(world, NodeLost(A))
     assert course.after == B
 
 
-def test_a_plan_can_be_made_while_everything_fails() -> None:
+def test_plan_terminates_during_random_faults() -> None:
     chosen = options.draw(9, scale=1)
     world = begun(chosen, ())
     Faults(world).schedule(draw(chosen))

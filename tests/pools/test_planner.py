@@ -1,4 +1,4 @@
-"""What the cluster does about a pool, from what its nodes tell."""
+"""Tests of the pool planner, which decides from the workers' reports where to start and stop instances."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ UP, DOWN = {SHOP: InstanceState.UP}, {SHOP: InstanceState.DOWN}
 def view(
     *up: NodeId, at_ms: int = 10**12, load: float | None = None, for_ms: int = 0, **others: Worker
 ) -> View:
-    """Three workers, on some of which an instance is up; `load`, since `for_ms`."""
+    """Return the planner input for three workers, with an instance running on the nodes in `up`.
+
+    The pool's load has been `load` for `for_ms`. Workers in `others` replace the defaults.
+    """
     workers = {node: Worker(node=node, instances=UP if node in up else DOWN) for node in (ONE, TWO, THREE)}
     workers |= {each.node: each for each in others.values()}
     trend = Trend().after(load, len(up), at_ms - for_ms)
@@ -27,28 +30,30 @@ def view(
 
 
 def only(page: PoolState, seen: View, spec: PoolSpec = SPEC) -> list[Change]:
+    """Return the changes that the planner proposes for this single pool."""
     return changes([spec], {SHOP: page}, seen)
 
 
-def test_a_new_pool_gets_its_least_number_at_once() -> None:
+def test_new_pool_starts_minimum_instances_immediately() -> None:
     assert only(PoolState(), view()) == [
         Change(SHOP, Why.MISSING, start=ONE),
         Change(SHOP, Why.MISSING, start=TWO),
     ]
 
 
-def test_the_instance_of_a_lost_node_is_started_elsewhere_and_stays_there_when_the_node_returns() -> None:
+def test_instance_of_lost_node_moves_and_does_not_move_back() -> None:
     page = PoolState(runs=(ONE, TWO))
     (change,) = only(page, view(ONE, gone=Worker(node=TWO, heard=False, instances=UP)))
     assert change == Change(SHOP, Why.LOST, start=THREE, stop=TWO)
-    just_now = replace(page, changed_ms=10**12)  # by load: that has no part in this
+    # The minimum interval between load-based changes does not apply here.
+    just_now = replace(page, changed_ms=10**12)
     assert only(just_now, view(ONE, gone=Worker(node=TWO, heard=False, instances=UP))) == [change]
     after = carried_out(page, change, 0)
     assert after.runs == (ONE, THREE)
     assert only(after, view(ONE, TWO, THREE)) == []
 
 
-def test_what_failed_on_a_node_is_tried_elsewhere_and_not_there() -> None:
+def test_failed_instance_moves_and_its_node_is_avoided() -> None:
     failed = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
     (change,) = only(PoolState(runs=(ONE, TWO)), view(ONE, failed=failed))
     assert (change.start, change.stop) == (THREE, TWO)
@@ -59,7 +64,7 @@ def test_what_failed_on_a_node_is_tried_elsewhere_and_not_there() -> None:
     assert only(after, gone, replace(SPEC, least=1)) == [], "it stopped there since"
 
 
-def test_below_the_least_number_a_node_where_it_failed_a_while_ago_is_better_than_none() -> None:
+def test_pool_below_minimum_uses_previously_failed_node_as_last_resort() -> None:
     spec, page = replace(SPEC, least=1, most=1), PoolState(runs=(TWO,), failed_on=((ONE, 10**12 + 1),))
     off, silent = Worker(node=THREE, heard=False), Worker(node=TWO, heard=False)
     (change,) = only(page, view(off=off, silent=silent), spec)
@@ -72,7 +77,7 @@ def test_below_the_least_number_a_node_where_it_failed_a_while_ago_is_better_tha
     assert only(replace(page, runs=()), view(off=off, silent=silent), spec)[0].start == ONE
 
 
-def test_with_no_node_left_the_lost_one_keeps_its_place() -> None:
+def test_lost_instance_stays_assigned_if_no_node_is_free() -> None:
     spec = replace(SPEC, least=3)
     assert (
         only(PoolState(runs=(ONE, TWO, THREE)), view(ONE, TWO, gone=Worker(node=THREE, heard=False)), spec)
@@ -80,7 +85,7 @@ def test_with_no_node_left_the_lost_one_keeps_its_place() -> None:
     )
 
 
-def test_load_changes_a_pool_only_when_it_lasts_and_the_last_change_is_long_ago() -> None:
+def test_scale_up_requires_sustained_load_and_min_change_interval() -> None:
     page = PoolState(runs=(ONE, TWO))
     busy = {"load": 0.9, "for_ms": MINUTE_MS}
     assert only(page, view(ONE, TWO, load=0.9, for_ms=MINUTE_MS - 1)) == []
@@ -98,7 +103,7 @@ def test_load_changes_a_pool_only_when_it_lasts_and_the_last_change_is_long_ago(
     assert only(page, view(ONE, starting=starting, **busy)) == [], "one change after the other"
 
 
-def test_a_class_of_requests_that_misses_its_goal_gets_one_instance_more_and_keeps_those_there_are() -> None:
+def test_missed_latency_goal_scales_up_and_prevents_scale_down() -> None:
     since = Trend().after(0.1, 2, 10**12 - 20 * MINUTE_MS, is_late=True)
     late = replace(view(ONE, TWO), trends={SHOP: since.after(0.1, 2, 10**12, is_late=True)})
     assert only(PoolState(runs=(ONE, TWO)), late) == [Change(SHOP, Why.LATE, start=THREE)]
@@ -106,18 +111,18 @@ def test_a_class_of_requests_that_misses_its_goal_gets_one_instance_more_and_kee
     assert only(PoolState(runs=(ONE, TWO)), late, most) == []
 
 
-def test_one_instance_is_stopped_when_the_others_would_be_enough_and_never_below_the_least() -> None:
+def test_idle_pool_scales_down_by_one_but_not_below_minimum() -> None:
     page, idle = PoolState(runs=(ONE, TWO, THREE)), {"load": 0.3, "for_ms": 10 * MINUTE_MS}
     (change,) = only(page, view(ONE, TWO, THREE, **idle))
     assert (change.why, change.start, change.stop) == (Why.IDLE, None, THREE)
     assert only(carried_out(page, change, 0), view(ONE, TWO, **idle)) == []
 
 
-def test_a_load_that_nobody_can_tell_changes_nothing() -> None:
+def test_unknown_load_resets_trend() -> None:
     assert Trend(busy_since_ms=1, idle_since_ms=1).after(None, 3, 9) == Trend()
 
 
-def test_an_instance_goes_to_the_emptiest_zone_and_then_to_the_least_busy_node() -> None:
+def test_placement_prefers_emptiest_zone_then_least_busy_node() -> None:
     a, b = "ap-northeast-1a", "ap-northeast-1c"
     workers = {
         "one": Worker(node=ONE, zone=a, instances=UP),
@@ -129,7 +134,7 @@ def test_an_instance_goes_to_the_emptiest_zone_and_then_to_the_least_busy_node()
     assert only(PoolState(runs=(ONE,)), view(**workers))[0].start == TWO
 
 
-def test_memory_that_is_promised_to_one_pool_is_not_given_to_another() -> None:
+def test_memory_reserved_for_one_pool_is_unavailable_to_another() -> None:
     other = replace(
         SPEC, hierarchy=replace(SPEC.hierarchy, name=HierarchyId("mail")), least=1, memory_mib=600
     )
@@ -141,7 +146,7 @@ def test_memory_that_is_promised_to_one_pool_is_not_given_to_another() -> None:
     assert [each.start for each in changes([shop, other], {}, view(**workers))] == [ONE, TWO]
 
 
-def test_a_node_in_maintenance_gets_none_and_keeps_what_it_has() -> None:
+def test_node_in_maintenance_keeps_instance_but_gets_no_new_one() -> None:
     resting = Worker(node=ONE, resting=True, instances=UP)
     assert only(PoolState(runs=(ONE, TWO)), view(TWO, resting=resting)) == []
     assert only(PoolState(runs=(TWO,)), view(TWO, resting=resting))[0].start == THREE
@@ -149,21 +154,21 @@ def test_a_node_in_maintenance_gets_none_and_keeps_what_it_has() -> None:
     assert only(PoolState(runs=(ONE, TWO)), view(TWO, resting=rebooted))[0].start == THREE
 
 
-def test_an_operators_word_holds() -> None:
+def test_planner_respects_stop_manual_mode_and_excluded_nodes() -> None:
     assert only(PoolState(stopped=True), view()) == []
     assert only(PoolState(mode=Mode.MANUAL), view()) == []
     assert only(PoolState(mode=Mode.MANUAL, mode_until_ms=10**12), view()), "its time is over"
     assert only(PoolState(runs=(ONE, TWO), not_on=(TWO,)), view(ONE, TWO))[0].start == THREE
 
 
-def test_a_pool_waits_for_the_hierarchies_that_it_comes_after() -> None:
+def test_pool_waits_for_hierarchies_listed_in_after() -> None:
     database = HierarchyId("database")
     spec = replace(SPEC, after=(database,))
     assert only(PoolState(), view(), spec) == []
     assert len(only(PoolState(), replace(view(), in_service=frozenset({database})), spec)) == 2
 
 
-def test_a_worker_that_does_not_know_the_pool_gets_no_instance() -> None:
+def test_worker_that_does_not_report_pool_gets_no_instance() -> None:
     refuses = Worker(node=ONE, cpu=0.0)
     assert [each.start for each in only(PoolState(), view(refuses=refuses))] == [TWO, THREE]
     assert only(PoolState(runs=(ONE, TWO)), view(TWO, refuses=refuses)) == [
@@ -174,7 +179,7 @@ def test_a_worker_that_does_not_know_the_pool_gets_no_instance() -> None:
     assert only(PoolState(runs=(ONE, TWO)), view(TWO, looks=looks)) == [], "it may run there"
 
 
-def test_what_ran_before_it_was_a_pool_goes_on() -> None:
+def test_instances_running_before_pool_existed_are_adopted_once() -> None:
     workers = view(ONE, TWO, THREE).workers
     page = meet(SPEC, PoolState(), workers)
     assert (page.runs, page.met) == ((ONE, TWO, THREE), (ONE, TWO, THREE))

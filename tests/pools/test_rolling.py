@@ -1,4 +1,4 @@
-"""A change that goes through a pool: step by step, with the workers' answers."""
+"""Tests of the state machine for rolling updates of a pool, driven by simulated worker reports."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ SPEC = PoolSpec(hierarchy=Hierarchy(name=SHOP, resources=(), nodes=NODES), least
 
 
 def noted(after: PoolState | Halt) -> PoolState:
-    """As the coordinator writes it down."""
+    """Return the pool state that the coordinator would store, with the reason recorded if the update
+    halted.
+    """
     return after.noted(in_english(after.why)) if isinstance(after, Halt) else after
 
 
@@ -35,7 +37,9 @@ def ran(page: PoolState, node: NodeId, trouble: str, at_ms: int) -> PoolState:
 
 
 class Shop:
-    """Workers that do what the plan says; on those that are `broken` a new instance fails."""
+    """A simulated pool whose workers follow a rolling update. On the `broken` nodes, a restarted instance
+    fails.
+    """
 
     def __init__(self, roll: Roll, *runs: NodeId, broken: tuple[NodeId, ...] = ()) -> None:
         self.page, self.at_ms, self.broken = PoolState(runs=runs, roll=roll), 0, broken
@@ -58,7 +62,7 @@ class Shop:
         self.at_ms += 10_000
 
     def finish(self) -> Roll | None:
-        """None if it came to its end; else where it halted."""
+        """Run the update. Return None if it completes, and otherwise its state when it halted."""
         for _ in range(100):
             if self.page.roll is None or self.page.roll.halted:
                 return self.page.roll
@@ -66,14 +70,14 @@ class Shop:
         raise AssertionError(self.page)
 
 
-def test_each_instance_has_its_turn_and_as_many_as_must_are_up_all_the_time() -> None:
+def test_update_visits_each_instance_and_keeps_minimum_running() -> None:
     shop = Shop(Roll(number=1, left=(ONE, TWO), program="upgrade"), ONE, TWO)
     assert shop.finish() is None
     assert (set(shop.page.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO])
     assert shop.least_up == SPEC.least
 
 
-def test_a_program_runs_at_last_on_nodes_without_an_instance_and_starts_none_there() -> None:
+def test_program_runs_last_on_spare_nodes_without_starting_instances() -> None:
     shop = Shop(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO)
     assert shop.finish() is None
     assert (set(shop.page.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO, THREE])
@@ -87,7 +91,7 @@ def test_a_program_runs_at_last_on_nodes_without_an_instance_and_starts_none_the
     )
 
 
-def test_a_spare_node_that_is_off_is_named_once_all_others_have_changed() -> None:
+def test_offline_spare_node_halts_update_only_after_all_others() -> None:
     page = PoolState(runs=(ONE,), not_on=(TWO,), roll=Roll(number=1, left=(TWO, THREE), program="upgrade"))
     off, idle = Worker(node=TWO, heard=False), Worker(node=THREE, instances={SHOP: InstanceState.DOWN})
     workers = {TWO: off, THREE: idle}
@@ -105,7 +109,7 @@ def test_a_spare_node_that_is_off_is_named_once_all_others_have_changed() -> Non
     assert page == PoolState(runs=(ONE,), not_on=(TWO,)), "where an operator stopped it, too"
 
 
-def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
+def test_broken_version_halts_update_at_first_node() -> None:
     shop = Shop(Roll(number=1, left=NODES), *NODES, broken=NODES)
     roll = shop.finish()
     assert roll is not None
@@ -113,7 +117,7 @@ def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
     assert shop.stopped == [ONE]
 
 
-def test_an_instance_that_fails_its_balancers_check_has_its_turn_first() -> None:
+def test_instance_failing_balancer_check_is_updated_first() -> None:
     page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
     up, ill = ({SHOP: state} for state in (InstanceState.UP, InstanceState.STARTING))
 
@@ -131,7 +135,7 @@ def test_an_instance_that_fails_its_balancers_check_has_its_turn_first() -> None
     assert progress(changed, unready=[TWO]) == f"waits until {TWO} can take clients, 1 left"
 
 
-def test_a_program_that_fails_halts_it_and_one_whose_turn_it_isnt_changes_nothing() -> None:
+def test_program_failure_halts_update_and_result_from_other_node_is_ignored() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE, TWO), now=ONE, step=Step.RUN))
     after = ran(page, ONE, "exit 1", 0)
     assert after.runs == page.runs
@@ -140,7 +144,7 @@ def test_a_program_that_fails_halts_it_and_one_whose_turn_it_isnt_changes_nothin
     assert ran(page, TWO, "", 0) == page
 
 
-def test_where_no_node_is_free_it_says_how_to_free_one() -> None:
+def test_halt_without_free_node_suggests_adding_or_freeing_one() -> None:
     look = Look(
         at_ms=0, workers={n: Worker(node=n, instances={SHOP: InstanceState.UP}) for n in NODES}, free=()
     )
@@ -153,7 +157,7 @@ def test_where_no_node_is_free_it_says_how_to_free_one() -> None:
 
 
 @pytest.mark.parametrize("step", [Step.START, Step.SETTLE])
-def test_a_node_that_was_replaced_amid_its_turn_holds_up_no_other(step: Step) -> None:
+def test_update_continues_if_current_instance_was_moved_elsewhere(step: Step) -> None:
     roll = Roll(number=1, left=(ONE, TWO), now=ONE, step=step)
     workers = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (TWO, THREE)}
     workers[ONE] = Worker(node=ONE, instances={SHOP: InstanceState.DOWN})
@@ -161,7 +165,7 @@ def test_a_node_that_was_replaced_amid_its_turn_holds_up_no_other(step: Step) ->
     assert after.roll == Roll(number=1, left=(TWO,), step=step)
 
 
-def test_without_a_free_node_it_says_what_is_missing() -> None:
+def test_update_halts_without_stopping_instance_if_no_node_is_free() -> None:
     up = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (ONE, TWO)}
     page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,)))
     after = go_on(SPEC, page, Look(at_ms=0, workers=up, free=()))
@@ -171,32 +175,33 @@ def test_without_a_free_node_it_says_what_is_missing() -> None:
 
 
 def halted(page: PoolState, *workers: Worker, at_ms: int = 0) -> str:
-    """Why a change stops there; "" where it goes on."""
+    """Advance the update once, and return the reason why it halts, or "" if it continues."""
     roll = go_on(SPEC, page, Look(at_ms=at_ms, workers={each.node: each for each in workers}, free=())).roll
     assert roll is not None
     return roll.halted
 
 
-def test_a_worker_that_is_lost_amid_its_turn_halts_it_after_a_while() -> None:
+def test_lost_current_worker_halts_update_after_timeout() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), now=ONE))
     assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS)) == ""
     assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS + 1)) == english(
         "node-lost", node=ONE
     )
-    unknown = Worker(node=ONE, heard=False)  # to whoever has planned since it was lost
+    # This coordinator took over after the worker was lost, so it does not know for how long.
+    unknown = Worker(node=ONE, heard=False)
     assert [halted(page, unknown, at_ms=AWAY_FOR_MS + each) for each in (0, 1)] == [
         "",
         english("node-lost", node=ONE),
     ]
 
 
-def test_no_program_runs_beneath_an_instance_that_cant_be_stopped() -> None:
+def test_update_halts_before_program_if_instance_cannot_stop() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), program="upgrade", now=ONE))
     stuck = Worker(node=ONE, instances={SHOP: InstanceState.FAILED})
     assert halted(page, stuck) == english("halt-stuck", node=ONE)
 
 
-def test_what_would_make_it_wait_for_ever_halts_it() -> None:
+def test_failed_or_manually_stopped_instance_halts_update() -> None:
     ill = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
     well = Worker(node=ONE, instances={SHOP: InstanceState.UP})
     assert halted(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well) == english(
@@ -208,7 +213,7 @@ def test_what_would_make_it_wait_for_ever_halts_it() -> None:
     assert halted(stopped, well) == english("halt-stopped", node=ONE)
 
 
-def test_an_instance_that_is_repaired_while_it_settles_has_to_settle_anew() -> None:
+def test_recovery_during_settling_restarts_settle_time() -> None:
     roll = Roll(number=1, left=(ONE,), now=ONE, step=Step.SETTLE, settle_ms=10)
     repaired = {ONE: Worker(node=ONE, instances={SHOP: InstanceState.STARTING})}
     after = go_on(SPEC, PoolState(runs=(ONE,), roll=roll), Look(at_ms=11, workers=repaired, free=())).roll
@@ -216,7 +221,7 @@ def test_an_instance_that_is_repaired_while_it_settles_has_to_settle_anew() -> N
     assert after.step is Step.START
 
 
-def test_a_node_that_may_run_it_no_more_is_forgotten_whatever_it_was_about_to_do() -> None:
+def test_pruning_drops_removed_nodes_and_expired_failures() -> None:
     page = PoolState(
         runs=(ONE, TWO),
         leaving=ONE,

@@ -1,4 +1,4 @@
-"""Pools on simulated nodes for hours: where instances come to be, and how often that changes."""
+"""Simulations of the pool planner over hours of load, which test its placement quality and its stability."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ STEP_MS, HOUR_MS = 30_000, 3_600_000
 
 @dataclass
 class Farm:
-    """Nodes whose processors are busy with what their instances need."""
+    """A set of simulated workers whose CPU load comes from the pool instances that the planner places on
+    them.
+    """
 
     nodes: tuple[NodeId, ...]
-    needs: dict[HierarchyId, float]  # of one node's processors, by all instances of a pool together
+    needs: dict[HierarchyId, float]  # The total CPU demand of each pool, in units of one node.
     least: int = 1
     noise: float = 0.0
     random: Random = field(default_factory=lambda: Random(1))
@@ -42,7 +44,7 @@ class Farm:
         ]
 
     def shares(self, node: NodeId) -> dict[HierarchyId, float]:
-        """What each pool takes there."""
+        """Return the CPU share that each pool uses on the node."""
         return {
             name: need / len(self.pages[name].runs)
             for name, need in self.needs.items()
@@ -53,14 +55,14 @@ class Farm:
         return max(sum(self.shares(node).values()) for node in self.nodes)
 
     def step(self) -> None:
-        """Half a minute."""
+        """Advance by 30 s, report the workers' load to the planner, and apply its changes."""
         self.at_ms += STEP_MS
         noisy = {node: 1 + self.random.uniform(-self.noise, self.noise) for node in self.nodes}
         workers = {
             node: Worker(
                 node=node,
                 cpu=sum(shares.values()) * noisy[node],
-                shares={name: each * noisy[node] for name, each in shares.items()},
+                shares={name: share * noisy[node] for name, share in shares.items()},
                 instances={
                     name: InstanceState.UP if name in shares else InstanceState.DOWN for name in self.needs
                 },
@@ -69,8 +71,8 @@ class Farm:
             for shares in [self.shares(node)]
         }
         loads = {}
-        for name, page in self.pages.items():
-            cpu = [workers[node].cpu or 0.0 for node in page.runs]
+        for name, pool_state in self.pages.items():
+            cpu = [workers[node].cpu or 0.0 for node in pool_state.runs]
             loads[name] = sum(cpu) / len(cpu)
             self.trends[name] = self.trends.get(name, Trend()).after(loads[name], len(cpu), self.at_ms)
         view = View(at_ms=self.at_ms, workers=workers, loads=loads, trends=self.trends)
@@ -82,7 +84,7 @@ class Farm:
 
 
 def best(needs: list[float], nodes: int) -> float:
-    """The busiest node's load in the best of all ways to spread them."""
+    """Return the load of the busiest node in the optimal placement, found by branch and bound."""
     ordered, least = sorted(needs, reverse=True), sum(needs)
 
     def place(loads: tuple[float, ...], left: int) -> None:
@@ -93,7 +95,7 @@ def best(needs: list[float], nodes: int) -> float:
             least = max(loads)
             return
         for at, load in enumerate(loads):
-            if load not in loads[:at]:  # nodes that are equal now are equal for the rest
+            if load not in loads[:at]:  # Nodes with equal load are interchangeable.
                 place((*loads[:at], load + ordered[left], *loads[at + 1 :]), left + 1)
 
     place((0.0,) * nodes, 0)
@@ -101,7 +103,7 @@ def best(needs: list[float], nodes: int) -> float:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_ten_pools_on_eight_nodes_come_within_a_tenth_of_the_best_way_to_spread_them(seed: int) -> None:
+def test_placement_of_ten_pools_on_eight_nodes_is_within_10_percent_of_optimum(seed: int) -> None:
     random, nodes = Random(seed), tuple(NodeId(f"app-{i}") for i in range(8))
     needs = {HierarchyId(f"pool-{i}"): random.uniform(0.05, 0.35) for i in range(10)}
     farm = Farm(nodes, needs)
@@ -112,11 +114,11 @@ def test_ten_pools_on_eight_nodes_come_within_a_tenth_of_the_best_way_to_spread_
 
 
 @pytest.mark.parametrize(("need", "least"), list(product((0.5, 1.0, 2.2), (1, 2))))
-def test_noise_of_a_fifth_changes_a_pool_twice_a_day_at_most(need: float, least: int) -> None:
+def test_20_percent_load_noise_causes_at_most_two_changes_per_day(need: float, least: int) -> None:
     farm = Farm(
         tuple(NodeId(f"app-{i}") for i in range(5)), {HierarchyId("shop"): need}, least=least, noise=0.2
     )
-    for _ in range(2 * HOUR_MS // STEP_MS):  # it finds its size first
+    for _ in range(2 * HOUR_MS // STEP_MS):  # Let the pool reach its steady size first.
         farm.step()
     farm.changed = 0
     for _ in range(24 * HOUR_MS // STEP_MS):

@@ -1,4 +1,4 @@
-"""Everything is stopped and started in the order of what waits for what."""
+"""Tests that `kage in-service --all` and `kage out-of-service --all` follow the `after` dependencies."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def order(after: dict[str, list[str]], *balancers: str) -> dict[str, Together]:
     return {each.name: each for each in found}
 
 
-def test_a_database_stops_after_what_needs_it_and_a_balancer_last() -> None:
+def test_database_stops_after_dependents_and_balancer_stops_last() -> None:
     found = order({"db": [], "web": [], "shop": ["db"]}, "web")
     assert found["shop"].is_pool
     assert {name: each.starts_after for name, each in found.items()} == {"db": [], "web": [], "shop": ["db"]}
@@ -32,7 +32,7 @@ def test_a_database_stops_after_what_needs_it_and_a_balancer_last() -> None:
 
 
 @given(st.lists(st.tuples(st.sets(st.integers(0, 6)), st.booleans()), min_size=1, max_size=7))
-def test_everything_can_be_stopped(drawn: list[tuple[set[int], bool]]) -> None:
+def test_stop_order_has_no_cycles_and_respects_dependencies(drawn: list[tuple[set[int], bool]]) -> None:
     after = {str(i): [str(j) for j in waits if j < i] for i, (waits, _) in enumerate(drawn)}
     found = order(after, *(str(i) for i, (_, is_balancer) in enumerate(drawn) if is_balancer))
     stopped = list[str]()
@@ -45,7 +45,7 @@ def test_everything_can_be_stopped(drawn: list[tuple[set[int], bool]]) -> None:
 
 
 def kage(made: Workers, node: str, *words: str) -> subprocess.Popen[str]:
-    """Somebody's command on a node."""
+    """Start a `kage` subprocess against the node's agent."""
     socket = str(made.agents[node].runtime / "agent.sock")
     return subprocess.Popen(
         [*KAGE, "--socket", socket, *words],
@@ -57,6 +57,7 @@ def kage(made: Workers, node: str, *words: str) -> subprocess.Popen[str]:
 
 
 def said(made: Workers, node: str, *words: str) -> str:
+    """Run `kage` against the node's agent, assert that it succeeds, and return its output."""
     command = kage(made, node, *words)
     text, _ = command.communicate(timeout=WITHIN_S)
     assert command.returncode == 0, text
@@ -68,10 +69,11 @@ def but_for(action: str) -> set[str]:
 
 
 def add_hierarchies(home: Path) -> None:
-    """One that comes after the first, and one that nothing waits for; the pool comes after the first, too."""
+    """Add the hierarchy `jobs` and the independent `old`, and make `jobs` and the pool start after `app`."""
     config = home / "cluster.toml"
     text = config.read_text().replace('mode = "automatic"\n', 'mode = "automatic"\nafter = ["app"]\n')
-    text = text.replace('nodes = ["w1", "w2", "w3"]', 'nodes = ["w1", "w2"]')  # both, however busy they are
+    # Both workers get an instance regardless of load.
+    text = text.replace('nodes = ["w1", "w2", "w3"]', 'nodes = ["w1", "w2"]')
     text += """
 [hierarchy.jobs]
 nodes = ["a", "b"]
@@ -95,7 +97,7 @@ remove = "{here}/script"
     config.write_text(text.replace("{here}", str(home)))
 
 
-def test_everything_stops_and_starts_in_order_but_for_what_an_operator_had_stopped(tmp_path: Path) -> None:
+def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_path: Path) -> None:
     def runs(tag: str) -> bool:
         return any(tmp_path.glob(f"?.{tag}"))
 
@@ -115,7 +117,7 @@ def test_everything_stops_and_starts_in_order_but_for_what_an_operator_had_stopp
         assert not runs("cron")
         asked.send_signal(signal.SIGINT)
         with asked:
-            told = asked.stdout.read()  # with what was read ahead
+            told = asked.stdout.read()  # This includes the output that is already buffered.
         assert "the agents continue with shop; not begun: app" in told, (told, asked.returncode)
         assert runs("web"), "what the shop needs runs while the shop does"
 

@@ -1,4 +1,7 @@
-"""`python -m tests.scenarios FILE…`: write the replies anew as they are now; all files if none is named."""
+"""A command that regenerates the replies in scenario transcripts from the current code.
+
+`python -m tests.scenarios [FILE ...]` rewrites the named files, or all of them if none is named.
+"""
 
 from __future__ import annotations
 

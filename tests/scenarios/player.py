@@ -1,12 +1,12 @@
-"""Plays a transcript: commands, each with what the cluster then told and what became different.
+"""A player for scenario transcripts, which are golden files of commands and the simulated cluster's replies.
 
-A line that begins with `> ` is a command (see `Player`), one with `#` a remark; the rest are replies:
-notices, with the seconds since the beginning, answers, then how those nodes stand that stand otherwise
-than before. `played(text)` is the same transcript with the replies as they are now; a test compares the
-two, a person reads the difference.
+A line that starts with `> ` is a command (see `Player`), and a line that starts with `#` is a comment. All
+other lines are replies: the notices with the seconds since the start, the answers to operator commands, and
+then the state of each node that has changed. `replay_transcript(text)` returns the transcript with the
+replies of the current code, which a test compares with the file.
 
-A transcript begins in a cluster of two nodes and an arbiter that has its hierarchy in service on db-01.
-`> world SETTING=VALUE …` as its first command begins in another one; `cold=yes`: no agent runs yet.
+By default, a transcript starts with two nodes and an arbiter, and the hierarchy in service on db-01. `> world
+SETTING=VALUE ...` as the first command selects another cluster. With `cold=yes`, no agent is running yet.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ SETTLES_MS = 5_000
 
 
 def played(text: str) -> str:
-    """The transcript with the replies that the cluster gives now."""
+    """Run the transcript's commands, and return the transcript with the replies that the cluster gives
+    now.
+    """
     player, lines = Player(), list[str]()
     for line in text.splitlines():
         if line.startswith("> "):
@@ -51,22 +53,25 @@ def played(text: str) -> str:
 
 
 def duration_ms(text: str) -> int:
-    """ "5s", "250ms", "2min"; ValueError for anything else."""
+    """Convert a duration such as "5s", "250ms" or "2min" to milliseconds."""
     number = text.rstrip("msin")
     return int(number) * UNITS[text.removeprefix(number)]
 
 
 class Player:
-    """A cluster that does what a line says."""
+    """An interpreter that executes transcript commands on a simulated cluster.
+
+    The commands act on hosts, the network or resources, or are `kage` commands of an operator.
+    """
 
     def __init__(self) -> None:
         self._begin({})
 
     def do(self, line: str) -> list[str]:
-        """Carry out one command; the reply."""
-        words = line.split()
-        if not (self._with_machines(words) or self._with_network(words) or self._with_resources(words)):
-            self._as_operator(words)
+        """Execute one transcript command, and return the lines of its reply."""
+        tokens = line.split()
+        if not (self._with_machines(tokens) or self._with_network(tokens) or self._with_resources(tokens)):
+            self._as_operator(tokens)
         return [*self._notices(), *self._answers(), *self._changes()]
 
     def _begin(self, settings: dict[str, str]) -> None:
@@ -85,13 +90,13 @@ class Player:
             assert self.world.in_service(GROUPWARE) == [A]
         self._began, self._told = self.world.now, len(self.world.notices)
         self._answered = set[RequestId]()
-        self._stood = {each.name: _standing(each) for each in self.world.machines.values()}
+        self._stood = {machine.name: _standing(machine) for machine in self.world.machines.values()}
 
     def _with_machines(self, words: list[str]) -> bool:
         world = self.world
         match words:
             case ["world", *settings]:
-                self._begin(dict(each.split("=") for each in settings))
+                self._begin(dict(setting.split("=") for setting in settings))
             case ["run", time]:
                 world.run(duration_ms(time))
             case ["start", *nodes]:
@@ -142,61 +147,61 @@ class Player:
                 world.script.well()
             case ["reload", "without", tag]:
                 spec = world.cluster.hierarchies[0]
-                kept = tuple(each for each in spec.resources if each.tag != tag)
-                world.reload(replace(world.cluster, hierarchies=(replace(spec, resources=kept),)))
+                remaining = tuple(resource for resource in spec.resources if resource.tag != tag)
+                world.reload(replace(world.cluster, hierarchies=(replace(spec, resources=remaining),)))
             case _:
                 return False
         return True
 
     def _as_operator(self, words: list[str]) -> None:
         match words:
-            case ["in-service", *node, "at", asked]:
+            case ["in-service", *node, "at", receiver]:
                 command: Command = bring(NodeId(node[0]) if node else None)
-            case ["out-of-service", "at", asked]:
+            case ["out-of-service", "at", receiver]:
                 command = take_out()
-            case ["recover", tag, "at", asked]:
+            case ["recover", tag, "at", receiver]:
                 command = recover(Tag(tag))
             case _:
                 raise ValueError(f"no such command: {' '.join(words)}")
-        self.world.command(NodeId(asked), command)
+        self.world.command(NodeId(receiver), command)
 
     def _notices(self) -> list[str]:
         new, self._told = self.world.notices[self._told :], len(self.world.notices)
         return [
-            f"  {(at - self._began) / 1_000:8.3f} {node} {each.severity.value:7} {each.kind.value}"
-            f"{f' {each.tag}' if each.tag else ''}: {each.text}"
-            for at, node, each in new
+            f"  {(at - self._began) / 1_000:8.3f} {node} {notice.severity.value:7} {notice.kind.value}"
+            f"{f' {notice.tag}' if notice.tag else ''}: {notice.text}"
+            for at, node, notice in new
         ]
 
     def _answers(self) -> list[str]:
-        new = [each for request, each in self.world.answers.items() if request not in self._answered]
-        self._answered |= {each.request for each in new}
-        return [f"  {'accepted' if each.accepted else 'refused'}: {each.text}" for each in new]
+        new = [answer for request, answer in self.world.answers.items() if request not in self._answered]
+        self._answered |= {answer.request for answer in new}
+        return [f"  {'accepted' if answer.accepted else 'refused'}: {answer.text}" for answer in new]
 
     def _changes(self) -> list[str]:
-        """How each node stands that stands otherwise than after the last command."""
+        """Return one line for each node whose state has changed since the previous command."""
         before = self._stood
-        self._stood = {each.name: _standing(each) for each in self.world.machines.values()}
-        told = {node: _difference(before[node], now) for node, now in self._stood.items()}
-        return [f"  {node}: {what}" for node, what in told.items() if what]
+        self._stood = {machine.name: _standing(machine) for machine in self.world.machines.values()}
+        differences = {node: _difference(before[node], now) for node, now in self._stood.items()}
+        return [f"  {node}: {difference}" for node, difference in differences.items() if difference]
 
 
 def _standing(machine: Machine) -> tuple[str, dict[Tag, str]]:
-    """In a word, and each resource."""
+    """Return a summary of the host's state, and the displayed state of each resource."""
     if machine.agent is None:
         runs = ", ".join(sorted(machine.occupied)) or "nothing"
         return f"no agent; runs {runs}" if machine.powered else "off", {}
-    life = machine.agent.node.parts.machines[GROUPWARE]
+    state_machine = machine.agent.node.parts.machines[GROUPWARE]
     resources = {
-        each.tag: f"{each.state.value}{f'({each.action.value})' if each.action else ''}"
-        for each in reversed(life.reports())
+        report.tag: f"{report.state.value}{f'({report.action.value})' if report.action else ''}"
+        for report in reversed(state_machine.reports())
     }
-    return life.phase.value, resources
+    return state_machine.phase.value, resources
 
 
 def _difference(before: tuple[str, dict[Tag, str]], now: tuple[str, dict[Tag, str]]) -> str:
     changed = {tag: state for tag, state in now[1].items() if before[1].get(tag) != state}
-    words = [now[0]] if before[0] != now[0] else []
+    parts = [now[0]] if before[0] != now[0] else []
     if len(changed) == len(now[1]) and len(set(changed.values())) == 1:
-        return " ".join([*words, "all", *set(changed.values())])
-    return " ".join([*words, *(f"{tag}={state}" for tag, state in changed.items())])
+        return " ".join([*parts, "all", *set(changed.values())])
+    return " ".join([*parts, *(f"{tag}={state}" for tag, state in changed.items())])

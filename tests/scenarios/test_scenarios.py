@@ -1,4 +1,6 @@
-"""Each transcript is what the cluster says today; `python -m tests.scenarios` writes them anew."""
+"""Tests that each scenario transcript matches the current behaviour. `python -m tests.scenarios` updates
+them.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +14,25 @@ FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_the_cluster_answers_as_written(file: Path) -> None:
+def test_replay_matches_recorded_transcript(file: Path) -> None:
     text = file.read_text()
     assert played(text) == text
 
 
-def test_there_are_scenarios() -> None:
+def test_scenario_files_are_found() -> None:
     assert len(FILES) >= 12
 
 
-def test_a_reply_that_changed_is_seen() -> None:
+def test_replay_detects_altered_transcript() -> None:
     text = FILES[0].read_text()
     assert played(text.replace("in-service", "in-disguise")) != text.replace("in-service", "in-disguise")
 
 
-def test_a_command_that_does_not_exist_is_an_error() -> None:
+def test_unknown_command_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no such command: fly db-01"):
         played("> fly db-01\n")
 
 
 @pytest.mark.parametrize(("text", "ms"), [("250ms", 250), ("2s", 2_000), ("5min", 300_000)])
-def test_durations(text: str, ms: int) -> None:
+def test_duration_is_parsed_to_milliseconds(text: str, ms: int) -> None:
     assert duration_ms(text) == ms

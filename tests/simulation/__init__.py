@@ -1,6 +1,8 @@
-"""Whole clusters in one process, with everything going wrong: `python -m tests.simulation --help`.
+"""Fault-injection tests of whole clusters in virtual time. See `python -m tests.simulation --help`.
 
-`options` draws a cluster, `faults` what befalls it, `dice` how everything else goes; `run` lives one seed in
-`tests.simulated`, and shrinks what fails; `mutants` breaks the protocol to see that the rules notice; `small`
-tries every order of events in worlds of its own, small enough for that.
+From one seed, `options` generates a cluster, `faults` a fault schedule, and `random_script` the outcomes of
+kit actions and fencing. `run` executes the seed on the simulator in `tests.simulated` and shrinks a failing
+schedule. The `directed` modules contain fixed scenarios for cases that random faults rarely reach. `mutants`
+breaks the protocol on purpose to confirm that the invariant checkers notice. `search` is a bounded model
+checker for the separate, minimal cluster in `small_world`.
 """

@@ -1,4 +1,7 @@
-"""`python -m tests.simulation --seeds 2000`: many seeds on every core; prints figures, or the failure."""
+"""Run random cluster simulations in parallel, and print statistics and any invariant violations.
+
+Example: `python -m tests.simulation --seeds 2000`
+"""
 
 from __future__ import annotations
 
@@ -19,45 +22,53 @@ from tests.simulation import faults, options, run, voters
 
 WORLDS = ("all", "changing", "voters")
 MOST_SHOWN = 5
-BATCH = 10  # seeds
+BATCH = 10  # The number of seeds that a worker process runs at a time.
 
 
 def main() -> int:
-    """0 if nothing was violated."""
+    """Run the simulations that the command line selects. Return 0 if no invariant was violated,
+    otherwise 1.
+    """
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200, help="how many")
-    parser.add_argument("--first", type=int, default=0, help="the first one")
+    parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="first seed to run")
     parser.add_argument(
-        "--scale", type=int, default=0, help="times the balanced preset; 0: drawn by the seed"
+        "--scale",
+        type=int,
+        default=0,
+        help="factor for all times of the balanced preset; 0 lets each seed choose one",
     )
     parser.add_argument(
         "--worlds",
         choices=WORLDS,
         default="all",
-        help="changing: those alone whose configuration changes; voters: others, whose nodes come and go",
+        help="changing: only the seeds with configuration changes; "
+        "voters: a separate set of clusters in which voters are added, removed and replaced",
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
-    parser.add_argument("--replay", type=Path, help="a scenario file instead")
-    parser.add_argument("--into", type=Path, default=Path(), help="where scenario files of failures go")
+    parser.add_argument("--replay", type=Path, help="replay this scenario file instead of running seeds")
+    parser.add_argument(
+        "--into", type=Path, default=Path(), help="directory for the scenario files of failed seeds"
+    )
     args = parser.parse_args()
     if args.replay:
         run.replay(args.replay)
-        print("nothing was violated")
+        print("No invariant was violated.")
         return 0
-    began, cpu = time.monotonic(), os.times()
-    step = 2 if args.worlds == "changing" else 1  # the even ones: see `faults`
+    started_at, cpu = time.monotonic(), os.times()
+    step = 2 if args.worlds == "changing" else 1  # Only even seeds change the configuration (see `faults`).
     seeds = range(args.first, args.first + step * args.seeds, step)
-    live = voters.live if args.worlds == "voters" else _live
-    total, failed = several(seeds, args.scale, args.jobs, live)
+    run_one = voters.live if args.worlds == "voters" else _live
+    total, failed = several(seeds, args.scale, args.jobs, run_one)
     after = os.times()
     cpu_s = after.children_user + after.children_system - cpu.children_user - cpu.children_system
-    print(told(total, cpu_s, time.monotonic() - began))
+    print(told(total, cpu_s, time.monotonic() - started_at))
     for seed in failed[:MOST_SHOWN]:
-        if live is _live:
+        if run_one is _live:
             explain(seed, args.scale, args.into)
         else:
             _retell(seed, args.scale)
-    print(f"{len(failed)} of {args.seeds} seeds failed: {failed}" if failed else "nothing was violated")
+    print(f"{len(failed)} of {args.seeds} seeds failed: {failed}" if failed else "No invariant was violated.")
     return 1 if failed else 0
 
 
@@ -69,64 +80,72 @@ def _live(seed: int, scale: int) -> World:
 def several(
     seeds: range, scale: int, jobs: int, live: Callable[[int, int], World] = _live
 ) -> tuple[run.Figures, list[int]]:
-    """What they were worth together, and which failed."""
+    """Run the seeds in `jobs` processes. Return their combined statistics and the seeds that failed."""
     batches = [seeds[i : i + BATCH] for i in range(0, len(seeds), BATCH)]
     total, failed = run.Figures(), list[int]()
-    fork = get_context("fork")  # a process that is started in another way doesn't find this file's functions
-    with ProcessPoolExecutor(jobs, fork, initializer=gc.freeze) as pool:  # what is loaded stays
-        for figures, bad in pool.map(partial(_batch, scale, live), batches):
-            total.take_in(figures)
-            failed += bad
+    # A process that is not forked cannot import the functions of this `__main__` module.
+    fork = get_context("fork")
+    # The garbage collector can skip the objects that are already loaded.
+    with ProcessPoolExecutor(jobs, fork, initializer=gc.freeze) as pool:
+        for statistics, batch_failures in pool.map(partial(_batch, scale, live), batches):
+            total.take_in(statistics)
+            failed += batch_failures
     return total, failed
 
 
 def _batch(scale: int, live: Callable[[int, int], World], seeds: range) -> tuple[run.Figures, list[int]]:
-    figures, failed = run.Figures(), list[int]()
+    statistics, failed = run.Figures(), list[int]()
     for seed in seeds:
-        gc.disable()  # a world that lives makes little garbage in circles; it takes a quarter of the time
+        # A simulation creates few reference cycles, and collecting them takes a quarter of the time.
+        gc.disable()
         try:
-            figures.add(live(seed, scale))
+            statistics.add(live(seed, scale))
         except AssertionError:
             failed.append(seed)
         finally:
             gc.enable()
             gc.collect()
-    return figures, failed
+    return statistics, failed
 
 
 def told(total: run.Figures, cpu_s: float, wall_s: float) -> str:
-    """The figures, and how often each thing happened."""
+    """Format the summary of a run: simulated time, speed, and the count of each kind of event."""
     hours, preset_s = total.simulated_ms / 3_600_000, total.grants * 2
     pace = hours / max(cpu_s, 0.01) * 60
     lines = [
-        f"{total.worlds:,} worlds, {hours:,.0f} cluster-hours: {total.grants:,} times their own dead_after,",
-        f"or {preset_s / 3_600:,.1f} h at the balanced preset; {total.faults:,} faults",
-        f"{cpu_s:,.0f} s of CPU in {wall_s:,.0f} s: {pace:,.0f} cluster-hours a CPU-minute",
+        f"Simulated {total.worlds:,} clusters for {hours:,.0f} cluster-hours with {total.faults:,} faults.",
+        f"That is {total.grants:,} times dead_after, or {preset_s / 3_600:,.1f} h at the balanced preset.",
+        f"Used {cpu_s:,.0f} s of CPU in {wall_s:,.0f} s: {pace:,.0f} cluster-hours per CPU-minute.",
     ]
-    return "\n".join([*lines, *(f"{n:>12,} {what}" for what, n in sorted(total.counts.items()))])
+    return "\n".join([*lines, *(f"{n:>12,} {event}" for event, n in sorted(total.counts.items()))])
 
 
 def explain(seed: int, scale: int, into: Path) -> None:
-    """Shrink a failure, say how to see it again, write its scenario."""
+    """Shrink a failing seed's fault schedule, write it to a scenario file, and print the command to replay
+    it.
+    """
     chosen = options.draw(seed, scale=scale)
     schedule = run.shrunk(chosen, faults.draw(chosen, people=True))
     path = run.written(chosen, schedule, scale, into)
     head = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False, timeout=10
     )
-    print(f"\nseed {seed} at commit {head.stdout.strip() or 'unknown'}, {len(schedule)} faults are enough:")
+    print(f"\nSeed {seed} fails at commit {head.stdout.strip() or 'unknown'} with {len(schedule)} faults:")
     print("\n".join(map(str, schedule)))
-    broken = run.fails(chosen, schedule)
-    print(f"{broken}\n" + "\n".join(getattr(broken, "__notes__", [])))
-    print(f"again: python -m tests.simulation --replay {path}")
+    violation = run.fails(chosen, schedule)
+    print(f"{violation}\n" + "\n".join(getattr(violation, "__notes__", [])))
+    print(f"To replay: python -m tests.simulation --replay {path}")
 
 
 def _retell(seed: int, scale: int) -> None:
-    """What led to the violation; `shrunk` knows nothing of an operator who changes voters."""
+    """Rerun a failing `--worlds voters` seed, and print the violation and the notices that preceded it.
+
+    Such a seed cannot be shrunk, because its membership changes are not part of the fault schedule.
+    """
     try:
         voters.live(seed, scale)
-    except AssertionError as broken:
-        print(f"\nseed {seed}: {broken}\n" + "\n".join(getattr(broken, "__notes__", [])))
+    except AssertionError as violation:
+        print(f"\nSeed {seed} fails: {violation}\n" + "\n".join(getattr(violation, "__notes__", [])))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,13 @@
-"""Nodes that count what they reach: their ways to it die, return and flap in the midst of everything else.
+"""Simulation of reachability-based handover, with backend connectivity faults added to the usual random
+faults.
 
-Each node counts as its agent does, now and then, and a death is noticed by one after the other. Whoever gives
-a hierarchy to a node that reaches more
-(r) had been behind it for CALM_MS, but for what its last heartbeats didn't tell yet; and
-(s) hadn't done so within `failure_timeout`, unless its failures were forgotten.
+Each node periodically counts the targets that it can reach, as its agent does. Nodes count at different
+moments, so they notice a failed target one after another.
+
+Invariants, for an owner that hands a hierarchy over to a node that reaches more targets:
+- (r) That node has reached more targets for `STABLE_LEAD_MS`, apart from a gap too short for its heartbeats
+  to have reported.
+- (s) The owner has made no such handover within `failure_timeout`, unless its failures were cleared.
 """
 
 from __future__ import annotations
@@ -28,34 +32,38 @@ from tests.simulation.faults import Faults
 from tests.simulation.run import begun, lived
 
 TARGETS = 3
-EVERY = 0.5  # times G: a node counts again
+EVERY = 0.5  # In units of `dead_after`.
 KINDS = ("back", "back", "back", "flap", "target", "blind")
 
 
 class Counted(NamedTuple):
-    """From then on this is what a node knew of itself."""
+    """The number of targets that a node found reachable (None if unknown), valid from the time `at`."""
 
     at: int
     reached: int | None
 
 
 class Backs(Rule):
-    """See the top of this file."""
+    """A model of the targets that each node can reach, and a checker for handovers that are based on it.
+
+    The letters in its messages refer to the invariants in the module docstring.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.alive = TARGETS
         self.cut, self.blind = set[NodeId](), set[NodeId]()
         self._counted = dict[NodeId, list[Counted]]()
-        self._gave = dict[tuple[NodeId, int, HierarchyId], int]()  # until when it may not again
+        # The earliest time of the next handover, by node, boot and hierarchy.
+        self._gave = dict[tuple[NodeId, int, HierarchyId], int]()
 
     def begin(self, random: Random) -> None:
-        """Every node counts, each at its own moments."""
+        """Start the periodic probes of every node, each at a random offset."""
         for name in self._world.machines:
             self._world.at(random.randrange(self._every_ms), self._count, name)
 
     def heal(self) -> None:
-        """Every node reaches every target."""
+        """Make every target reachable from every node."""
         self.alive = TARGETS
         self.cut, self.blind = set(), set()
 
@@ -71,12 +79,12 @@ class Backs(Rule):
             return
         reached = 0 if name in self.cut else self.alive
         found = Reach(reached=reached, asked=TARGETS, mark="") if name not in self.blind else None
-        for each, known in list(agent.node.parts.machines.items()):
-            if name in known.spec.nodes and known.life.reach != found:
-                world.step(machine, agent, ReachFound(machine.clock(world.now), each, found))
+        for hierarchy, state_machine in list(agent.node.parts.machines.items()):
+            if name in state_machine.spec.nodes and state_machine.life.reach != found:
+                world.step(machine, agent, ReachFound(machine.clock(world.now), hierarchy, found))
 
     def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
-        """Write down what each node knows; look whenever one gives something away for that."""
+        """Record each node's probe results, and check every handover that is caused by reachability."""
         if isinstance(event, ReachFound):
             reached = event.reach.reached if event.reach is not None else None
             self._counted.setdefault(machine.name, []).append(Counted(self._world.now, reached))
@@ -86,35 +94,47 @@ class Backs(Rule):
             key = machine.name, machine.boots, name
             if effect.notice.kind is Kind.FAILURES_CLEARED:
                 self._gave.pop(key, None)
-            held = [each for each in agent.node.state.failures if each.hierarchy == name and each.yielded]
-            if effect.notice.kind is Kind.FAILOVER_BEGUN and held:
+            handovers = [
+                failure
+                for failure in agent.node.state.failures
+                if failure.hierarchy == name and failure.yielded
+            ]
+            if effect.notice.kind is Kind.FAILOVER_BEGUN and handovers:
                 self._gives(machine, agent, name)
 
     def _gives(self, machine: Machine, agent: Agent, name: HierarchyId) -> None:
-        life = agent.node.state.hierarchies[name]
-        assert life.leaving is not None, name
-        assert life.leaving.successor is not None, name
+        hierarchy = agent.node.state.hierarchies[name]
+        assert hierarchy.leaving is not None, name
+        assert hierarchy.leaving.successor is not None, name
         now, spec = self._world.now, agent.node.state.cluster.hierarchy(name)
-        if (gap_ms := self._longest_gap(machine.name, life.leaving.successor)) > self._told_late_ms:
-            text = f"(r) {name} goes to {life.leaving.successor}, which didn't reach more for {gap_ms} ms"
+        if (gap_ms := self._longest_gap(machine.name, hierarchy.leaving.successor)) > self._told_late_ms:
+            text = (
+                f"(r) {name} goes to {hierarchy.leaving.successor}, which didn't reach more for {gap_ms} ms"
+            )
             broken(machine, now, text)
         key = machine.name, machine.boots, name
         if now < self._gave.get(key, 0):
-            broken(machine, now, f"(s) {name} goes to {life.leaving.successor} too soon after the last time")
+            broken(
+                machine, now, f"(s) {name} goes to {hierarchy.leaving.successor} too soon after the last time"
+            )
         self._gave[key] = now + int(spec.failure_timeout_ms * 0.99)
         self._world.counts["given to a node that reaches more"] += 1
 
     @property
     def _told_late_ms(self) -> int:
-        """For how long a node may go on by what a peer said last: then that is lost."""
+        """Return how long a node may rely on a peer's outdated count: one probe interval plus
+        `dead_after`.
+        """
         return self._world.grant_ms + self._every_ms
 
     def _longest_gap(self, owner: NodeId, other: NodeId) -> int:
-        """For how long within the last CALM_MS the other node didn't reach more, at most."""
+        """Return the longest period in the last `STABLE_LEAD_MS` in which `other` reached no more than
+        `owner`.
+        """
         now = self._world.now
-        begins = now - int(reachability.CALM_MS * 0.99)  # a clock may run fast
-        changes = {each.at for node in (owner, other) for each in self._counted.get(node, ())}
-        moments = [begins, *sorted(each for each in changes if begins < each < now), now]
+        begins = now - int(reachability.CALM_MS * 0.99)  # Allow for a clock that runs 1 % fast.
+        changes = {sample.at for node in (owner, other) for sample in self._counted.get(node, ())}
+        moments = [begins, *sorted(change_at for change_at in changes if begins < change_at < now), now]
         longest_ms = gap_ms = 0
         for since, until in pairwise(moments):
             gap_ms = 0 if self._is_ahead(owner, other, since) else gap_ms + until - since
@@ -122,16 +142,16 @@ class Backs(Rule):
         return longest_ms
 
     def _is_ahead(self, owner: NodeId, other: NodeId, at: int) -> bool:
-        here, there = self._known(owner, at), self._known(other, at)
-        return here is not None and there is not None and there > here
+        owner_count, other_count = self._known(owner, at), self._known(other, at)
+        return owner_count is not None and other_count is not None and other_count > owner_count
 
     def _known(self, node: NodeId, at: int) -> int | None:
-        known = [each.reached for each in self._counted.get(node, ()) if each.at <= at]
+        known = [sample.reached for sample in self._counted.get(node, ()) if sample.at <= at]
         return known[-1] if known else None
 
 
 class AmidFaults(Faults):
-    """Every fault, and ways and targets that die and return meanwhile."""
+    """A fault injector that adds failures and recoveries of targets, and of the nodes' routes to them."""
 
     def __init__(self, world: World, backs: Backs, seed: int, until: int) -> None:
         super().__init__(world)
@@ -142,19 +162,19 @@ class AmidFaults(Faults):
             world.at(random.randrange(until), self._befall, random.choice(KINDS), node, for_ms)
 
     def _befall(self, kind: str, node: NodeId, for_ms: int) -> None:
-        world, backs = self._world, self._backs
+        world, model = self._world, self._backs
         world.counts[f"fault {kind}"] += 1
         match kind:
             case "back":
-                backs.cut.add(node)
-                world.at(world.now + for_ms, backs.cut.discard, node)
+                model.cut.add(node)
+                world.at(world.now + for_ms, model.cut.discard, node)
             case "flap":
                 self._flap(node, 20)
             case "blind":
-                backs.blind.add(node)
-                world.at(world.now + for_ms, backs.blind.discard, node)
+                model.blind.add(node)
+                world.at(world.now + for_ms, model.blind.discard, node)
             case "target":
-                backs.alive = (backs.alive + 1) % (TARGETS + 1)
+                model.alive = (model.alive + 1) % (TARGETS + 1)
 
     def _flap(self, node: NodeId, times: int) -> None:
         if times and not self._healed:
@@ -162,16 +182,18 @@ class AmidFaults(Faults):
             self._world.at(self._world.now + self._world.grant_ms, self._flap, node, times - 1)
 
     def heal(self) -> None:
-        """Every way works again."""
+        """Make all targets reachable again, and remove all other faults."""
         self._backs.heal()
         super().heal()
 
 
 def live(seed: int, scale: int = 0) -> World:
-    """One seed from its beginning to its end; raises Violation."""
+    """Run one seed with reachability faults to its end. Raise `ViolationError` if an invariant is
+    violated.
+    """
     options = options_of.draw(seed, scale=scale)
     schedule = faults_of.draw(options)
     with options_of.scaled(options.scale):
         world = begun(options, (Ownership, Order, Backs))
-        backs = next(each for each in world.rules if isinstance(each, Backs))
-        return lived(world, AmidFaults(world, backs, seed, schedule[-1].at), options, schedule)
+        model = next(checker for checker in world.rules if isinstance(checker, Backs))
+        return lived(world, AmidFaults(world, model, seed, schedule[-1].at), options, schedule)

@@ -1,4 +1,4 @@
-"""Where the search of a small world begins: all is well, or about to be."""
+"""The initial states from which the exhaustive search of the two-node cluster starts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.small import NAME, NEW_B, A, B, Small
 
 
 def begun(drift: dict[NodeId, int]) -> Small:
-    """Both nodes run, and one owns the hierarchy."""
+    """Return a cluster in which both nodes are running and one of them has the hierarchy in service."""
     world = Small({**drift, NEW_B: drift[B]})
     for node in (A, B):
         world.start(node, same_boot=False)
@@ -22,21 +22,25 @@ def begun(drift: dict[NodeId, int]) -> Small:
 
 
 def parted(drift: dict[NodeId, int]) -> Small:
-    """The nodes don't hear each other: the owner has the arbiter's vote for long."""
+    """Return a cluster whose nodes are partitioned, so that the owner holds an extended lease at the
+    arbiter.
+    """
     world = begun(drift)
     world.toggle("a", "b")
     return _lived(world, lambda: world.record is not None and world.record.long)
 
 
 def met(drift: dict[NodeId, int]) -> Small:
-    """They have just heard each other again, and the arbiter's record says so."""
+    """Return a cluster whose partition has just healed, so that the arbiter's lease is no longer extended."""
     world = parted(drift)
     world.toggle("a", "b")
     return _lived(world, lambda: world.record is not None and not world.record.long)
 
 
 def replacing(drift: dict[NodeId, int]) -> Small:
-    """b was switched off, another machine has its place, and a has just taken up the list that says so."""
+    """Return a cluster in which a new host has replaced `b`, and `a` has just activated the new voter
+    list.
+    """
     world = begun(drift)
     world.switch_off(B)
     world.newest = world.files[NEW_B] = 1
@@ -45,13 +49,13 @@ def replacing(drift: dict[NodeId, int]) -> Small:
 
 
 def replaced(drift: dict[NodeId, int]) -> Small:
-    """The new machine votes, too."""
+    """Return a cluster in which the host that replaced `b` has completed its rejoin and votes."""
     world = replacing(drift)
     return _lived(world, lambda: world.states[NEW_B].quorum.learning is None)
 
 
 def returned(drift: dict[NodeId, int]) -> Small:
-    """b, which had gone, has just been switched on again, with what it knew."""
+    """Return a cluster in which the replaced host `b` has just been powered on again with its old state."""
     world = replaced(drift)
     world.power_cut(B)
     return world
@@ -64,4 +68,4 @@ def _lived(world: Small, until: Callable[[], bool]) -> Small:
         if until():
             return world
         world.pass_time()
-    raise AssertionError("it never comes to that")
+    raise AssertionError("the cluster did not reach the initial state within 40 heartbeat intervals")

@@ -1,4 +1,7 @@
-"""Ways to break the protocol, each with what it shows."""
+"""Mutants of the ownership protocol: deliberate bugs that the simulation is expected to detect.
+
+Each mutant is a function that returns the `(object, attribute, replacement)` patches that introduce its bug.
+"""
 
 from __future__ import annotations
 
@@ -33,26 +36,26 @@ MUTANTS: dict[str, Callable[[], list[Patch]]] = {}
 
 
 def mutant(make: Callable[[], list[Patch]]) -> Callable[[], list[Patch]]:
-    """Register one; its docstring says what is broken."""
+    """Register a mutant in `MUTANTS` under its function name. Its docstring describes the bug."""
     MUTANTS[make.__name__] = make
     return make
 
 
 @mutant
 def registers_are_kept_before_they_are_on_disk() -> list[Patch]:
-    """A voter says that a register is durable as soon as it knows it."""
+    """Make a voter report a register as durable before it has written the register to disk."""
     return [(Election, "register_is_durable", True)]
 
 
 @mutant
 def votes_are_told_before_they_are_on_disk() -> list[Patch]:
-    """On heartbeats, and in answers to candidates."""
+    """Make a voter send its vote in heartbeats and vote replies before the vote is on disk."""
     return [(Election, "told_vote", property(lambda self: self.voter.vote))]
 
 
 @mutant
 def votes_are_not_persisted() -> list[Patch]:
-    """A voter that restarts doesn't know its vote."""
+    """Omit votes from the durable state, so that a voter forgets its vote when it restarts."""
     durable = quorum.QuorumBased._durable
 
     def forgetful(self: quorum.QuorumBased) -> Any:
@@ -63,18 +66,22 @@ def votes_are_not_persisted() -> list[Patch]:
 
 @mutant
 def grants_count_from_receipt() -> list[Patch]:
-    """The owner counts a grant from when it heard it, not from when it asked."""
-    heard = quorum.QuorumBased._heard
+    """Make the owner measure a lease grant from when the reply arrived, not from when it sent the
+    heartbeat.
+    """
+    original = quorum.QuorumBased._heard
 
     def late(self: quorum.QuorumBased, event: HeartbeatHeard) -> Any:
-        return heard(self, replace(event, answers=event.at if event.answers is not None else None))
+        return original(self, replace(event, answers=event.at if event.answers is not None else None))
 
     return [(quorum.QuorumBased, "_heard", late)]
 
 
 @mutant
 def a_restarted_voter_is_free() -> list[Patch]:
-    """No abstention after a restart."""
+    """Let a restarted voter vote for another candidate at once, although its last grant may still be
+    valid.
+    """
 
     def free(vote: VoteRecord, started_at: Instant, binds: int) -> VoterLife:
         return VoterLife(vote=vote, bound_until=NEVER)
@@ -84,7 +91,7 @@ def a_restarted_voter_is_free() -> list[Patch]:
 
 @mutant
 def promises_do_not_bind() -> list[Patch]:
-    """A voter votes for whoever asks in a higher term."""
+    """Make a voter vote for any candidate with a higher term, even while its grant to the owner is valid."""
 
     def any_term(self: voter.Voter, candidate: NodeId, term: int, at: Instant) -> bool:
         return term > self.vote.term or (term, candidate) == (self.vote.term, self.vote.candidate)
@@ -94,7 +101,7 @@ def promises_do_not_bind() -> list[Patch]:
 
 @mutant
 def a_voter_votes_twice_in_a_term() -> list[Patch]:
-    """For another candidate of the same term, once it is free."""
+    """Let a voter vote for a second candidate in the same term."""
 
     def again(self: voter.Voter, candidate: NodeId, term: int, at: Instant) -> bool:
         same = candidate == self.vote.candidate
@@ -105,36 +112,38 @@ def a_voter_votes_twice_in_a_term() -> list[Patch]:
 
 @mutant
 def no_allowance_for_drift() -> list[Patch]:
-    """A voter is bound for G and the margin by its own clock, which may run faster."""
+    """Remove the clock drift allowance, so that the promise of a voter with a fast clock expires too
+    early.
+    """
     return [(voter, "DRIFT_PERCENT", 0)]
 
 
 @mutant
 def no_margin() -> list[Patch]:
-    """A candidate doesn't wait for the old owner to be harmless."""
+    """Remove the takeover margin, so that a candidate does not wait for the old owner to self-fence."""
     return [(Cluster, "runs_ms", property(lambda self: self.heartbeat.dead_after_ms))]
 
 
 @mutant
 def a_voter_knows_no_times_but_its_own() -> list[Patch]:
-    """An owner of another version, or with another file, may run for longer."""
+    """Make a voter derive its promise from its own timeouts, although the owner's timeouts may be longer."""
     return [(ElectionContext, "binds_ms", lambda self, _candidate: voter.binds_ms(self.cluster.runs_ms))]
 
 
 @mutant
 def an_owners_times_are_forgotten() -> list[Patch]:
-    """By a voter that restarts."""
-    begin = election.begin_seat
+    """Make a restarted voter forget the timeouts that the owner had reported."""
+    original = election.begin_seat
 
     def forgetful(*arguments: Any, **named: Any) -> SeatLife:
-        return begin(*arguments, **{**named, "peers": ()})
+        return original(*arguments, **{**named, "peers": ()})
 
     return [(initial_state, "begin_seat", forgetful), (parts, "begin_seat", forgetful)]
 
 
 @mutant
 def in_sync_is_ignored() -> list[Patch]:
-    """A winner starts whatever replica it has."""
+    """Let a node win the election and start the hierarchy although its replica is not in sync."""
     forbidden = campaign._forbidden
 
     def any_replica(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
@@ -149,36 +158,43 @@ def in_sync_is_ignored() -> list[Patch]:
 
 @mutant
 def only_counted_heartbeats_bind() -> list[Patch]:
-    """A heartbeat that this node may echo, but that echoes nothing itself, doesn't renew the promise."""
-    heard = quorum.QuorumBased._heard
+    """Make a voter skip renewing its promise for a heartbeat without an echo, although it may echo that
+    heartbeat.
+    """
+    original = quorum.QuorumBased._heard
 
     def deaf(self: quorum.QuorumBased, event: HeartbeatHeard) -> Any:
-        return heard(self, event) if event.answers is not None else []
+        return original(self, event) if event.answers is not None else []
 
     return [(quorum.QuorumBased, "_heard", deaf)]
 
 
 @mutant
 def the_arbiter_is_taken_at_once() -> list[Patch]:
-    """A candidate doesn't wait until it has seen the record unchanged for as long as a voter is bound."""
+    """Let a candidate take the arbiter's vote without waiting for the current holder's lease to expire."""
     return [(arbiter_vote.Arbitration, "free_at", lambda self: NEVER)]
 
 
 @mutant
 def the_arbiter_tells_no_times() -> list[Patch]:
-    """A candidate waits by the times that it knows itself; the holder's may have changed while it was off."""
-    return [(arbiter_vote, "ArbiterRecord", lambda **said: ArbiterRecord(**{**said, "runs_ms": 0}))]
+    """Omit the holder's timeouts from the arbiter's record.
+
+    A candidate then waits according to the timeouts that it knows, which may have changed while it was off.
+    """
+    return [(arbiter_vote, "ArbiterRecord", lambda **fields: ArbiterRecord(**{**fields, "runs_ms": 0}))]
 
 
 @mutant
 def a_long_vote_counts_to_its_end() -> list[Patch]:
-    """An owner whose peers are back has the arbiter told so, and counts on as before."""
+    """Make the owner keep relying on an extended lease after it has shortened that lease at the arbiter."""
     return [(Lease, "shorten", lambda self, voter, until: None)]
 
 
 @mutant
 def a_guardian_waits_as_long_as_the_vote() -> list[Patch]:
-    """What ends a node whose agent hangs is told the end of the arbiter's long vote."""
+    """Set the self-fence deadline to the end of the extended lease, so that a hung agent is fenced too
+    late.
+    """
 
     def late(self: parts.NodeContext) -> Instant:
         names = [name for name in self.machines if self.runs_on_authority(name)]
@@ -189,25 +205,31 @@ def a_guardian_waits_as_long_as_the_vote() -> list[Patch]:
 
 @mutant
 def no_allowance_for_drift_in_a_long_vote() -> list[Patch]:
-    """Whoever comes for it waits by his own clock for what the record says."""
+    """Remove the clock drift allowance from a candidate's wait for an extended lease at the arbiter to
+    expire.
+    """
     return [(arbiter_vote, "binds_ms", lambda owners_ms: owners_ms)]
 
 
 @mutant
 def a_long_vote_has_no_format_of_its_own() -> list[Patch]:
-    """The first release reads the record, and passes over how long it is held."""
+    """Store an extended lease in the old format, so that the first release reads it but ignores its
+    duration.
+    """
     return [(Arbiter, "has_other_format", staticmethod(lambda record: False))]
 
 
 @mutant
 def a_long_vote_is_asked_for_whoever_can_read_it() -> list[Patch]:
-    """Even if a peer can't: nobody follows that owner."""
+    """Request an extended lease even if a peer's release cannot read it, so that the peer can never take
+    over.
+    """
     return [(extended_lease, "LONG_VOTES", FIRST)]
 
 
 @mutant
 def the_arbiter_is_written_unconditionally() -> list[Patch]:
-    """Whatever it holds."""
+    """Make the arbiter accept every write, without the compare-and-swap on the record's version."""
     serve = Arbiter._serve
 
     def blind(self: Arbiter, mark: str, asked: AskArbiter) -> Any:
@@ -219,11 +241,13 @@ def the_arbiter_is_written_unconditionally() -> list[Patch]:
 
 @mutant
 def the_arbiters_vote_counts_from_the_answer() -> list[Patch]:
-    """Not from when the write was sent."""
-    answered = arbiter_vote.Arbitration.answered
+    """Make the owner measure the arbiter's grant from when the response arrived, not from when it sent the
+    write.
+    """
+    original = arbiter_vote.Arbitration.answered
 
     def late(self: arbiter_vote.Arbitration, event: Any) -> Any:
-        vote = answered(self, event)
+        vote = original(self, event)
         return vote._replace(asked_at=event.at) if vote is not None else None
 
     return [(arbiter_vote.Arbitration, "answered", late)]
@@ -231,7 +255,9 @@ def the_arbiters_vote_counts_from_the_answer() -> list[Patch]:
 
 @mutant
 def releases_keep_the_claim() -> list[Patch]:
-    """Says that it gave its term up, so that its voters are free, and goes on counting it."""
+    """Make an owner announce that it has given up its term, which frees its voters, but keep using its
+    lease.
+    """
     withdraw = Election.withdraw
 
     def half_hearted(self: Election, at: Instant, until_term: int = 0) -> None:
@@ -245,7 +271,7 @@ def releases_keep_the_claim() -> list[Patch]:
 
 @mutant
 def an_owner_votes_while_it_owns() -> list[Patch]:
-    """Its own vote for another, and its claim goes on."""
+    """Let an owner vote for another candidate while it keeps its own claim."""
     may_vote = vote_requests._may_vote
 
     def generous(self: Election, candidate: NodeId, term: int, at: Instant) -> bool:
@@ -259,32 +285,32 @@ def an_owner_votes_while_it_owns() -> list[Patch]:
 
 @mutant
 def a_restarted_owner_goes_on() -> list[Patch]:
-    """It counts its former life's grants as if they had just been given."""
-    begin = election.begin_seat
+    """Make a restarted owner treat the grants from before the restart as if it had just received them."""
+    original = election.begin_seat
 
     def bold(
         cluster: Any, me: NodeId, register: Register, *, vote: VoteRecord, at: Instant, peers: Any
     ) -> SeatLife:
-        life = begin(cluster, me, register, vote=vote, at=at, peers=peers)
-        if life.claim is not None:
+        state = original(cluster, me, register, vote=vote, at=at, peers=peers)
+        if state.claim is not None:
             until = later(at, cluster.heartbeat.dead_after_ms)
             names = [*cluster.nodes, ARBITER]
             grants = {name: until for name in names if name != me}
-            life.claim.lease = LeaseLife(life.claim.lease.term, grants)
-        return life
+            state.claim.lease = LeaseLife(state.claim.lease.term, grants)
+        return state
 
     return [(initial_state, "begin_seat", bold), (parts, "begin_seat", bold)]
 
 
 @mutant
 def what_ran_before_came_up_with_the_machine() -> list[Patch]:
-    """An agent that restarts takes nothing that runs for its former life's."""
-    begin = node.new_state
+    """Make a restarted agent assume that running resources were started at boot, not by its previous run."""
+    original = node.new_state
 
     def unburdened(*arguments: Any, **named: Any) -> NodeState:
-        state = begin(*arguments, **named)
-        for life in state.hierarchies.values():
-            life.past.was_up = False
+        state = original(*arguments, **named)
+        for hierarchy in state.hierarchies.values():
+            hierarchy.past.was_up = False
         return state
 
     return [(node, "new_state", unburdened)]
@@ -292,23 +318,23 @@ def what_ran_before_came_up_with_the_machine() -> list[Patch]:
 
 @mutant
 def half_is_a_majority() -> list[Patch]:
-    """With an even number of voters, two halves."""
-    begin = Lease.__init__
+    """Accept exactly half of an even number of voters as a majority."""
+    original = Lease.__init__
 
     def fewer(self: Lease, life: LeaseLife, voters: int, *more: Any) -> None:
-        begin(self, life, voters - 1, *more)
+        original(self, life, voters - 1, *more)
 
     return [(Lease, "__init__", fewer)]
 
 
 @mutant
 def votes_bring_no_register() -> list[Patch]:
-    """A candidate doesn't take in what its voters know."""
-    answered = quorum.QuorumBased._answered
+    """Make a candidate ignore the registers that its voters send in vote replies and reports."""
+    original = quorum.QuorumBased._answered
 
     def ignorant(self: quorum.QuorumBased, peer: NodeId, message: VoteReply, at: Instant) -> Any:
-        mine = self._owned.registers[message.hierarchy]
-        return answered(self, peer, replace(message, register=mine), at)
+        local = self._owned.registers[message.hierarchy]
+        return original(self, peer, replace(message, register=local), at)
 
     return [
         (quorum.QuorumBased, "_answered", ignorant),
@@ -318,13 +344,17 @@ def votes_bring_no_register() -> list[Patch]:
 
 @mutant
 def agreed_by_one() -> list[Patch]:
-    """The mirror goes on alone before a majority knows."""
+    """Treat a register change as committed without a majority, so that the mirror detaches a leg too
+    early.
+    """
     return [(owner, "agreed", lambda seat: seat.life.claim is not None)]
 
 
 @mutant
 def a_stopped_agents_services_are_taken_over() -> list[Patch]:
-    """A winner doesn't heed that the owner's agent was stopped and its services go on."""
+    """Let a node take over a hierarchy that was left running unattended when the owner's agent was
+    stopped.
+    """
     forbidden, why_not_ours = campaign._forbidden, placement.why_not_ours
 
     def regardless(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
@@ -340,37 +370,39 @@ def a_stopped_agents_services_are_taken_over() -> list[Patch]:
 
 @mutant
 def nobody_fences_itself() -> list[Patch]:
-    """What runs goes on without authority."""
+    """Disable self-fencing, so that resources keep running after their node has lost authority."""
     return [(parts.NodeContext, "runs_on_authority", lambda self, name: False)]
 
 
 @mutant
 def nothing_outlives_the_agent() -> list[Patch]:
-    """No guardian and no watchdog: an agent that stands still isn't noticed."""
+    """Disable the guardian and the watchdog, so that a host with a hung agent is never reset."""
     return [(Lifeline, "_look", lambda self, machine, boots: None)]
 
 
 @mutant
 def required_fencing_is_not_waited_for() -> list[Patch]:
-    """It is begun, and the hierarchy started beside it."""
+    """Start the hierarchy while fencing of the previous owner is still in progress, although fencing is
+    required.
+    """
     return [(preconditions, "lacks_evidence", lambda parts, name: False)]
 
 
 @mutant
 def expiry_is_not_looked_at() -> list[Patch]:
-    """A claim is as good as a lease."""
-    standing = quorum.QuorumBased.standing
+    """Treat an expired lease as valid for as long as the node keeps its claim."""
+    original = quorum.QuorumBased.standing
 
     def forever(self: quorum.QuorumBased, hierarchy: HierarchyId, at: Instant) -> Standing:
-        said = standing(self, hierarchy, at)
-        return Standing.HELD if said is Standing.EXPIRED else said
+        status = original(self, hierarchy, at)
+        return Standing.HELD if status is Standing.EXPIRED else status
 
     return [(quorum.QuorumBased, "standing", forever)]
 
 
 @mutant
 def maintenance_outranks_authority() -> list[Patch]:
-    """What is in maintenance goes on without any."""
+    """Keep a hierarchy in maintenance running after its node has lost authority."""
     runs, decide = parts.NodeContext.runs_on_authority, node.reconcile
 
     def unbound(self: parts.NodeContext, name: HierarchyId) -> bool:

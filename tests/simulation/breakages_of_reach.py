@@ -1,4 +1,4 @@
-"""Ways to break the rules by which a service follows the way to what it needs."""
+"""Mutants of the policy that hands a hierarchy over to a node that reaches more of its targets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.simulation.breakages import Patch, mutant
 
 @mutant
 def a_moments_lead_is_enough() -> list[Patch]:
-    """The owner gives it away as soon as another node reaches more."""
+    """Make the owner hand over as soon as a peer reaches more targets, without waiting for a stable lead."""
 
     def at_once(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
         return next(iter(parts.machines[name].life.outreached), None)
@@ -25,21 +25,21 @@ def a_moments_lead_is_enough() -> list[Patch]:
 
 @mutant
 def a_break_is_none() -> list[Patch]:
-    """Who has reached more once goes on doing so."""
+    """Keep timing a peer's lead in reachable targets after that lead was interrupted."""
     compare = reachability.compare
 
     def stubborn(parts: NodeContext, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
-        life = parts.machines[name].life
-        before = life.outreached
+        hierarchy = parts.machines[name].life
+        before = hierarchy.outreached
         compare(parts, name, fit, at)
-        life.outreached |= before
+        hierarchy.outreached |= before
 
     return [(reachability, "compare", stubborn)]
 
 
 @mutant
 def what_isnt_known_is_nothing() -> list[Patch]:
-    """A node that can't tell what it reaches reaches nothing."""
+    """Treat an unknown probe result as zero reachable targets."""
     found = reachability.found
 
     def none_found(parts: NodeContext, event: ReachFound) -> None:
@@ -50,7 +50,7 @@ def what_isnt_known_is_nothing() -> list[Patch]:
 
 @mutant
 def it_comes_back_at_once() -> list[Patch]:
-    """Nobody minds that it was moved."""
+    """Ignore earlier reachability handovers, so that a hierarchy can move back and forth without delay."""
     better = reachability.better
 
     def forgetful(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:

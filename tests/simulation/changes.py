@@ -1,7 +1,8 @@
-"""Configurations that change while a cluster lives, as `kage config apply` changes them.
+"""Simulated configuration changes in a running cluster, modelled on `kage config apply`.
 
-Each node takes a new one by itself, once what has to be out of service for it is; one that was away, when it
-is back. What agent/config/diff.py refuses is refused: what is in service anywhere keeps its name.
+Each node activates a new version independently, once the affected resources are out of service. A node that
+was away catches up when it returns. As in `agent.config.diff`, a hierarchy cannot be renamed while it is in
+service anywhere.
 """
 
 from __future__ import annotations
@@ -18,35 +19,46 @@ from agent.core.resources.manual_stop import START, STOP
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World
 
-HEEDS = 0.1  # how often, when a node refuses, somebody does what it says: four times within G it is tried
-STOPS_WITHIN = 12  # times G: what has to be out of service; else the node goes on as before
+# The probability that the operator stops a hierarchy that blocks a change, at each of the four attempts per
+# `dead_after`.
+HEEDS = 0.1
+# In units of `dead_after`. If the affected resources take longer to stop, the node keeps its configuration.
+STOPS_WITHIN = 12
 
 
 @dataclass(frozen=True)
 class Version:
-    """One configuration for all nodes."""
+    """One version of the cluster-wide configuration."""
 
     cluster: Cluster
-    changed: tuple[Tag, ...] = ()  # resources that are others than before, by the same tag
+    changed: tuple[Tag, ...] = ()  # The resources that are replaced but keep their tag.
 
 
 class Changes:
-    """In one world."""
+    """A simulated operator who changes the configuration, together with each node's progress in activating
+    it.
+    """
 
     def __init__(self, world: World) -> None:
         self._world, self._grant_ms = world, world.grant_ms
         self._versions = [Version(world.cluster)]
-        self._taken = dict.fromkeys(world.machines, 0)  # the number of each node's version
-        self._asked = dict[NodeId, tuple[Agent, int]]()  # to stop what the next one changes, and when
-        self._alone_until = dict[Tag, int]()  # resources that somebody stopped alone, in the world's time
+        self._taken = dict.fromkeys(world.machines, 0)  # The index of each node's active version.
+        # The agent that was asked to stop the affected resources, and the time of that request.
+        self._asked = dict[NodeId, tuple[Agent, int]]()
+        # The simulation time at which each manually stopped resource is started again.
+        self._alone_until = dict[Tag, int]()
 
     @property
     def begun(self) -> bool:
-        """Was anything changed?"""
+        """Return whether at least one configuration change has been accepted."""
         return len(self._versions) > 1
 
     def begin(self, node: NodeId, dice: int) -> None:
-        """An operator wants a change; for another name he stops the hierarchy first."""
+        """Make one change from `node`, selected by the random number `roll`.
+
+        The operator changes node priorities, adds, removes, replaces or manually stops a resource, or takes a
+        hierarchy out of service and renames it.
+        """
         world = self._world
         spec = world.cluster.hierarchies[dice % len(world.cluster.hierarchies)]
         others, top = spec.resources[:-1], spec.resources[-1]
@@ -70,49 +82,60 @@ class Changes:
                 self._apply(node, spec, replace(spec, resources=(*spec.resources, more)))
 
     def _stop_alone(self, tag: Tag, until: int) -> None:
-        """It was asked for just now; it may be done later, even after it isn't wanted any more."""
+        """Schedule the restart of a resource whose manual stop has just been requested.
+
+        The stop may be executed late, even after `until`, so the check for stopped resources keeps repeating.
+        """
         if not self._alone_until:
             self._world.at(self._world.now, self._start_again)
         self._alone_until[tag] = until
 
     def _start_again(self) -> None:
-        """What was stopped alone for long enough."""
+        """Start the manually stopped resources whose time has come, and reschedule this check."""
         world = self._world
         for spec in world.cluster.hierarchies:
-            over = [
-                each.tag for each in spec.resources if self._alone_until.get(each.tag, FOREVER) <= world.now
+            due = [
+                resource.tag
+                for resource in spec.resources
+                if self._alone_until.get(resource.tag, FOREVER) <= world.now
             ]
-            for tag in over:
-                if any(_is_stopped(each, spec.name, tag) for each in world.machines.values()):
+            for tag in due:
+                if any(_is_stopped(machine, spec.name, tag) for machine in world.machines.values()):
                     for node in spec.nodes:
                         world.command(node, _alone(spec, tag, START))
         world.at(world.now + 2 * self._grant_ms, self._start_again)
 
     def _rename(self, node: NodeId, old: HierarchyId) -> None:
-        """It is asked for by whatever name it has then."""
+        """Try to rename the hierarchy, and later bring it in service under its resulting name."""
         world = self._world
-        spec = next((each for each in world.cluster.hierarchies if each.name == old), None)
+        spec = next((hierarchy for hierarchy in world.cluster.hierarchies if hierarchy.name == old), None)
         if spec is not None:
             new = HierarchyId(f"{old.partition('-')[0]}-{len(self._versions)}")
             name = new if self._apply(node, spec, replace(spec, name=new)) else old
             world.at(world.now + 4 * self._grant_ms, world.command, node, BringInService(hierarchy=name))
 
     def _apply(self, node: NodeId, old: Hierarchy, new: Hierarchy, changed: tuple[Tag, ...] = ()) -> bool:
-        """From this node, if it has a majority and nobody who is heard refuses."""
+        """Publish a configuration in which `new` replaces `old`, and return whether it was accepted.
+
+        The coordinating node must have the newest version and a majority, and no reachable node may reject
+        the change.
+        """
         world, machine, newest = self._world, self._world.machines[node], len(self._versions) - 1
         agent = self._awake(machine)
         if agent is None or self._taken[node] != newest:
             return False
-        parts, hierarchies = agent.node.parts, world.cluster.hierarchies
+        context, hierarchies = agent.node.parts, world.cluster.hierarchies
         after = replace(
-            world.cluster, hierarchies=tuple(new if each is old else each for each in hierarchies)
+            world.cluster, hierarchies=tuple(new if spec is old else spec for spec in hierarchies)
         )
-        heard = [peer for peer in parts.state.peers if parts.standing_of(peer) is PeerStanding.ALIVE]
-        living = [self._awake(world.machines[peer]) for peer in heard]
-        if not parts.has_majority(machine.clock(world.now)):
+        reachable = [peer for peer in context.state.peers if context.standing_of(peer) is PeerStanding.ALIVE]
+        peer_agents = [self._awake(world.machines[peer]) for peer in reachable]
+        if not context.has_majority(machine.clock(world.now)):
             return False
-        if None in living or any(
-            _in_the_way(each.node, after) for each in (agent, *living) if each is not None
+        if None in peer_agents or any(
+            _in_the_way(participant.node, after)
+            for participant in (agent, *peer_agents)
+            if participant is not None
         ):
             return False
         self._versions.append(Version(after, changed))
@@ -123,39 +146,45 @@ class Changes:
         return True
 
     def _follow(self, name: NodeId) -> None:
-        """Take the next version as soon as that can be."""
+        """Activate the node's next configuration version if that is possible now, and reschedule this
+        attempt.
+        """
         world, machine = self._world, self._world.machines[name]
         world.at(world.now + max(1, self._grant_ms // 4), self._follow, name)
         agent, number = self._awake(machine), self._taken[name] + 1
         if agent is None or number == len(self._versions):
             return
         version = self._versions[number]
-        going = (*sorted(_tags(machine.cluster) - _tags(version.cluster)), *version.changed)
-        if in_the_way := _in_the_way(agent.node, version.cluster):
+        affected = (*sorted(_tags(machine.cluster) - _tags(version.cluster)), *version.changed)
+        if blocking := _in_the_way(agent.node, version.cluster):
             if world.random.random() < HEEDS:
-                world.command(name, TakeOutOfService(hierarchy=in_the_way[0]))
+                world.command(name, TakeOutOfService(hierarchy=blocking[0]))
             return
-        if self._is_elsewhere(machine, agent, going):
+        if self._is_elsewhere(machine, agent, affected):
             return
-        if any(map(agent.node.parts.resource_is_active, going)):
-            self._stop(machine, agent, going)
+        if any(map(agent.node.parts.resource_is_active, affected)):
+            self._stop(machine, agent, affected)
             return
         self._taken[name], machine.cluster = number, version.cluster
         event = ConfigLoaded(machine.clock(world.now), version.cluster, version.changed)
         world.step(machine, agent, event)
 
     def _is_elsewhere(self, machine: Machine, agent: Agent, going: tuple[Tag, ...]) -> bool:
-        """Does another node run some of it by the configuration before this one?"""
+        """Return whether the affected resources run not on this host but on another that lacks the new
+        version.
+        """
         if any(map(agent.node.parts.resource_is_active, going)):
             return False
         return any(
-            each.runs(frozenset(going)) and self._taken[each.name] <= self._taken[machine.name]
-            for each in self._world.machines.values()
-            if each is not machine
+            other.runs(frozenset(going)) and self._taken[other.name] <= self._taken[machine.name]
+            for other in self._world.machines.values()
+            if other is not machine
         )
 
     def _stop(self, machine: Machine, agent: Agent, going: tuple[Tag, ...]) -> None:
-        """Take out just these; what doesn't go in time comes back, and is tried again later."""
+        """Ask the core to stop only the affected resources. After a timeout, cancel the request and retry
+        later.
+        """
         world, at = self._world, machine.clock(self._world.now)
         asked, since = self._asked.get(machine.name, (None, 0))
         if asked is not agent or world.now - since > 2 * STOPS_WITHIN * self._grant_ms:
@@ -174,40 +203,45 @@ def _alone(spec: Hierarchy, tag: Tag, verb: str) -> AskKit:
 
 
 def _is_stopped(machine: Machine, name: HierarchyId, tag: Tag) -> bool:
-    """As its disk has it, or its agent."""
-    lives = machine.agent.node.state.hierarchies if machine.agent is not None else {}
-    life = lives[name].resources.get(tag) if name in lives else None
-    return tag in machine.disk.stopped or (life is not None and life.stopped)
+    """Return whether the host's disk or its agent records the resource as manually stopped."""
+    hierarchies = machine.agent.node.state.hierarchies if machine.agent is not None else {}
+    record = hierarchies[name].resources.get(tag) if name in hierarchies else None
+    return tag in machine.disk.stopped or (record is not None and record.stopped)
 
 
 def _tags(cluster: Cluster) -> set[Tag]:
-    return {each.tag for spec in cluster.hierarchies for each in spec.resources}
+    return {resource.tag for spec in cluster.hierarchies for resource in spec.resources}
 
 
 def _in_the_way(node: Node, after: Cluster) -> list[HierarchyId]:
-    """What is in service, as far as this node knows, and would lose its name."""
-    names, parts = {spec.name for spec in after.hierarchies}, node.parts
+    """Return the hierarchies that `after` would drop although, as far as this node knows, they are in
+    service.
+    """
+    names, context = {spec.name for spec in after.hierarchies}, node.parts
     return [
         spec.name
         for spec in node.state.cluster.hierarchies
         if spec.name not in names
         and (
             _is_owned(node, spec.name)
-            or not parts.machines[spec.name].is_down
-            or any(_runs(node, peer, spec.name) for peer in parts.state.peers)
+            or not context.machines[spec.name].is_down
+            or any(_runs(node, peer, spec.name) for peer in context.state.peers)
         )
     ]
 
 
 def _is_owned(node: Node, name: HierarchyId) -> bool:
-    """An owner that isn't heard may run it; one that is, and doesn't know it, has it under another name."""
+    """Return whether the hierarchy has an owner that may be running it under this name.
+
+    An unreachable owner may be. A reachable owner that does not report the hierarchy has already renamed it.
+    """
     owner = node.parts.authority.register(name).owner
     peer = node.state.peers.get(owner) if owner is not None else None
     if peer is None or peer.standing is not PeerStanding.ALIVE or peer.report is None:
         return owner is not None
-    return any(each.register.hierarchy == name for each in peer.report.hierarchies)
+    return any(report.register.hierarchy == name for report in peer.report.hierarchies)
 
 
 def _runs(node: Node, peer: NodeId, name: HierarchyId) -> bool:
     report = node.parts.reported(peer, name)
-    return report is not None and any(each.state in RUNS for each in report.resources)
+    return report is not None and any(resource.state in RUNS for resource in report.resources)

@@ -1,8 +1,8 @@
-"""`python -m tests.simulation.compiled …` is `python -m tests.simulation …`, core and world translated to C.
+"""A faster `python -m tests.simulation`, with the core and the simulator compiled to C by mypyc.
 
-mypyc keeps Python's meaning and takes a fraction of the time. What it translates is a copy under build/:
-everything else runs the core as it is written. The first seeds are lived both ways, and must come to the
-same.
+`python -m tests.simulation.compiled` takes the same arguments. It compiles a copy under `build/`, so all
+other tests still run the interpreted core. The first seeds run both interpreted and compiled, and their
+results must be identical.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PARTS = (
     "tests/simulation",
 )
 TRANSLATED = ("agent/core", "tests/simulated")
-LIMIT_S = 3_600.0  # of each step: in CI it runs beside all tests, at the lowest priority
+LIMIT_S = 3_600.0  # For each subprocess. In CI, it runs at the lowest priority alongside all tests.
 COMPARED = ("--seeds", "10", "--scale", "100", "--jobs", "1")
 SETUP = """
 from pathlib import Path
@@ -37,36 +37,39 @@ from mypyc.build import mypycify
 from setuptools import setup
 core = sorted(map(str, Path("agent/core").rglob("*.py")))
 world = [str(path) for path in Path("tests/simulated").glob("*.py") if path.stem != "violation"]
-world += ["tests/simulation/dice.py"]  # a class that inherits from a translated one is translated, too
+world += ["tests/simulation/dice.py"]  # A subclass of a compiled class must be compiled too.
 world += ["tests/simulation/quick.py"]
 extensions = mypycify(
     [*core, *sorted(world), "--ignore-missing-imports"],
-    opt_level="1",  # as quick when it runs as with more, and made in half of the time
+    opt_level="1",  # Runs as fast as higher levels and builds in half the time.
     debug_level="0",
-    multi_file=True,  # which gcc takes two thirds of the time for
+    multi_file=True,  # Reduces the time of gcc by a third.
 )
-for each in extensions:
-    each.extra_compile_args += ["-fvisibility=hidden", "-fno-plt"]  # calls go straight to their function
+for extension in extensions:
+    extension.extra_compile_args += ["-fvisibility=hidden", "-fno-plt"]  # Avoids indirect calls.
 setup(name="core", packages=[], ext_modules=extensions)
 """
 
 
 def main() -> None:
-    """Become the simulation."""
+    """Build and verify the compiled copy, then replace this process with the simulation.
+
+    Without gcc, run the interpreted simulation instead.
+    """
     if shutil.which("gcc") is None:
-        print("there is no gcc: it runs as it is written, which takes many times as long")
+        print("Cannot find gcc. Running the interpreted simulation, which is many times slower.")
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])
-    place = INTO / _digest()
-    if not (place / "made").exists():
-        _make(place)
+    directory = INTO / _digest()
+    if not (directory / "made").exists():
+        _make(directory)
     for worlds in ("all", "voters"):
-        if (written := _lived(ROOT, worlds)) != (compiled := _lived(place, worlds)):
-            sys.exit(f"what was translated lives other lives than what is written:\n{written}\n\n{compiled}")
-    os.execve(sys.executable, _command(*sys.argv[1:]), _environment(place))
+        if (interpreted := _lived(ROOT, worlds)) != (compiled := _lived(directory, worlds)):
+            sys.exit(f"The interpreted and compiled simulations differ:\n{interpreted}\n\n{compiled}")
+    os.execve(sys.executable, _command(*sys.argv[1:]), _environment(directory))
 
 
 def _digest() -> str:
-    """Of everything that is copied, and of what translates it."""
+    """Return a hash of all copied sources and of the Python version, which names the build directory."""
     paths = sorted(path for part in PARTS for path in _sources(ROOT / part))
     contents = b"".join(path.read_bytes() for path in paths)
     return hashlib.sha256(contents + sys.version.encode()).hexdigest()[:16]
@@ -77,7 +80,7 @@ def _sources(part: Path) -> list[Path]:
 
 
 def _make(place: Path) -> None:
-    """Copy and translate; `made` says that it came to its end."""
+    """Copy, rewrite and compile the sources. The file `made` marks a completed build."""
     shutil.rmtree(INTO, ignore_errors=True)
     for part in PARTS:
         for source in _sources(ROOT / part):
@@ -87,17 +90,19 @@ def _make(place: Path) -> None:
             if source.suffix == ".py" and part in TRANSLATED:
                 copy.write_text(rewritten(written_out(source.read_text())))
     (place / "setup.py").write_text(SETUP)
-    print("translating core and world to C: a minute", flush=True)
+    print("Compiling the core and the simulator to C. This takes about a minute.", flush=True)
     command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-    made = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False, timeout=LIMIT_S)
-    if made.returncode:
-        sys.exit(f"mypyc or gcc failed:\n{(made.stdout + made.stderr)[-4_000:]}")
+    result = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False, timeout=LIMIT_S)
+    if result.returncode:
+        sys.exit(f"mypyc or gcc failed:\n{(result.stdout + result.stderr)[-4_000:]}")
     (place / "made").touch()
 
 
 def _lived(place: Path, worlds: str) -> list[str]:
-    """What the first seeds came to with the code of that place; without the time that it took."""
-    lived = subprocess.run(
+    """Run the first seeds with the code in `directory`, and return the output without the line on CPU
+    time.
+    """
+    result = subprocess.run(
         _command(*COMPARED, "--worlds", worlds),
         env=_environment(place),
         capture_output=True,
@@ -105,11 +110,12 @@ def _lived(place: Path, worlds: str) -> list[str]:
         check=False,
         timeout=LIMIT_S,
     )
-    return [line for line in (lived.stdout + lived.stderr).splitlines() if "s of CPU" not in line]
+    return [line for line in (result.stdout + result.stderr).splitlines() if "s of CPU" not in line]
 
 
 def _command(*arguments: str) -> list[str]:
-    return [sys.executable, "-P", "-m", "tests.simulation", *arguments]  # -P: not this folder's core
+    # -P keeps the current directory's sources off `sys.path`.
+    return [sys.executable, "-P", "-m", "tests.simulation", *arguments]
 
 
 def _environment(place: Path) -> dict[str, str]:

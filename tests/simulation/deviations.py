@@ -1,10 +1,12 @@
-"""What may happen next in a small world: the usual, or a deviation.
+"""The transitions of the exhaustive search: the default next event, and every deviation from it.
 
-Something in flight arrives before its turn, is lost, or is left in flight while time passes (so it is
-late); a client of the arbiter gives up on a request that is applied later; an agent is killed and starts
-again, what it was writing is lost; a machine loses its power and boots, or was off and boots; an agent
-stands still while time passes; a link is cut one way, or mended; the arbiter is out of reach for one node,
-or again in it.
+The deviations are:
+- An item in flight arrives out of order, is lost, or is delayed while time advances.
+- A request to the arbiter times out on the client but is applied later.
+- An agent is killed and restarts, losing its pending disk writes.
+- A host loses power and boots, or a host that was off boots.
+- An agent is frozen while time advances.
+- A link between the nodes (in one or both directions) or to the arbiter is cut or restored.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ Move = tuple[str, Callable[[Small], None]]
 
 
 def usual(world: Small) -> Move:
-    """What happens of itself."""
+    """Return the default transition: the oldest item in flight arrives, or time advances if there is none."""
     if not world.flying:
         return "time passes", lambda after: after.pass_time()
     _, kind, to, _, _ = world.flying[0]
@@ -26,43 +28,46 @@ def usual(world: Small) -> Move:
 
 
 def deviations(world: Small) -> Iterator[Move]:
-    """Everything else."""
+    """Yield every transition other than the default, each with a description for the trace."""
     yield from _in_flight(world)
     for machine in MACHINES:
         if machine in world.states:
-            yield f"time passes while {machine} stands still", partial(Small.pass_time, still=machine)
-            again = partial(Small.start, me=machine, same_boot=True)
-            yield f"{machine}'s agent is killed and starts again", again
+            yield (
+                f"time passes while the agent on {machine} is frozen",
+                partial(Small.pass_time, still=machine),
+            )
+            restart = partial(Small.start, me=machine, same_boot=True)
+            yield f"{machine}'s agent is killed and starts again", restart
             yield f"{machine} loses its power and boots", partial(Small.power_cut, me=machine)
         elif world.lives[machine] > 1:
             yield f"{machine}, which was off, boots", partial(Small.power_cut, me=machine)
-    for what, links in _links(world):
+    for description, links in _links(world):
         if len({world.cut[link] for link in links}) == 1:
-            told = "mended" if world.cut[links[0]] else "cut"
-            yield f"{what} is {told}", _toggling(links)
+            change = "restored" if world.cut[links[0]] else "cut"
+            yield f"{description} is {change}", _toggling(links)
 
 
 def _in_flight(world: Small) -> Iterator[Move]:
-    for which, (_, kind, to, _, _) in enumerate(world.flying):
-        if which > 0:
-            yield f"{kind} arrives before its turn ({to})", partial(Small.arrive, which=which)
-        if kind not in {"record", "late request"} and not (kind == "answer" and world.is_silence(which)):
-            yield f"{kind} is lost ({to})", partial(Small.lose, which=which)
+    for index, (_, kind, to, _, _) in enumerate(world.flying):
+        if index > 0:
+            yield f"{kind} arrives out of order ({to})", partial(Small.arrive, which=index)
+        if kind not in {"record", "late request"} and not (kind == "answer" and world.is_silence(index)):
+            yield f"{kind} is lost ({to})", partial(Small.lose, which=index)
         if kind == "request":
-            yield f"{to} gives up on the arbiter", partial(Small.give_up_on, which=which)
+            yield f"the arbiter request of {to} times out", partial(Small.give_up_on, which=index)
     if world.flying:
-        yield "time passes meanwhile", Small.pass_time
+        yield "time passes while items are in flight", Small.pass_time
 
 
 def _links(world: Small) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """What is cut together."""
+    """Yield the groups of links that are cut or restored together, each with a description."""
     on = list(world.states)
     for machine in on:
-        yield f"what {machine} says", (machine,)
-        yield f"{machine}'s way to the arbiter", (f"{machine}!",)
-    yield "the network between them", tuple(on)
+        yield f"the link from {machine} to its peer", (machine,)
+        yield f"the link between {machine} and the arbiter", (f"{machine}!",)
+    yield "the network between the nodes", tuple(on)
     for machine in on:
-        yield f"everything of {machine}", (*on, f"{machine}!")
+        yield f"all connectivity of {machine}", (*on, f"{machine}!")
 
 
 def _toggling(links: tuple[str, ...]) -> Callable[[Small], None]:

@@ -1,8 +1,9 @@
-"""Schedules made by hand, each for a rule of the protocol that drawn faults hardly ever need.
+"""Directed scenarios: fixed fault sequences for protocol rules that random faults rarely exercise.
 
-One voter's grant makes an owner: that of `VOTER`, a witness, or of an arbiter in its place. `OWNER` owns it
-and is cut off, `CANDIDATE` takes over as soon as the voter lets it. They are lived and looked at as any other
-world is. A schedule ends when the candidate owns it, or begins to start it.
+In these clusters, one grant gives a node a majority. It comes from the witness `VOTER`, or from an arbiter in
+its place. In the typical scenario, `OWNER` is cut off, and `CANDIDATE` takes over as soon as the voter allows
+it. The scenario ends when the candidate owns the hierarchy or starts to restore it. The usual invariant
+checkers run throughout.
 """
 
 from __future__ import annotations
@@ -28,11 +29,12 @@ OWNER, CANDIDATE, VOTER = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SERVICE = HierarchyId("h0")
 INTERVAL_MS = 2_500
 GRANT_MS = 8 * INTERVAL_MS
-MARGIN_MS = GRANT_MS // 1_000  # the smallest that seeds draw: it hides no drift
+# The smallest margin that seeds generate, so that it does not mask clock drift.
+MARGIN_MS = GRANT_MS // 1_000
 WAY_MS = 1
-SOON_MS = 4 * WAY_MS  # what was on its way has arrived
+SOON_MS = 4 * WAY_MS  # Long enough for the datagrams in flight to arrive.
 
-CLUSTER = Cluster(  # nothing but the quorum is in a takeover's way
+CLUSTER = Cluster(  # Only the quorum can delay a takeover.
     name="directed",
     nodes=(OWNER, CANDIDATE, VOTER),
     witnesses=(VOTER,),
@@ -50,27 +52,31 @@ CLUSTER = Cluster(  # nothing but the quorum is in a takeover's way
     startup_grace_ms=4 * GRANT_MS,
 )
 ARBITRATED = replace(CLUSTER, nodes=(OWNER, CANDIDATE), witnesses=(), arbiter=True, alone_ms=0)
-ALONE_MS = 40 * GRANT_MS  # long enough for clocks that run apart
+ALONE_MS = 40 * GRANT_MS  # Long enough for clock drift to matter.
 PATIENT = replace(ARBITRATED, alone_ms=ALONE_MS)
 HASTY = Heartbeat(interval_ms=INTERVAL_MS, dead_after_ms=GRANT_MS // 2)
 
 
 class Heard(NamedTuple):
-    """What came to the voter."""
+    """One event that the voter received, with the state of its grant to the owner at that time."""
 
-    at: int  # in the world's time
-    life: int  # of the voter
+    at: int  # In simulation time.
+    life: int  # The voter's incarnation.
     event: Event
-    granted_until: int  # by then the owner will have ceased to count the voter's grant
+    granted_until: int  # The time at which the owner stops relying on the voter's grant.
 
     @property
     def granted(self) -> bool:
-        """Did it count it still?"""
+        """Return whether the owner still relied on the voter's grant when the event arrived."""
         return self.at < self.granted_until
 
 
 class Scene(World):
-    """All is well, and `OWNER` owns it; `drift` of ten thousand; the `hasty` count half as long as others."""
+    """A healthy cluster with the hierarchy in service on `OWNER`, as the start of a directed scenario.
+
+    `drift` is each node's clock drift in parts per 10,000. The nodes in `short_timeout_nodes` are configured
+    with half the `dead_after` of the others.
+    """
 
     def __init__(
         self,
@@ -85,34 +91,42 @@ class Scene(World):
         super().__init__(cluster, setting)
         self.start()
         assert self.run_until(lambda: well(self, SERVICE), HEALED_WITHIN * GRANT_MS)
-        self.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))  # whoever was up first
+        # Another node may have won at startup.
+        self.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))
         self.run(10 * GRANT_MS)
         assert self.in_service(SERVICE) == self.holders(SERVICE) == [OWNER]
 
     def step(self, machine: Machine, agent: Agent, event: Event) -> None:
-        """Write down what comes to the voter."""
+        """Run one step, and record the event if the voter receives it."""
         if machine.name == VOTER:
-            heard = Heard(self.now, agent.incarnation, event, self._granted_until())
-            self.voter_heard.append(heard)
+            received = Heard(self.now, agent.incarnation, event, self._granted_until())
+            self.voter_heard.append(received)
         super().step(machine, agent, event)
 
     def wait_for(self, owner: NodeId, within_ms: int) -> None:
-        """To the very millisecond in which this node counts itself the owner."""
-        ends = self.now + within_ms
+        """Advance to the exact millisecond at which `owner` gains authority. Raise `ViolationError` on
+        timeout.
+        """
+        deadline = self.now + within_ms
         while owner not in self.holders(SERVICE):
-            if self.now >= ends:
+            if self.now >= deadline:
                 raise Violation(f"{owner} doesn't own it after {within_ms} ms")
             self.run(1)
 
     def wait_for_record(self, *, long: bool) -> None:
-        """To the very millisecond in which the arbiter's record says that it is held for long, or isn't."""
-        ends = self.now + 4 * GRANT_MS
+        """Advance to the exact millisecond at which the `long` (extended lease) flag at the arbiter has this
+        value.
+        """
+        deadline = self.now + 4 * GRANT_MS
         while (record := self.arbiter.held.get(SERVICE, (None, None))[0]) is None or record.long != long:
-            assert self.now < ends, record
+            assert self.now < deadline, record
             self.run(1)
 
     def renewal(self) -> str | None:
-        """The version that the owner writes next; the arbiter's answer finds its agent stopped."""
+        """Wait for the owner's next write to the arbiter, and return its version.
+
+        The owner's agent is frozen right after the write, so that it processes the response late.
+        """
         before = self.arbiter.held[SERVICE]
         while self.arbiter.held[SERVICE] == before:
             self.run(1)
@@ -121,28 +135,34 @@ class Scene(World):
         return self.arbiter.held[SERVICE][1]
 
     def version_known_to(self, node: NodeId) -> str | None:
-        """Of the arbiter's record."""
+        """Return the version of the arbiter's record that the node saw last."""
         agent = self.machines[node].agent
         assert agent is not None, node
         return agent.node.state.quorum.seats[SERVICE].arbiter.version
 
     def _granted_until(self) -> int:
-        """Until when the owner counts the voter's grant, in the world's time; 0: it counts none."""
+        """Return the simulation time until which the owner relies on the voter's grant, or 0 if it has
+        none.
+        """
         machine = self.machines[OWNER]
-        seat = machine.agent.node.state.quorum.seats.get(SERVICE) if machine.agent is not None else None
-        claim = seat.claim if seat is not None else None
+        election = machine.agent.node.state.quorum.seats.get(SERVICE) if machine.agent is not None else None
+        claim = election.claim if election is not None else None
         if claim is None or VOTER not in claim.lease.until:
             return 0
         return machine.when(claim.lease.until[VOTER])
 
 
 def a_voter_restarts(*hasty: NodeId) -> Scene:
-    """It knows whom it voted for, not until when it is bound, and is asked while the owner counts on it."""
+    """Restart the voter, and let the candidate request its vote while the owner still relies on its grant.
+
+    After the restart, the voter knows its vote but not when its promise expires.
+    """
     scene = Scene({}, *hasty)
     scene.network.part(OWNER, CANDIDATE)
-    scene.run(GRANT_MS)  # in a moment the candidate is free; the voter grants the owner as ever
+    # The candidate's own promise is about to expire, but the voter still grants the owner.
+    scene.run(GRANT_MS)
     scene.network.part(OWNER, VOTER)
-    scene.run(SOON_MS)  # no heartbeat of the owner's is left that would bind the new life
+    scene.run(SOON_MS)  # No heartbeat of the owner remains in flight to bind the restarted voter.
     scene.crash(VOTER)
     scene.start(VOTER)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
@@ -150,11 +170,14 @@ def a_voter_restarts(*hasty: NodeId) -> Scene:
 
 
 def clocks_run_apart() -> Scene:
-    """The owner's is slow, its peers' are fast; what they hear last is answered, so no delay hides it."""
+    """Cut off an owner whose clock is slow while its peers' clocks are fast.
+
+    The owner still receives the replies to its last heartbeats, so its lease lasts as long as possible.
+    """
     scene = Scene({OWNER: -MOST_DRIFT, CANDIDATE: MOST_DRIFT, VOTER: MOST_DRIFT})
     scene.network.silence(OWNER, CANDIDATE)
     scene.network.silence(OWNER, VOTER)
-    scene.run(INTERVAL_MS + SOON_MS)  # the answers
+    scene.run(INTERVAL_MS + SOON_MS)  # Let the replies arrive.
     scene.network.part(OWNER, CANDIDATE)
     scene.network.part(OWNER, VOTER)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
@@ -162,22 +185,24 @@ def clocks_run_apart() -> Scene:
 
 
 def a_new_life_is_heard_once() -> Scene:
-    """The first heartbeat of an owner's new life echoes nothing, and yet is answered with a grant."""
+    """Let only one heartbeat of a restarted owner reach the voter. It echoes nothing but still earns a
+    grant.
+    """
     scene = Scene()
     scene.network.part(OWNER, CANDIDATE)
     scene.crash(OWNER)
-    scene.run(GRANT_MS // 2)  # its services go on, and the promises to its former life run out
+    scene.run(GRANT_MS // 2)  # The resources keep running while the promises to the previous run age.
     scene.start(OWNER)
     scene.run(SOON_MS)
-    scene.network.silence(OWNER, VOTER)  # no second one gets there
-    scene.wait_for(OWNER, INTERVAL_MS + SOON_MS)  # the answer
+    scene.network.silence(OWNER, VOTER)  # No second heartbeat arrives.
+    scene.wait_for(OWNER, INTERVAL_MS + SOON_MS)  # Let the reply arrive.
     scene.network.part(OWNER, VOTER)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
 def the_owner_counts_longer() -> Scene:
-    """Its peers are of a version, or have a file, in which all times are half as long."""
+    """Cut off an owner whose `dead_after` is twice that of its peers."""
     scene = Scene({}, CANDIDATE, VOTER)
     scene.network.part(OWNER, CANDIDATE)
     scene.network.part(OWNER, VOTER)
@@ -186,12 +211,16 @@ def the_owner_counts_longer() -> Scene:
 
 
 def a_hasty_voter_restarts() -> Scene:
-    """It knows by its disk alone for how long the owner counts."""
+    """Restart a voter with a shorter `dead_after`, which then knows the owner's timeouts only from its
+    disk.
+    """
     return a_voter_restarts(CANDIDATE, VOTER)
 
 
 def the_owner_came_to_count_longer() -> Scene:
-    """While the candidate was off, which then hears of it from nobody but the arbiter."""
+    """Raise the owner's `dead_after` while the candidate is off, so that only the arbiter's record reveals
+    it.
+    """
     scene = Scene({}, OWNER, CANDIDATE, cluster=ARBITRATED)
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(INTERVAL_MS)
@@ -211,20 +240,24 @@ def the_owner_came_to_count_longer() -> Scene:
 
 
 def an_answer_is_late() -> Scene:
-    """The owner hears that its last renewal was taken when the candidate has long read it."""
+    """Delay the response to the owner's last renewal at the arbiter until after the candidate has read that
+    record.
+    """
     scene = Scene(cluster=ARBITRATED)
     scene.network.part(OWNER, CANDIDATE)
     scene.run(2 * GRANT_MS)
-    ends = scene.now + 100 * GRANT_MS
+    deadline = scene.now + 100 * GRANT_MS
     while scene.renewal() != scene.version_known_to(CANDIDATE):
-        assert scene.now < ends
+        assert scene.now < deadline
     scene.arbiter.unreachable.add(OWNER)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
 def alone(drift: dict[NodeId, int] | None = None) -> Scene:
-    """The owner hears no other node, and has the arbiter's vote for long."""
+    """Return a scenario in which the owner is cut off from its peer and holds an extended lease at the
+    arbiter.
+    """
     scene = Scene(drift, cluster=PATIENT)
     scene.network.part(OWNER, CANDIDATE)
     scene.wait_for_record(long=True)
@@ -233,7 +266,9 @@ def alone(drift: dict[NodeId, int] | None = None) -> Scene:
 
 
 def a_peer_is_back_for_a_moment() -> Scene:
-    """Just long enough for the arbiter's record to be short again."""
+    """Reconnect the peer just long enough for the owner to shorten its extended lease, then isolate the
+    owner.
+    """
     scene = alone()
     scene.network.heal()
     scene.wait_for_record(long=False)
@@ -244,28 +279,32 @@ def a_peer_is_back_for_a_moment() -> Scene:
 
 
 def a_lone_owners_next_life_hangs() -> Scene:
-    """It has asked the arbiter as any new life does, for one grant."""
+    """Restart an owner that has an extended lease, and freeze the new agent once it has requested a normal
+    lease.
+    """
     scene = alone()
     scene.crash(OWNER)
     scene.start(OWNER)
     scene.wait_for_record(long=False)
     scene.pause(OWNER, ALONE_MS)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
-    scene.run(SOON_MS)  # it starts everything
+    scene.run(SOON_MS)  # Let the candidate start its resources.
     return scene
 
 
 def clocks_run_apart_for_long() -> Scene:
-    """The owner's is slow, and that of whoever waits for the arbiter's vote is fast."""
+    """Let an extended lease expire while the owner's clock is slow and the candidate's clock is fast."""
     scene = alone({OWNER: -MOST_DRIFT, CANDIDATE: MOST_DRIFT})
     scene.arbiter.unreachable.add(OWNER)
-    scene.run(ALONE_MS * 8 // 10)  # the last renewal was a tenth of it before, at most
+    scene.run(ALONE_MS * 8 // 10)  # The last renewal was at most a tenth of the lease ago.
     scene.wait_for(CANDIDATE, ALONE_MS)
     return scene
 
 
 def an_older_candidate_comes() -> Scene:
-    """Its node was put back to the first release while it was off, and nobody has heard it since."""
+    """Downgrade the candidate to the first release, unknown to the owner, while the owner has an extended
+    lease.
+    """
     scene = alone()
     scene.power_off(CANDIDATE)
     scene.machines[CANDIDATE].speaks = FIRST
@@ -277,7 +316,9 @@ def an_older_candidate_comes() -> Scene:
 
 
 def an_older_peer_is_left() -> Scene:
-    """The owner was upgraded, was alone for a while, and is gone for good."""
+    """Let an owner run alone and then fail permanently, so that a peer of the first release must take
+    over.
+    """
     scene = Scene(cluster=PATIENT)
     scene.crash(CANDIDATE)
     scene.machines[CANDIDATE].speaks = FIRST
@@ -292,7 +333,9 @@ def an_older_peer_is_left() -> Scene:
 
 
 def an_owner_restarts_cut_off(after_ms: int = 0) -> Scene:
-    """Its new agent was granted nothing, and still has to end what runs before anybody else starts it."""
+    """Restart a partitioned owner. Its new agent gets no grants, but must stop the resources before the
+    takeover.
+    """
     scene = Scene()
     scene.network.part(OWNER, CANDIDATE)
     scene.network.part(OWNER, VOTER)
@@ -305,26 +348,28 @@ def an_owner_restarts_cut_off(after_ms: int = 0) -> Scene:
 
 
 def an_owner_restarts_late() -> Scene:
-    """The grants to its former life are about to end."""
+    """Restart a partitioned owner shortly before the grants to its previous run expire."""
     return an_owner_restarts_cut_off(after_ms=GRANT_MS * 8 // 10)
 
 
 def maintenance_ends_for_others() -> Scene:
-    """The owner is cut off, and its hierarchy in maintenance for all that it knows."""
+    """End maintenance on the majority side while the partitioned owner still considers it active."""
     scene = Scene()
-    word = Maintenance(hierarchy=SERVICE, until_ms=scene.now + 100 * GRANT_MS)
-    scene.command(OWNER, Maintain(word=word))
+    record = Maintenance(hierarchy=SERVICE, until_ms=scene.now + 100 * GRANT_MS)
+    scene.command(OWNER, Maintain(word=record))
     scene.run(INTERVAL_MS)
     scene.network.part(OWNER, CANDIDATE)
     scene.network.part(OWNER, VOTER)
-    scene.command(CANDIDATE, Maintain(word=replace(word, until_ms=0)))
+    scene.command(CANDIDATE, Maintain(word=replace(record, until_ms=0)))
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
     scene.run(SOON_MS)
     return scene
 
 
 def two_ask_for_the_same_term() -> Scene:
-    """They don't hear each other; the second one asks before the voter knows that the first one has won."""
+    """Let two partitioned nodes campaign in the same term, the second before the voter knows that the first
+    won.
+    """
     scene = Scene()
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(2 * GRANT_MS)
@@ -338,18 +383,18 @@ def two_ask_for_the_same_term() -> Scene:
 
 
 def the_owner_is_asked_for_its_vote() -> Scene:
-    """By a candidate whose question, for a later term, was on its way for long."""
+    """Send the owner a delayed vote request for a later term."""
     scene = Scene()
     register, machine = scene.node(OWNER).parts.authority.register(SERVICE), scene.machines[CANDIDATE]
     assert machine.agent is not None
-    question = VoteRequest(hierarchy=SERVICE, term=register.term + 1, register=register)
-    scene.network.send(machine, machine.agent, OWNER, question)
+    request = VoteRequest(hierarchy=SERVICE, term=register.term + 1, register=register)
+    scene.network.send(machine, machine.agent, OWNER, request)
     scene.run(4 * GRANT_MS)
     return scene
 
 
 Schedule = Callable[[], Scene]
-SCHEDULES: dict[str, Schedule] = {  # by the breakage in `mutants` that each is made for
+SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenario detects.
     "a_restarted_voter_is_free": a_voter_restarts,
     "a_voter_votes_twice_in_a_term": two_ask_for_the_same_term,
     "an_owner_votes_while_it_owns": the_owner_is_asked_for_its_vote,
@@ -371,9 +416,9 @@ SCHEDULES: dict[str, Schedule] = {  # by the breakage in `mutants` that each is 
 
 
 def fails(schedule: Schedule) -> Violation | None:
-    """What a checker says of it, if one does."""
+    """Run a directed scenario, and return the invariant violation that it raises, or None."""
     try:
         schedule()
-    except Violation as broken:
-        return broken
+    except Violation as violation:
+        return violation
     return None

@@ -1,4 +1,4 @@
-"""Schedules made by hand in which only a guardian or a watchdog keeps two apart: see `directed`."""
+"""Directed scenarios in which only the guardian or the watchdog prevents a split brain. See `directed`."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ TWO = replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, OTHER))
 
 
 def a_winner_is_slow_to_begin() -> Scene:
-    """It has a watchdog alone, and is cut off. Its disk takes most of its grant; then its agent hangs."""
+    """Cut off a new owner that has only a watchdog, let its disk write use up most of the lease, then freeze
+    it.
+    """
     scene = Scene(guarded=False)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     authority, machine = scene.node(CANDIDATE).parts.authority, scene.machines[CANDIDATE]
     while authority.register(SERVICE).owner != CANDIDATE:
-        assert scene.now < 100 * GRANT_MS, "it is never handed over"
+        assert scene.now < 100 * GRANT_MS, "the hierarchy was never handed over"
         has_voted = scene.node(VOTER).state.quorum.seats[SERVICE].voter.vote.candidate == CANDIDATE
         machine.persist_ms = GRANT_MS * 3 // 4 if has_voted else 1
         scene.run(1)
@@ -49,7 +51,12 @@ def a_winner_is_slow_to_begin() -> Scene:
 
 
 def one_of_two_is_never_granted_again(*, noted: bool) -> Scene:
-    """Both were left running, and the other nodes have lost one from their files."""
+    """Restart the owner of two unattended hierarchies after its peers have dropped one from their
+    configuration.
+
+    That hierarchy never gets a lease again. `consent_saved` is whether the stopping agent saved the list of
+    unattended hierarchies for its successor.
+    """
     scene = Scene(cluster=TWO)
     scene.stop(OWNER)
     scene.run(GRANT_MS)
@@ -64,7 +71,10 @@ def one_of_two_is_never_granted_again(*, noted: bool) -> Scene:
 
 
 def an_agent_hangs_beside_what_isnt_granted() -> Scene:
-    """The one before it noted nothing at its goodbye, as an older version does."""
+    """Freeze an owner that has a lease for only one of two unattended hierarchies.
+
+    As in an older release, the previous agent did not save the list of unattended hierarchies.
+    """
     scene = one_of_two_is_never_granted_again(noted=False)
     if scene.in_service(SERVICE) != [OWNER]:
         raise Violation("a healthy owner was reset")
@@ -75,7 +85,9 @@ def an_agent_hangs_beside_what_isnt_granted() -> Scene:
 
 
 def a_new_guardian_begins_beside_what_isnt_granted() -> Scene:
-    """Agent and guardian were killed. The next agent gets grants for one of two hierarchies, and hangs."""
+    """Kill the agent and its guardian, then freeze the next agent once it has a lease for one of two
+    hierarchies.
+    """
     scene = Scene(cluster=TWO)
     scene.crash(OWNER)
     scene.machines[OWNER].bites_at = None
@@ -91,7 +103,7 @@ def a_new_guardian_begins_beside_what_isnt_granted() -> Scene:
 
 
 def an_owner_is_restarted_unheard() -> Scene:
-    """Its disk says that it left the service running; nobody else knows."""
+    """Stop and restart a partitioned owner, so that only its own disk marks the hierarchy as unattended."""
     scene = Scene()
     for peer in (CANDIDATE, VOTER):
         scene.network.part(OWNER, peer)
@@ -105,7 +117,7 @@ def an_owner_is_restarted_unheard() -> Scene:
 
 
 def what_no_check_finds_cant_be_removed() -> Scene:
-    """The owner is cut off, and its agent starts again beside a service that hangs."""
+    """Restart a partitioned owner whose resource fails its check and hangs when it is removed."""
     scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
     for peer in (CANDIDATE, VOTER):
         scene.network.part(OWNER, peer)

@@ -1,6 +1,4 @@
-"""Schedules made by hand for the rules of `agent.core.policy.reachability`: a service has to stay where it
-is, and does.
-"""
+"""Directed scenarios for `agent.core.policy.reachability`, in which a premature handover must not happen."""
 
 from __future__ import annotations
 
@@ -12,12 +10,12 @@ from tests.simulation import options as options_of
 from tests.simulation.backs import TARGETS, Backs
 from tests.simulation.directed import CANDIDATE, GRANT_MS, INTERVAL_MS, OWNER, SERVICE, Scene, Schedule
 
-SCALE = 10  # of `directed`'s times
+SCALE = 10  # The timeouts in `directed` are ten times those of the balanced preset.
 CALM = SCALE * CALM_MS
 
 
 class Counting(Scene):
-    """Both nodes reach all targets."""
+    """A directed scenario with scripted reachability probes. Initially, both nodes reach all targets."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +25,9 @@ class Counting(Scene):
         self.run(2 * CALM)
 
     def count(self, node: NodeId, reached: int | None) -> None:
-        """What its kits say from now on."""
+        """Report to the node's core how many targets its kits reach. None means that the result is
+        unknown.
+        """
         machine = self.machines[node]
         assert machine.agent is not None, node
         found = Reach(reached=reached, asked=TARGETS, mark="") if reached is not None else None
@@ -35,7 +35,7 @@ class Counting(Scene):
 
 
 def a_target_dies() -> Scene:
-    """One node notices it after the other."""
+    """Let a target fail for both nodes, with the owner noticing it first."""
     scene = Counting()
     scene.count(OWNER, TARGETS - 1)
     scene.run(GRANT_MS // 2)
@@ -45,7 +45,7 @@ def a_target_dies() -> Scene:
 
 
 def a_way_fails_now_and_then() -> Scene:
-    """Never for long."""
+    """Let the owner lose all targets repeatedly, each time too briefly for a handover."""
     scene = Counting()
     for _ in range(4):
         scene.count(OWNER, 0)
@@ -56,7 +56,7 @@ def a_way_fails_now_and_then() -> Scene:
 
 
 def an_owner_cant_tell() -> Scene:
-    """Its kits don't answer."""
+    """Make the owner's probe result unknown, as if its kits did not respond."""
     scene = Counting()
     scene.count(OWNER, None)
     scene.run(2 * CALM)
@@ -64,12 +64,12 @@ def an_owner_cant_tell() -> Scene:
 
 
 def one_way_fails_after_the_other() -> Scene:
-    """Always that of the node that has it."""
+    """Let the two nodes lose all targets alternately, starting with the owner."""
     scene = Counting()
-    for turn in range(4):
-        dead, well = (OWNER, CANDIDATE) if turn % 2 == 0 else (CANDIDATE, OWNER)
-        scene.count(well, TARGETS)
-        scene.count(dead, 0)
+    for cycle in range(4):
+        failing, healthy = (OWNER, CANDIDATE) if cycle % 2 == 0 else (CANDIDATE, OWNER)
+        scene.count(healthy, TARGETS)
+        scene.count(failing, 0)
         scene.run(2 * CALM)
     return scene
 

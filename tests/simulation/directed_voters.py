@@ -1,6 +1,6 @@
-"""Schedules made by hand for the rules by which the voters change: see `directed`, and `voter_change`.
+"""Directed scenarios for the rules in `agent.core.authority.membership_change`. See `directed`.
 
-Machines are replaced one by one, as an operator does it, and those that went come back.
+Hosts are replaced one at a time, as an operator would do it, and the old hosts are later powered on again.
 """
 
 from __future__ import annotations
@@ -28,15 +28,19 @@ from tests.simulation.directed import (
     Schedule,
 )
 
-SECOND = "second"  # another arbiter
+SECOND = "second"  # The fingerprint of another arbiter.
 MORE = (NodeId("n4"), NodeId("n5"))
 FIVE = replace(CLUSTER, nodes=(*CLUSTER.nodes, *MORE), witnesses=(VOTER, *MORE))
 STOPPING = replace(CLUSTER, on_authority_lost=OnAuthorityLost.STOP, stop_within_ms=8 * GRANT_MS)
-OLD = NodeId("old")  # the key of a machine whose name another one has
+OLD = NodeId("old")  # The key in `machines` of a host whose name was given to a new host.
 
 
 class Staffed(Scene):
-    """All is well; the voters change by hand."""
+    """A directed scenario, starting from a healthy cluster, whose voters the test changes step by step.
+
+    `hosts_by_list` maps the fingerprint (`mark`) of each voter list to the hosts that its node names refer
+    to.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster=replace(cluster, voters_mark="0", arbiters=(FIRST,)))
@@ -45,10 +49,10 @@ class Staffed(Scene):
             machine.knows = self.lists["0"]
 
     def without(self, *nodes: NodeId, mark: str) -> Cluster:
-        """A configuration that hasn't got these."""
+        """Publish and return a configuration without these nodes. No running agent activates it yet."""
         before = self.cluster
         staying = tuple(node for node in before.nodes if node not in nodes)
-        specs = [replace(each, nodes=tuple(set(each.nodes) - set(nodes))) for each in before.hierarchies]
+        specs = [replace(spec, nodes=tuple(set(spec.nodes) - set(nodes))) for spec in before.hierarchies]
         witnesses = tuple(node for node in before.witnesses if node not in nodes)
         self.cluster = replace(
             before,
@@ -62,11 +66,15 @@ class Staffed(Scene):
         return self.cluster
 
     def replaced(self, node: NodeId, mark: str) -> Cluster:
-        """One in which another machine has that name; the old one is `old` from then on."""
+        """Publish and return a configuration in which a new host replaces `node`. The old host's key becomes
+        `OLD`.
+        """
         return self.with_new(node, replace(self.cluster, replaced=(node,), voters_mark=mark))
 
     def with_new(self, node: NodeId, after: Cluster) -> Cluster:
-        """That one, in which a new machine has the name; the one that had it is `old` from then on."""
+        """Publish and return `after`, and start a new host named `node` with it. The old host's key becomes
+        `OLD`.
+        """
         self.cluster, mark = after, after.voters_mark
         new = Machine(node, self.cluster, id="new", persist_ms=1)
         self.machines[OLD], self.machines[node] = self.machines[node], new
@@ -76,7 +84,7 @@ class Staffed(Scene):
         return self.cluster
 
     def with_arbiters(self, *arbiters: str, mark: str) -> Cluster:
-        """One in which these vote as one."""
+        """Publish and return a configuration in which these arbiters cast one joint vote."""
         self.cluster, self.lists[mark] = (
             replace(self.cluster, arbiters=arbiters, voters_mark=mark),
             self.lists["0"],
@@ -84,23 +92,29 @@ class Staffed(Scene):
         return self.cluster
 
     def why_not(self, node: NodeId, after: Cluster) -> str:
-        """What its core has against it now."""
+        """Return the reason why the node's core currently rejects the membership change, or "" if it
+        accepts.
+        """
         core = self.node(node)
         return core.parts.authority.why_no_change(after, core.state.stepped_at)
 
     def takes_up_soon(self, node: NodeId, after: Cluster) -> None:
-        """As soon as it may."""
+        """Wait until the node's core accepts the membership change, then restart its agent with `after`."""
         assert self.run_until(lambda: not self.why_not(node, after), 40 * GRANT_MS), self.why_not(node, after)
         self.takes_up(node, after)
 
     def takes_up(self, node: NodeId, after: Cluster, *, without_arbiter: bool = False) -> bool:
-        """Its agent's next life goes by it, if the core has nothing against that."""
+        """Restart the node's agent with `after` if its core accepts the change. Return whether it did.
+
+        With `without_arbiter`, the agent is killed instead of stopped, and the new agent cannot reach the
+        arbiter.
+        """
         machine = self.machines[node]
         if self.why_not(node, after):
             return False
         self.crash(node) if without_arbiter else self.stop(node)
         self.run(SOON_MS)
-        self.crash(node)  # if it hasn't ended by itself
+        self.crash(node)  # In case the agent has not exited yet.
         machine.cluster, machine.knows = after, self.lists[after.voters_mark]
         if without_arbiter:
             self.arbiter.unreachable.add(node)
@@ -109,7 +123,9 @@ class Staffed(Scene):
 
 
 def the_replaced_machine_returns() -> Staffed:
-    """It finds the arbiter's vote free, for the owner has the new machine's grants."""
+    """Boot a replaced host while the arbiter's vote is free, because the owner relies on the new host's
+    grants.
+    """
     scene = Staffed(ARBITRATED)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
@@ -122,7 +138,10 @@ def the_replaced_machine_returns() -> Staffed:
 
 
 def a_removed_machine_returns() -> Staffed:
-    """A new one has got its name meanwhile: if nothing else is told, the list is the first one again."""
+    """Remove a host without an entry in `cluster.replaced`, reuse its name, and boot the removed host again.
+
+    Without that entry, the final voter list would be identical to the first.
+    """
     scene = Staffed(ARBITRATED)
     first = scene.cluster
     scene.power_off(CANDIDATE)
@@ -140,7 +159,9 @@ def a_removed_machine_returns() -> Staffed:
 
 
 def a_new_machine_is_heard_by_the_owner_alone() -> Staffed:
-    """The arbiter hasn't heard of it, and votes for the machine that went."""
+    """Replace a host while the owner cannot reach the arbiter, which therefore still votes for the old
+    host.
+    """
     scene = Staffed(ARBITRATED)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
@@ -157,7 +178,7 @@ def a_new_machine_is_heard_by_the_owner_alone() -> Staffed:
 
 
 def a_new_machine_isnt_heard_by_the_owner() -> Staffed:
-    """The owner goes by the old list, and the machine that went votes for it."""
+    """Replace the witness while the owner keeps the old voter list and gets grants from the old witness."""
     scene = Staffed(CLUSTER)
     scene.power_off(VOTER)
     scene.run(4 * GRANT_MS)
@@ -171,7 +192,7 @@ def a_new_machine_isnt_heard_by_the_owner() -> Staffed:
 
 
 def two_go_at_once() -> Staffed:
-    """Some would go by five voters, and others by three."""
+    """Try to remove two of five voters in one change, which would allow two disjoint majorities."""
     scene = Staffed(FIVE)
     _switch_off(scene, MORE)
     after = scene.without(*MORE, mark="1")
@@ -183,23 +204,25 @@ def two_go_at_once() -> Staffed:
 
 
 def two_go_before_the_owner_knows_of_one() -> Staffed:
-    """The same in two steps."""
+    """Try to remove two of five voters in two changes while the owner has activated neither."""
     scene = Staffed(FIVE)
     for mark, node in enumerate(MORE, start=1):
         _switch_off(scene, (node,))
         after = scene.without(node, mark=str(mark))
-        for taker in (CANDIDATE, VOTER):
-            scene.takes_up(taker, after)
+        for remaining in (CANDIDATE, VOTER):
+            scene.takes_up(remaining, after)
             scene.run(4 * GRANT_MS)
     _those_return(scene, MORE)
     return scene
 
 
 def an_owner_goes() -> Staffed:
-    """Before anybody took over from it: the machine that gets its name is taken for the owner."""
+    """Try to replace the owner's host before a takeover, so that the new host would be mistaken for the
+    owner.
+    """
     scene = Staffed(ARBITRATED)
     scene.network.part(OWNER, CANDIDATE)
-    scene.run(GRANT_MS * 3 // 4)  # it takes the arbiter's vote
+    scene.run(GRANT_MS * 3 // 4)  # The owner takes the arbiter's vote.
     scene.network.heal()
     scene.run(4 * GRANT_MS)
     scene.power_off(OWNER)
@@ -214,7 +237,7 @@ def an_owner_goes() -> Staffed:
 
 
 def another_arbiter_votes() -> Staffed:
-    """The owner has the vote of the one before."""
+    """Try to switch the candidate to another arbiter in one step while the owner still uses the old one."""
     scene = Staffed(ARBITRATED)
     scene.takes_up(CANDIDATE, scene.with_arbiters(SECOND, mark="1"))
     scene.run(4 * GRANT_MS)
@@ -224,7 +247,7 @@ def another_arbiter_votes() -> Staffed:
 
 
 def a_second_arbiter_votes_too() -> Staffed:
-    """The owner has the vote of the first one, and goes by that alone."""
+    """Add a second arbiter on the candidate only, while the owner relies on the vote of the first alone."""
     scene = Staffed(ARBITRATED)
     assert scene.takes_up(CANDIDATE, scene.with_arbiters(FIRST, SECOND, mark="1"))
     scene.run(4 * GRANT_MS)
@@ -234,7 +257,10 @@ def a_second_arbiter_votes_too() -> Staffed:
 
 
 def the_machine_that_goes_wins_unheard() -> Staffed:
-    """Its voter is cut off before it hears of that. The new machine gives up that term, in the same name."""
+    """Let a departing host win a term, and cut it off before its voter learns the result.
+
+    The replacement host, which has the same node name, then gives up that term.
+    """
     scene, after = _given_to_the_machine_that_goes()
     old = scene.node(OLD).parts.authority
     while old.register(SERVICE).owner != OWNER:
@@ -247,7 +273,10 @@ def the_machine_that_goes_wins_unheard() -> Staffed:
 
 
 def its_voter_returns_without_a_disk() -> Staffed:
-    """And with the new file: that is the last one that the new machine has waited for."""
+    """Let a departing host win a term, then boot its voter with an empty disk and the new configuration.
+
+    That voter is the last node that the replacement host was waiting for before it can vote.
+    """
     scene, after = _given_to_the_machine_that_goes()
     scene.run(4 * GRANT_MS)
     scene.lose_disk(CANDIDATE)
@@ -259,7 +288,10 @@ def its_voter_returns_without_a_disk() -> Staffed:
 
 
 def two_changes_while_an_owner_stops() -> Staffed:
-    """Its voter goes and an arbiter comes: neither voter of the next majority has promised it anything."""
+    """Remove the witness and add an arbiter while the owner is slowly stopping its resources.
+
+    Neither voter of the next majority has made a promise to the owner.
+    """
     scene = Staffed(STOPPING)
     _stops_slowly(scene)
     scene.network.part(OWNER, CANDIDATE)
@@ -280,7 +312,9 @@ def two_changes_while_an_owner_stops() -> Staffed:
 
 
 def _given_to_the_machine_that_goes() -> tuple[Staffed, Cluster]:
-    """The witness has the new list; the other node hasn't, and hands over to the old machine."""
+    """Start a switchover to a departing host, from a node that lacks the new voter list that the witness
+    has.
+    """
     scene = Staffed(STOPPING)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     scene.run(4 * GRANT_MS)
@@ -305,7 +339,9 @@ def _switch_off(scene: Staffed, nodes: tuple[NodeId, ...]) -> None:
 
 
 def _those_return(scene: Staffed, nodes: tuple[NodeId, ...]) -> None:
-    """And vote for the owner, which the others don't hear any more."""
+    """Boot the removed nodes, which vote for the owner, and then cut the owner off from the remaining
+    nodes.
+    """
     for node in nodes:
         scene.boot(node)
     scene.run(GRANT_MS)

@@ -1,6 +1,7 @@
-"""What befalls a cluster: a schedule drawn beforehand, so that it can be shrunk by leaving faults out.
+"""Generation and injection of random faults.
 
-A fault that makes no sense when its time comes (to boot what runs) does nothing.
+The whole schedule is generated before the run, so that a failing one can be shrunk by leaving faults out. A
+fault that does not apply when it is due, such as killing an agent that is not running, has no effect.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ from tests.simulation.options import PATHS, Options
 
 @dataclass(frozen=True)
 class Fault:
-    """`kind` is a method of `Faults`; `dice` is all the chance it has."""
+    """One scheduled fault. `kind` names a method of `FaultInjector`, and `roll` in [0, 1) selects its
+    variant.
+
+    Scenario files store `kind`, so renaming those methods invalidates existing files.
+    """
 
     at: int
     kind: str
@@ -42,13 +47,16 @@ class Fault:
 
 
 def parse(line: str) -> Fault:
-    """The other way round."""
-    at, kind, node, other, dice = line.split()
-    return Fault(int(at), kind, NodeId(node), NodeId(other), float(dice))
+    """Parse one line of a scenario file. This is the inverse of `str(fault)`."""
+    at, kind, node, other, roll = line.split()
+    return Fault(int(at), kind, NodeId(node), NodeId(other), float(roll))
 
 
 def draw(options: Options, *, people: bool = False) -> list[Fault]:
-    """Same options, same faults; with `people`, their mistakes as well."""
+    """Generate the fault schedule for these options, deterministically from their seed.
+
+    With `operator_faults`, add operator mistakes, maintenance and configuration changes.
+    """
     random, at = Random(options.seed + 1_000_000_007), options.grant_ms * 6
     kinds, weights = list(KINDS), list(KINDS.values())
     faults = []
@@ -59,12 +67,12 @@ def draw(options: Options, *, people: bool = False) -> list[Fault]:
         faults.append(Fault(at, kind, node, other, min(round(random.random(), 4), 0.9999)))
     if not people:
         return faults
-    people_do = (*_mistakes(options, at), *_upkeep(options, at), *_changes(options, at))
-    return sorted([*faults, *people_do], key=lambda fault: fault.at)
+    by_operator = (*_mistakes(options, at), *_upkeep(options, at), *_changes(options, at))
+    return sorted([*faults, *by_operator], key=lambda fault: fault.at)
 
 
 def _mistakes(options: Options, until: int) -> list[Fault]:
-    """What people do meanwhile, in half of the worlds."""
+    """Generate operator mistakes for odd seeds, and none for even seeds."""
     random, first = Random(options.seed + 2_000_000_011), options.grant_ms * 2
     if options.seed % 2 == 0:
         return []
@@ -80,27 +88,27 @@ def _mistakes(options: Options, until: int) -> list[Fault]:
 
 
 def _upkeep(options: Options, until: int) -> list[Fault]:
-    """Maintenance, in a third of the worlds."""
+    """Generate maintenance commands for every third seed, and none for the others."""
     random, first = Random(options.seed + 3_000_000_019), options.grant_ms * 2
     return [
-        Fault(random.randrange(first, until), "maintain", *random.sample(options.cluster.nodes, 2), dice)
-        for dice in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 4))]
+        Fault(random.randrange(first, until), "maintain", *random.sample(options.cluster.nodes, 2), roll)
+        for roll in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 4))]
         if options.seed % 3 == 0
     ]
 
 
 def _changes(options: Options, until: int) -> list[Fault]:
-    """Other configurations, in those worlds where nobody makes mistakes."""
+    """Generate configuration changes for even seeds, which have no operator mistakes."""
     random, first = Random(options.seed + 4_000_000_007), options.grant_ms * 2
     return [
-        Fault(random.randrange(first, until), "change", *random.sample(options.cluster.nodes, 2), dice)
-        for dice in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 6))]
+        Fault(random.randrange(first, until), "change", *random.sample(options.cluster.nodes, 2), roll)
+        for roll in [round(random.random() * 0.9999, 4) for _ in range(random.randint(1, 6))]
         if options.seed % 2 == 0
     ]
 
 
 class Faults:
-    """Does them to a world in which dice are thrown."""
+    """An injector of scheduled faults into a simulated cluster that uses a `RandomScript`."""
 
     def __init__(self, world: World) -> None:
         self._world, self._grant_ms = world, world.grant_ms
@@ -109,12 +117,14 @@ class Faults:
         self._healed = False
 
     def schedule(self, faults: list[Fault]) -> None:
-        """Each at its time."""
-        for each in faults:
-            self._world.at(each.at, self._do, each)
+        """Schedule the injection of each fault for its time."""
+        for fault in faults:
+            self._world.at(fault.at, self._do, fault)
 
     def heal(self) -> None:
-        """Everything works again, and every machine has an agent; by now nobody stands still."""
+        """Remove all faults and start an agent on every host. All suspensions and SIGSTOPs must have
+        ended.
+        """
         world, self._healed = self._world, True
         assert world.all_go_on_at() <= world.now, world.now
         world.network.heal()
@@ -129,40 +139,45 @@ class Faults:
             world.start(machine.name)
 
     def mend_files(self) -> None:
-        """Somebody writes the same file everywhere, and restarts the machines that had another."""
+        """Restore the cluster's configuration on every host whose file differs, and power that host off.
+
+        Do nothing if cluster-wide changes were applied, because each node catches up with those by itself.
+        """
         for machine in self._world.machines.values() if not self._changes.begun else ():
             if machine.cluster is not self._world.cluster:
                 self._world.power_off(machine.name)
                 machine.cluster = self._world.cluster
 
     def _do(self, fault: Fault) -> None:
-        do: Callable[[Fault], None] = getattr(self, fault.kind)
+        inject: Callable[[Fault], None] = getattr(self, fault.kind)
         self._world.counts[f"fault {fault.kind}"] += 1
-        do(fault)
+        inject(fault)
 
-    # Machines
+    # Host faults
 
     def crash(self, fault: Fault) -> None:
-        """The agent is killed, and comes back."""
+        """Kill the agent, and start it again later."""
         self._world.crash(fault.node)
         self._world.at(self._world.now + self._span(fault.dice, 4), self._world.start, fault.node)
 
     def kill(self, fault: Fault) -> None:
-        """The power goes, and returns."""
+        """Cut the host's power, and boot it again later."""
         self._world.power_off(fault.node)
         self._world.at(self._world.now + self._span(fault.dice, 40), self._world.boot, fault.node)
 
     def stop(self, fault: Fault) -> None:
-        """The agent is stopped cleanly, and started again."""
+        """Stop the agent cleanly, and start it again later."""
         self._world.stop(fault.node)
         self._world.at(self._world.now + self._span(fault.dice, 10), self._world.start, fault.node)
 
     def shut_down(self, fault: Fault) -> None:
-        """The machine is shut down cleanly, or in a hurry, and returns; test_shutdown.py draws it."""
-        world, node, patience_ms = self._world, fault.node, self._span(fault.dice, 8)
+        """Shut the host down with a random grace period, and boot it later. Only `test_shutdown.py` uses this
+        fault.
+        """
+        world, node, grace_ms = self._world, fault.node, self._span(fault.dice, 8)
         world.depart(node)
-        world.at(world.now + patience_ms, self._stop_departing, fault)
-        world.at(world.now + 2 * patience_ms, self._switch_off_departed, fault)
+        world.at(world.now + grace_ms, self._stop_departing, fault)
+        world.at(world.now + 2 * grace_ms, self._switch_off_departed, fault)
 
     def _stop_departing(self, fault: Fault) -> None:
         if self._departs(fault.node):
@@ -181,35 +196,39 @@ class Faults:
         return agent is not None and agent.node.state.departing
 
     def sleep(self, fault: Fault) -> None:
-        """The machine is suspended."""
+        """Suspend the host for a random time."""
         self._world.sleep(fault.node, self._span(fault.dice, 8))
 
     def pause(self, fault: Fault) -> None:
-        """The agent is stopped by SIGSTOP, and goes on; its machine doesn't stop."""
+        """Freeze the agent for a random time, as SIGSTOP does, while its host keeps running."""
         self._world.pause(fault.node, self._span(fault.dice, 4))
 
     def disk(self, fault: Fault) -> None:
-        """Full, slow, or well."""
+        """Make the host's disk full, slow or healthy."""
         machine = self._world.machines[fault.node]
         machine.disk_full = fault.dice < 0.3
         slower_ms = int(self._grant_ms * max(0.0, fault.dice - 0.5) ** 2 * 8)
         machine.persist_ms = self._world.setting.persist_ms + slower_ms
 
     def kits(self, fault: Fault) -> None:
-        """They fail, hang, aren't answered; or are well; or slow on one node."""
+        """Set a random failure rate (often zero) for all kit actions, and a random slowdown for one host's
+        kits.
+        """
         self._dice.bad = max(0.0, fault.dice - 0.7)
         self._world.machines[fault.node].slow = 1 + int(fault.dice * 40) % 20
 
     def breaks(self, fault: Fault) -> None:
-        """Something stops working by itself."""
+        """Make one working resource on the host fail."""
         working = sorted(self._world.machines[fault.node].working)
         if working:
             self._world.breaks(fault.node, working[int(fault.dice * len(working))], killed=fault.dice < 0.5)
 
-    # The network
+    # Network faults
 
     def cut_off(self, fault: Fault) -> None:
-        """A node from everybody, perhaps from the arbiter too; for a while or until all is healed."""
+        """Isolate a node from all peers and possibly from the arbiter, temporarily or until the final
+        healing.
+        """
         for peer in self._world.machines:
             if peer != fault.node:
                 self._world.network.part(fault.node, peer)
@@ -219,17 +238,17 @@ class Faults:
             self._world.at(self._world.now + self._span(fault.dice * 100 % 1, 10), self.mend, fault)
 
     def part(self, fault: Fault) -> None:
-        """Two nodes from each other, both ways or one."""
+        """Cut all comm paths between two nodes, in one direction or in both."""
         self._world.network.silence(fault.node, fault.other)
         if fault.dice < 0.5:
             self._world.network.silence(fault.other, fault.node)
 
     def path(self, fault: Fault) -> None:
-        """One path, one way."""
+        """Cut one comm path between two nodes in one direction."""
         self._world.network.cut(PATHS[fault.dice < 0.5], fault.node, fault.other)
 
     def split(self, fault: Fault) -> None:
-        """The cluster into two halves; the arbiter is reached from one of them, both, or none."""
+        """Partition the cluster into two groups, one of which may also lose the arbiter."""
         nodes = list(self._world.cluster.nodes)
         side = {node for i, node in enumerate(nodes) if int(fault.dice * 10_000) >> i & 1}
         for one in sorted(side):
@@ -239,34 +258,40 @@ class Faults:
         self._world.arbiter.unreachable.update(side if fault.node in side else ())
 
     def weather(self, fault: Fault) -> None:
-        """Loss, delay, doubling: on one path one way, between two nodes, at one node, or everywhere."""
-        network, dice = self._world.network, int(fault.dice * 10_000)
-        weather = Weather(
-            loss=(0.0, 0.0, 0.1, 0.4)[dice % 4],
-            doubled=(0.0, 0.2)[dice // 4 % 2],
-            late_ms=int(self._grant_ms * (0.0, 0.01, 0.1, 1.5)[dice // 8 % 4]),
+        """Apply loss, delay and duplication to one link, one pair of nodes, one node's links, or all
+        links.
+        """
+        network, roll = self._world.network, int(fault.dice * 10_000)
+        impairment = Weather(
+            loss=(0.0, 0.0, 0.1, 0.4)[roll % 4],
+            doubled=(0.0, 0.2)[roll // 4 % 2],
+            late_ms=int(self._grant_ms * (0.0, 0.01, 0.1, 1.5)[roll // 8 % 4]),
         )
         scope: tuple[Callable[[Link], bool], ...] = (
-            lambda link: link == (PATHS[dice // 128 % 2], fault.node, fault.other),
+            lambda link: link == (PATHS[roll // 128 % 2], fault.node, fault.other),
             lambda link: {fault.node, fault.other} == {link[1], link[2]},
             lambda link: fault.node in link[1:],
             lambda _: True,
         )
-        for link in filter(scope[dice // 32 % 4], network.links):
-            network.weather[link] = weather
+        for link in filter(scope[roll // 32 % 4], network.links):
+            network.weather[link] = impairment
 
     def mend(self, fault: Fault) -> None:
-        """The whole network, or what was cut at one node."""
+        """Remove the network faults of one node, or all network and arbiter faults."""
         network = self._world.network
         if fault.kind == "mend" and fault.dice < 0.5:
             network.heal()
             self._world.arbiter.heal()
         network.cuts = {link for link in network.cuts if fault.node not in link}
-        network.weather = {link: each for link, each in network.weather.items() if fault.node not in link}
+        network.weather = {
+            link: impairment for link, impairment in network.weather.items() if fault.node not in link
+        }
         self._world.arbiter.unreachable.discard(fault.node)
 
     def arbiter(self, fault: Fault) -> None:
-        """Away, refusing, lossy, late, unreachable for some; or well."""
+        """Make the arbiter unavailable, deny access, lose requests, respond late, fail for one node, or
+        recover.
+        """
         arbiter = self._world.arbiter
         match int(fault.dice * 6):
             case 0:
@@ -282,42 +307,44 @@ class Faults:
             case _:
                 arbiter.heal()
 
-    # People
+    # Operator actions
 
     def command(self, fault: Fault) -> None:
-        """An operator asks for something."""
+        """Send a random operator command: in-service, out-of-service, recover, or a failover confirmation."""
         hierarchies = self._world.cluster.hierarchies
         spec = hierarchies[int(fault.dice * 100) % len(hierarchies)]
         name: HierarchyId = spec.name
-        wishes: tuple[Command, ...] = (
+        commands: tuple[Command, ...] = (
             BringInService(hierarchy=name, node=fault.other),
             BringInService(hierarchy=name),
             TakeOutOfService(hierarchy=name),
             Recover(hierarchy=name, tag=spec.resources[0].tag),
             Confirm(hierarchy=name, take=fault.dice < 0.9),
         )
-        self._world.command(fault.node, wishes[(0, 0, 0, 1, 2, 3, 4)[int(fault.dice * 7)]])
+        self._world.command(fault.node, commands[(0, 0, 0, 1, 2, 3, 4)[int(fault.dice * 7)]])
 
     def maintain(self, fault: Fault) -> None:
-        """Of a hierarchy or a node, for a while; it may be stopped for it, or emptied."""
-        now, dice, hierarchies = self._world.now, int(fault.dice * 10_000), self._world.cluster.hierarchies
-        word = Maintenance(
-            hierarchy=hierarchies[dice % len(hierarchies)].name if dice % 3 else None,
-            node=None if dice % 3 else fault.other,
+        """Put a hierarchy or a node into maintenance for a while, possibly stopping or moving its
+        resources.
+        """
+        now, roll, hierarchies = self._world.now, int(fault.dice * 10_000), self._world.cluster.hierarchies
+        record = Maintenance(
+            hierarchy=hierarchies[roll % len(hierarchies)].name if roll % 3 else None,
+            node=None if roll % 3 else fault.other,
             until_ms=now + self._span(fault.dice, 20),
-            stops=dice % 5 == 0,
-            moves=dice % 2 == 0,
+            stops=roll % 5 == 0,
+            moves=roll % 2 == 0,
         )
-        self._world.command(fault.node, Maintain(word=word))
+        self._world.command(fault.node, Maintain(word=record))
 
     def change(self, fault: Fault) -> None:
-        """Somebody applies another configuration to the whole cluster."""
+        """Apply a random configuration change to the whole cluster."""
         self._changes.begin(fault.node, int(fault.dice * 10_000))
 
     def rename(self, fault: Fault) -> None:
-        """Somebody calls a hierarchy otherwise in one node's file, or as it was, and reloads.
+        """Rename a hierarchy in one node's file only, or undo such a rename, and reload that file.
 
-        That is refused while this node knows of an owner, or that something of it runs here.
+        The reload is rejected while the node knows of an owner or runs part of the hierarchy itself.
         """
         world, machine = self._world, self._world.machines[fault.node]
         agent = machine.agent
@@ -327,12 +354,14 @@ class Faults:
         known = agent.node.parts.authority.register(spec.name)
         if known.owner is not None or not agent.node.parts.machines[spec.name].is_down:
             return
-        there = world.cluster.hierarchies[0]
-        name = HierarchyId(f"{there.name}-new") if spec.name == there.name else there.name
+        original = world.cluster.hierarchies[0]
+        name = HierarchyId(f"{original.name}-new") if spec.name == original.name else original.name
         world.edit(fault.node, replace(machine.cluster, hierarchies=(replace(spec, name=name), *others)))
 
     def retime(self, fault: Fault) -> None:
-        """While a node is off, all is taken out of service, and another node gets a file with other times."""
+        """Power one node off, take all hierarchies out of service, and then change `dead_after` on another
+        node.
+        """
         world = self._world
         world.power_off(fault.other)
         world.at(world.now + self._span(fault.dice, 40), world.boot, fault.other)
@@ -341,28 +370,38 @@ class Faults:
         world.at(world.now + 2 * self._grant_ms, self._retimed, fault)
 
     def _retimed(self, fault: Fault) -> None:
-        """A starting agent takes them up only while nobody owns anything, as far as it knows."""
+        """Restart the agent with another `dead_after`, which is allowed only if its disk shows no owned
+        hierarchy.
+        """
         world, machine = self._world, self._world.machines[fault.node]
         registers = machine.disk.registers
-        if machine.agent is None or not registers or any(each.owner is not None for each in registers):
+        if (
+            machine.agent is None
+            or not registers
+            or any(register.owner is not None for register in registers)
+        ):
             return
-        beat = world.cluster.heartbeat
-        grant_ms = max(3 * beat.interval_ms, int(self._grant_ms * (0.5 + fault.dice * 10 % 1)))
+        heartbeat = world.cluster.heartbeat
+        grant_ms = max(3 * heartbeat.interval_ms, int(self._grant_ms * (0.5 + fault.dice * 10 % 1)))
         world.crash(fault.node)
-        machine.cluster = replace(machine.cluster, heartbeat=replace(beat, dead_after_ms=grant_ms))
+        machine.cluster = replace(machine.cluster, heartbeat=replace(heartbeat, dead_after_ms=grant_ms))
         world.start(fault.node)
         for spec in machine.cluster.hierarchies:
-            wish = BringInService(hierarchy=spec.name, node=fault.node)
-            world.at(world.now + self._grant_ms, world.command, fault.node, wish)
+            command = BringInService(hierarchy=spec.name, node=fault.node)
+            world.at(world.now + self._grant_ms, world.command, fault.node, command)
 
     def lose_disk(self, fault: Fault) -> None:
-        """A machine comes back with an empty disk; one in each world, for the others know what it knew."""
+        """Reboot a host with an empty disk. At most one host per run loses its state, so that its peers can
+        restore it.
+        """
         if self._replace(fault.node):
             self._world.lose_disk(fault.node)
             self._world.at(self._world.now + self._span(fault.dice, 40), self._world.boot, fault.node)
 
     def image(self, fault: Fault) -> None:
-        """An image is made of a machine, and later another machine from it, which takes its place."""
+        """Take an image of the host's disk, and later replace the host with a new one that boots from this
+        image.
+        """
         machine = self._world.machines[fault.node]
         disk = replace(machine.disk, machine="old")
         self._world.at(self._world.now + self._span(fault.dice, 40), self._restore, fault, disk)
@@ -374,17 +413,20 @@ class Faults:
             self._world.boot(fault.node)
 
     def _replace(self, node: NodeId) -> bool:
-        """By a machine that can tell that it is another one."""
+        """Give the host a new hardware id, so that its agent detects the replacement.
+
+        Return False, and change nothing, if a host was already replaced in this run.
+        """
         machines = self._world.machines
-        if any(each.id for each in machines.values()):
+        if any(machine.id for machine in machines.values()):
             return False
         machines[node].id = "new"
         return True
 
-    # Shared
+    # Helpers
 
     def _span(self, dice: float, most_grants: int) -> int:
-        """Short ones are as likely as long ones."""
+        """Return a duration of up to `max_periods` times `dead_after`, skewed towards short durations."""
         return 1 + int(self._grant_ms * most_grants * dice * dice)
 
 

@@ -1,4 +1,4 @@
-"""A cluster in which all is well."""
+"""Helpers for tests that start from a healthy, randomly generated cluster."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from tests.simulated.world import World
 from tests.simulation import options as options_of
 from tests.simulation.run import HEALED_WITHIN, begun, well
 
-BALANCED, CONSERVATIVE = 1, 5  # presets: the latter's heartbeats are five times as far apart
+BALANCED, CONSERVATIVE = 1, 5  # The time scales of the two presets.
 
 
 def in_service(seed: int, preset: int = BALANCED) -> World:
-    """At the preset's own times, with an arbiter, for a while."""
-    drawn = options_of.draw(seed, scale=preset)
-    world = begun(replace(drawn, cluster=replace(drawn.cluster, arbiter=True)))
+    """Return the seed's cluster, with an arbiter and the preset's timeouts, after it has run stably for a
+    while.
+    """
+    generated = options_of.draw(seed, scale=preset)
+    world = begun(replace(generated, cluster=replace(generated.cluster, arbiter=True)))
     assert world.run_until(lambda: all_well(world), HEALED_WITHIN * world.grant_ms)
     world.run(10 * world.grant_ms)
     return world
 
 
 def all_well(world: World) -> bool:
-    """Every hierarchy."""
-    return all(well(world, each.name) for each in world.cluster.hierarchies)
+    """Return whether every hierarchy of the cluster is in a stable, healthy state."""
+    return all(well(world, spec.name) for spec in world.cluster.hierarchies)

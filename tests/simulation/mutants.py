@@ -1,8 +1,7 @@
-"""Breaks the protocol, one way at a time, to see that the rules notice.
+"""Mutation testing of the simulation: break the protocol in one way at a time and expect a violation.
 
-`python -m tests.simulation.mutants [--seeds 400] [name …]` prints, for each breakage, the schedule that was
-made for it (`directed`) or else the first seed that found it, and what it broke; it ends with 1 if one was
-found by none.
+For each mutant, `python -m tests.simulation.mutants [--seeds 400] [name ...]` prints the directed scenario or
+the first seed that detects it, and the violated invariant. The exit status is 1 if a mutant survives.
 """
 
 from __future__ import annotations
@@ -33,26 +32,29 @@ from tests.simulation.breakages import MUTANTS
 SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
 SCHEDULES |= directed_lifeline.SCHEDULES
-# They enter their own in MUTANTS.
+# Importing these modules registers their mutants in MUTANTS.
 FURTHER = (breakages_by_people, breakages_of_voters, breakages_of_reach, breakages_of_lifeline)
 BY_PEOPLE = ("another_name_is_another_service", "a_new_name_waits_for_nobody", "a_new_disk_is_no_loss")
 
 
 @contextmanager
 def broken(name: str) -> Iterator[None]:
-    """The protocol with this one breakage."""
-    patches = [patch.object(*each) for each in MUTANTS[name]()]
-    for each in patches:
-        each.start()
+    """Apply the patches of the named mutant for the duration of the `with` block."""
+    patches = [patch.object(*target) for target in MUTANTS[name]()]
+    for patcher in patches:
+        patcher.start()
     try:
         yield
     finally:
-        for each in patches:
-            each.stop()
+        for patcher in patches:
+            patcher.stop()
 
 
 def hunt(name: str, seeds: Iterable[int]) -> tuple[int, int, str] | None:
-    """The first seed that finds it and holds without it, how many were tried, and what it broke."""
+    """Find the first seed that fails with the mutant and passes without it.
+
+    Return the seed, the number of seeds tried and the violation, or None if the mutant survives all seeds.
+    """
     for tried, seed in enumerate(seeds, start=1):
         chosen = options.draw(seed, scale=SCALE)
         schedule = faults.draw(chosen, people=name in BY_PEOPLE)
@@ -64,7 +66,9 @@ def hunt(name: str, seeds: Iterable[int]) -> tuple[int, int, str] | None:
 
 
 def find(name: str, seeds: Iterable[int]) -> str:
-    """How it was found, and what it broke; empty if it wasn't."""
+    """Try the mutant's directed scenario and then the seeds. Return what detected it, or "" if it
+    survived.
+    """
     schedule = SCHEDULES.get(name)
     if schedule is not None:
         with broken(name):
@@ -73,24 +77,24 @@ def find(name: str, seeds: Iterable[int]) -> str:
             return f"schedule {schedule.__name__}  {violation}"
     if (trace := hunt(name, seeds)) is None:
         return ""
-    seed, tried, broke = trace
-    return f"seed {seed:<4} {tried:>4} tried  {broke[:90]}"
+    seed, tried, message = trace
+    return f"seed {seed:<4} {tried:>4} tried  {message[:90]}"
 
 
 def main() -> int:
-    """0 if every breakage was found."""
+    """Test the mutants that the command line selects. Return 0 if all were detected, otherwise 1."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", help="these only")
-    parser.add_argument("--seeds", type=int, default=500, help="at most so many for each")
+    parser.add_argument("names", nargs="*", help="mutants to test (default: all)")
+    parser.add_argument("--seeds", type=int, default=500, help="maximum number of seeds for each mutant")
     parser.add_argument("--first", type=int, default=0)
     args = parser.parse_args()
     names = args.names or list(MUTANTS)
     survivors, seeds = 0, range(args.first, args.first + args.seeds)
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         found = pool.map(find, names, [seeds] * len(names))
-        for name, told in zip(names, found, strict=True):
-            survivors += not told
-            print(f"{name:<43} {told or 'NOT FOUND'}", flush=True)
+        for name, result in zip(names, found, strict=True):
+            survivors += not result
+            print(f"{name:<43} {result or 'NOT FOUND'}", flush=True)
     print(f"{len(names) - survivors} of {len(names)} found")
     return 1 if survivors else 0
 

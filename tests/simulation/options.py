@@ -1,4 +1,4 @@
-"""One seed's cluster: its shape, its times and its clocks."""
+"""Generation of a random cluster from a seed: its topology, timeouts, clocks and latencies."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ from agent.core.resources import action_results
 from tests.simulated.setting import Setting
 
 PATHS = (PathId("eni-0"), PathId("eni-1"))
-MOST_DRIFT = 45  # of ten thousand: two clocks run apart by at most 0.9 %, within the allowance of 1 %
-SCALES = (1, 10, 100)  # of the balanced preset (250 ms and 2 s), and of every time in the core with it
+# In parts per 10,000. Two clocks differ by at most 0.9 %, which is within the allowance of 1 %.
+MOST_DRIFT = 45
+# Factors for the balanced preset (250 ms and 2 s), and for the core's constants in `_TIMES`.
+SCALES = (1, 10, 100)
 _TIMES = (
     (shutdown, ("RELEASE_MS",)),
     (arbiter_vote, ("READ_EVERY_MS", "RETRY_MS", "RETRY_CALMLY_MS")),
@@ -35,25 +37,27 @@ _TIMES = (
 
 @dataclass(frozen=True)
 class Options:
-    """What the world is made of."""
+    """The generated cluster and environment of one seed, with the size of its fault schedule."""
 
     seed: int
     cluster: Cluster
     scale: int
     setting: Setting
-    mirrored: bool  # hierarchies hold replicated data
-    speak: tuple[int, ...]  # vocabularies of the versions that are installed, one life after the other
+    mirrored: bool  # Hierarchies have replicated data.
+    speak: tuple[int, ...]  # The protocol versions that successive agent starts cycle through.
     faults: int
     fault_every_ms: int
 
     @property
     def grant_ms(self) -> int:
-        """G."""
+        """Return the cluster's `dead_after`, which is the unit of most durations in the simulation."""
         return self.cluster.heartbeat.dead_after_ms
 
 
 def draw(seed: int, *, scale: int = 0, most_faults: int = 25) -> Options:
-    """The same seed always draws the same."""
+    """Generate the options for a seed, deterministically. If `scale` is 0, the seed also selects the time
+    scale.
+    """
     random = Random(seed)
     scale = scale or random.choice(SCALES)
     count = random.choice((2, 2, 2, 2, 3, 3, 3, 4, 5))
@@ -95,18 +99,19 @@ def draw(seed: int, *, scale: int = 0, most_faults: int = 25) -> Options:
             way_ms=max(1, int(grant_ms * random.choice((0, 0.001, 0.02)))),
         ),
         mirrored=random.random() < 0.6,
-        speak=(FIRST, NEWEST, NEWEST) if seed % 4 == 0 else (NEWEST,),  # while an upgrade is under way
+        # Mixed versions, as during an upgrade.
+        speak=(FIRST, NEWEST, NEWEST) if seed % 4 == 0 else (NEWEST,),
         faults=random.randint(1, most_faults),
         fault_every_ms=int(grant_ms * random.choice((0.3, 1, 3))),
     )
     cluster = _replicated(cluster) if options.mirrored else cluster
-    hastier = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _hastier(cluster))
-    return replace(options, cluster=cluster, setting=replace(options.setting, clusters=hastier))
+    node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _hastier(cluster))
+    return replace(options, cluster=cluster, setting=replace(options.setting, clusters=node_configs))
 
 
 @contextmanager
 def scaled(scale: int) -> Iterator[None]:
-    """Stretch the core's own times too: the same life, told in coarser units."""
+    """Multiply the core's time constants by `scale` within the `with` block, to match a scaled cluster."""
     before = [(module, name, getattr(module, name)) for module, names in _TIMES for name in names]
     try:
         for module, name, ms in before:
@@ -118,18 +123,20 @@ def scaled(scale: int) -> Iterator[None]:
 
 
 def _hastier(cluster: Cluster) -> Cluster:
-    """The same with shorter times, which nobody else knows of."""
-    beat = cluster.heartbeat
-    shorter_ms = max(3 * beat.interval_ms, beat.dead_after_ms * 3 // 4)
+    """Return the configuration with a shorter `dead_after` and takeover margin, for use on only some
+    nodes.
+    """
+    heartbeat = cluster.heartbeat
+    shorter_ms = max(3 * heartbeat.interval_ms, heartbeat.dead_after_ms * 3 // 4)
     return replace(
         cluster,
-        heartbeat=replace(beat, dead_after_ms=shorter_ms),
+        heartbeat=replace(heartbeat, dead_after_ms=shorter_ms),
         takeover_margin_ms=cluster.takeover_margin_ms // 2,
     )
 
 
 def _replicated(cluster: Cluster) -> Cluster:
-    """The same, each hierarchy on a replicated resource."""
+    """Return the configuration with the lowest resource of each hierarchy marked as replicated."""
 
     def on_replicas(spec: Hierarchy) -> Hierarchy:
         return replace(spec, resources=(replace(spec.resources[0], replicated=True), *spec.resources[1:]))
@@ -140,8 +147,8 @@ def _replicated(cluster: Cluster) -> Cluster:
 def _hierarchy(
     name: str, nodes: tuple[NodeId, ...], witnesses: tuple[NodeId, ...], grant_ms: int, random: Random
 ) -> Hierarchy:
-    able = [node for node in nodes if node not in witnesses]
-    random.shuffle(able)
+    eligible = [node for node in nodes if node not in witnesses]
+    random.shuffle(eligible)
     limits = Limits(
         restore_ms=grant_ms * 4, remove_ms=grant_ms * 2, check_ms=grant_ms, recover_ms=grant_ms * 4
     )
@@ -155,7 +162,7 @@ def _hierarchy(
     return Hierarchy(
         name=HierarchyId(name),
         resources=tuple(resources),
-        nodes=tuple(able),
+        nodes=tuple(eligible),
         switchback=random.choice(tuple(Switchback)),
         switchback_after_ms=grant_ms * 2,
         failure_timeout_ms=grant_ms * 20,

@@ -1,4 +1,7 @@
-"""What the translated copy calls in the place of slower functions of Python's; `rewritten` puts them in."""
+"""Replacements for `min`, `max` and `dataclasses.replace` that are faster under mypyc.
+
+`rewrite_for_mypyc` substitutes them in the compiled copy of the core and the simulator.
+"""
 
 from __future__ import annotations
 
@@ -10,23 +13,26 @@ _Data = TypeVar("_Data")
 
 
 def quick_min(numbers: list[_Number], default: _Number | None = None) -> _Number:
-    """As `min`."""
+    """Return the smallest number, or `default` for an empty list, like `min`."""
     found = default if not numbers and default is not None else numbers[0]
-    for each in numbers:
-        found = min(found, each)
+    for number in numbers:
+        found = min(found, number)
     return found
 
 
 def quick_max(numbers: list[_Number], default: _Number | None = None) -> _Number:
-    """As `max`."""
+    """Return the largest number, or `default` for an empty list, like `max`."""
     found = default if not numbers and default is not None else numbers[0]
-    for each in numbers:
-        found = max(found, each)
+    for number in numbers:
+        found = max(found, number)
     return found
 
 
 def quick_replace(original: _Data, changes: dict[str, object]) -> _Data:
-    """As `dataclasses.replace`; `written_out` gives most classes the method that it needs."""
+    """Return a copy with changed fields, like `dataclasses.replace`.
+
+    The fast path uses the `__copy__` method that `expand_dataclasses` generates for most frozen dataclasses.
+    """
     source: Any = original
     if (make_copy := getattr(source, "__copy__", None)) is None:
         copy: _Data = dataclasses.replace(source, **changes)

@@ -1,6 +1,6 @@
-"""Forms that mypyc leaves to the interpreter, rewritten to ones of the same meaning that it translates.
+"""Source transformations that replace constructs that are slow under mypyc with equivalent fast ones.
 
-For the copy that it translates: the core itself is written for people.
+They apply only to the compiled copy, so that the core itself can stay idiomatic.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from tests.simulation.quick import quick_max, quick_min, quick_replace
 
 
 def rewritten(source: str) -> str:
-    """The same module, without its comments."""
+    """Return an equivalent module that mypyc compiles to faster code. Comments are not preserved."""
     module = _Forms().visit(ast.parse(source))
-    body = [_final(each) for each in module.body]
-    first = next((i for i, each in enumerate(body) if not _must_lead(each)), len(body))
+    body = [_final(statement) for statement in module.body]
+    first = next((i for i, statement in enumerate(body) if not _must_lead(statement)), len(body))
     module.body = [*body[:first], *ast.parse(IMPORTS).body, *body[first:]]
     return ast.unparse(module) + "\n"
 
@@ -32,7 +32,10 @@ def _must_lead(statement: ast.stmt) -> bool:
 
 
 def _final(statement: ast.stmt) -> ast.stmt:
-    """A constant isn't looked up by its name. Times are: `options.scaled` changes them."""
+    """Annotate a module constant as `Final`, which lets mypyc avoid looking it up by name.
+
+    Constants that end in `_MS` are skipped, because `options.scaled` changes them at run time.
+    """
     match statement:
         case ast.Assign([ast.Name(name) as target], value) if (
             name.isupper() and not name.endswith("_MS") and "TypeVar" not in ast.unparse(value)
@@ -44,7 +47,7 @@ def _final(statement: ast.stmt) -> ast.stmt:
 
 class _Forms(ast.NodeTransformer):
     def visit_Call(self, node: ast.Call) -> ast.expr:
-        """`min` and `max` of numbers, and `replace`."""
+        """Replace calls of `min`, `max` and `replace` with their `quick_` equivalents."""
         self.generic_visit(node)
         match node:
             case ast.Call(ast.Name("min" | "max" as name), [numbers], [] | [ast.keyword("default")]):
@@ -52,24 +55,24 @@ class _Forms(ast.NodeTransformer):
                     numbers = ast.ListComp(numbers.elt, numbers.generators)
                 return ast.Call(ast.Name(f"quick_{name}"), [numbers], node.keywords)
             case ast.Call(ast.Name("replace"), [original], keywords):
-                names = [each.arg and ast.Constant(each.arg) for each in keywords]
-                changes = ast.Dict(names, [each.value for each in keywords])
+                names = [keyword.arg and ast.Constant(keyword.arg) for keyword in keywords]
+                changes = ast.Dict(names, [keyword.value for keyword in keywords])
                 return ast.Call(ast.Name("quick_replace"), [original, changes], [])
             case _:
                 return node
 
     def visit_Compare(self, node: ast.Compare) -> ast.expr:
-        """`x in {a, b}` makes no set."""
+        """Rewrite `x in {a, b}` as `x in (a, b)`, which builds no set."""
         self.generic_visit(node)
         match node:
             case ast.Compare(_, [ast.In() | ast.NotIn()], [ast.Set(members)]) if not any(
-                isinstance(each, ast.Starred) for each in members
+                isinstance(member, ast.Starred) for member in members
             ):
                 node.comparators = [ast.Tuple(members)]
         return node
 
     def visit_Match(self, node: ast.Match) -> ast.stmt:
-        """`case Tick():` asks `isinstance`."""
+        """Rewrite a class pattern without arguments, such as `case Tick():`, as an `isinstance` guard."""
         self.generic_visit(node)
         for case in node.cases:
             match node.subject, case:

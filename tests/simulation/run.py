@@ -1,7 +1,8 @@
-"""One seed from its beginning to its end: any fault, healing, service within a bound, and one more loss.
+"""Execution of one seed: inject its faults, heal them, wait for recovery, and then fail one more host.
 
-A seed that fails is shrunk (faults are left out while it still fails) and can be written to a file,
-which `replay` runs again.
+Besides the safety invariants of the checkers, a run tests liveness: after healing, every hierarchy must
+become healthy within a bounded time. These violations are labelled (5). A failing schedule can be shrunk to
+the faults that it needs and written to a scenario file, which `replay` runs again.
 """
 
 from __future__ import annotations
@@ -30,38 +31,39 @@ from tests.simulation.dice import Dice
 from tests.simulation.faults import Fault, Faults
 from tests.simulation.options import Options
 
-QUICK = (Ownership, Order)  # what every seed can pay for
-HEALED_WITHIN = 150  # times G: failures time out, machines boot, campaigns are tried again
-AFTERMATH = 3  # times G: a watchdog that wasn't fed in time may bite yet
-STAYS_FOR = 5  # times G
+QUICK = (Ownership, Order)  # The checkers that are cheap enough for every seed.
+# In units of `dead_after`: time for failures to expire, hosts to boot and campaigns to be retried.
+HEALED_WITHIN = 150
+AFTERMATH = 3  # In units of `dead_after`: time in which a watchdog that missed a keepalive can still fire.
+STAYS_FOR = 5  # In units of `dead_after`: how long a recovered hierarchy must stay healthy.
 
 
 @dataclass
 class Figures:
-    """What runs were worth."""
+    """Coverage statistics of a set of simulation runs."""
 
     worlds: int = 0
     simulated_ms: int = 0
-    grants: int = 0  # of the same time, in units of G
+    grants: int = 0  # The simulated time in units of `dead_after`.
     faults: int = 0
     counts: Counter[str] = field(default_factory=Counter)
 
     def add(self, world: World) -> None:
-        """One more world."""
+        """Add the statistics of one finished simulation."""
         self.worlds += 1
         self.simulated_ms += world.now
         self.grants += world.now // world.grant_ms
-        self.faults += sum(n for what, n in world.counts.items() if what.startswith("fault "))
+        self.faults += sum(n for event, n in world.counts.items() if event.startswith("fault "))
         self.counts += Counter(world.counts, steps=world.steps, heartbeats=world.network.heartbeats)
 
     def take_in(self, others: Figures) -> None:
-        """More of the same."""
+        """Add the statistics of another set of runs."""
         for name, value in vars(others).items():
             setattr(self, name, getattr(self, name) + value)
 
 
 def begun(options: Options, rules: Sequence[Callable[[World], Rule]] = QUICK) -> World:
-    """Agents start in the first moments."""
+    """Create the simulated cluster, with each agent scheduled to start within the first `dead_after`."""
     world = World(
         options.cluster, options.setting, Dice(options.seed, options.grant_ms, options.speak), rules
     )
@@ -73,14 +75,19 @@ def begun(options: Options, rules: Sequence[Callable[[World], Rule]] = QUICK) ->
 
 
 def live(options: Options, faults: list[Fault], rules: Sequence[Callable[[World], Rule]] = QUICK) -> World:
-    """Raises Violation."""
+    """Create a cluster and run it through a fault schedule. Raise `ViolationError` if an invariant is
+    violated.
+    """
     with options_of.scaled(options.scale):
         world = begun(options, rules)
         return lived(world, Faults(world), options, faults)
 
 
 def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> World:
-    """From its first moments to its end; raises Violation."""
+    """Run a new cluster through a fault schedule, heal it, and check that it recovers.
+
+    A `ViolationError` or other assertion failure is raised with the last notices attached as a note.
+    """
     what.schedule(faults)
     last = faults[-1].at if faults else 0
     try:
@@ -90,7 +97,7 @@ def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> 
         world.run(AFTERMATH * options.grant_ms)
         if not world.run_until(lambda: _have_one_file(world), HEALED_WITHIN * options.grant_ms):
             raise Violation(f"(5) nodes have different configurations: {seen(world)}")
-        names = [each.name for each in world.cluster.hierarchies]
+        names = [spec.name for spec in world.cluster.hierarchies]
         settled = dict[HierarchyId, int]()
         for name in names:
             _becomes_well(world, name)
@@ -98,12 +105,12 @@ def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> 
         world.run(STAYS_FOR * options.grant_ms)
         for name in names:
             if not well(world, name) and not _was_moved(world, name, settled[name]):
-                raise Violation(f"(5) {name} was well, but not for long: {seen(world)}")
+                raise Violation(f"(5) {name} recovered but did not stay healthy: {seen(world)}")
             _becomes_well(world, name)
         _bears_a_loss(world)
         world.verify()
-    except (Violation, AssertionError) as broken:
-        broken.add_note(story(world))
+    except (Violation, AssertionError) as error:
+        error.add_note(story(world))
         raise
     return world
 
@@ -117,24 +124,30 @@ def _becomes_well(world: World, name: HierarchyId) -> None:
     bound_ms = HEALED_WITHIN * world.grant_ms
     wait = partial(world.run_until, lambda: well(world, name) and not _withheld(world, name), bound_ms)
     if not wait() and not (_recover_unremoved(world, name) and wait()):
-        how = f"votes are withheld, {_withheld(world, name)}" if well(world, name) else seen(world)
-        raise Violation(f"(5) {name} isn't well {bound_ms} ms after everything was: {how}")
+        detail = f"votes are withheld, {_withheld(world, name)}" if well(world, name) else seen(world)
+        raise Violation(f"(5) {name} is not healthy {bound_ms} ms after healing: {detail}")
 
 
 def _recover_unremoved(world: World, name: HierarchyId) -> bool:
-    """Type `kage recover` on a node that isn't reset for a resource, as its alarm asks. Is there one?"""
+    """Run `kage recover` on a node that waits for an operator after a failed remove, as its alarm requests.
+
+    Return whether there was such a node.
+    """
     for key, machine in world.machines.items():
-        if machine.agent is None or (left := machine.agent.node.state.hierarchies[name].unremoved) is None:
+        if machine.agent is None or (failure := machine.agent.node.state.hierarchies[name].unremoved) is None:
             continue
-        if left.stays:
+        if failure.stays:
             world.counts["recoveries by an operator"] += 1
-            world.command(key, Recover(hierarchy=name, tag=left.tag))
+            world.command(key, Recover(hierarchy=name, tag=failure.tag))
             return True
     return False
 
 
 def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
-    """Votes that aren't the owner's, or aren't free where there is none. It may run without them, as yet."""
+    """Return the votes that are not for the owner or, if there is no owner, are still bound by a promise.
+
+    The hierarchy may be running without these votes, but it then tolerates fewer failures.
+    """
     nodes = [world.node(node) for node, machine in world.machines.items() if not machine.scrapped]
     if world.cluster.quorum is not Quorum.MAJORITY:
         return {}
@@ -148,9 +161,10 @@ def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
 
 
 def _bears_a_loss(world: World) -> None:
-    """Nothing that happened has left it weaker than a new cluster: any one machine may die.
+    """Power off one random host, and check that the recovered cluster tolerates this as a new cluster would.
 
-    An agent of the first release may have found a record of the arbiter's that it can't read; it says so.
+    The check is skipped without three voters and majority quorum. It is also skipped if an agent of the first
+    release is running, because that agent may be unable to read the arbiter's record, which it reports.
     """
     cluster = world.cluster
     if cluster.voters < 3 or cluster.quorum is not Quorum.MAJORITY:
@@ -158,33 +172,34 @@ def _bears_a_loss(world: World) -> None:
     if any(world.node(node).state.speaks == FIRST for node in cluster.nodes):
         return
     if not world.run_until(lambda: not _arbiter_is_held(world), HEALED_WITHIN * world.grant_ms):
-        raise Violation(f"(5) the arbiter's vote stays held: {world.arbiter.stores}")
+        raise Violation(f"(5) the arbiter's vote is never released: {world.arbiter.stores}")
     dead = world.random.choice(cluster.nodes)
-    lasting = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
+    survivors = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
-    told = len(world.told)
+    notice_count = len(world.told)
     world.power_off(dead)
     world.machines[dead].scrapped = True
     world.run(AFTERMATH * world.grant_ms)
     wait = partial(
-        world.run_until, lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms
+        world.run_until, lambda: all(map(world.in_service, survivors)), HEALED_WITHIN * world.grant_ms
     )
-    if not wait() and not any(_recover_unremoved(world, name) and wait() for name in lasting):
-        raise Violation(f"(5) something runs nowhere after {dead} alone has died: {seen(world)}")
-    deposed = {node for _, node, each in world.told[told:] if each.kind is Kind.OWNERSHIP_LOST}
+    if not wait() and not any(_recover_unremoved(world, name) and wait() for name in survivors):
+        raise Violation(f"(5) a hierarchy stays down after the failure of only {dead}: {seen(world)}")
+    deposed = {node for _, node, notice in world.told[notice_count:] if notice.kind is Kind.OWNERSHIP_LOST}
     for node, count in boots.items():
         if node in deposed or not world.machines[node].powered or world.machines[node].boots != count:
-            raise Violation(f"(5) {node} lost a term or was reset after {dead} alone had died")
+            raise Violation(f"(5) {node} lost a term or was reset after the failure of only {dead}")
 
 
 def _arbiter_is_held(world: World) -> bool:
-    """Does an owner still wait for its vote?
+    """Return whether an owner cannot obtain the arbiter's vote yet.
 
-    One has had it that was alone, or that was removed since; or the records of two arbiters differ.
+    That is the case while the record shows an extended lease or a removed node, or while the records of two
+    arbiters differ.
     """
     nodes = world.cluster.nodes
-    seats = (seat for node in nodes for seat in world.node(node).state.quorum.seats.values())
-    records = (seat.arbiter.record for seat in seats if seat.claim is not None)
+    elections = (election for node in nodes for election in world.node(node).state.quorum.seats.values())
+    records = (election.arbiter.record for election in elections if election.claim is not None)
     return world.cluster.arbiter and any(
         record is not None and (record.long or not record.is_whole or record.candidate not in (None, *nodes))
         for record in records
@@ -192,26 +207,34 @@ def _arbiter_is_held(world: World) -> bool:
 
 
 def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:
-    """Does it run elsewhere, or may another node take it over unasked?"""
+    """Return whether the hierarchy must survive the loss of `dead`: it runs elsewhere or fails over
+    automatically.
+    """
     may_move = len(spec.nodes) > 1 and (spec.confirm is None or spec.confirm.default)
     return any(may_move or node != dead for node in world.in_service(spec.name))
 
 
 def _was_moved(world: World, name: HierarchyId, since: int) -> bool:
-    """In good order: a node whose failures timed out only now takes back what it has priority for."""
-    return any(each.kind is Kind.MOVE_BEGUN and each.hierarchy == name for _, _, each in world.told[since:])
+    """Return whether an orderly move of the hierarchy started at or after the notice with the index `since`.
+
+    Such a move is legitimate: a preferred node whose failures expire late triggers a switchback.
+    """
+    return any(
+        notice.kind is Kind.MOVE_BEGUN and notice.hierarchy == name for _, _, notice in world.told[since:]
+    )
 
 
 def well(world: World, name: HierarchyId) -> bool:
-    """In service on its owner and nowhere else; or held, and nowhere.
+    """Return whether all nodes agree on the hierarchy's register, and the hierarchy runs exactly as it says.
 
-    Not while a fence is on its way, or will be: a machine that came back meanwhile is struck all the same.
+    The hierarchy must be in service only on its owner, or be held out of service and run nowhere. The result
+    is False while fencing is pending, because fencing also resets a host that has returned in the meantime.
     """
     if world.struck_by >= world.now:
         return False
-    agents = [each.agent for each in world.machines.values() if not each.scrapped]
-    registers = [each.node.parts.authority.register(name) for each in agents if each is not None]
-    if len(registers) < len(agents) or any(each != registers[0] for each in registers):
+    agents = [machine.agent for machine in world.machines.values() if not machine.scrapped]
+    registers = [agent.node.parts.authority.register(name) for agent in agents if agent is not None]
+    if len(registers) < len(agents) or any(register != registers[0] for register in registers):
         return False
     running = world.occupied(name)
     if registers[0].held:
@@ -222,13 +245,15 @@ def well(world: World, name: HierarchyId) -> bool:
 
 
 def _will_start(node: Node, name: HierarchyId) -> bool:
-    """Does an operator's word wait to be carried out there, say for a disk?"""
+    """Return whether an in-service command is still pending on the node, for example because of a slow
+    disk.
+    """
     until = node.parts.machines[name].life.candidacy.wanted_until
     return until is not None and node.state.stepped_at < until
 
 
 def seen(world: World) -> str:
-    """How each node stands."""
+    """Describe each node's registers, for a violation message."""
     return "; ".join(
         f"{name} {[*machine.agent.node.state.ownership.registers.values()] if machine.agent else 'no agent'}"
         for name, machine in world.machines.items()
@@ -236,24 +261,27 @@ def seen(world: World) -> str:
 
 
 def story(world: World, last: int = 60) -> str:
-    """The last that was told."""
+    """Format the last notices of the run, one per line."""
     return "\n".join(
-        f"{at:>10} {node} {each.kind.value} {each.tag or each.hierarchy or each.peer or ''} {each.text}"
-        for at, node, each in world.notices[-last:]
+        f"{at:>10} {node} {notice.kind.value} "
+        f"{notice.tag or notice.hierarchy or notice.peer or ''} {notice.text}"
+        for at, node, notice in world.notices[-last:]
     )
 
 
 def fails(options: Options, faults: list[Fault]) -> AssertionError | None:
-    """How it fails, if it does."""
+    """Run a fault schedule, and return the violation or assertion failure that it raises, or None."""
     try:
         live(options, faults)
-    except AssertionError as broken:
-        return broken
+    except AssertionError as error:
+        return error
     return None
 
 
 def shrunk(options: Options, faults: list[Fault], most_tries: int = 300) -> list[Fault]:
-    """Leave out what isn't needed for it to fail: halves first, then single faults."""
+    """Shrink a failing schedule by delta debugging: drop ever smaller groups of faults while it still
+    fails.
+    """
     size, tries = max(1, len(faults) // 2), 0
     while size:
         start, smaller = 0, False
@@ -269,7 +297,7 @@ def shrunk(options: Options, faults: list[Fault], most_tries: int = 300) -> list
 
 
 def written(options: Options, faults: list[Fault], scale: int, directory: Path) -> Path:
-    """The scenario file of a failure."""
+    """Write the seed, scale and fault schedule to a scenario file, and return its path."""
     path = directory / f"seed-{options.seed}.txt"
     lines = [f"seed {options.seed} scale {scale}", *map(str, faults)]
     path.write_text("\n".join(lines) + "\n")
@@ -277,7 +305,7 @@ def written(options: Options, faults: list[Fault], scale: int, directory: Path) 
 
 
 def replay(path: Path) -> World:
-    """Live a scenario file; raises Violation."""
+    """Run the scenario file at `path`. Raise `ViolationError` if an invariant is violated."""
     first, *lines = path.read_text().splitlines()
     _, seed, _, scale = first.split()
     return live(options_of.draw(int(seed), scale=int(scale)), [drawn.parse(line) for line in lines])

@@ -1,8 +1,8 @@
-"""Every order of events in a small world, up to a bound: `python -m tests.simulation.search --help`.
+"""A bounded model checker for a two-node cluster with an arbiter.
 
-The bound is a number of deviations from what happens of itself (see there) within a number of heartbeat
-intervals; whatever may go wrong at whichever moment, in any order and combination, that often and within that
-time. Equal worlds are looked at once: the one that has more deviations left.
+It explores every order and combination of up to a given number of deviations from the default order of events
+(see `deviations`), within a given number of heartbeat intervals. A state is explored again only if it is
+reached with more deviations remaining. Run it with `python -m tests.simulation.search`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.simulation.beginnings import begun, met, parted, replaced, replacing,
 from tests.simulation.deviations import deviations, usual
 from tests.simulation.small import STEP_MS, A, B, Small
 
-CLOCKS = ((0, 0), (4, -4), (-4, 4))  # in thousandths: the owner's and its peer's
+CLOCKS = ((0, 0), (4, -4), (-4, 4))  # The clock drift of the owner and its peer, in parts per 1,000.
 Begin = Callable[[dict[NodeId, int]], Small]
 BEGINNINGS: tuple[Begin, ...] = (begun, parted, met)
 REPLACING: tuple[Begin, ...] = (replacing, replaced, returned)
@@ -29,15 +29,15 @@ REPLACING: tuple[Begin, ...] = (replacing, replaced, returned)
 
 @dataclass
 class Found:
-    """What a search saw."""
+    """The coverage statistics of a search, and the trace of its first violation."""
 
     states: int = 0
     moves: int = 0
     seen: Counter[str] = field(default_factory=Counter)
-    broken: tuple[str, ...] = ()  # the story of the first violation
+    broken: tuple[str, ...] = ()  # The transitions that led to the first violation, then its message.
 
     def look(self, world: Small, owner: str) -> None:
-        """States that show that something was tried."""
+        """Count a visited state, and the conditions in it that show what the search has covered."""
         self.states += 1
         holders = world.holders()
         self.seen["nobody has authority"] += not holders
@@ -52,13 +52,17 @@ class Found:
 
 @dataclass
 class Level:
-    """Worlds of one instant: by what they are, how many deviations are left, and how they came about."""
+    """The search frontier for one instant of virtual time.
+
+    It stores each serialized state with its number of remaining deviations and the trace that led to it.
+    """
 
     left: dict[bytes, int] = field(default_factory=dict)
-    todo: list[list[tuple[bytes, tuple[str, ...]]]] = field(default_factory=list)  # by deviations left
+    # Indexed by the number of remaining deviations.
+    todo: list[list[tuple[bytes, tuple[str, ...]]]] = field(default_factory=list)
 
     def add(self, content: bytes, left: int, story: tuple[str, ...]) -> None:
-        """Unless it was there with as many left."""
+        """Queue a state, unless it was already queued with at least as many deviations remaining."""
         digest = hashlib.blake2b(content, digest_size=12).digest()
         if self.left.get(digest, -1) < left:
             self.left[digest] = left
@@ -67,13 +71,15 @@ class Level:
             self.todo[left].append((content, story))
 
     def pop(self) -> tuple[bytes, int, tuple[str, ...]] | None:
-        """One with the most left."""
+        """Remove and return a state with the most deviations remaining, or return None if the frontier is
+        empty.
+        """
         while self.todo:
             if self.todo[-1]:
-                content, story = self.todo[-1].pop()
-                left = len(self.todo) - 1
-                if self.left[hashlib.blake2b(content, digest_size=12).digest()] == left:
-                    return content, left, story
+                content, trace = self.todo[-1].pop()
+                remaining = len(self.todo) - 1
+                if self.left[hashlib.blake2b(content, digest_size=12).digest()] == remaining:
+                    return content, remaining, trace
             else:
                 self.todo.pop()
         return None
@@ -85,73 +91,81 @@ def search(
     clocks: tuple[int, int] = (0, 0),
     begin: Begin = begun,
 ) -> Found:
-    """Every world within `intervals` and with at most so many deviations; ends with the first violation.
+    """Explore every state within `intervals` heartbeat intervals and `max_deviations`, up to the first
+    violation.
 
-    A world that has none left goes its usual way to the next instant, and only there is looked up.
+    A state without remaining deviations follows the default transitions until time advances, and is
+    deduplicated only then.
     """
-    first, found = begin({A: clocks[0], B: clocks[1]}), Found()
+    first, result = begin({A: clocks[0], B: clocks[1]}), Found()
     (owner,) = first.holders()
-    level, following, ends = Level(), Level(), first.now + intervals * STEP_MS
+    level, following, deadline = Level(), Level(), first.now + intervals * STEP_MS
     level.add(first.frozen(), most, ())
     while True:
-        if (got := level.pop()) is None:
+        if (entry := level.pop()) is None:
             if not following.left:
-                return found
+                return result
             level, following = following, Level()
             continue
-        content, left, story = got
+        content, remaining, trace = entry
         world = Small.thawed(content)
         now = world.now
-        line = story
+        current_trace = trace
         try:
-            for told, act in deviations(world) if left else ():
-                after, line = Small.thawed(content), (*story, told)
-                found.moves += 1
+            for description, act in deviations(world) if remaining else ():
+                after, current_trace = Small.thawed(content), (*trace, description)
+                result.moves += 1
                 act(after)
-                if after.now < ends:
-                    (following if after.now > now else level).add(after.frozen(), left - 1, line)
-            line = story
+                if after.now < deadline:
+                    (following if after.now > now else level).add(
+                        after.frozen(), remaining - 1, current_trace
+                    )
+            current_trace = trace
             while world.now == now:
-                found.look(world, owner)
-                told, act = usual(world)
-                line = (*story, told)
-                found.moves += 1
+                result.look(world, owner)
+                description, act = usual(world)
+                current_trace = (*trace, description)
+                result.moves += 1
                 act(world)
-                if left:
+                if remaining:
                     break
-        except AssertionError as broken:
-            found.broken = (*line, str(broken))
-            return found
-        if world.now < ends:
-            (following if world.now > now else level).add(world.frozen(), left, story)
+        except AssertionError as error:
+            result.broken = (*current_trace, str(error))
+            return result
+        if world.now < deadline:
+            (following if world.now > now else level).add(world.frozen(), remaining, trace)
 
 
 def main() -> int:
-    """0 if nothing was violated."""
+    """Run all searches in parallel. Return 0 if no invariant was violated, otherwise 1."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.search", description=__doc__)
     parser.add_argument("--deviations", type=int, default=2)
     parser.add_argument("--intervals", type=int, default=8)
     args = parser.parse_args()
-    began = time.monotonic()
+    started_at = time.monotonic()
     searches = [
-        (args.deviations, args.intervals, clocks, begin)
-        for begin in BEGINNINGS
+        (args.deviations, args.intervals, clocks, initial_state)
+        for initial_state in BEGINNINGS
         for clocks in CLOCKS
-        if begin is begun or clocks == CLOCKS[2]  # the owner's is slow: it counts for longest
+        if initial_state is begun or clocks == CLOCKS[2]  # A slow clock gives the owner its longest lease.
     ]
-    # A machine takes the place of another one over many intervals: one deviation, and twice the time.
-    searches += [(1, 2 * args.intervals, CLOCKS[2], begin) for begin in REPLACING]
-    several = list[Found]()
+    # Replacing a host takes many intervals, so these searches run twice as long, with one deviation.
+    searches += [(1, 2 * args.intervals, CLOCKS[2], initial_state) for initial_state in REPLACING]
+    results = list[Found]()
     with ProcessPoolExecutor() as pool:
-        running = [pool.submit(search, *each) for each in searches]
-        for (most, intervals, clocks, begin), each in zip(searches, running, strict=True):
-            several.append(found := each.result())
-            told = f"{found.states:,} states, {found.moves:,} moves; {dict(found.seen)}"
-            print(f"{begin.__name__}, clocks {clocks}, {most} in {intervals} intervals: {told}", flush=True)
-            if found.broken:
-                print("  " + "\n  ".join(found.broken), flush=True)
-    print(f"{time.monotonic() - began:.0f} s")
-    return 1 if any(each.broken for each in several) else 0
+        running = [pool.submit(search, *arguments) for arguments in searches]
+        for (max_deviations, intervals, clocks, initial_state), future in zip(searches, running, strict=True):
+            results.append(result := future.result())
+            summary = f"{result.states:,} states, {result.moves:,} transitions; {dict(result.seen)}"
+            print(
+                f"{initial_state.__name__}, clock drift {clocks}, "
+                f"up to {max_deviations} deviations in {intervals} intervals: {summary}",
+                flush=True,
+            )
+            if result.broken:
+                print("  " + "\n  ".join(result.broken), flush=True)
+    print(f"{time.monotonic() - started_at:.0f} s")
+    return 1 if any(finished.broken for finished in results) else 0
 
 
 if __name__ == "__main__":

@@ -1,16 +1,18 @@
-"""A world small enough to try everything in it: two nodes, an arbiter, one hierarchy.
+"""A cluster model that is small enough for exhaustive search: two nodes, an arbiter and one hierarchy.
 
-Whatever takes time is something in flight: a heartbeat, a message, a request to the arbiter, its answer, a
-record on its way to a disk. Nothing happens of itself but the oldest of them arriving, and, when nothing is
-left, time passing by one heartbeat interval, a quarter of G. Everything else is a deviation: `deviations`
-lists them, `search` tries them all.
+Every asynchronous operation is an item in flight: a heartbeat, a message, an arbiter request or response, or
+a disk write. By default, the oldest item arrives next. When none is left, time advances by one heartbeat
+interval, which is a quarter of `dead_after`. Every other transition is a deviation. `deviations` lists them,
+and `search` explores them all.
 
-There may be a third machine, which takes the place of one of the two nodes. Then two lists of voters are in
-force for a while: an agent takes up the newer one by itself, once its core has nothing against that.
+A third host can replace one of the two nodes. Two voter lists are then active for a while, and each agent
+activates the newer one as soon as its core accepts the change.
 
-Must hold after each step: at most one node has authority, as it counts itself; nothing is restored without
-it, or while any of it may run on another machine. What runs ends when its node fences itself, or its
-guardian does.
+Resources stop when their node self-fences or its guardian resets it.
+
+Invariants, checked after each step:
+- At most one node believes that it has authority.
+- A node restores the resource only while it has authority and the resource runs on no other host.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from agent.core.protocol_version import NEWEST
 from agent.core.state import NodeState
 
 A, B = NodeId("a"), NodeId("b")
-NEW_B = NodeId("b2")  # the machine that takes the place of b
+NEW_B = NodeId("b2")  # The host that replaces `b`.
 MACHINES = (A, B, NEW_B)
 NAMES = {A: A, B: B, NEW_B: B}
 NAME, PATH = HierarchyId("h"), PathId("p")
@@ -66,24 +68,25 @@ CLUSTER = Cluster(
     voters_mark="0",
 )
 FILES = (CLUSTER, replace(CLUSTER, replaced=(B,), voters_mark="1"))
-PEERS = ({A: B, B: A}, {A: NEW_B, NEW_B: A})  # whom each machine speaks to and hears, by each of these
+PEERS = ({A: B, B: A}, {A: NEW_B, NEW_B: A})  # Each host's peer under each of these configurations.
 
-Flight = tuple[int, str, NodeId, NodeId, Any]  # since when, what, to whom (or whose), by whom, with what
+# The send time, the kind of item, the receiving host, the sending host and the payload.
+Flight = tuple[int, str, NodeId, NodeId, Any]
 
 
 class Broken(AssertionError):
-    """A promise was broken."""
+    """An error that reports a violated invariant in the exhaustive search."""
 
 
 @dataclass
 class Small:
-    """The whole world; plain data, so that it can be copied and compared."""
+    """The complete state of the two-node model, as plain data that the search can copy and compare."""
 
-    drift: dict[NodeId, int]  # of each clock, in thousandths
+    drift: dict[NodeId, int]  # Each host's clock drift in parts per 1,000.
     now: int = 10_000
-    states: dict[NodeId, NodeState] = field(default_factory=dict)  # of the machines that are on
-    newest: int = 0  # which of FILES is on the disks
-    files: dict[NodeId, int] = field(  # which one each agent goes by
+    states: dict[NodeId, NodeState] = field(default_factory=dict)  # Only for hosts that are powered on.
+    newest: int = 0  # The index of the newest published configuration.
+    files: dict[NodeId, int] = field(  # The index of each agent's active configuration.
         default_factory=lambda: dict.fromkeys(MACHINES, 0)
     )
     lives: dict[NodeId, int] = field(default_factory=lambda: dict.fromkeys(MACHINES, 1))
@@ -92,27 +95,31 @@ class Small:
     heard: dict[NodeId, tuple[int, Instant] | None] = field(
         default_factory=lambda: dict.fromkeys(MACHINES, None)
     )
-    flying: list[Flight] = field(default_factory=list)  # the oldest first
-    cut: dict[str, bool] = field(  # "a": what a says to its peer; "a!": between a and the arbiter
+    flying: list[Flight] = field(default_factory=list)  # The oldest item is first.
+    # The key "a" is the link from `a` to its peer, and "a!" is the link between `a` and the arbiter.
+    cut: dict[str, bool] = field(
         default_factory=lambda: {f"{machine}{way}": False for machine in MACHINES for way in ("", "!")}
     )
     record: ArbiterRecord | None = None
     version: int = 0
     running: dict[NodeId, bool] = field(default_factory=lambda: dict.fromkeys(MACHINES, False))
-    ends_by: dict[NodeId, Instant] = field(default_factory=dict)  # what the guardian was told, by that clock
+    # Each guardian's deadline, by its host's clock.
+    ends_by: dict[NodeId, Instant] = field(default_factory=dict)
 
     def clock(self, me: NodeId) -> Instant:
-        """What that node's clock shows."""
+        """Return the current time on the host's clock."""
         return Instant(self.now + self.now * self.drift[me] // 1_000)
 
     def peer(self, me: NodeId) -> NodeId:
-        """The other node's machine, as this one's file has it."""
+        """Return the host that this host's active configuration names as its peer."""
         return PEERS[self.files[me]][me]
 
-    # A node's step
+    # Steps of a node
 
     def step(self, me: NodeId, event: Event) -> None:
-        """What its kits do they do at once."""
+        """Pass an event to the host's core, execute its effects and check the invariants. Kit actions take no
+        time.
+        """
         node = Node(self.states[me])
         todo = list(node.step(event))
         while todo:
@@ -120,9 +127,11 @@ class Small:
             if isinstance(effect, FenceMyself):
                 self.power_cut(me)
                 return
-            todo += [each for answer in self._answers(me, node, effect) for each in node.step(answer)]
-        if (by := node.parts.harmless_by()) > event.at:
-            self.ends_by[me] = by
+            todo += [
+                follow_up for result in self._answers(me, node, effect) for follow_up in node.step(result)
+            ]
+        if (deadline := node.parts.harmless_by()) > event.at:
+            self.ends_by[me] = deadline
         if len(self._claiming()) > 1 and len(self.holders()) > 1:
             raise Broken(f"{' and '.join(self.holders())} have authority")
 
@@ -155,20 +164,26 @@ class Small:
                 raise Broken(f"{me} restores what runs on {other}")
         self.running[me] = True
 
-    # What may happen
+    # Transitions
 
     def fly(self, kind: str, to: NodeId, by: NodeId, what: Any) -> None:
-        """It is on its way, unless its link is cut."""
+        """Put an item in flight unless its link is cut. An arbiter request on a cut link times out
+        instead.
+        """
         if kind == "record" or not self.cut[f"{by}!" if kind in {"request", "answer"} else by]:
             self.flying.append((self.now, kind, to, by, what))
         elif kind == "request":
             self._give_up_on(to, what)
 
     def start(self, me: NodeId, *, same_boot: bool) -> None:
-        """An agent's life begins with what the disk holds."""
+        """Start a new agent on the host with the state on its disk, and drop the items addressed to the old
+        agent.
+
+        Pending arbiter requests of the old agent stay in flight and may still be applied.
+        """
         self.flying = [
-            (since, "late request" if kind == "request" and to == me else kind, to, by, what)
-            for since, kind, to, by, what in self.flying
+            (since, "late request" if kind == "request" and to == me else kind, to, sender, payload)
+            for since, kind, to, sender, payload in self.flying
             if to != me or kind in {"request", "late request"}
         ]
         at, file = self.clock(me), FILES[self.files[me]]
@@ -179,18 +194,21 @@ class Small:
         self.step(me, Tick(at))
 
     def power_cut(self, me: NodeId) -> None:
-        """Nothing runs there any more; it boots at once."""
+        """Reset the host: its resource stops, and a new agent starts immediately."""
         self.running[me] = False
         self.ends_by[me] = FOREVER
         self.start(me, same_boot=False)
 
     def switch_off(self, me: NodeId) -> None:
-        """Until somebody boots it."""
+        """Power the host off until a transition boots it."""
         self.power_cut(me)
         del self.states[me]
 
     def pass_time(self, still: NodeId | None = None) -> None:
-        """All look at the clock and speak, but one whose agent stands still."""
+        """Advance time by one heartbeat interval, and fire the guardians whose deadline has passed.
+
+        Every agent except the one on `frozen_host` then processes a tick and sends a heartbeat.
+        """
         self.now += STEP_MS
         on = [me for me in MACHINES if me in self.states]
         for me in on:
@@ -204,7 +222,7 @@ class Small:
                 self.fly("beat", self.peer(me), me, beat)
 
     def _look_at_file(self, me: NodeId) -> None:
-        """Its agent's next life begins if it may go by the newest one."""
+        """Restart the agent with the newest configuration if its core accepts the membership change."""
         if self.files[me] < self.newest and me in PEERS[self.newest]:
             authority = Node(self.states[me]).parts.authority
             if not authority.why_no_change(FILES[self.newest], self.clock(me)):
@@ -212,50 +230,52 @@ class Small:
                 self.start(me, same_boot=True)
 
     def toggle(self, *links: str) -> None:
-        """Cut links, or mend them; what is in flight arrives."""
+        """Cut each link that is up, and restore each link that is cut. Items in flight are not affected."""
         for link in links:
             self.cut[link] = not self.cut[link]
 
     def lose(self, which: int) -> None:
-        """It never arrives; whoever asked the arbiter gives up."""
-        _, kind, to, _, what = self.flying.pop(which)
+        """Drop an item in flight. If it is an arbiter request or response, the client times out."""
+        _, kind, to, _, payload = self.flying.pop(which)
         if kind in {"request", "answer"}:
-            self._give_up_on(to, what)
+            self._give_up_on(to, payload)
 
     def arrive(self, which: int) -> None:
-        """What is in flight arrives, if its receiver is on and means its sender."""
-        _, kind, to, by, what = self.flying.pop(which)
+        """Deliver an item in flight, provided that its receiver is powered on and recognizes the sender."""
+        _, kind, to, sender, payload = self.flying.pop(which)
         if kind == "late request":
-            self._serve(what)
-        if to not in self.states or (by != to and self.peer(to) != by):
+            self._serve(payload)
+        if to not in self.states or (sender != to and self.peer(to) != sender):
             return
         at = self.clock(to)
-        match kind, what:
+        match kind, payload:
             case "message", _:
-                self.step(to, MessageHeard(at, NAMES[by], what))
+                self.step(to, MessageHeard(at, NAMES[sender], payload))
             case "record", Persist(serial, durable):
                 self.disks[to] = durable
                 self.step(to, Persisted(at, serial))
             case "request", AskArbiter():
-                self.fly("answer", to, to, (what.request, *self._serve(what)))
+                self.fly("answer", to, to, (payload.request, *self._serve(payload)))
             case "answer", (request, outcome, record, version):
                 self.step(to, ArbiterAnswered(at, request, outcome, record, version))
-            case "beat", (life, sent, echo, report):
-                self._hear(to, by, life, sent, echo, report)
+            case "beat", (incarnation, sent, echo, report):
+                self._hear(to, sender, incarnation, sent, echo, report)
 
     def _give_up_on(self, me: NodeId, what: Any) -> None:
         request = what.request if isinstance(what, AskArbiter) else what[0]
         self.flying.append((self.now, "answer", me, me, (request, ArbiterOutcome.UNANSWERED, None, None)))
 
     def is_silence(self, which: int) -> bool:
-        """Does a client learn that nobody answered?"""
+        """Return whether the arbiter response at this index is a client timeout rather than a real
+        response.
+        """
         return self.flying[which][4][1] is ArbiterOutcome.UNANSWERED
 
     def give_up_on(self, which: int) -> None:
-        """The client's time limit is over; its request may arrive all the same."""
-        since, _, to, by, what = self.flying[which]
-        self.flying[which] = (since, "late request", to, by, what)
-        self._give_up_on(to, what)
+        """Time out an arbiter request on the client. The request stays in flight and may still be applied."""
+        since, _, to, sender, payload = self.flying[which]
+        self.flying[which] = (since, "late request", to, sender, payload)
+        self._give_up_on(to, payload)
 
     def _serve(self, asked: AskArbiter) -> tuple[ArbiterOutcome, ArbiterRecord | None, str | None]:
         version = str(self.version) if self.version else None
@@ -274,42 +294,46 @@ class Small:
         echo: tuple[int, Instant] | None,
         report: Report | None,
     ) -> None:
-        """As `agent.comm`: never after a newer one; it counts if it echoes a recent one of this life."""
+        """Process a heartbeat as `agent.comm` does.
+
+        It is dropped if a newer one was received. It proves that the peer is alive only if it echoes a recent
+        heartbeat of the receiver's current incarnation.
+        """
         at, known = self.clock(me), self.heard[me]
         if known is not None and (life, sent) <= known:
             return
         self.heard[me] = life, sent
         fresh = echo is not None and echo[0] == self.lives[me] and at - echo[1] < GRANT_MS
-        answers = echo[1] if fresh and echo is not None else None
+        echoed_at = echo[1] if fresh and echo is not None else None
         revision = report.revision if report is not None else None
-        beat = HeartbeatHeard(at, NAMES[peer], PATH, life, answers, revision, NEWEST, CLUSTER.runs_ms)
+        beat = HeartbeatHeard(at, NAMES[peer], PATH, life, echoed_at, revision, NEWEST, CLUSTER.runs_ms)
         self.step(me, beat)
-        if answers is not None and report is not None and self.lives[me] == (echo or (0, 0))[0]:
+        if echoed_at is not None and report is not None and self.lives[me] == (echo or (0, 0))[0]:
             self.step(me, ReportHeard(self.clock(me), NAMES[peer], life, report))
 
     def holders(self) -> list[NodeId]:
-        """Who has authority, as it counts itself."""
+        """Return the hosts that currently believe that they have authority over the hierarchy."""
         nodes = {me: Node(self.states[me]).parts for me in self._claiming()}
         return [me for me in nodes if nodes[me].authority.standing(NAME, self.clock(me)) is Standing.HELD]
 
     def _claiming(self) -> list[NodeId]:
-        """Who may have it; much sooner said."""
+        """Return the hosts that own the hierarchy or campaign for it, as a cheap filter for `holders`."""
         return [me for me, state in self.states.items() if state.quorum.seats[NAME].claim is not None]
 
-    # Copies
+    # Serialization
 
     def frozen(self) -> bytes:
-        """The whole of it but what never changes; equal for equal worlds."""
-        self.flying.sort(key=lambda each: each[:4])
+        """Serialize the state without the constant configurations. Equal states yield equal bytes."""
+        self.flying.sort(key=lambda item: item[:4])
         self.states = {me: self.states[me] for me in MACHINES if me in self.states}
         for state in self.states.values():
             state.cluster = None  # type: ignore[assignment]
-            for seat in state.quorum.seats.values():
-                if seat.claim is not None:
-                    seat.claim.lease.until = dict(sorted(seat.claim.lease.until.items()))
+            for election in state.quorum.seats.values():
+                if election.claim is not None:
+                    election.claim.lease.until = dict(sorted(election.claim.lease.until.items()))
         content = io.BytesIO()
         pickler = pickle.Pickler(content, protocol=5)
-        pickler.fast = True  # no memo: equal values give equal bytes, whichever objects hold them
+        pickler.fast = True  # Without the memo, the bytes do not depend on object identity.
         pickler.dump(self)
         self._thaw()
         return content.getvalue()
@@ -320,7 +344,7 @@ class Small:
 
     @staticmethod
     def thawed(content: bytes) -> Small:
-        """The other way round."""
+        """Rebuild a state from the result of `serialize`."""
         world: Small = pickle.loads(content)
         world._thaw()
         return world

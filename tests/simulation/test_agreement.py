@@ -1,4 +1,4 @@
-"""How long a change of the register takes where the arbiter is the only other vote."""
+"""Tests of how quickly a register change is committed when the arbiter is the only other reachable voter."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from agent.core.policy import in_sync_set
 from tests.simulation.healthy import in_service
 
 
-@pytest.mark.parametrize("seed", [4, 15])  # two nodes with replicas, no fencing
-def test_whoever_took_over_alone_has_it_agreed_at_once_that_only_its_copy_counts(seed: int) -> None:
-    """A mirror isn't written before; without this it would wait for the next renewal."""
+@pytest.mark.parametrize("seed", [4, 15])  # Two nodes with replicas and no fencing.
+def test_lone_new_owner_commits_reduced_in_sync_set_promptly(seed: int) -> None:
+    """The mirror accepts no writes before the commit, so the commit must not wait for the next lease
+    renewal.
+    """
     world = in_service(seed)
     name, grant_ms = world.cluster.hierarchies[0].name, world.grant_ms
     (owner,) = world.in_service(name)
@@ -24,4 +26,5 @@ def test_whoever_took_over_alone_has_it_agreed_at_once_that_only_its_copy_counts
     assert world.run_until(
         lambda: in_sync_set.agreed(parts, name, (heir,), machine.clock(world.now)), within_ms=grant_ms
     )
-    assert world.now - changed_at <= 2 * world.setting.persist_ms + 20  # here and on its way; the arbiter's
+    # Allow for two local disk writes and the round trip to the arbiter.
+    assert world.now - changed_at <= 2 * world.setting.persist_ms + 20

@@ -1,4 +1,4 @@
-"""What begins anew where it is, whatever becomes of its node meanwhile."""
+"""Tests of restarting a hierarchy in place on its owner, with and without faults during the restart."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from agent.core.ids import NodeId
 from tests.simulated.world import World
 from tests.simulation.healthy import in_service
 
-SEED = 31  # two nodes and an arbiter, nothing replicated, no fencing
+SEED = 31  # Two nodes and an arbiter, without replication or fencing.
 
 MOVES = (Kind.MOVE_BEGUN, Kind.OUT_OF_SERVICE, Kind.IN_SERVICE)
 
 
 def begin_anew(world: World, owner: NodeId) -> None:
-    """Its agent is told to."""
+    """Ask the owner's core to restart the first hierarchy in place."""
     machine, name = world.machines[owner], world.cluster.hierarchies[0].name
     assert machine.agent is not None
     world.step(machine, machine.agent, BeginningAnew(machine.clock(world.now), name, "it leaks"))
 
 
-def test_it_stops_and_starts_on_the_node_that_owns_it_all_the_while() -> None:
+def test_restart_in_place_keeps_owner_and_term() -> None:
     world = in_service(SEED)
     name, before = world.cluster.hierarchies[0].name, len(world.notices)
     (owner,) = world.in_service(name)
     term = world.node(owner).parts.authority.register(name).term
-    for _ in range(2):  # the second time it is under way already
+    for _ in range(2):  # The second request arrives while the restart is in progress.
         begin_anew(world, owner)
     world.run(20 * world.grant_ms)
     told = [(node, notice.kind) for _, node, notice in world.notices[before:] if notice.kind in MOVES]
@@ -40,7 +40,7 @@ def test_it_stops_and_starts_on_the_node_that_owns_it_all_the_while() -> None:
 
 @pytest.mark.parametrize("fault", ["crash", "power_off", "stop", "depart", "cut"])
 @pytest.mark.parametrize("seed", range(4))
-def test_it_is_in_service_once_afterwards_whatever_its_node_suffers_meanwhile(fault: str, seed: int) -> None:
+def test_fault_during_restart_ends_with_exactly_one_serving_node(fault: str, seed: int) -> None:
     world, random = in_service(SEED), Random(seed)
     name = world.cluster.hierarchies[0].name
     (owner,) = world.in_service(name)
@@ -50,7 +50,8 @@ def test_it_is_in_service_once_afterwards_whatever_its_node_suffers_meanwhile(fa
         world.network.cuts.update(world.network.links)
     else:
         getattr(world, fault)(owner)
-    world.run(random.randrange(10 * world.grant_ms))  # whoever runs it twice is a Violation
+    # The invariant checkers fail the test if two nodes run the hierarchy.
+    world.run(random.randrange(10 * world.grant_ms))
     world.network.heal()
     for each in world.cluster.nodes:
         world.boot(each)

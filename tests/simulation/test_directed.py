@@ -1,4 +1,6 @@
-"""What each schedule of `directed` is for really happens, and breaks nothing unless its rule is left out."""
+"""Tests that each directed scenario reaches its intended situation, and fails only with its mutant
+applied.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +16,21 @@ from tests.simulation import directed, mutants
 from tests.simulation.directed import CANDIDATE, GRANT_MS, MARGIN_MS, OWNER, SERVICE, VOTER, Heard, Scene
 
 
-def test_a_voter_that_restarted_is_asked_in_vain_while_its_grant_counts() -> None:
+def test_restarted_voter_denies_vote_while_its_grant_is_valid() -> None:
     scene = directed.a_voter_restarts()
     former = scene.voter_heard[0].life
     assert [each for each in _asked(scene) if each.granted and each.life != former]
     assert scene.holders(SERVICE) == [CANDIDATE]
 
 
-def test_a_slow_owner_ends_before_its_fast_voter_is_free_and_by_less_than_the_allowance() -> None:
+def test_drift_allowance_makes_fast_voter_outwait_slow_owner() -> None:
     scene = directed.clocks_run_apart()
     ended_at = max(each.granted_until for each in scene.voter_heard)
-    assert ended_at < scene.now < ended_at + GRANT_MS // 100  # so without it the voter were free first
+    # Without the drift allowance, the voter's promise would expire first.
+    assert ended_at < scene.now < ended_at + GRANT_MS // 100
 
 
-def test_a_heartbeat_that_echoes_nothing_binds_as_its_answer_is_counted() -> None:
+def test_heartbeat_without_echo_renews_voter_promise() -> None:
     scene = directed.a_new_life_is_heard_once()
     heard = [
         (each.at, each.event)
@@ -42,7 +45,7 @@ def test_a_heartbeat_that_echoes_nothing_binds_as_its_answer_is_counted() -> Non
     assert scene.holders(SERVICE) == [CANDIDATE]
 
 
-def test_only_the_first_node_asks_for_votes_at_first_though_the_others_count_half_as_long() -> None:
+def test_only_preferred_node_campaigns_despite_shorter_peer_timeouts() -> None:
     scene = Scene({}, CANDIDATE, VOTER)
     assert {node for _, node, each in scene.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {OWNER}
 
@@ -73,14 +76,14 @@ OTHERWISE = {
 
 
 @pytest.mark.parametrize("name", mutants.SCHEDULES)
-def test_without_the_rule_two_run_it_or_nobody(name: str) -> None:
-    found = mutants.find(name, seeds=())  # and with the rule nothing is violated
+def test_directed_scenario_detects_its_mutant(name: str) -> None:
+    found = mutants.find(name, seeds=())  # This also checks that the scenario passes without the mutant.
     assert found.startswith("schedule ")
     assert re.search(OTHERWISE.get(name, TWO_OWN_IT), found)
 
 
 def _asked(scene: Scene) -> list[Heard]:
-    """When the candidate asked the voter."""
+    """Return the vote requests that the voter received from the candidate."""
     return [
         each
         for each in scene.voter_heard
@@ -90,7 +93,7 @@ def _asked(scene: Scene) -> list[Heard]:
     ]
 
 
-def test_a_vote_for_whoever_runs_longer_is_told_again_once_that_is_on_disk() -> None:
+def test_vote_is_withheld_until_longer_owner_timeout_is_persisted() -> None:
     scene = Scene()
     machine = scene.machines[VOTER]
     agent = machine.agent

@@ -1,4 +1,7 @@
-"""What an agent leaves running by a majority's consent needs no grants, until its next life has some."""
+"""Tests of unattended hierarchies, which a stopping agent leaves running with the consent of a majority.
+
+Such a hierarchy needs no lease until the next agent on that node has obtained one.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def the_owners_agent_starts_first(scene: Scene | None = None) -> Scene:
     return scene
 
 
-def test_its_watchdog_is_fed_for_as_long_as_the_others_are_away_and_told_an_instant_then() -> None:
+def test_unattended_owner_has_no_self_fence_deadline_until_peers_return() -> None:
     scene = the_owners_agent_starts_first()
     for _ in range(5):
         assert scene.node(OWNER).parts.harmless_by() == FOREVER
@@ -38,7 +41,7 @@ def test_its_watchdog_is_fed_for_as_long_as_the_others_are_away_and_told_an_inst
     assert scene.machines[OWNER].bites_at is not None
 
 
-def test_it_may_be_stopped_again_before_they_are_back() -> None:
+def test_unattended_owner_can_stop_again_before_peers_return() -> None:
     scene = the_owners_agent_starts_first()
     scene.run(2 * GRANT_MS)
     scene.stop(OWNER)
@@ -46,14 +49,14 @@ def test_it_may_be_stopped_again_before_they_are_back() -> None:
 
 
 def asks_for_votes(scene: Scene, name: HierarchyId) -> None:
-    """To the very millisecond."""
+    """Advance to the exact millisecond at which the owner starts to request votes for the hierarchy."""
     seat, ends = scene.node(OWNER).state.quorum.seats[name], scene.now + 8 * GRANT_MS
     while seat.claim is None or seat.claim.stage is not Stage.ASKING:
         assert scene.now < ends
         scene.run(1)
 
 
-def test_a_disk_that_fills_while_it_wins_a_new_term_ends_nothing() -> None:
+def test_full_disk_during_campaign_keeps_unattended_hierarchy_running() -> None:
     scene = the_owners_agent_starts_first()
     scene.run(3 * GRANT_MS)
     scene.start()
@@ -66,7 +69,7 @@ def test_a_disk_that_fills_while_it_wins_a_new_term_ends_nothing() -> None:
     assert scene.node(OWNER).parts.harmless_by() == FOREVER, "also by the older register that is on disk"
 
 
-def test_a_campaign_that_nobody_answers_holds_up_no_goodbye() -> None:
+def test_unanswered_campaign_does_not_delay_goodbye() -> None:
     scene = one_of_two_is_never_granted_again(noted=True)
     asks_for_votes(scene, OTHER.name)
     scene.stop(OWNER)
@@ -74,7 +77,7 @@ def test_a_campaign_that_nobody_answers_holds_up_no_goodbye() -> None:
     assert scene.counts["goodbyes while services run"] == 2
 
 
-def test_the_consent_outlasts_a_crash_of_the_next_agent() -> None:
+def test_unattended_consent_survives_crash_of_next_agent() -> None:
     scene = one_of_two_is_never_granted_again(noted=True)
     scene.crash(OWNER)
     scene.start(OWNER)
@@ -83,7 +86,7 @@ def test_the_consent_outlasts_a_crash_of_the_next_agent() -> None:
 
 
 @pytest.mark.parametrize("crashes", [True, False])
-def test_it_is_over_when_that_agent_has_looked_after_the_service(crashes: bool) -> None:
+def test_unattended_consent_ends_once_next_agent_has_lease(crashes: bool) -> None:
     scene = the_owners_agent_starts_first()
     scene.start()
     scene.run(4 * GRANT_MS)
@@ -99,7 +102,7 @@ def test_it_is_over_when_that_agent_has_looked_after_the_service(crashes: bool) 
 
 
 @pytest.mark.parametrize("persist_ms", [1, 500])
-def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another(persist_ms: int) -> None:
+def test_hierarchy_won_but_not_started_is_taken_over_after_agent_stop(persist_ms: int) -> None:
     everywhere = replace(CLUSTER.hierarchies[0], nodes=CLUSTER.nodes)
     scene = Scene(cluster=replace(CLUSTER, witnesses=(), fencing=Fencing.REQUIRED, hierarchies=(everywhere,)))
     scene.script.fence_works = False
@@ -114,7 +117,7 @@ def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another(persist_
     assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
 
 
-def test_the_consent_ends_though_a_full_disk_keeps_the_register_of_that_time() -> None:
+def test_unattended_consent_ends_although_full_disk_keeps_old_register() -> None:
     scene = Scene()
     scene.stop(OWNER)
     scene.run(GRANT_MS)
@@ -128,7 +131,7 @@ def test_the_consent_ends_though_a_full_disk_keeps_the_register_of_that_time() -
     assert not scene.node(OWNER).parts.is_left_alone(SERVICE)
 
 
-def test_an_agent_whose_disk_is_full_says_goodbye_once_its_service_has_moved() -> None:
+def test_agent_with_full_disk_says_goodbye_after_switchover() -> None:
     scene = Scene()
     scene.machines[OWNER].disk_full = True
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
@@ -137,7 +140,7 @@ def test_an_agent_whose_disk_is_full_says_goodbye_once_its_service_has_moved() -
     assert scene.counts["goodbyes"] == 1
 
 
-def test_an_agent_whose_release_waits_for_the_disk_isnt_taken_for_lost() -> None:
+def test_stopping_agent_with_unpersisted_release_is_not_fenced() -> None:
     scene = Scene(cluster=replace(CLUSTER, fencing=Fencing.REQUIRED))
     scene.machines[OWNER].persist_ms = 20 * GRANT_MS
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
@@ -156,14 +159,14 @@ def one_never_starts() -> Scene:
     return scene
 
 
-def test_a_hierarchy_that_never_started_costs_no_reset_however_slow_its_remove_is() -> None:
+def test_slow_remove_of_never_started_hierarchy_causes_no_reset() -> None:
     scene = one_never_starts()
     scene.script.always(OWNER, OTHER.resources[0].tag, Action.REMOVE, Turn(takes_ms=GRANT_MS))
     the_owners_agent_starts_first(scene).run(3 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
 
 
-def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
+def test_never_started_hierarchy_does_not_block_goodbye_with_full_disk() -> None:
     scene = one_never_starts()
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     scene.run(4 * GRANT_MS)
@@ -173,10 +176,10 @@ def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
     assert scene.counts["goodbyes"] == 1
 
 
-def test_it_costs_no_reset_when_grants_are_short_and_the_peers_stop_before_they_agree(
+def test_never_started_hierarchy_causes_no_reset_if_peers_stop_before_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shutdown, "RELEASE_MS", 3 * GRANT_MS)  # as with the preset `fast`
+    monkeypatch.setattr(shutdown, "RELEASE_MS", 3 * GRANT_MS)  # As with the preset `fast`.
     scene = one_never_starts()
     scene.machines[OWNER].persist_ms = 500
     scene.stop(OWNER)
@@ -189,7 +192,7 @@ def test_it_costs_no_reset_when_grants_are_short_and_the_peers_stop_before_they_
     assert scene.in_service(SERVICE) == [OWNER]
 
 
-def test_a_standby_that_boots_later_leaves_to_a_stopped_agent_what_failed_to_start_there() -> None:
+def test_booting_standby_does_not_take_failed_hierarchy_from_stopped_agent() -> None:
     scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.power_off(CANDIDATE)
@@ -210,7 +213,7 @@ def test_a_standby_that_boots_later_leaves_to_a_stopped_agent_what_failed_to_sta
     assert scene.in_service(SERVICE) == [OWNER]
 
 
-def test_a_new_guardian_leaves_an_orderly_stop_all_its_time_when_one_of_two_loses_its_grants() -> None:
+def test_new_guardian_allows_full_stop_timeout_when_one_lease_is_lost() -> None:
     orderly = replace(TWO, on_authority_lost=OnAuthorityLost.STOP, stop_within_ms=8 * GRANT_MS)
     scene = Scene(cluster=orderly)
     scene.script.always(OWNER, OTHER.resources[0].tag, Action.REMOVE, Turn(takes_ms=4 * GRANT_MS))
@@ -224,7 +227,7 @@ def test_a_new_guardian_leaves_an_orderly_stop_all_its_time_when_one_of_two_lose
     assert (scene.in_service(SERVICE), scene.in_service(OTHER.name)) == ([OWNER], [])
 
 
-def test_what_was_stopped_by_hand_in_maintenance_isnt_touched_by_an_agent_that_starts_first() -> None:
+def test_first_agent_to_start_only_checks_resource_stopped_in_maintenance() -> None:
     scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
     scene.command(OWNER, Maintain(word=Maintenance(hierarchy=SERVICE, until_ms=10**9)))
     scene.run(GRANT_MS)

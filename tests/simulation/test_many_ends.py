@@ -1,4 +1,4 @@
-"""Where many actions end at once a node decides after the last one: every promise holds all the same."""
+"""Tests that the invariants hold when a node batches action results and decides only after the last one."""
 
 from __future__ import annotations
 
@@ -12,8 +12,12 @@ from tests.simulated.world import World
 from tests.simulation import faults, options, run
 
 
-def test_a_node_may_decide_later_what_follows_from_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Harder than an agent has it: the others have only begun, and needn't end soon."""
+def test_deferred_decisions_after_action_results_violate_no_invariant(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This is harsher than in a real agent, because the other actions are still running and may finish
+    late.
+    """
     step = World.step
 
     def with_more(world: World, machine: Machine, agent: Agent, event: Event) -> None:

@@ -1,7 +1,8 @@
-"""Minutes without AWS, in virtual time: with healthy peers nothing is done, and nobody is fenced.
+"""Tests that a ten-minute AWS outage causes no recovery, failover or fencing while the peers are healthy.
 
-The cores are the real ones. A kit whose API or IMDS doesn't answer says UNKNOWN (tests/aws_faults shows
-that of every kit); here every check says so for ten minutes, or the arbiter's store is away, or both.
+The real cores run in virtual time. A kit reports UNKNOWN if its API or IMDS does not respond, which
+`tests/aws_faults` verifies for every kit. In these tests, every check returns UNKNOWN, or the arbiter's store
+is unavailable, or both.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tests.simulation.healthy import CONSERVATIVE, all_well, in_service
 from tests.simulation.run import HEALED_WITHIN
 
 OUTAGE_MS = 600_000
-AWAY = {  # what is away -> (the kits' APIs and IMDS, the arbiter's store)
+AWAY = {  # For each outage: whether the kits' APIs and IMDS are down, and whether the arbiter's store is.
     "EC2 or IMDS": (True, False),
     "DynamoDB or S3": (False, True),
     "all of AWS": (True, True),
@@ -23,8 +24,8 @@ AWAY = {  # what is away -> (the kits' APIs and IMDS, the arbiter's store)
 
 
 @pytest.mark.parametrize("away", AWAY)
-@pytest.mark.parametrize("seed", [2, 5])  # two nodes that must fence to take over; three that needn't
-def test_an_outage_of_aws_moves_and_fences_nothing(seed: int, away: str) -> None:
+@pytest.mark.parametrize("seed", [2, 5])  # Two nodes with required fencing, and three nodes without.
+def test_aws_outage_causes_no_failover_or_fencing(seed: int, away: str) -> None:
     world = in_service(seed, CONSERVATIVE)
     owners = {each.name: world.in_service(each.name) for each in world.cluster.hierarchies}
     no_api, world.arbiter.away = AWAY[away]
@@ -49,8 +50,8 @@ def _unanswer(world: World) -> None:
                 world.script.always(node, resource.tag, action, UNANSWERED)
 
 
-def test_the_same_cluster_acts_upon_a_check_that_fails() -> None:
-    """Else the outage would show nothing."""
+def test_failed_check_triggers_recovery_without_outage() -> None:
+    """This is the control case, which shows that the outage test is able to detect a reaction."""
     world = in_service(0)
     began, hierarchy = len(world.actions), world.cluster.hierarchies[0]
     world.breaks(world.in_service(hierarchy.name)[0], hierarchy.resources[0].tag)

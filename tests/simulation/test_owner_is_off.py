@@ -1,4 +1,4 @@
-"""An operator's word that a machine is off doesn't count for a term that the machine has won since."""
+"""Tests that an `--owner-is-off` confirmation does not apply to a term that the host wins afterwards."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def cut_off(scene: Scene, node: NodeId) -> None:
 
 
 @pytest.mark.parametrize("asked_before_ms", [None, 0, GRANT_MS])
-def test_what_it_came_back_to_run_and_left_running_is_not_started(asked_before_ms: int | None) -> None:
+def test_stale_confirmation_does_not_allow_takeover_of_unattended_hierarchy(
+    asked_before_ms: int | None,
+) -> None:
     scene = Scene()
     scene.stop(OWNER)
     scene.run(GRANT_MS)
@@ -31,7 +33,7 @@ def test_what_it_came_back_to_run_and_left_running_is_not_started(asked_before_m
     assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
     scene.stop(OWNER)
     scene.run(2 * GRANT_MS)
-    if asked_before_ms is not None:  # while the candidate knows nothing of that
+    if asked_before_ms is not None:  # The candidate does not know yet that the owner has returned.
         scene.command(CANDIDATE, BringInService(hierarchy=SERVICE))
         scene.run(asked_before_ms)
     scene.network.heal()
@@ -42,7 +44,7 @@ def test_what_it_came_back_to_run_and_left_running_is_not_started(asked_before_m
     assert scene.in_service(SERVICE) == [OWNER]
 
 
-def test_its_name_is_not_given_to_another_machine() -> None:
+def test_stale_confirmation_does_not_allow_replacing_owner_host() -> None:
     scene, witness = Staffed(FIVE), MORE[0]
     scene.stop(OWNER)
     scene.run(GRANT_MS)

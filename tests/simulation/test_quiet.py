@@ -1,7 +1,7 @@
-"""A node cuts most steps short (`Node.step`): it must not matter.
+"""Tests that the fast path of `Node.step`, which skips reconciliation in most steps, changes no decision.
 
-A life in which everything goes wrong is run again by a node that before each step forgets all but its
-state, and so looks at everything (`at_the_end`).
+`FinalChecker` replays each agent of a run with random faults. It builds a new `Node` before every step, which
+has no caches and therefore always takes the full path.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from tests.simulation import faults, options, run
 
 
 @pytest.mark.parametrize("seed", [0, 3, 11])
-def test_a_step_cut_short_is_the_whole_step(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_path_handles_most_steps_and_matches_full_step(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     decide, whole = Node._reconcile, Counter[int]()
 
     def counted(node: Node, at: Instant) -> list[Effect]:

@@ -1,4 +1,4 @@
-"""Services follow the way to what they need, in the midst of everything else, and go nowhere for nothing."""
+"""Tests that reachability handovers are justified and rate-limited in simulations with random faults."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ SEEDS = range(int(os.environ.get("KAGE_REACH_SEEDS", "12")))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_way_that_dies_moves_a_service_once_and_nothing_else_does(seed: int) -> None:
+def test_reachability_faults_cause_only_justified_handovers(seed: int) -> None:
     live(seed, scale=100)

@@ -1,4 +1,4 @@
-"""A voter that was away while its owner gave the service to another one grants the new owner."""
+"""Tests that a voter which was away during a switchover grants a lease to the new owner when it returns."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def restart(scene: Scene, node: NodeId, how: str) -> None:
 
 
 def survives_its_former_owner(scene: Scene) -> bool:
-    """Two of three voters live."""
+    """Power off the former owner, and return whether the hierarchy keeps running on the other two voters'
+    lease.
+    """
     assert scene.in_service(SERVICE) == [CANDIDATE]
     scene.power_off(OWNER)
     scene.run(8 * GRANT_MS)
@@ -31,12 +33,12 @@ def survives_its_former_owner(scene: Scene) -> bool:
 
 
 @pytest.mark.parametrize("how", ["stop", "crash", "power_off"])
-def test_though_the_former_owners_agent_has_restarted_since(how: str) -> None:
+def test_returning_voter_grants_new_owner_after_former_owner_restarts(how: str) -> None:
     scene = Scene()
     scene.power_off(VOTER)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     scene.run(4 * GRANT_MS)
-    if how == "crash":  # its vote is needed: it is back before the grant ends
+    if how == "crash":  # The new owner needs this vote, so the agent restarts before its grant expires.
         scene.crash(OWNER)
         scene.start(OWNER)
     else:
@@ -50,7 +52,7 @@ def test_though_the_former_owners_agent_has_restarted_since(how: str) -> None:
     assert survives_its_former_owner(scene)
 
 
-def test_though_the_former_owners_first_checks_take_long() -> None:
+def test_returning_voter_grants_new_owner_while_former_owner_probes_slowly() -> None:
     scene = Scene()
     scene.power_off(VOTER)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
@@ -64,7 +66,7 @@ def test_though_the_former_owners_first_checks_take_long() -> None:
     assert survives_its_former_owner(scene)
 
 
-def test_though_the_former_owner_has_lost_its_disk_while_the_hierarchy_wasnt_configured() -> None:
+def test_readded_hierarchy_starts_after_former_owner_lost_its_disk() -> None:
     resources = (Resource(tag=Tag("h1-low"), kit="generic"),)
     other = Hierarchy(name=HierarchyId("h1"), resources=resources, nodes=(CANDIDATE, OWNER))
     both = replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, other))

@@ -1,4 +1,4 @@
-"""What is rewritten for mypyc means the same as what is written."""
+"""Tests that the source transformations for mypyc preserve the meaning of the code."""
 
 import sys
 import types
@@ -35,7 +35,7 @@ def kind(value):
         "[kind(each) for each in (Point(0), Point(1), Twin(x=1), Twin(x=0), 5)]",
     ],
 )
-def test_it_has_the_same_value(expression, monkeypatch):
+def test_rewritten_expression_has_same_value(expression, monkeypatch):
     source, values = f"{SOURCE}{MORE}VALUE = {expression}", []
     for text in (source, rewritten(written_out(source))):
         monkeypatch.setitem(sys.modules, "made", module := types.ModuleType("made"))
@@ -44,5 +44,5 @@ def test_it_has_the_same_value(expression, monkeypatch):
     assert values[0] == values[1]
 
 
-def test_a_time_can_still_be_scaled():
+def test_time_constants_are_not_marked_final():
     assert rewritten("MOST = 1\nRETRY_MS = 2").endswith("MOST: Final = 1\nRETRY_MS = 2\n")

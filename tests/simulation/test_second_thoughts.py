@@ -1,4 +1,4 @@
-"""What was asked for or given away in other circumstances, and comes to effect later."""
+"""Regression tests for commands and releases that take effect late, after the situation has changed."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ from tests.simulated.world import World
 from tests.simulation import faults, options, run
 from tests.simulation.healthy import in_service
 
-SEED = 31  # two nodes and an arbiter, nothing replicated, no fencing
-STOPS = 28  # the same, guarded, and with on_authority_lost = "stop"
+SEED = 31  # Two nodes and an arbiter, without replication or fencing.
+STOPS = 28  # As SEED, with a guardian and on_authority_lost = "stop".
 
 
 def roles(world: World) -> tuple[NodeId, NodeId]:
-    """Who owns the hierarchy, and who doesn't."""
+    """Return the owner of the first hierarchy and the standby node."""
     (owner,) = world.in_service(world.cluster.hierarchies[0].name)
     (other,) = set(world.cluster.nodes) - {owner}
     return owner, other
 
 
-def test_a_wish_ends_where_the_owners_agent_was_stopped_meanwhile_and_what_it_ran_goes_on() -> None:
-    """Seeds 341,149 and 459,196: a node that is parted from the owner learns that from the arbiter alone."""
+def test_pending_in_service_command_does_not_take_unattended_hierarchy() -> None:
+    """Seeds 341,149 and 459,196: the partitioned standby learns only from the arbiter that the agent
+    stopped.
+    """
     world = in_service(SEED)
     name, grant_ms, (owner, other) = world.cluster.hierarchies[0].name, world.grant_ms, roles(world)
     world.network.cuts.update(world.network.links)
@@ -31,12 +33,15 @@ def test_a_wish_ends_where_the_owners_agent_was_stopped_meanwhile_and_what_it_ra
     world.command(other, BringInService(hierarchy=name, node=other))
     world.stop(owner)
     assert world.run_until(lambda: world.machines[owner].agent is None, within_ms=grant_ms)
-    world.run(5 * grant_ms)  # the arbiter's promise to the owner ends; whoever runs it twice is a Violation
+    # The arbiter's promise to the owner expires. The checkers fail the test if two nodes run the hierarchy.
+    world.run(5 * grant_ms)
     assert world.in_service(name) == [owner]
 
 
-def test_an_owner_that_forgot_its_release_and_was_granted_its_term_anew_goes_on() -> None:
-    """Seed 482,538: whom it was released to had no majority then, and would start it when they meet."""
+def test_owner_keeps_hierarchy_after_unpersisted_release_and_new_grants() -> None:
+    """Seed 482,538: the target of a release had no majority, and would have started once the partition
+    healed.
+    """
     world = in_service(SEED)
     name, grant_ms, (owner, other) = world.cluster.hierarchies[0].name, world.grant_ms, roles(world)
     machine = world.machines[owner]
@@ -52,22 +57,22 @@ def test_an_owner_that_forgot_its_release_and_was_granted_its_term_anew_goes_on(
     assert world.run_until(lambda: world.in_service(name) == [owner], within_ms=10 * grant_ms)
     world.network.heal()
     world.arbiter.heal()
-    world.run(10 * grant_ms)  # whoever runs it twice is a Violation
+    world.run(10 * grant_ms)  # The invariant checkers fail the test if two nodes run the hierarchy.
     assert world.in_service(name) == world.holders(name) == [owner]
 
 
 @pytest.mark.parametrize("heard", [False, True], ids=["parted", "heard"])
-def test_an_agent_that_is_stopped_when_its_authority_is_over_ends_what_it_ran(heard: bool) -> None:
-    """Seed 691,448: it decided nothing more, and left that to the guardian, which resets the machine.
+def test_agent_stopped_after_losing_authority_finishes_removing_resources(heard: bool) -> None:
+    """Seed 691,448: a stopping agent made no more decisions, so the guardian reset the host.
 
-    And it says no goodbye: whoever has left cleanly is waited for.
+    The agent must also send no goodbye, because peers wait for a node that has left cleanly.
     """
     world = in_service(STOPS)
     name, grant_ms, (owner, other) = world.cluster.hierarchies[0].name, world.grant_ms, roles(world)
     machine = world.machines[owner]
     world.network.cuts.update(world.network.links)
     world.arbiter.unreachable.update({owner, other})
-    machine.slow = 20  # so that it is still removing when its agent is told to stop
+    machine.slow = 20  # The agent is still removing resources when it is asked to stop.
     assert machine.agent is not None
     life = machine.agent.node.state.hierarchies[name]
     assert world.run_until(lambda: life.harmless_by is not None, within_ms=4 * grant_ms)
@@ -81,8 +86,10 @@ def test_an_agent_that_is_stopped_when_its_authority_is_over_ends_what_it_ran(he
     assert world.run_until(lambda: world.in_service(name) == [other], within_ms=20 * grant_ms)
 
 
-def test_a_resource_that_is_stopped_only_after_somebody_wants_it_back_starts_again() -> None:
-    """Seed 20,000,278: his command was on its way still when he looked, and he didn't look again."""
+def test_simulated_operator_restarts_resource_whose_stop_arrives_late() -> None:
+    """Seed 20,000,278: the simulated operator checked only once, while the stop command was still in
+    flight.
+    """
     chosen = options.draw(20_000_278, scale=100)
     add, stop = "375019 change n3 n2 0.0923", "939718 change n1 n3 0.0980"
     world = run.live(chosen, [faults.parse(add), faults.parse(stop)])

@@ -1,4 +1,4 @@
-"""Machines that are shut down cleanly, in the midst of everything else that befalls a cluster."""
+"""Tests of clean host shutdowns in simulations with random faults."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.simulation import faults as drawn
 from tests.simulation import options as options_of
 from tests.simulation.run import live
 
-SCALE = 100  # the smallest share of steps in which nothing happens
+SCALE = 100  # This scale has the smallest share of idle steps.
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_shutdown_breaks_no_promise(seed: int) -> None:
+def test_clean_shutdowns_violate_no_invariant(seed: int) -> None:
     options = options_of.draw(seed, scale=SCALE)
     if seed % 2:
         specs = [replace(each, on_shutdown=OnShutdown.STOP) for each in options.cluster.hierarchies]

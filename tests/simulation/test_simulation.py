@@ -1,6 +1,7 @@
-"""A share of the seeds, small enough for every run; `make simulate SEEDS=2000` does many more.
+"""A small sample of random simulations for the regular test suite, and tests of the simulator itself.
 
-What must hold is told at the top of `tests.simulated.ownership` and `order`.
+`make simulate SEEDS=2000` runs many more seeds. The checkers `OwnershipChecker` and `OrderChecker` in
+`tests.simulated` define the invariants.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from tests.simulated.world import World
 from tests.simulation import faults, mutants, options, run
 from tests.simulation.dice import Dice
 
-SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # in each batch
+SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # Per batch.
 
-KNOWN = {  # by which seed; `make mutants` looks for all of them, over many seeds
+KNOWN = {  # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
     "registers_are_kept_before_they_are_on_disk": 0,
     "votes_are_told_before_they_are_on_disk": 0,
     "votes_are_not_persisted": 0,
@@ -33,39 +34,39 @@ KNOWN = {  # by which seed; `make mutants` looks for all of them, over many seed
 
 
 @pytest.mark.parametrize("batch", range(8))
-def test_whatever_breaks_one_node_at_most_owns_it_and_it_is_well_once_all_is(batch: int) -> None:
+def test_random_faults_preserve_single_owner_and_cluster_recovers(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
         chosen = options.draw(seed, scale=100)
         run.live(chosen, faults.draw(chosen, people=True))
 
 
-ONCE_FAILED = {  # what was wrong, with the simulator unless it says so
-    105_246: "a fault drew the end of its range",
-    107_791: "a copy that its owner had added was held not to count while no majority knew whom it dropped",
-    308_793: "the core's: what was released to a node waited for the pause after its denied campaigns",
-    338_293: "a watchdog stood still with its suspended machine, without agent and guardian, and bit late",
-    341_149: "the core's: an operator's wish overrode that the owner was stopped, whose services ran on",
-    482_538: "the core's: a release that the store couldn't keep ended at a stroke what was granted since",
-    589_174: "the core's: who lost its majority freed its voters while it was still stopping everything",
-    691_448: "the core's: an agent that was stopping went on with nothing, not even with ending what it must",
-    729_774: "a suspended machine's agent was stopped as well, and saw later how long it had been away",
-    770_996: "a suspect that had come back was fenced before it was heard, when all seemed to be well",
-    890_210: "the core's: who didn't hear the owner outbid it at once, without end, with a voter's help",
-    322_317: "a switchback that begins late, when failures have timed out, was taken for a breakdown",
-    1_003_223: "the core's: a node without memory owned by a vote that it had from an older image of itself",
-    108_028: "a machine that healing woke sent no heartbeats, and was fenced when all seemed to be well",
+ONCE_FAILED = {  # Seeds that once failed, each with the bug that it exposed.
+    105_246: "simulator: a fault's random number was the upper bound of its range",
+    107_791: "simulator: an added replica was considered stale while a removal was not yet committed",
+    308_793: "core: a hierarchy released to a node waited for the backoff from its denied campaigns",
+    338_293: "simulator: a watchdog paused with its suspended host, which had no agent, and fired late",
+    341_149: "core: an operator's command took over a hierarchy that a stopped owner had left running",
+    482_538: "core: a release that was not persisted abruptly invalidated the grants obtained since",
+    589_174: "core: an owner that lost its majority freed its voters while it was still stopping resources",
+    691_448: "core: a stopping agent made no more progress, even in removing resources that had to stop",
+    729_774: "simulator: the agent of a suspended host was also frozen, and noticed the suspension late",
+    770_996: "simulator: a host that had returned was fenced after the cluster was considered healthy",
+    890_210: "core: a node that could not reach the owner kept outbidding its term with a voter's help",
+    322_317: "simulator: a late switchback, after failures had expired, was mistaken for an outage",
+    1_003_223: "core: a node with lost state owned a hierarchy by a vote from an older image of its disk",
+    108_028: "simulator: a host resumed by healing sent no heartbeats and was fenced after the recovery",
 }
 
 
 @pytest.mark.parametrize("seed", ONCE_FAILED)
-def test_what_once_failed_passes(seed: int) -> None:
+def test_previously_failing_seed_passes(seed: int) -> None:
     chosen = options.draw(seed, scale=100)
     run.live(chosen, faults.draw(chosen))
 
 
 @pytest.fixture
 def tossed() -> World:
-    """The reference cluster in service, where dice say how long things take."""
+    """Return the reference cluster in service, with random outcomes for fencing and resets."""
     chosen = cluster(quorum=Quorum.MAJORITY, arbiter=True, fencing=Fencing.BESIDE)
     world = World(chosen, script=Dice(0, chosen.heartbeat.dead_after_ms))
     world.start()
@@ -73,7 +74,7 @@ def tossed() -> World:
     return world
 
 
-def test_all_is_well_only_once_a_fence_has_struck_the_machine_that_came_back_meanwhile(tossed: World) -> None:
+def test_cluster_is_not_healthy_until_pending_fence_has_executed(tossed: World) -> None:
     (owner,) = tossed.holders(GROUPWARE)
     tossed.power_off(owner)
     assert tossed.run_until(lambda: tossed.struck_by > tossed.now, 5 * tossed.grant_ms)
@@ -84,7 +85,7 @@ def test_all_is_well_only_once_a_fence_has_struck_the_machine_that_came_back_mea
     assert run.well(tossed, GROUPWARE)
 
 
-def test_a_suspended_machine_takes_nothing_in_before_it_wakes(tossed: World) -> None:
+def test_suspended_host_processes_no_events(tossed: World) -> None:
     (owner,) = tossed.holders(GROUPWARE)
     agent, grant_ms = tossed.machines[owner].agent, tossed.grant_ms
     assert agent is not None
@@ -96,10 +97,10 @@ def test_a_suspended_machine_takes_nothing_in_before_it_wakes(tossed: World) -> 
     assert agent.node.state.stepped_at == stepped_at
 
 
-def test_an_agent_stopped_twice_speaks_again_once_nothing_stops_it(tossed: World) -> None:
+def test_agent_resumes_heartbeats_after_overlapping_pauses(tossed: World) -> None:
     agent, interval_ms = tossed.machines[B].agent, tossed.cluster.heartbeat.interval_ms
     assert agent is not None
-    for dice in (0.9, 0.1):  # the second one would end first
+    for dice in (0.9, 0.1):  # The second pause would end before the first.
         faults.Faults(tossed).pause(faults.Fault(tossed.now, "pause", B, A, dice))
         tossed.run(interval_ms)
     tossed.run(agent.stopped_until - tossed.now)
@@ -111,11 +112,11 @@ def test_an_agent_stopped_twice_speaks_again_once_nothing_stops_it(tossed: World
 
 
 @pytest.mark.parametrize(("name", "seed"), KNOWN.items())
-def test_a_broken_protocol_is_noticed(name: str, seed: int) -> None:
+def test_known_seed_detects_mutant(name: str, seed: int) -> None:
     assert mutants.hunt(name, [seed]) is not None
 
 
-def test_a_broken_protocol_is_noticed_and_shrunk_to_a_file_that_fails_again(
+def test_failing_schedule_shrinks_to_replayable_scenario_file(
     tmp_path: Path,
 ) -> None:
     found = mutants.hunt("expiry_is_not_looked_at", range(60))

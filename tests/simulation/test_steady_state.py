@@ -1,7 +1,7 @@
-"""What a cluster asks of AWS while nothing happens: one look at each resource in its interval, by its owner.
+"""Tests of the load that an idle cluster puts on AWS: only the owner checks each resource, once per interval.
 
-A kit's look is one call (tests/aws_faults/test_steady_state.py), its interval half a minute: so each
-resource in AWS costs the whole cluster two calls a minute, however many nodes there are.
+A kit's check is one API call (see `tests/aws_faults/test_steady_state.py`), and its interval is 30 s. Each
+AWS resource therefore costs the whole cluster two calls per minute, regardless of the number of nodes.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from tests.simulation.healthy import CONSERVATIVE, in_service
 A_WHILE_MS = 600_000
 
 
-@pytest.mark.parametrize("seed", [2, 5])  # two nodes; three
-def test_only_the_owner_looks_and_no_oftener_than_agreed(seed: int) -> None:
+@pytest.mark.parametrize("seed", [2, 5])  # Two nodes, and three nodes.
+def test_only_owner_checks_resources_once_per_interval(seed: int) -> None:
     world = in_service(seed, CONSERVATIVE)
     began = len(world.actions)
     world.arbiter.versions = 0
@@ -31,5 +31,5 @@ def test_only_the_owner_looks_and_no_oftener_than_agreed(seed: int) -> None:
     looks = Counter((node, start.tag) for _, node, start in world.actions[began:])
     assert looks.keys() == owned.keys()
     for what, most in owned.items():
-        assert 0.8 * most < looks[what] <= 1.01 * most + 1, what  # a clock may run fast by less than 1 %
+        assert 0.8 * most < looks[what] <= 1.01 * most + 1, what  # A clock may run up to 1 % fast.
     assert world.arbiter.versions == 0, "while peers vote, the arbiter isn't written"

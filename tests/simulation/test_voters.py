@@ -1,4 +1,4 @@
-"""Machines are replaced, nodes and arbiters come and go, in the midst of everything else."""
+"""Tests of membership changes: replacing hosts, and adding or removing nodes and arbiters, under faults."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.simulation.voters import live
 
 A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
 TWO_LISTS_GET_ONE_NUMBER = 221
-A_MACHINE_THAT_GOES_WINS_A_TERM = (50000232, 50001691)  # one that is removed, one that is replaced
+A_MACHINE_THAT_GOES_WINS_A_TERM = (50000232, 50001691)  # A removed host, and a replaced host.
 A_NAME_IS_GIVEN_AWAY_WHILE_ITS_AGENT_STOPS = 50252141
 A_REMOVED_MACHINE_HOLDS_THE_ARBITERS_VOTE = 60083277
 A_CANDIDATE_GOT_THE_VOTE_OF_ONE_OF_TWO_ARBITERS = 60032878
@@ -62,29 +62,30 @@ def votes(scene: Staffed, node: NodeId) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_change_of_the_voters_breaks_no_promise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The rules raise a Violation after the step that breaks one."""
-    monkeypatch.setattr("tests.simulation.voter_changes.ACCOMPANIED", 0)  # or these seeds draw other worlds
+def test_membership_changes_violate_no_invariant(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The invariant checkers raise `ViolationError` at the first step that violates an invariant."""
+    # Otherwise these seeds would produce different runs.
+    monkeypatch.setattr("tests.simulation.voter_changes.ACCOMPANIED", 0)
     live(seed, scale=100)
 
 
-def test_nor_do_owners_that_stop_with_a_voter() -> None:
+def test_joint_restarts_violate_no_invariant() -> None:
     assert sum(
         live(seed, scale=100).counts["voters: owners that stop with a voter"] for seed in range(12, 20)
     )
 
 
-def test_a_switchback_may_begin_while_another_hierarchy_is_still_on_its_way() -> None:
+def test_switchback_may_start_while_other_hierarchy_is_recovering() -> None:
     world = live(70288136, scale=100)
     assert world.in_service("h1")
 
 
 @pytest.mark.parametrize("seed", [70040304, 70462374], ids=["on the owner", "on the standby"])
-def test_what_could_not_be_removed_returns_by_an_operators_word(seed: int) -> None:
+def test_hierarchy_returns_after_failed_remove_with_operator_recover(seed: int) -> None:
     assert live(seed, scale=100).counts["recoveries by an operator"]
 
 
-def test_a_list_that_says_wrongly_who_went_is_refused_with_what_to_correct() -> None:
+def test_wrong_replaced_list_is_rejected_with_correction() -> None:
     scene = Staffed(replace(ARBITRATED, replaced=(CANDIDATE,)))
     for replaced, why in (
         ((), f"add {CANDIDATE} to cluster.replaced"),
@@ -94,8 +95,10 @@ def test_a_list_that_says_wrongly_who_went_is_refused_with_what_to_correct() -> 
         assert why in scene.why_not(OWNER, replace(scene.cluster, replaced=replaced, voters_mark="1"))
 
 
-def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
-    """It read that record again after half a minute only, and nobody could take over meanwhile."""
+def test_new_host_votes_soon_after_arbiter_has_new_voter_list() -> None:
+    """The new host used to reread the arbiter's record only after 30 s, and no takeover was possible until
+    then.
+    """
     scene = Staffed(ARBITRATED)
     scene.power_off(CANDIDATE)
     after = scene.replaced(CANDIDATE, "1")
@@ -108,7 +111,7 @@ def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
     assert scene.run_until(lambda: votes(scene, CANDIDATE), GRANT_MS + INTERVAL_MS)
 
 
-def test_nothing_is_handed_over_to_a_new_machine_before_it_votes() -> None:
+def test_switchover_to_new_host_is_rejected_until_it_votes() -> None:
     scene = Staffed(ARBITRATED)
     scene.power_off(CANDIDATE)
     scene.takes_up_soon(OWNER, scene.replaced(CANDIDATE, "1"))
@@ -119,7 +122,7 @@ def test_nothing_is_handed_over_to_a_new_machine_before_it_votes() -> None:
     assert "the votes of the machine that it replaces" in answer.text
 
 
-def test_what_only_takes_time_is_no_reason_to_refuse_a_change() -> None:
+def test_temporary_wait_does_not_reject_change_permanently() -> None:
     scene = Staffed(ARBITRATED)
     after = scene.with_arbiters(FIRST, SECOND, mark="1")
     scene.crash(CANDIDATE)
@@ -129,7 +132,7 @@ def test_what_only_takes_time_is_no_reason_to_refuse_a_change() -> None:
     assert scene.node(OWNER).parts.authority.why_no_change(after, FOREVER) == ""
 
 
-def test_no_node_waits_long_for_one_that_has_the_change() -> None:
+def test_restart_of_peer_with_new_list_does_not_delay_change() -> None:
     scene = Staffed(STOPPING)
     scene.power_off(VOTER)
     after = scene.replaced(VOTER, "1")
@@ -139,7 +142,7 @@ def test_no_node_waits_long_for_one_that_has_the_change() -> None:
 
 
 @pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
-def test_a_machine_that_couldnt_be_fenced_goes_by_an_operators_word_and_no_other_is_shot(
+def test_replacing_unfenced_host_needs_confirmation_and_spares_new_host(
     fencing: Fencing,
 ) -> None:
     scene = Staffed(replace(CLUSTER, fencing=fencing))
@@ -160,7 +163,7 @@ def test_a_machine_that_couldnt_be_fenced_goes_by_an_operators_word_and_no_other
 
 
 @pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
-def test_that_word_is_asked_for_each_hierarchy_that_was_taken_from_it(fencing: Fencing) -> None:
+def test_replacing_unfenced_host_needs_confirmation_per_hierarchy(fencing: Fencing) -> None:
     scene = Staffed(replace(TWO, fencing=fencing))
     scene.script.fence_works = False
     scene.power_off(OWNER)
@@ -178,8 +181,10 @@ def test_that_word_is_asked_for_each_hierarchy_that_was_taken_from_it(fencing: F
     assert scene.machines[OWNER].powered
 
 
-def test_no_machine_is_replaced_in_the_change_that_shortens_a_promise() -> None:
-    """The new machine knows only the shorter time."""
+def test_replacement_is_rejected_if_change_also_shortens_promises() -> None:
+    """The new host would know only the shorter duration, and could vote before an inherited promise
+    expires.
+    """
     scene = Staffed(STOPPING)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
@@ -188,9 +193,7 @@ def test_no_machine_is_replaced_in_the_change_that_shortens_a_promise() -> None:
     assert "apply one, and then the other" in scene.why_not(OWNER, replace(after, stop_within_ms=GRANT_MS))
 
 
-def test_a_newer_list_at_the_arbiter_is_an_alarm_for_a_machine_that_went_and_none_for_one_that_stays() -> (
-    None
-):
+def test_newer_voter_list_at_arbiter_alarms_only_replaced_host() -> None:
     def alarmed(scene: Staffed, since: int = 0) -> list[str]:
         return [
             each.text for at, _, each in scene.notices if each.kind is Kind.ARBITER_TROUBLE and at >= since
@@ -206,9 +209,10 @@ def test_a_newer_list_at_the_arbiter_is_an_alarm_for_a_machine_that_went_and_non
     assert "newer list of voters" in text
 
 
-def test_a_change_of_the_voters_rests_on_what_is_on_disk() -> None:
-    """Seeds 1,000,444 and 1,000,896: a new owner's agent began anew, knew only the owner before, who had gone
-    for good, and waited for it for ever.
+def test_membership_change_waits_until_state_is_persisted() -> None:
+    """Seeds 1,000,444 and 1,000,896: a new owner restarted before its ownership was on disk.
+
+    It then knew only of the previous owner, which was permanently gone, and waited for that owner forever.
     """
     scene = Staffed(ARBITRATED)
     scene.machines[CANDIDATE].persist_ms = slow_ms = GRANT_MS // 10
@@ -221,7 +225,7 @@ def test_a_change_of_the_voters_rests_on_what_is_on_disk() -> None:
     assert scene.why_not(CANDIDATE, after) == ""
 
 
-def test_what_a_replaced_machine_had_begun_unheard_runs_again_once_that_is_off() -> None:
+def test_hierarchy_started_by_replaced_host_recovers_after_it_is_off() -> None:
     scene = Staffed(ARBITRATED)
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(6 * GRANT_MS)
@@ -237,7 +241,7 @@ def test_what_a_replaced_machine_had_begun_unheard_runs_again_once_that_is_off()
     assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 40 * GRANT_MS)
 
 
-def test_an_arbiter_goes_once_the_one_that_stays_knows_of_the_change_before() -> None:
+def test_old_arbiter_can_be_dropped_only_after_joint_phase_completes() -> None:
     scene = Staffed(ARBITRATED)
     both = scene.with_arbiters(FIRST, SECOND, mark="1")
     alone = replace(both, arbiters=(SECOND,), voters_mark="2")
@@ -249,7 +253,7 @@ def test_an_arbiter_goes_once_the_one_that_stays_knows_of_the_change_before() ->
     assert "must also vote" in scene.why_not(OWNER, replace(both, arbiters=("third",), voters_mark="2"))
 
 
-def test_after_another_arbiter_came_its_vote_suffices_for_a_takeover() -> None:
+def test_new_arbiter_vote_suffices_for_takeover_after_migration() -> None:
     scene = Staffed(ARBITRATED)
     for mark, arbiters in enumerate(((FIRST, SECOND), (SECOND,)), start=1):
         after = scene.with_arbiters(*arbiters, mark=str(mark))
@@ -262,7 +266,9 @@ def test_after_another_arbiter_came_its_vote_suffices_for_a_takeover() -> None:
 
 
 def without_memory() -> tuple[Staffed, Cluster]:
-    """Two of five voters went; then a machine lost its disk, and begins with the first file."""
+    """Remove two of five voters, then leave one host off with an empty disk and the original
+    configuration.
+    """
     scene = Staffed(FIVE)
     first, after = scene.cluster, scene.cluster
     for mark, node in enumerate(MORE, start=1):
@@ -280,7 +286,7 @@ def without_memory() -> tuple[Staffed, Cluster]:
     return scene, after
 
 
-def test_a_machine_without_memory_that_begins_with_an_old_file_takes_up_the_list_of_the_others() -> None:
+def test_host_with_lost_state_and_old_config_can_activate_current_voter_list() -> None:
     scene, after = without_memory()
     scene.boot(CANDIDATE)
     scene.start(CANDIDATE)
@@ -291,7 +297,7 @@ def test_a_machine_without_memory_that_begins_with_an_old_file_takes_up_the_list
 
 
 @pytest.mark.parametrize("has_the_new_file", [True, False])
-def test_a_change_ends_though_a_node_loses_its_disk_when_only_some_have_it(has_the_new_file: bool) -> None:
+def test_membership_change_completes_despite_disk_loss_midway(has_the_new_file: bool) -> None:
     scene = Staffed(replace(CLUSTER, arbiter=True))
     scene.cluster = after = replace(scene.cluster, arbiter=False, voters_mark="1")
     scene.lists["1"] = scene.lists["0"]
@@ -308,7 +314,7 @@ def test_a_change_ends_though_a_node_loses_its_disk_when_only_some_have_it(has_t
     assert scene.in_service(SERVICE) == [OWNER]
 
 
-def test_it_learns_nothing_of_its_votes_from_machines_that_went_and_are_on_again() -> None:
+def test_host_with_lost_state_does_not_rejoin_through_removed_hosts() -> None:
     scene, _ = without_memory()
     for node in (CANDIDATE, *MORE):
         scene.boot(node)
@@ -318,7 +324,10 @@ def test_it_learns_nothing_of_its_votes_from_machines_that_went_and_are_on_again
 
 
 def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Cluster]:
-    """One node has the new list; the old machine returns, takes over with the witness, and is off again."""
+    """Let a departing host take over with the witness's vote during a membership change, then power it off.
+
+    Only the original owner has activated the new voter list.
+    """
     scene = Staffed(CLUSTER)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
@@ -338,7 +347,7 @@ def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Clust
 
 
 @pytest.mark.parametrize("replaced", [True, False])
-def test_a_change_goes_on_when_an_operator_confirms_that_an_owner_that_goes_is_off(replaced: bool) -> None:
+def test_change_resumes_after_departing_owner_is_confirmed_off(replaced: bool) -> None:
     scene, after = the_machine_that_goes_wins_a_term(replaced=replaced)
     why = scene.why_not(VOTER, after)
     assert f"run on {VOTER}: kage in-service {SERVICE} --owner-is-off {CANDIDATE}" in why
@@ -349,7 +358,7 @@ def test_a_change_goes_on_when_an_operator_confirms_that_an_owner_that_goes_is_o
     assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 20 * GRANT_MS)
 
 
-def test_that_an_owner_is_off_is_forgotten_when_it_is_heard_again() -> None:
+def test_owner_is_off_confirmation_is_cleared_when_owner_returns() -> None:
     scene, after = the_machine_that_goes_wins_a_term(replaced=True)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.power_off(OWNER)
@@ -362,7 +371,7 @@ def test_that_an_owner_is_off_is_forgotten_when_it_is_heard_again() -> None:
     assert "--owner-is-off" in scene.why_not(VOTER, after)
 
 
-def test_a_command_for_what_a_removed_machine_owns_says_what_to_do() -> None:
+def test_command_for_hierarchy_of_removed_owner_suggests_owner_is_off() -> None:
     scene, _ = the_machine_that_goes_wins_a_term(replaced=False)
     for command in (BringInService(hierarchy=SERVICE), TakeOutOfService(hierarchy=SERVICE)):
         assert not scene.answers[scene.command(OWNER, command)].accepted
@@ -372,8 +381,8 @@ def test_a_command_for_what_a_removed_machine_owns_says_what_to_do() -> None:
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
-def test_the_arbiter_learns_of_a_new_machine_though_the_owner_is_gone_for_good(is_removed: bool) -> None:
-    """Only the witness can tell it, and the new machine alone can run the service."""
+def test_new_host_rejoins_although_owner_is_permanently_off(is_removed: bool) -> None:
+    """Only the witness can publish the new voter list, and only the new host can run the hierarchy."""
     scene = Staffed(replace(CLUSTER, arbiter=True))
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)

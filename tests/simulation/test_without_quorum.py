@@ -1,7 +1,7 @@
-"""The same clusters, and the same misfortunes, in mode `none`: no votes, no arbiter.
+"""Simulations with random faults for `quorum = "none"`, which has no votes and no arbiter.
 
-Two living nodes that can't hear each other both run a hierarchy there, so the rule that one at most does
-holds only for clusters of which every node that lives is heard.
+In this mode, two running nodes that cannot reach each other both run a hierarchy. Mutual exclusion is
+therefore checked only for schedules in which no running node is ever declared lost.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ ABSENT = ("crash", "pause", "sleep")
 
 @pytest.mark.parametrize("seed", range(24))
 @pytest.mark.parametrize("may_part", [False, True], ids=["heard", "parted"])
-def test_it_runs_on_one_node_once_all_is_well_and_till_then_too_where_all_hear_each_other(
-    seed: int, may_part: bool
-) -> None:
+def test_no_quorum_cluster_recovers_and_is_exclusive_unless_partitioned(seed: int, may_part: bool) -> None:
     drawn = options.draw(seed, scale=100)
     hierarchies = tuple(map(_forked, drawn.cluster.hierarchies))
     cluster = replace(drawn.cluster, quorum=Quorum.NONE, arbiter=False, hierarchies=hierarchies)
@@ -38,20 +36,23 @@ def test_it_runs_on_one_node_once_all_is_well_and_till_then_too_where_all_hear_e
 
 
 def _unnoticed(befalls: list[Fault], drawn: Options) -> Iterator[Fault]:
-    """Nobody that lives is missed: a second path always works, and who is absent is back in time."""
+    """Yield only faults that never make a running node appear lost.
+
+    One comm path always works, and crashes, pauses and suspensions end before `dead_after`.
+    """
     seen = dict[NodeId, int]()
     for each in befalls:
         if each.kind in HARMLESS:
             yield each
         elif each.kind == "path" and len(drawn.cluster.paths) == len(PATHS):
-            yield replace(each, dice=0.5)  # always the same
+            yield replace(each, dice=0.5)  # Always cut the same path.
         elif each.kind in ABSENT and each.at >= seen.get(each.node, 0):
             seen[each.node] = each.at + 3 * drawn.grant_ms
             yield replace(each, dice=each.dice / 5)
 
 
 def _forked(spec: Hierarchy) -> Hierarchy:
-    """One resource below, two beside each other, one above; none is replicated."""
+    """Return the hierarchy with a diamond of four unreplicated resources in place of its own."""
     low = replace(spec.resources[0], replicated=False)
     left, right = (
         replace(low, tag=Tag(f"{spec.name}-{side}"), depends_on=(low.tag,)) for side in ("left", "right")

@@ -1,4 +1,4 @@
-"""A dataclass whose methods are written out behaves as the one that `dataclass` makes."""
+"""Tests that a dataclass with generated explicit methods behaves like the one that `dataclass` creates."""
 
 import dataclasses
 import sys
@@ -53,7 +53,7 @@ def made(request, monkeypatch):
     return module
 
 
-def test_arguments_and_defaults_are_the_same(made):
+def test_expanded_dataclass_keeps_arguments_and_defaults(made):
     assert made.Point(1).both == 8
     assert dataclasses.replace(made.Twin(x=1), y=2) == made.Twin(x=1, y=2)
     assert made.Listing().all is not made.Listing().all
@@ -61,7 +61,7 @@ def test_arguments_and_defaults_are_the_same(made):
         made.Twin(7, 1)
 
 
-def test_the_same_are_equal(made):
+def test_expanded_dataclass_keeps_equality_and_ordering(made):
     assert made.Point(1) == made.Point(1, 7) != made.Point(1, 8)
     assert made.Point(1) != made.Twin(x=1)
     assert made.Changing(1) == made.Changing(1)
@@ -69,12 +69,12 @@ def test_the_same_are_equal(made):
     assert made.Ranked(1) < made.Ranked(2)
 
 
-def test_what_is_frozen_has_the_hash_of_its_fields(made):
+def test_only_frozen_dataclass_hashes_by_fields(made):
     assert hash(made.Point(1)) == hash((1, 7))
     with pytest.raises(TypeError):
         hash(made.Changing(1))
 
 
-def test_plain_classes_get_their_methods_and_the_others_stay():
+def test_only_simple_dataclasses_are_expanded():
     text = written_out(SOURCE)
     assert (text.count("def __init__"), text.count("def __eq__")) == (4, 2)

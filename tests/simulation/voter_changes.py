@@ -1,8 +1,8 @@
-"""An operator who changes who votes, in the midst of everything else that befalls a cluster.
+"""A simulated operator who changes the set of voters while random faults occur.
 
-Machines are replaced by others of the same names, nodes and arbiters come and go. Each node takes the change
-up as its agent does: between two lives, if its core has nothing against it. Machines that went are left
-running, and come back from time to time, with what they knew.
+Hosts are replaced by new hosts with the same name, and nodes and arbiters are added and removed. As in the
+real agent, each node activates a change with a restart, once its core accepts the change. Retired hosts are
+powered on again from time to time, with their old state.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from agent.core.node import Node
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import LEAVES_WITHIN, World
 
-AGAIN = 0.3  # times G, until an agent looks again whether it may
-ACCOMPANIED = 0.3  # share of the restarts
-PATIENCE = 8  # times G, until the operator looks at the status again
-OLD_ONES_RETURN = 8  # times G, until a machine that went comes back, if it is off
+AGAIN = 0.3  # In units of `dead_after`: the maximum time until an agent retries a change.
+ACCOMPANIED = 0.3  # The share of restarts that are joint restarts.
+PATIENCE = 8  # In units of `dead_after`: the maximum time until the operator checks the status again.
+OLD_ONES_RETURN = 8  # In units of `dead_after`: the maximum time until a retired host is powered on or off.
 
 
 @dataclass(eq=False)
 class Step:
-    """One configuration that has other voters than the one before."""
+    """One membership change: the new configuration, its hosts, and the hosts that depart and join."""
 
     after: Cluster
     knows: dict[NodeId, Machine]
@@ -34,50 +34,57 @@ class Step:
 
 
 class VoterChanges:
-    """Of one world; `begin` it before its agents start."""
+    """A simulated operator who makes one membership change at a time and tracks each node's activation of
+    it.
+    """
 
     def __init__(self, world: World, random: Random) -> None:
         self._world, self._random = world, random
         self._step: Step | None = None
         self._count, self.over = 0, False
-        self.retired = list[NodeId]()  # keys of machines that went
+        self.retired = list[NodeId]()  # The keys of the retired hosts in `World.machines`.
 
     def change(self, kind: str) -> None:
-        """Write another configuration, unless one is on its way; new machines start at once."""
+        """Start a membership change of this kind, unless one is in progress or this kind does not apply.
+
+        A new host starts with the new configuration, without waiting for the other nodes.
+        """
         world, before = self._world, self._world.cluster
         if self._step is not None or self.over or (kind == "another arbiter" and not before.arbiter):
             return
         mark, node = str(self._count + 1), self._random.choice(before.nodes)
         if kind == "remove" and (
-            len(before.nodes) < 3 or any(each.nodes == (node,) for each in before.hierarchies)
+            len(before.nodes) < 3 or any(spec.nodes == (node,) for spec in before.hierarchies)
         ):
             return
         self._count += 1
-        knows = {name: world.machines[name] for name in before.nodes}
+        old_hosts = {name: world.machines[name] for name in before.nodes}
         for machine in world.machines.values():
-            machine.knows = machine.knows or knows
-        gone = [world.machines[node]] if kind in {"replace", "remove"} else []
+            machine.knows = machine.knows or old_hosts
+        departing = [world.machines[node]] if kind in {"replace", "remove"} else []
         if kind == "add":
             node = NodeId(f"new{mark}")
         after = replace(_changed(before, kind, node), voters_mark=mark)
         new = list[Machine]()
         if kind in {"add", "replace"}:
             new.append(Machine(node, after, id=f"new{mark}", persist_ms=world.setting.persist_ms))
-        known = {name: each for name, each in knows.items() if name in after.nodes and each not in gone}
-        known |= {machine.name: machine for machine in new}
-        self._step = Step(after, known, gone, new)
+        new_hosts = {
+            name: host for name, host in old_hosts.items() if name in after.nodes and host not in departing
+        }
+        new_hosts |= {machine.name: machine for machine in new}
+        self._step = Step(after, new_hosts, departing, new)
         self._place()
         world.counts[f"voters: {kind}"] += 1
-        for name, machine in known.items():
+        for name, machine in new_hosts.items():
             if machine not in new:
                 world.at(world.now + self._first_look_ms(), self._look, self._step, name, machine)
 
     def _first_look_ms(self) -> int:
-        """Until an agent has the new configuration."""
+        """Return a random delay until an agent receives the new configuration."""
         return self._span(2)
 
     def _place(self) -> None:
-        """What goes by a name from now on is the new machine; the one that goes is kept under another key."""
+        """Register each new host under its node name, and keep a replaced host under a different key."""
         step, world = self._step, self._world
         assert step is not None
         for machine in step.gone:
@@ -93,7 +100,9 @@ class VoterChanges:
             world.at(world.now + self._span(4), self._start, machine)
 
     def _return(self, key: NodeId) -> None:
-        """It is shut down for the change, as an operator is told to; and somebody starts it again."""
+        """Power a retired host off, as the manual instructs, or start it again by mistake. Repeat at random
+        intervals.
+        """
         world = self._world
         if self.over:
             return
@@ -106,7 +115,7 @@ class VoterChanges:
         world.at(world.now + self._span(OLD_ONES_RETURN), self._return, key)
 
     def _look(self, step: Step, name: NodeId, machine: Machine) -> None:
-        """Does this agent's core let its next life go by the new list?"""
+        """Stop the agent for a restart if its core accepts the new voter list, and otherwise retry later."""
         world, agent = self._world, machine.agent
         if machine.cluster.voters_mark == step.after.voters_mark or step is not self._step:
             return
@@ -120,9 +129,10 @@ class VoterChanges:
             world.at(world.now + self._span(AGAIN), self._look, step, name, machine)
 
     def _stop_owners(self, step: Step, voter: Machine) -> None:
-        """Their agents restart with a voter's (`agent.reconfig.joint_restart`).
+        """Restart the owners' agents together with a voter's agent, as `agent.reconfig.joint_restart` does.
 
-        Here they end in any order, which may cost an owner its majority: so this is a fault, too.
+        The simulated agents exit in any order, which can cost an owner its majority, so this also acts as a
+        fault.
         """
         world = self._world
         for name, machine in step.knows.items():
@@ -144,7 +154,8 @@ class VoterChanges:
         world.at(world.now + self._span(AGAIN), self._look, step, name, machine)
 
     def _start(self, machine: Machine) -> None:
-        if self._world.machines.get(machine.name) is machine:  # it didn't go meanwhile
+        # The host has not been replaced in the meantime.
+        if self._world.machines.get(machine.name) is machine:
             self._world.start(machine.name)
 
     @staticmethod
@@ -152,18 +163,23 @@ class VoterChanges:
         return not node.parts.authority.why_no_change(step.after, node.state.stepped_at)
 
     def _finish(self, step: Step) -> None:
-        """Once all have it, it is the cluster's, and the next one may come."""
-        if step is self._step and all(each.knows is step.knows for each in step.knows.values()):
+        """Complete the change if every node has activated it, which allows the next change to start."""
+        if step is self._step and all(machine.knows is step.knows for machine in step.knows.values()):
             self._world.cluster, self._step = step.after, None
             self._world.counts["voters: changed everywhere"] += 1
 
     def settle(self) -> None:
-        """The operator ends what no node has begun, and shuts down for good what went."""
+        """Stop making changes, abandon a change that no existing node has activated, and decommission retired
+        hosts.
+
+        From then on, the operator also confirms that a retired owner is off wherever a node needs that
+        confirmation.
+        """
         self.over, step, world = True, self._step, self._world
-        begun = step is not None and any(
-            each.knows is step.knows for each in step.knows.values() if each not in step.new
+        has_started = step is not None and any(
+            host.knows is step.knows for host in step.knows.values() if host not in step.new
         )
-        if step is not None and not begun:
+        if step is not None and not has_started:
             self._step = None
             for machine in step.new:
                 self._scrap(machine.name)
@@ -172,13 +188,17 @@ class VoterChanges:
                 world.machines[machine.name], world.machines[key] = machine, world.machines[machine.name]
         for key in self.retired:
             self._scrap(key)
-        if step is not None and begun and step.gone:
+        if step is not None and has_started and step.gone:
             self._confirm_off(step, step.gone[0].name)
         if world.counts["voters: disks lost"] or world.counts["voters: terms won by one that goes"]:
             self._confirm_removed()
 
     def _confirm_removed(self) -> None:
-        """The same where a removal went on all the same: no node that stayed knew of that term."""
+        """Periodically confirm with `--owner-is-off` that an owner which is no longer in the configuration is
+        off.
+
+        A removal can complete despite such an owner if no remaining node knew of its term.
+        """
         world = self._world
         for key, machine in world.machines.items():
             registers = machine.agent.node.state.ownership.registers if machine.agent is not None else {}
@@ -188,11 +208,14 @@ class VoterChanges:
         world.at(world.now + self._span(PATIENCE), self._confirm_removed)
 
     def _confirm_off(self, step: Step, gone: NodeId) -> None:
-        """As nodes ask for if the machine that went, and is off for good, has won a term or isn't fenced."""
+        """Periodically confirm with `--owner-is-off` that the departing host is off.
+
+        Nodes need this confirmation if that host is still the owner or has not been fenced.
+        """
         world = self._world
         for name, machine in step.knows.items():
             if machine.agent is None or (gone in step.knows and machine.knows is step.knows):
-                continue  # where it has the new list, that name is the new machine's
+                continue  # In the new voter list, this name refers to the new host.
             for hierarchy, register in machine.agent.node.state.ownership.registers.items():
                 if gone in {register.owner, *register.suspects}:
                     world.command(name, BringInService(hierarchy=hierarchy, owner_is_off=gone))
@@ -219,8 +242,8 @@ def _changed(before: Cluster, kind: str, node: NodeId) -> Cluster:
             return replace(before, replaced=(*before.replaced, node))
         case _:
             specs = [
-                replace(each, nodes=tuple(name for name in each.nodes if name != node))
-                for each in before.hierarchies
+                replace(spec, nodes=tuple(name for name in spec.nodes if name != node))
+                for spec in before.hierarchies
             ]
             nodes = tuple(name for name in before.nodes if name != node)
             replaced = (*before.replaced, node)

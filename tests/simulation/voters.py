@@ -1,4 +1,4 @@
-"""One seed of a cluster whose voters change amid every other fault."""
+"""Simulation of one seed in which membership changes are added to the usual random faults."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.simulation.voter_changes import VoterChanges
 from tests.simulation.worst_moments import WorstMoments
 
 KINDS = ("replace", "replace", "replace", "add", "remove", "arbiter")
-ARBITERS_TOO = (*KINDS, *["another arbiter"] * 4)  # the kinds in each fifth world
-LONGER = 30  # times G, that an operator of the worst moments goes on after the last drawn fault
-STOPS_WITHIN = 4  # times G, there
+ARBITERS_TOO = (*KINDS, *["another arbiter"] * 4)  # The kinds of change for every fifth seed.
+LONGER = 30  # In units of `dead_after`: how long adversarial changes continue after the last random fault.
+STOPS_WITHIN = 4  # In units of `dead_after`: the `stop_timeout` of clusters with adversarial changes.
 
 
 class AmidFaults(Faults):
-    """Every fault, and an operator who changes the voters meanwhile."""
+    """A fault injector that also schedules one to five membership changes."""
 
     def __init__(self, world: World, seed: int, until: int) -> None:
         super().__init__(world)
@@ -36,16 +36,18 @@ class AmidFaults(Faults):
             world.at(random.randrange(until), self._changes.change, random.choice(kinds))
 
     def heal(self) -> None:
-        """The change that is on its way is made everywhere, or nowhere."""
+        """Complete or abandon the membership change in progress, and then remove all faults."""
         self._changes.settle()
         super().heal()
 
     def mend_files(self) -> None:
-        """Each agent takes the newest one up by itself."""
+        """Leave the configuration files unchanged, because each agent activates the newest voter list by
+        itself.
+        """
 
 
 def live(seed: int, scale: int = 0) -> World:
-    """One seed from its beginning to its end; raises Violation."""
+    """Run one seed with membership changes to its end. Raise `ViolationError` if an invariant is violated."""
     options = options_of.draw(seed, scale=scale)
     specs = tuple(map(_plain, options.cluster.hierarchies))
     options = replace(
@@ -67,10 +69,10 @@ def live(seed: int, scale: int = 0) -> World:
 
 
 def _is_unlucky(seed: int) -> bool:
-    """In half of the worlds, faults also come at the worst moments."""
+    """Return whether the seed also gets deliberately timed faults, which half of all seeds do."""
     return Random(seed + 5_000_000_029).random() < 0.5
 
 
 def _plain(spec: Hierarchy) -> Hierarchy:
-    """Without replicated data: what becomes of copies is another story."""
-    return replace(spec, resources=tuple(replace(each, replicated=False) for each in spec.resources))
+    """Return the hierarchy without replicated resources, because this simulation does not cover replicas."""
+    return replace(spec, resources=tuple(replace(resource, replicated=False) for resource in spec.resources))

@@ -1,8 +1,9 @@
-"""Changes of the voters with the faults that hurt them most, which drawn times hardly ever meet.
+"""Membership changes with faults at their most vulnerable moments, which random timing rarely hits.
 
-Some nodes get a change late, and the next change follows at once. Meanwhile services are moved, also to a
-machine that goes. Whoever wins a term is cut off before it can say so, or loses its voter, and stops slowly.
-A node loses its disk when only some have the change, and comes back with the file that it had or the new one.
+Some nodes receive a change late, and the next change follows immediately. Meanwhile, hierarchies are switched
+over, even to a departing host. A node that wins a term is cut off before it can announce that, or loses its
+voter, and then stops its resources slowly. A node loses its disk while only some nodes have the change, and
+returns with either the old or the new configuration.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from tests.simulated.machine import Machine
 from tests.simulated.world import World
 from tests.simulation.voter_changes import Step, VoterChanges
 
-LATE = 24  # times G, until a node that is late has a change
-MEDDLES = 4  # times G, between two things that befall a change
-SLOW = 300  # times as long as ever: what is stopped then takes most of its limit
+LATE = 24  # In units of `dead_after`: the maximum delay until a late node receives a change.
+MEDDLES = 4  # In units of `dead_after`: the maximum time between two disturbances of a change.
+SLOW = 300  # With this factor, removing a resource takes most of its timeout.
 
 
 class WorstMoments(VoterChanges):
-    """See the top of this file."""
+    """A simulated operator whose membership changes are disturbed by deliberately timed faults."""
 
     def __init__(self, world: World, random: Random, kinds: Sequence[str]) -> None:
         super().__init__(world, random)
@@ -43,24 +44,29 @@ class WorstMoments(VoterChanges):
             self.change(self._random.choice(self._kinds))
 
     def _meddle(self, step: Step) -> None:
-        """For as long as that change is on its way."""
+        """Request a switchover or destroy a disk, and repeat at random intervals while the change is in
+        progress.
+        """
         world = self._world
         if step is not self._step or self.over:
             return
-        staying = [each for each in step.knows.values() if each not in step.new]
-        late = [each for each in staying if each.knows is not step.knows]
+        staying = [host for host in step.knows.values() if host not in step.new]
+        late = [host for host in staying if host.knows is not step.knows]
         machine = self._random.choice(late)
         if len(late) < len(staying) and self._random.random() < 0.1:
             self._lose_disk(step, self._random.choice(staying))
         else:
             self._repair(step)
             spec = self._random.choice(machine.cluster.hierarchies)
-            to = step.gone[0].name if step.gone else self._random.choice(spec.nodes)
-            world.command(machine.name, BringInService(hierarchy=spec.name, node=to))
+            target = step.gone[0].name if step.gone else self._random.choice(spec.nodes)
+            world.command(machine.name, BringInService(hierarchy=spec.name, node=target))
         world.at(world.now + self._span(MEDDLES), self._meddle, step)
 
     def _repair(self, step: Step) -> None:
-        """Or what drawn faults have left would keep most changes from going on."""
+        """Clear the random network, arbiter and disk faults, which would otherwise block most changes.
+
+        The departing hosts are booted too.
+        """
         world = self._world
         world.network.heal()
         world.arbiter.heal()
@@ -70,7 +76,11 @@ class WorstMoments(VoterChanges):
                 world.boot(key)
 
     def _lose_disk(self, step: Step, machine: Machine) -> None:
-        """Once; and not while that disk and the machine that goes may alone know what is left running."""
+        """Reboot a host with an empty disk, at most once per run.
+
+        Do nothing if a departing host leaves a hierarchy unattended, because this disk may hold the only
+        other record of that.
+        """
         is_over = step is not self._step or self.over
         if is_over or self._has_lost_a_disk or any(map(_leaves_running, step.gone)):
             return
@@ -92,10 +102,13 @@ class WorstMoments(VoterChanges):
             self._strike(step, machine)
 
     def _strike(self, step: Step, winner: Machine) -> None:
-        """It loses its voters, which hurry to take the change up."""
+        """Slow the winner's kits, and take away its voters by a partition or a lost disk.
+
+        After a partition, the voters try to activate the change at once.
+        """
         world = self._world
         world.at(world.now + self._span(1), setattr, winner, "slow", SLOW)
-        late = [each for each in step.knows.values() if each.knows is not step.knows]
+        late = [host for host in step.knows.values() if host.knows is not step.knows]
         if len(late) == 1 and len(step.knows) - len(step.new) > 1 and self._random.random() < 0.5:
             world.at(world.now + self._span(2), self._lose_disk, step, late[0])
             return
@@ -112,4 +125,4 @@ class WorstMoments(VoterChanges):
 
 def _leaves_running(machine: Machine) -> bool:
     is_stopping = machine.agent is not None and machine.agent.node.state.stopping
-    return is_stopping or any(each.unattended for each in machine.disk.registers)
+    return is_stopping or any(register.unattended for register in machine.disk.registers)

@@ -1,54 +1,57 @@
-"""Dataclasses with their methods written out, for the copy that mypyc translates.
+"""Generation of explicit dataclass methods for the copy of the sources that mypyc compiles.
 
-`dataclass` makes `__init__`, `__eq__` and `__hash__` when the program runs, so mypyc can't translate them,
-and they took a third of a simulation's time. The copy's classes aren't frozen: tests of the core as it is
-written show that nothing changes one that is.
+`dataclass` creates `__init__`, `__eq__` and `__hash__` at run time, so mypyc cannot compile them, and they
+took a third of a simulation's time. The generated classes are not frozen. This is safe because the tests of
+the interpreted core show that no code modifies a frozen instance.
 """
 
 from __future__ import annotations
 
 import ast
 
-KNOWN = {"frozen", "kw_only", "eq"}  # a class with another option stays as it is
-VALUE = "@mypyc_attr(acyclic=True)\n"  # the garbage collector needn't know of it; `rewritten` imports it
+KNOWN = {"frozen", "kw_only", "eq"}  # A dataclass with any other option is left unchanged.
+# Exempts instances from garbage collection tracking. `rewrite_for_mypyc` adds the import.
+VALUE = "@mypyc_attr(acyclic=True)\n"
 
 
 def written_out(source: str) -> str:
-    """The same module; each dataclass whose fields have plain defaults, or none, has its own methods."""
+    """Return the module with explicit methods in each dataclass whose fields have simple defaults or none."""
     lines = source.splitlines()
-    for each in reversed(ast.parse(source).body):
-        if isinstance(each, ast.ClassDef) and (options := _options(each)) is not None:
-            methods = _init(each, keywords=options.get("kw_only", False))
+    for definition in reversed(ast.parse(source).body):
+        if isinstance(definition, ast.ClassDef) and (options := _options(definition)) is not None:
+            methods = _init(definition, keywords=options.get("kw_only", False))
             options["init"] = False
             is_value = options.pop("frozen", False) and options.get("eq", True)
             if is_value:
-                methods += _comparisons(each) + _copy(each)
+                methods += _comparisons(definition) + _copy(definition)
                 options["eq"] = False
-            end = each.end_lineno
+            end = definition.end_lineno
             lines[end:end] = [f"    {line}" for line in methods]
-            told = ", ".join(f"{name}={value}" for name, value in options.items())
-            lines[each.decorator_list[0].lineno - 1] = f"{VALUE * is_value}@dataclass({told})"
+            arguments = ", ".join(f"{name}={value}" for name, value in options.items())
+            lines[definition.decorator_list[0].lineno - 1] = f"{VALUE * is_value}@dataclass({arguments})"
     return "\n".join(lines) + "\n"
 
 
 def _options(kind: ast.ClassDef) -> dict[str, bool] | None:
-    """Of its decorator; None if it is no dataclass, or one that is left to `dataclass`."""
+    """Return the options of the class's `dataclass` decorator, or None if the class must be left
+    unchanged.
+    """
     match kind.decorator_list:
         case [ast.Name("dataclass")]:
             options = {}
         case [ast.Call(ast.Name("dataclass"), keywords=keywords)]:
-            options = {str(each.arg): ast.literal_eval(each.value) for each in keywords}
+            options = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in keywords}
         case _:
             return None
     special = ("field(", "ClassVar", "InitVar", "KW_ONLY", "def __")
-    is_plain = not kind.bases and not any(word in ast.unparse(kind) for word in special)
+    is_plain = not kind.bases and not any(marker in ast.unparse(kind) for marker in special)
     return options if is_plain and _fields(kind) and set(options) <= KNOWN else None
 
 
 def _fields(kind: ast.ClassDef) -> dict[str, str]:
-    """Each by its name, as a parameter is written."""
-    found = (each for each in kind.body if isinstance(each, ast.AnnAssign))
-    return {ast.unparse(each.target): ast.unparse(each) for each in found}
+    """Return the declaration of each field by its name, in a form that is also valid as a parameter."""
+    found = (statement for statement in kind.body if isinstance(statement, ast.AnnAssign))
+    return {ast.unparse(declaration.target): ast.unparse(declaration) for declaration in found}
 
 
 def _init(kind: ast.ClassDef, *, keywords: bool) -> list[str]:

@@ -1,4 +1,6 @@
-"""What an operator asks of one kit reaches it on whatever node, and the answer comes back."""
+"""Tests that an operator's kit command is routed to the kit on the right node, and that its answer
+returns.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,18 @@ def ask(world: World, at: NodeId, node: NodeId | None, *, verb: str = "pause", t
     return world.answers[request]
 
 
-def test_a_kit_answers_wherever_it_is_asked_from() -> None:
+def test_kit_command_reaches_target_from_any_node() -> None:
     world = running()
     for at in (A, B):
         for node in (A, B):
             answer = ask(world, at, node)
             assert (answer.accepted, answer.text) == (True, f"pause of fs-dir1 on {node}")
-        assert ask(world, at, None).text == "pause of fs-dir1 on db-01"  # where it is in service
+        # By default, the owner's kit answers.
+        assert ask(world, at, None).text == "pause of fs-dir1 on db-01"
     assert all(world.node(each).state.asked_kits == {} for each in (A, B))
 
 
-def test_what_was_done_is_told_and_what_was_only_looked_at_is_not() -> None:
+def test_only_mutating_kit_command_emits_notice() -> None:
     world = running()
     ask(world, B, A)
     told = [each.text for each in of_kind(world, Kind.COMMAND)]
@@ -38,7 +41,7 @@ def test_what_was_done_is_told_and_what_was_only_looked_at_is_not() -> None:
     assert [each.text for each in of_kind(world, Kind.COMMAND)] == told
 
 
-def test_what_cannot_be_asked_is_refused_with_the_reason() -> None:
+def test_unroutable_kit_command_is_rejected_with_reason() -> None:
     world = running()
     assert ask(world, A, A, tag=Tag("nothing")).text == "groupware has no resource called nothing"
     assert ask(world, A, NodeId("db-09")).text == "db-09 isn't one of its nodes: db-01, db-02"

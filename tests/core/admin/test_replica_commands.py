@@ -1,4 +1,4 @@
-"""What operators do with single copies: name the first, force an older one, wipe one."""
+"""Tests of the operator commands for single replicas: create the first, force a stale one, or wipe one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.simulated.world import World
 
 
 def find(world: World, node: NodeId, holds: Holds) -> None:
-    """The kit of a node says what its disk holds."""
+    """Report the content of the node's replica disk to its core, as the mirror kit does."""
     machine = world.machines[node]
     assert machine.agent is not None
     copy = CopyReport(tag=FS, holds=holds)
@@ -24,7 +24,10 @@ def find(world: World, node: NodeId, holds: Holds) -> None:
 
 
 def ask(world: World, on: NodeId, verb: str, /, *, asked: NodeId | None = None, **arguments: str) -> str:
-    """Ask a node's kit, of that node or another; why it was refused, or "" if the kit was asked."""
+    """Send a subcommand for the kit on node `on`. Return the rejection, or "" if the command reached the kit.
+
+    The command is submitted on the node `receiver`, by default on `on` itself.
+    """
     command = AskKit(hierarchy=GROUPWARE, tag=FS, node=on, verb=verb, arguments=tuple(arguments.items()))
     request, kits = world.command(asked or on, command), world.node(on).state.asked_kits
     assert world.run_until(lambda: request in kits or request in world.answers, within_ms=1_000)
@@ -32,7 +35,7 @@ def ask(world: World, on: NodeId, verb: str, /, *, asked: NodeId | None = None, 
 
 
 @pytest.mark.parametrize("named", [B, "nobody"])
-def test_a_letter_that_names_another_node_beside_it_wipes_no_copy_that_counts(named: str) -> None:
+def test_forged_node_argument_cannot_wipe_in_sync_replica(named: str) -> None:
     world = begun(copies=(A,))
     world.command(A, take_out())
     world.run(2_000)
@@ -43,12 +46,12 @@ def test_a_letter_that_names_another_node_beside_it_wipes_no_copy_that_counts(na
         assert why.startswith("the copy of db-01 "), (verb, why)
 
 
-def test_a_letter_makes_an_older_copy_the_truth_only_if_it_names_whose_writes_may_be_lost() -> None:
+def test_forcing_stale_replica_requires_lose_writes_of() -> None:
     world = begun(copies=(A,))
     world.command(A, take_out())
     world.run(2_000)
     option = f"if you accept their loss, run on db-02: kage mirror force {FS} db-02 --lose-writes-of db-01"
-    for lose in (None, (), (B,)):  # db-01 answers, and has everything
+    for lose in (None, (), (B,)):  # db-01 is reachable and has every write.
         answer = trust(world, B, first=False, asked=A, lose=lose)
         assert (answer.accepted, answer.text) == (False, f"db-01 may have writes that db-02 lacks; {option}")
     assert in_sync(world, B) == (A,)
@@ -56,7 +59,7 @@ def test_a_letter_makes_an_older_copy_the_truth_only_if_it_names_whose_writes_ma
 
 
 @pytest.mark.parametrize(("lose", "accepted"), [(None, True), ((), False), ((A,), True)])
-def test_an_older_agents_letter_stands_for_the_word_about_a_node_that_is_off(
+def test_force_from_older_agent_implies_lose_writes_of_offline_node(
     lose: tuple[NodeId, ...] | None, accepted: bool
 ) -> None:
     world = begun(nodes=(A, B, C), copies=(A,))
@@ -65,7 +68,7 @@ def test_an_older_agents_letter_stands_for_the_word_about_a_node_that_is_off(
     assert trust(world, B, first=False, asked=C, lose=lose).accepted is accepted
 
 
-def test_where_no_copy_counts_a_first_one_is_made_beside_a_node_that_is_off_only_by_a_word_about_it() -> None:
+def test_create_requires_lose_writes_of_for_offline_node() -> None:
     world = beginning()
     world.power_off(B)
     world.run(5_000)
@@ -80,7 +83,7 @@ def test_where_no_copy_counts_a_first_one_is_made_beside_a_node_that_is_off_only
     assert trust(world, A, first=True, lose=(B,)).accepted
 
 
-def test_a_copy_that_was_being_filled_is_not_made_the_truth_and_the_whole_one_goes_on() -> None:
+def test_partially_synced_replica_cannot_be_forced() -> None:
     world = begun(copies=(A,))
     find(world, A, Holds.WHOLE)
     find(world, B, Holds.PARTIAL)
@@ -92,7 +95,7 @@ def test_a_copy_that_was_being_filled_is_not_made_the_truth_and_the_whole_one_go
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
-def test_the_last_whole_copy_is_not_wiped_though_the_register_names_another_that_is_blank() -> None:
+def test_last_complete_replica_cannot_be_wiped_if_in_sync_replica_is_blank() -> None:
     world = begun(copies=(A,))
     world.power_off(A)
     find(world, B, Holds.WHOLE)
@@ -108,7 +111,7 @@ def test_the_last_whole_copy_is_not_wiped_though_the_register_names_another_that
 
 
 @pytest.mark.parametrize("verb", ["pause", "resync", "full-resync"])
-def test_a_copy_goes_on_counting_while_its_node_may_have_to_take_over(verb: str) -> None:
+def test_desync_command_is_rejected_while_replica_may_be_needed(verb: str) -> None:
     world = begun()
     assert ask(world, A, verb, node=B) == ""
     world.script.once(A, CYDE, Action.REMOVE, Turn(takes_ms=5_000))
@@ -116,11 +119,11 @@ def test_a_copy_goes_on_counting_while_its_node_may_have_to_take_over(verb: str)
     world.run(100)
     assert "groupware is moving away from db-01, and db-02 may have to take it" in ask(world, A, verb, node=B)
     world = begun()
-    say(world, A, B)  # the source's own disk has failed
+    say(world, A, B)  # The source's own disk has failed.
     assert ask(world, A, verb, node=B) == "the copy of db-02 is the only one that is in sync"
 
 
-def test_nobody_takes_it_up_on_a_disk_that_was_replaced_and_a_new_copy_begins_it_anew() -> None:
+def test_hierarchy_stays_down_on_blank_disks_until_mirror_is_created() -> None:
     world = begun()
     for node in (A, B):
         world.power_off(node)

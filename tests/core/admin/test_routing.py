@@ -1,4 +1,4 @@
-"""Commands given to a node that must hand them on."""
+"""Tests of operator commands that the receiving node must forward to another node."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.core.seen import of_kind
 from tests.support.messages import english
 
 FOREIGN = Tag("ip-other")
-LIMIT_MS = 5_000 + 500  # and two intervals until somebody looks at the clock
+LIMIT_MS = 5_000 + 500  # The forwarding timeout, plus two heartbeat intervals until the next tick.
 
 
-def test_a_command_given_to_any_node_is_carried_out_and_answered_there() -> None:
+def test_command_to_standby_is_executed_and_answered() -> None:
     world = running()
     request = world.command(B, bring(B))
     world.run(3_000)
@@ -22,7 +22,7 @@ def test_a_command_given_to_any_node_is_carried_out_and_answered_there() -> None
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_the_events_name_who_gave_a_command_wherever_it_is_carried_out() -> None:
+def test_command_notice_names_user_after_forwarding() -> None:
     world = running()
     pause = AskKit(hierarchy=GROUPWARE, tag=FS, node=A, verb="pause")
     for node, command in ((A, pause), (B, pause), (B, bring(B))):
@@ -32,7 +32,7 @@ def test_the_events_name_who_gave_a_command_wherever_it_is_carried_out() -> None
     assert told == [english("asked-by", what=what, user="m.sato") for what in ("kit", "kit", "in-service")]
 
 
-def test_a_third_node_hands_on_as_well() -> None:
+def test_uninvolved_third_node_forwards_command() -> None:
     world = running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
     request = world.command(C, bring(B))
     world.run(3_000)
@@ -40,7 +40,7 @@ def test_a_third_node_hands_on_as_well() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_node_that_can_never_run_the_hierarchy_hands_on_too() -> None:
+def test_node_outside_hierarchy_forwards_command() -> None:
     world = running(groupware(nodes=(A, B)), nodes=(A, B, C))
     request = world.command(C, take_out())
     world.run(3_000)
@@ -48,7 +48,7 @@ def test_a_node_that_can_never_run_the_hierarchy_hands_on_too() -> None:
     assert world.occupied(GROUPWARE) == []
 
 
-def test_if_the_other_node_dies_the_operator_hears_so_within_the_limit_however_busy_the_rest_is() -> None:
+def test_command_forwarded_to_dead_node_fails_within_timeout() -> None:
     world = running(nodes=(A, B, C))
     world.power_off(A)
     request = world.command(B, bring(C))
@@ -57,7 +57,7 @@ def test_if_the_other_node_dies_the_operator_hears_so_within_the_limit_however_b
     assert "db-01 didn't answer" in world.answers[request].text
 
 
-def test_a_late_answer_is_nobodys_any_more() -> None:
+def test_reply_after_timeout_is_ignored() -> None:
     world = running()
     world.power_off(A)
     request = world.command(B, take_out())
@@ -70,7 +70,7 @@ def test_a_late_answer_is_nobodys_any_more() -> None:
     assert world.answers[request] is first
 
 
-def test_an_unknown_hierarchy_node_or_resource_is_refused_at_once() -> None:
+def test_unknown_hierarchy_node_or_resource_is_rejected_immediately() -> None:
     world = running()
     wrong = (
         (TakeOutOfService(hierarchy=HierarchyId("mail")), "no hierarchy called mail"),
@@ -86,7 +86,7 @@ def test_an_unknown_hierarchy_node_or_resource_is_refused_at_once() -> None:
         assert text in world.answers[request].text
 
 
-def test_two_requests_are_answered_each_for_itself() -> None:
+def test_concurrent_commands_get_separate_answers() -> None:
     world = running()
     first, second = world.command(B, bring(A)), world.command(B, take_out())
     world.run(3_000)

@@ -1,4 +1,6 @@
-"""Two nodes and an arbiter, the recommended set-up: when its vote counts, and what its absence means."""
+"""Tests of the recommended setup, two nodes and an arbiter: when its vote is used, and how its outage is
+handled.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +23,14 @@ from tests.support.messages import fields
 
 @pytest.fixture
 def world() -> World:
-    """In service on db-01, for a while."""
+    """Return a cluster whose hierarchy has been in service on db-01 for ten lease periods."""
     made = running(quorum=Quorum.MAJORITY, arbiter=True)
     made.run(10 * made.grant_ms)
     assert made.holders(GROUPWARE) == [A]
     return made
 
 
-def test_while_peers_grant_enough_it_is_not_written_not_even_by_a_switchover(world: World) -> None:
+def test_arbiter_is_not_written_while_peers_form_majority(world: World) -> None:
     writes = world.counts["arbiter writes"]
     world.run(200 * world.grant_ms)
     world.command(A, bring(B))
@@ -38,7 +40,7 @@ def test_while_peers_grant_enough_it_is_not_written_not_even_by_a_switchover(wor
     assert world.counts["arbiter writes"] == writes
 
 
-def test_while_it_is_away_that_is_told_once_and_nothing_moves(world: World) -> None:
+def test_arbiter_outage_alarms_once_per_node_and_moves_nothing(world: World) -> None:
     told, done = len(world.notices), len(world.actions)
     world.arbiter.away = True
     world.run(600_000)
@@ -47,7 +49,7 @@ def test_while_it_is_away_that_is_told_once_and_nothing_moves(world: World) -> N
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_the_owner_hears_for_how_long_its_standby_lacks_the_arbiter(world: World) -> None:
+def test_standby_reports_arbiter_outage_and_recovery_to_owner(world: World) -> None:
     def heard() -> bool:
         return world.node(A).state.peers[B].report.lacks_arbiter
 
@@ -58,7 +60,7 @@ def test_the_owner_hears_for_how_long_its_standby_lacks_the_arbiter(world: World
     assert world.run_until(lambda: not heard(), within_ms=60_000)
 
 
-def test_a_record_that_somebody_edited_is_an_alarm_and_demotes_nobody(world: World) -> None:
+def test_edited_arbiter_record_raises_alarm_and_keeps_owner(world: World) -> None:
     told, done = len(world.notices), len(world.actions)
     register = Register(hierarchy=GROUPWARE, term=99, owner=B)
     world.arbiter.held[GROUPWARE] = ArbiterRecord(register=register, term=99, candidate=B), "edited"
@@ -73,7 +75,7 @@ FAST = Heartbeat(interval_ms=50, dead_after_ms=400)
 
 
 @pytest.mark.parametrize("heartbeat", [Heartbeat(), FAST], ids=["balanced", "fast"])
-def test_an_owner_whose_peer_is_off_bears_a_silent_arbiter(heartbeat: Heartbeat) -> None:
+def test_lone_owner_tolerates_short_arbiter_outage_then_self_fences(heartbeat: Heartbeat) -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True, heartbeat=heartbeat)
     other = next(node for node in (A, B) if [node] != world.holders(GROUPWARE))
     world.power_off(other)
@@ -89,7 +91,7 @@ def test_an_owner_whose_peer_is_off_bears_a_silent_arbiter(heartbeat: Heartbeat)
 
 
 @pytest.mark.parametrize("heartbeat", [Heartbeat(), FAST], ids=["balanced", "fast"])
-def test_an_owner_whose_peer_is_off_bears_slow_answers_for_long(heartbeat: Heartbeat) -> None:
+def test_lone_owner_tolerates_slow_arbiter(heartbeat: Heartbeat) -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True, heartbeat=heartbeat)
     world.power_off(B)
     world.run(10_000)
@@ -98,7 +100,7 @@ def test_an_owner_whose_peer_is_off_bears_slow_answers_for_long(heartbeat: Heart
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_once_its_peer_is_back_an_owner_is_followed_as_soon_as_ever(world: World) -> None:
+def test_extended_lease_is_shortened_when_peer_returns(world: World) -> None:
     world.power_off(B)
     world.run(20 * world.grant_ms)
     record, _ = world.arbiter.held[GROUPWARE]
@@ -113,7 +115,7 @@ def test_once_its_peer_is_back_an_owner_is_followed_as_soon_as_ever(world: World
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 2 * world.grant_ms)
 
 
-def test_an_agent_that_hangs_while_it_is_alone_is_noticed_as_soon_as_ever(world: World) -> None:
+def test_extended_lease_does_not_delay_guardian_for_hung_agent(world: World) -> None:
     world.power_off(B)
     world.run(20 * world.grant_ms)
     world.pause(A, 20 * world.grant_ms)
@@ -122,8 +124,10 @@ def test_an_agent_that_hangs_while_it_is_alone_is_noticed_as_soon_as_ever(world:
     assert world.counts["resets by the guardian"] == 1
 
 
-def test_nothing_guards_an_agent_that_has_said_goodbye_and_waits_for_its_actions(world: World) -> None:
-    """Peers grant it no more, so a guardian would end what it was agreed to leave running."""
+def test_self_fence_deadline_is_cleared_after_goodbye(world: World) -> None:
+    """Peers stop granting after a goodbye, so an armed guardian would kill the resources left running by
+    consent.
+    """
     owner = world.node(A)
     assert owner.parts.harmless_by() < FOREVER
     world.stop(A)
@@ -131,12 +135,12 @@ def test_nothing_guards_an_agent_that_has_said_goodbye_and_waits_for_its_actions
     assert owner.parts.harmless_by() == FOREVER
 
 
-def test_a_cluster_of_one_node_needs_no_renewal() -> None:
+def test_single_node_cluster_has_no_self_fence_deadline() -> None:
     made = running(nodes=(A,), quorum=Quorum.MAJORITY)
     assert made.node(A).parts.harmless_by() >= FOREVER
 
 
-def test_an_owner_that_dies_while_it_is_alone_is_followed_after_the_long_time(world: World) -> None:
+def test_takeover_from_lone_owner_waits_for_extended_lease(world: World) -> None:
     world.power_off(B)
     world.run(20 * world.grant_ms)
     world.power_off(A)
@@ -146,7 +150,7 @@ def test_an_owner_that_dies_while_it_is_alone_is_followed_after_the_long_time(wo
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 2 * world.grant_ms)
 
 
-def test_a_killed_owner_is_followed_as_soon_as_its_time_and_the_margin_are_over(world: World) -> None:
+def test_takeover_starts_once_lease_and_margin_expire(world: World) -> None:
     killed_at = world.now
     world.power_off(A)
     world.run(2 * world.grant_ms)
@@ -154,7 +158,7 @@ def test_a_killed_owner_is_followed_as_soon_as_its_time_and_the_margin_are_over(
     assert starts(world, Action.RESTORE, B)[0] - killed_at <= bound_ms
 
 
-def test_a_node_that_was_off_when_the_owners_times_became_longer_waits_for_as_long(world: World) -> None:
+def test_returning_node_honours_longer_owner_timeout_from_arbiter(world: World) -> None:
     world.command(A, take_out())
     world.run(1_000)
     world.power_off(B)
@@ -169,15 +173,17 @@ def test_a_node_that_was_off_when_the_owners_times_became_longer_waits_for_as_lo
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], 60_000)
     world.network.part(A, B)
     world.boot(B)
-    world.run(10 * slower.dead_after_ms)  # the rules look on
+    world.run(10 * slower.dead_after_ms)  # The invariant checkers verify that db-02 does not take over.
     assert world.holders(GROUPWARE) == [A]
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 2 * slower.dead_after_ms)
 
 
 @pytest.mark.parametrize("dead_for_ms", [0, 1_500])
-def test_a_node_without_votes_and_with_nothing_left_in_service_waits_for_them(dead_for_ms: int) -> None:
-    """Both agents were killed, and the arbiter's record names the other node: that ends a while later."""
+def test_restarted_owner_without_running_resources_waits_for_votes_without_reset(dead_for_ms: int) -> None:
+    """Both agents were killed, and the arbiter's record still names the other node until its lease
+    expires.
+    """
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     world.power_off(A)
     assert world.run_until(lambda: world.holders(GROUPWARE) == [B], 10_000)
@@ -188,7 +194,7 @@ def test_a_node_without_votes_and_with_nothing_left_in_service_waits_for_them(de
     told = len(world.notices)
     world.crash(A)
     world.crash(B)
-    world.machines[A].occupied.clear()  # what ran there has died as well
+    world.machines[A].occupied.clear()  # The resources have died as well.
     world.machines[A].working.clear()
     world.run(dead_for_ms)
     world.start(A)
@@ -199,8 +205,10 @@ def test_a_node_without_votes_and_with_nothing_left_in_service_waits_for_them(de
     assert Severity.ALARM not in {notice.severity for notice in since}
 
 
-def test_an_owner_that_needed_the_arbiter_a_moment_ago_is_followed_little_later(world: World) -> None:
-    """The candidate learns of that vote while the owner's silence is short, not once it is long enough."""
+def test_recent_arbiter_vote_barely_delays_takeover(world: World) -> None:
+    """The candidate reads the arbiter's record as soon as the owner falls silent, not only after
+    `dead_after`.
+    """
     writes = world.counts["arbiter writes"]
     world.network.silence(B, A)
     world.run(world.grant_ms * 3 // 4)
@@ -212,7 +220,7 @@ def test_an_owner_that_needed_the_arbiter_a_moment_ago_is_followed_little_later(
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], world.grant_ms * 3 // 2)
 
 
-def test_an_owner_whose_peers_vote_is_late_is_followed_as_soon_as_ever() -> None:
+def test_late_peer_vote_does_not_delay_later_takeover() -> None:
     world = World(cluster(groupware(), quorum=Quorum.MAJORITY, arbiter=True))
     world.machines[B].persist_ms = world.grant_ms // 2
     world.start()
@@ -223,8 +231,8 @@ def test_an_owner_whose_peers_vote_is_late_is_followed_as_soon_as_ever() -> None
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 5 * world.grant_ms)
 
 
-def test_a_long_vote_is_over_though_its_holder_handed_over_while_the_arbiter_was_silent(world: World) -> None:
-    """Else it would stay as it is for ever, in a format that the first release can't read."""
+def test_extended_lease_is_reset_after_switchover_during_arbiter_outage(world: World) -> None:
+    """Otherwise the record would stay extended forever, in a format that the first release cannot read."""
     world.power_off(B)
     world.run(20 * world.grant_ms)
     world.arbiter.away = True
@@ -243,7 +251,7 @@ def test_a_long_vote_is_over_though_its_holder_handed_over_while_the_arbiter_was
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_an_owner_that_loses_its_addresses_during_a_move_starts_it_again(world: World) -> None:
+def test_owner_restarts_hierarchy_after_losing_its_addresses_during_move(world: World) -> None:
     owner = world.machines[A]
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
     world.command(A, bring(B))
@@ -253,8 +261,10 @@ def test_an_owner_that_loses_its_addresses_during_a_move_starts_it_again(world: 
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)
 
 
-def test_a_candidate_leaves_there_a_register_that_came_while_it_asked(world: World) -> None:
-    """A late write of the former owner's; the candidate's disk takes long to hold it."""
+def test_candidate_keeps_newer_register_written_during_its_campaign(world: World) -> None:
+    """The register is a late write of the former owner, which the candidate's slow disk has not yet
+    stored.
+    """
     known = world.node(B).parts.authority.register(GROUPWARE)
     newer = replace(known, revision=known.revision + 1, owner=None, previous=A)
     seat = world.node(B).state.quorum.seats[GROUPWARE]
@@ -269,8 +279,8 @@ def test_a_candidate_leaves_there_a_register_that_came_while_it_asked(world: Wor
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=30_000)
 
 
-def test_a_hold_stays_there_that_the_owners_full_disk_did_not_take(world: World) -> None:
-    """After a reboot the owner's own register has the same term and revision, without the hold."""
+def test_hold_at_arbiter_survives_reboot_of_owner_with_full_disk(world: World) -> None:
+    """After a reboot, the owner's own register has the same term and revision, but lacks the hold."""
     world.power_off(B)
     world.run(10_000)
     world.machines[A].disk_full = True

@@ -1,4 +1,4 @@
-"""What a node that was away doesn't know is with the arbiter: it may come back with nobody else."""
+"""Tests that a node which returns without reaching its peer learns from the arbiter what it has missed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulated.world import World
 
 
 def without_its_peer() -> World:
-    """In service on A, while B is off."""
+    """Return a cluster with the hierarchy in service on db-01 while db-02 is powered off."""
     spec = groupware()
     things = tuple(replace(each, touches=(Thing(each.tag),)) for each in spec.resources)
     world = World(cluster(replace(spec, resources=things), quorum=Quorum.MAJORITY, arbiter=True))
@@ -25,14 +25,14 @@ def without_its_peer() -> World:
 
 
 def comes_back_alone(world: World) -> None:
-    """B reaches the arbiter and not A."""
+    """Boot db-02 so that it reaches the arbiter but not db-01, and run for two minutes."""
     world.network.part(A, B)
     world.boot(B)
     world.run(120_000)
     world.verify()
 
 
-def test_what_an_operator_took_out_of_service_stays_so() -> None:
+def test_returning_node_keeps_hierarchy_out_of_service() -> None:
     world = without_its_peer()
     world.command(A, take_out())
     world.run(5_000)
@@ -40,14 +40,14 @@ def test_what_an_operator_took_out_of_service_stays_so() -> None:
     assert not world.occupied(GROUPWARE)
 
 
-def test_what_has_another_name_by_now_is_not_started_under_the_old_one() -> None:
+def test_returning_node_does_not_start_renamed_hierarchy_under_old_name() -> None:
     world = without_its_peer()
     world.command(A, take_out())
     world.run(5_000)
     spec = world.cluster.hierarchies[0]
     office = replace(spec, name=type(spec.name)("office"))
     world.reload(replace(world.cluster, hierarchies=(office,)), A)
-    world.run(1_000)  # it is known what runs
+    world.run(1_000)  # Let the probes find out what is running.
     world.command(A, BringInService(hierarchy=office.name, owner_is_off=B))
     world.run(5_000)
     assert world.machines[A].occupied

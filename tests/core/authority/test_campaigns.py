@@ -1,4 +1,4 @@
-"""Several nodes want the same hierarchy at the same moment."""
+"""Tests of competing campaigns for the same hierarchy, and of the backoff between them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NODES = (A, B, C, D, E)
 
 @pytest.mark.parametrize("persist_ms", [1, 20, 100, 200])
 @pytest.mark.parametrize("count", [3, 4, 5])
-def test_candidates_that_meet_part_however_slow_their_disks_are(count: int, persist_ms: int) -> None:
+def test_competing_candidates_elect_owner_despite_slow_disks(count: int, persist_ms: int) -> None:
     nodes = NODES[:count]
     world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
     for machine in world.machines.values():
@@ -28,7 +28,7 @@ def test_candidates_that_meet_part_however_slow_their_disks_are(count: int, pers
     assert world.run_until(lambda: bool(world.in_service(GROUPWARE)), within_ms=30_000)
 
 
-def test_what_is_released_to_a_node_doesnt_wait_for_what_came_of_its_earlier_campaigns() -> None:
+def test_switchover_bypasses_campaign_backoff_of_target() -> None:
     world = World(cluster(groupware(nodes=(A, B, C)), nodes=(A, B, C), quorum=Quorum.MAJORITY))
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)

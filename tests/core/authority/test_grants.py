@@ -1,4 +1,4 @@
-"""Promises and grants beside their slow, obvious twins: a twin remembers each millisecond it covers."""
+"""Property tests that compare `Lease` and `Voter` with naive models that store every covered millisecond."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WHEN = some.integers(1, 150)
 
 @dataclass
 class SlowLease:
-    """The milliseconds in which each voter grants."""
+    """A reference model of `Lease` that stores the set of milliseconds covered by each voter's grants."""
 
     voters: int
     granted: dict[NodeId, set[int]] = field(default_factory=dict)
@@ -35,13 +35,17 @@ class SlowLease:
         self.granted.pop(voter, None)
 
     def holds(self, at: int) -> bool:
-        """With its own vote, more than half."""
+        """Return whether more than half of the voters, including the owner itself, have a grant that is valid
+        at `at`.
+        """
         return 1 + sum(any(each >= at for each in times) for times in self.granted.values()) > self.voters / 2
 
 
 @dataclass
 class SlowVoter:
-    """A vote, and the milliseconds in which it binds."""
+    """A reference model of `Voter` that stores its vote and the set of milliseconds in which its promise
+    binds.
+    """
 
     term: int = 0
     candidate: NodeId | None = None
@@ -74,7 +78,7 @@ GRANTS = some.lists(some.tuples(some.sampled_from(["grant", "refuse"]), some.sam
 
 @settings(max_examples=400)
 @given(steps=GRANTS, asked_at=WHEN, voters=some.integers(2, 5))
-def test_a_lease_holds_exactly_while_more_than_half_grant_it(
+def test_lease_is_valid_exactly_while_majority_grants_it(
     steps: list[tuple[str, NodeId, int]], asked_at: int, voters: int
 ) -> None:
     lease, slow = Lease(LeaseLife(term=1), voters, GRANT_MS, Deadlines()), SlowLease(voters)
@@ -94,8 +98,8 @@ STEPS = some.lists(
     some.tuples(
         some.sampled_from(["heard", "gave up", "asked"]),
         some.sampled_from(NODES),
-        some.integers(0, 6),  # a term
-        some.integers(0, 15),  # milliseconds since the step before
+        some.integers(0, 6),  # The term.
+        some.integers(0, 15),  # The milliseconds since the previous step.
     ),
     max_size=40,
 )
@@ -103,7 +107,7 @@ STEPS = some.lists(
 
 @settings(max_examples=400)
 @given(steps=STEPS)
-def test_a_voter_votes_for_another_exactly_when_no_promise_binds_it(
+def test_voter_changes_candidate_only_when_no_promise_binds(
     steps: list[tuple[str, NodeId, int, int]],
 ) -> None:
     life = VoterLife(vote=VoteRecord(hierarchy=NAME), bound_until=Instant(0))
@@ -135,10 +139,12 @@ def test_a_voter_votes_for_another_exactly_when_no_promise_binds_it(
     grant_ms=some.integers(30, 600_000),
     margin_ms=some.integers(20, 10_000),
 )
-def test_an_owner_is_harmless_before_its_voter_is_free_however_the_clocks_drift(
+def test_owner_self_fences_before_promise_expires_under_clock_drift(
     rate: float, sent: int, way_ms: int, grant_ms: int, margin_ms: int
 ) -> None:
-    """Time is the owner's; the voter's clock runs at `rate`, and shows whole milliseconds, rounded down."""
+    """Times are by the owner's clock. The voter's clock runs at `rate` and is rounded down to whole
+    milliseconds.
+    """
     harmless = sent + grant_ms + margin_ms
     heard = int((sent + way_ms) * rate)
     free = (heard + binds_ms(grant_ms + margin_ms)) / rate

@@ -1,4 +1,6 @@
-"""Two arbiters are as one: nothing is free, known or over that isn't so at both."""
+"""Tests of merging the records of two arbiters into one joint vote, which is free only if it is free at
+both.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ HELD: st.SearchStrategy[Held] = st.tuples(RECORDS, st.sampled_from(('"1-2"', "v3
 
 
 @given(HELD, HELD)
-def test_what_one_holds_for_another_node_is_free_at_neither(one: Held, other: Held) -> None:
+def test_merged_vote_is_taken_if_either_arbiter_votes_for_other_node(one: Held, other: Held) -> None:
     record, version = joined((one, other), ME)
     records = [each for each, _ in (one, other) if each is not None]
     assert parted(version, 2) == [one[1], other[1]]
@@ -41,7 +43,7 @@ def test_what_one_holds_for_another_node_is_free_at_neither(one: Held, other: He
     assert record.is_whole == (one[0] == other[0])
 
 
-def test_a_vote_that_reached_one_alone_can_be_asked_for_again_in_its_term() -> None:
+def test_vote_written_to_only_one_arbiter_can_be_retried_in_same_term() -> None:
     register = Register(hierarchy=HierarchyId("app"), term=2)
     before, new = (
         ArbiterRecord(register=register, term=term, candidate=who) for term, who in ((2, None), (3, ME))
@@ -57,6 +59,6 @@ def test_a_vote_that_reached_one_alone_can_be_asked_for_again_in_its_term() -> N
 
 
 @given(HELD)
-def test_one_alone_is_as_it_is(held: Held) -> None:
+def test_single_arbiter_record_is_unchanged_by_merge(held: Held) -> None:
     assert joined((held,), ME) == held
     assert parted(held[1], 1) == [held[1]]

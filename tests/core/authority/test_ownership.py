@@ -1,4 +1,4 @@
-"""Who owns a hierarchy: registers, what must be on disk first, and what restarts and reboots mean."""
+"""Tests of ownership without quorum: register ordering, persistence before action, restarts and reboots."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def kinds(world: World, node: NodeId) -> list[Kind]:
     return [notice.kind for _, teller, notice in world.notices if teller == node]
 
 
-def test_a_takeover_is_on_disk_before_it_is_told_or_acted_on() -> None:
+def test_takeover_is_persisted_before_it_is_published_or_acted_on() -> None:
     world = running()
     machine = world.machines[B]
     machine.persist_ms = 700
@@ -64,7 +64,7 @@ def test_a_takeover_is_on_disk_before_it_is_told_or_acted_on() -> None:
     assert began >= sought + 700
 
 
-def test_a_lost_owner_is_followed_by_the_other_node() -> None:
+def test_standby_takes_over_from_lost_owner() -> None:
     world = running()
     world.power_off(A)
     world.run(4_000)
@@ -72,7 +72,7 @@ def test_a_lost_owner_is_followed_by_the_other_node() -> None:
     assert owner(world, B) == B
 
 
-def test_a_node_that_comes_back_leaves_the_hierarchy_where_it_went() -> None:
+def test_returning_former_owner_does_not_take_hierarchy_back() -> None:
     world = running()
     world.power_off(A)
     world.run(10_000)
@@ -82,11 +82,11 @@ def test_a_node_that_comes_back_leaves_the_hierarchy_where_it_went() -> None:
     assert owner(world, A) == B
 
 
-def test_of_two_owners_the_one_with_the_newer_register_goes_on_when_they_meet() -> None:
+def test_split_brain_resolves_to_owner_with_newer_register() -> None:
     world = running(may_part=True)
     world.network.part(A, B)
     world.run(5_000)
-    assert world.in_service(GROUPWARE) == [A, B]  # what quorum = "none" can't prevent
+    assert world.in_service(GROUPWARE) == [A, B]  # quorum = "none" cannot prevent this split brain.
     world.network.heal()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [B]
@@ -94,7 +94,7 @@ def test_of_two_owners_the_one_with_the_newer_register_goes_on_when_they_meet() 
     assert Kind.OWNERSHIP_LOST in kinds(world, A)
 
 
-def test_two_owners_of_one_term_agree_that_priority_decides() -> None:
+def test_split_brain_in_same_term_resolves_by_priority() -> None:
     world = World(cluster(), Setting(may_part=True))
     world.network.part(A, B)
     world.start()
@@ -105,7 +105,7 @@ def test_two_owners_of_one_term_agree_that_priority_decides() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_with_a_full_disk_a_node_takes_nothing_over_and_says_so_once() -> None:
+def test_full_disk_blocks_takeover_and_alarms_once() -> None:
     world = running()
     world.machines[B].disk_full = True
     world.power_off(A)
@@ -114,7 +114,7 @@ def test_with_a_full_disk_a_node_takes_nothing_over_and_says_so_once() -> None:
     assert kinds(world, B).count(Kind.STORE_FAILED) == 1
 
 
-def test_once_its_disk_has_room_again_it_does() -> None:
+def test_takeover_proceeds_when_disk_has_space_again() -> None:
     world = running()
     world.machines[B].disk_full = True
     world.power_off(A)
@@ -125,7 +125,7 @@ def test_once_its_disk_has_room_again_it_does() -> None:
     assert Kind.STORE_MENDED in kinds(world, B)
 
 
-def test_a_full_disk_harms_nothing_that_runs_and_a_local_recovery_still_works() -> None:
+def test_local_recovery_works_with_full_disk() -> None:
     world = running()
     world.machines[A].disk_full = True
     world.breaks(A, CYDE)
@@ -133,7 +133,7 @@ def test_a_full_disk_harms_nothing_that_runs_and_a_local_recovery_still_works() 
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_could_not_be_written_is_written_when_the_disk_has_room_again() -> None:
+def test_failed_write_is_retried_when_disk_has_space_again() -> None:
     world = running()
     world.machines[A].disk_full = True
     world.command(A, take_out())
@@ -145,11 +145,11 @@ def test_what_could_not_be_written_is_written_when_the_disk_has_room_again() -> 
     assert kept.owner is None
 
 
-def test_a_node_whose_disk_is_full_is_not_fit_until_a_write_succeeded() -> None:
+def test_node_with_full_disk_stays_ineligible() -> None:
     world = running()
     world.machines[B].disk_full = True
     world.power_off(A)
-    for _ in range(40):  # whenever one looks
+    for _ in range(40):  # Check at many different moments.
         world.run(150)
         if Kind.STORE_FAILED in kinds(world, B):
             assert "state can't be written" in why_not_fit(
@@ -157,7 +157,7 @@ def test_a_node_whose_disk_is_full_is_not_fit_until_a_write_succeeded() -> None:
             )
 
 
-def test_an_agent_restarted_on_a_running_machine_adopts_what_runs_and_touches_nothing() -> None:
+def test_restarted_agent_adopts_running_resources_with_checks_only() -> None:
     world = running()
     world.crash(A)
     world.run(1_000)
@@ -170,7 +170,7 @@ def test_an_agent_restarted_on_a_running_machine_adopts_what_runs_and_touches_no
     assert Kind.ADOPTED in kinds(world, A)
 
 
-def test_an_agent_restarted_while_its_peer_is_away_adopts_without_waiting() -> None:
+def test_restarted_agent_adopts_without_waiting_for_absent_peer() -> None:
     world = running()
     world.power_off(B)
     world.crash(A)
@@ -180,7 +180,7 @@ def test_an_agent_restarted_while_its_peer_is_away_adopts_without_waiting() -> N
     assert Kind.ADOPTED in kinds(world, A)
 
 
-def test_an_agent_restarted_in_the_middle_of_a_start_goes_on_with_it() -> None:
+def test_restarted_agent_completes_interrupted_start() -> None:
     world = World(cluster())
     world.start()
     world.run_until(lambda: bool(world.machines[A].working), within_ms=2_000)
@@ -191,12 +191,11 @@ def test_an_agent_restarted_in_the_middle_of_a_start_goes_on_with_it() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_an_agent_that_was_away_for_long_finds_out_that_the_hierarchy_moved_and_leaves_nothing_behind() -> (
-    None
-):
-    world = running(may_part=True)  # a dead agent's applications run on: "none" can't tell
+def test_restarted_agent_removes_leftovers_after_hierarchy_moved() -> None:
+    # The resources of a dead agent keep running, which quorum = "none" cannot detect.
+    world = running(may_part=True)
     world.crash(A)
-    world.breaks(A, CYDE)  # what is half broken must be removed as well
+    world.breaks(A, CYDE)  # A partly failed hierarchy must be removed as well.
     world.run(10_000)
     assert world.in_service(GROUPWARE) == [B]
     world.start(A)
@@ -204,7 +203,7 @@ def test_an_agent_that_was_away_for_long_finds_out_that_the_hierarchy_moved_and_
     assert world.occupied(GROUPWARE) == [B]
 
 
-def test_an_agent_that_dies_while_it_stops_what_it_lost_finishes_that_in_its_next_life() -> None:
+def test_restarted_agent_completes_interrupted_removal_of_lost_hierarchy() -> None:
     world = running(may_part=True)
     world.network.part(A, B)
     world.run(5_000)
@@ -219,16 +218,16 @@ def test_an_agent_that_dies_while_it_stops_what_it_lost_finishes_that_in_its_nex
     assert world.occupied(GROUPWARE) == [B]
 
 
-def test_a_rebooted_machine_runs_nothing_and_takes_its_hierarchy_up_again_when_its_peer_is_there() -> None:
+def test_quickly_rebooted_owner_restores_hierarchy_instead_of_adopting() -> None:
     world = running()
     world.power_off(A)
-    world.run(500)  # quicker than it could be missed
+    world.run(500)  # The reboot is faster than `dead_after`.
     world.boot(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
     assert Kind.ADOPTED not in kinds(world, A)
 
 
-def test_each_takeover_is_one_term_later() -> None:
+def test_each_takeover_increments_term() -> None:
     world = running()
     terms = []
     for node in (B, A, B):
@@ -241,7 +240,7 @@ def test_each_takeover_is_one_term_later() -> None:
 ONCE = Register(hierarchy=GROUPWARE)
 
 
-def test_later_terms_and_later_revisions_are_newer() -> None:
+def test_register_with_later_term_or_revision_is_newer() -> None:
     spec = groupware()
     mine = taken(ONCE, A, 1)
     theirs = taken(mine, B, 2)
@@ -251,24 +250,24 @@ def test_later_terms_and_later_revisions_are_newer() -> None:
 
 
 @pytest.mark.parametrize("other", [A, B])
-def test_at_a_tie_both_sides_decide_alike(other: NodeId) -> None:
+def test_register_tie_is_broken_consistently(other: NodeId) -> None:
     spec = groupware()
     one, two = taken(ONCE, A, 1), taken(ONCE, B, 1)
     assert is_newer(one, two, spec)
     assert not is_newer(two, one, spec)
     held = released(ONCE, successor=None, held=True)
     later = taken(ONCE, other, 1)
-    assert is_newer(held, later, spec)  # an operator's word beats a takeover of the same moment
+    assert is_newer(held, later, spec)  # An operator's hold wins against a simultaneous takeover.
 
 
-def test_a_reboot_ends_only_what_the_machine_itself_owned() -> None:
+def test_reboot_clears_only_own_ownership() -> None:
     mine = taken(ONCE, A, 1)
     assert after_reboot(mine, B) is mine
     after = after_reboot(mine, A)
     assert (after.owner, after.previous, after.term) == (None, A, mine.term)
 
 
-def test_a_takeover_that_waits_for_the_disk_gives_way_to_one_that_is_told() -> None:
+def test_unpersisted_takeover_yields_to_peer_takeover() -> None:
     life = OwnershipLife(registers={GROUPWARE: ONCE})
     authority = LivenessBased(A, life, cluster(), beside=Durable, deadlines=Deadlines())
     authority.seek(GROUPWARE, Instant(1_000))

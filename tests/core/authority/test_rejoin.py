@@ -1,4 +1,4 @@
-"""A node whose memory is gone, or another machine's, and a copy of a node."""
+"""Tests of nodes whose durable state is lost or comes from another host, and of clones of a node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAJORITY = replace(CLUSTER, quorum=Quorum.MAJORITY)
 
 
 def owner(term: int) -> Report:
-    """The peer owns it in that term."""
+    """Return a report in which the peer owns the hierarchy in this term."""
     hierarchy = HierarchyReport(
         register=Register(hierarchy=DB, term=term, owner=PEER),
         stance=Stance(claims=term, vote=VoteRecord(hierarchy=DB, term=term, candidate=PEER)),
@@ -35,14 +35,14 @@ def owner(term: int) -> Report:
 
 
 def vote(host: Host) -> VoteRecord | None:
-    """As it is said to peers."""
+    """Return the vote that the host currently publishes to its peers."""
     assert host.node.state.published is not None
     stance = host.node.state.published.hierarchies[0].stance
     assert stance is not None
     return stance.vote
 
 
-def test_it_grants_nobody_before_it_has_heard_every_other_voter() -> None:
+def test_node_with_lost_state_withholds_vote_until_all_voters_report() -> None:
     host = Host(MAJORITY, machine="i-1")
     assert vote(host) is None
     host.pass_time(60_000)
@@ -52,7 +52,7 @@ def test_it_grants_nobody_before_it_has_heard_every_other_voter() -> None:
 
 
 @pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
-def test_a_replaced_machine_that_takes_its_own_place_learns_once_what_its_successor_voted(
+def test_host_listed_as_replaced_rejoins_exactly_once(
     machine: str,
 ) -> None:
     def starts(replaced: tuple[NodeId, ...], disk: Durable) -> tuple[bool, Durable]:
@@ -68,7 +68,7 @@ def test_a_replaced_machine_that_takes_its_own_place_learns_once_what_its_succes
     assert starts((ME,), disk) == (False, disk)
 
 
-def test_then_it_votes_in_later_terms_only() -> None:
+def test_rejoined_node_votes_only_in_later_terms() -> None:
     host = Host(MAJORITY, machine="i-1")
     host.peer_says(owner(7))
     host.pass_time(1_000)
@@ -79,7 +79,7 @@ def test_then_it_votes_in_later_terms_only() -> None:
     assert not host.disk.learning
 
 
-def test_state_that_is_another_machines_is_no_memory() -> None:
+def test_state_from_another_host_requires_rejoin() -> None:
     first = Host(MAJORITY, machine="i-1")
     first.peer_says(owner(7))
     first.pass_time(5_000)
@@ -89,39 +89,40 @@ def test_state_that_is_another_machines_is_no_memory() -> None:
     assert vote(copy) is None
 
 
-def test_a_restart_of_the_agent_does_not_make_it_remember() -> None:
+def test_agent_restart_does_not_complete_rejoin() -> None:
     host = Host(MAJORITY, machine="i-1")
     host.disk = replace(host.disk, learning=True, registers=(Register(hierarchy=DB),))
     host.begin(same_boot=True)
     assert vote(host) is None
 
 
-def test_nor_does_it_own_anything_by_a_vote_of_the_time_before() -> None:
-    known = Register(hierarchy=DB, term=1, owner=ME)  # from the arbiter, which may be behind
+def test_rejoining_node_claims_nothing_from_earlier_vote() -> None:
+    # This register came from the arbiter and may be outdated.
+    known = Register(hierarchy=DB, term=1, owner=ME)
     forgotten = VoteRecord(hierarchy=DB, term=1, candidate=ME)
     disk = Durable(learning=True, machine="i-1", registers=(known,), votes=(forgotten,))
     node = Node.starting(ME, MAJORITY, disk, Instant(1_000), same_boot=True, machine="i-1")
     assert node.state.quorum.seats[DB].claim is None
 
 
-def test_state_of_the_released_version_is_believed() -> None:
+def test_state_without_host_id_from_first_release_is_trusted() -> None:
     disk = Durable(registers=(Register(hierarchy=DB, term=3),), votes=(VoteRecord(hierarchy=DB, term=3),))
     assert vote(Host(MAJORITY, machine="i-1", disk=disk)) == VoteRecord(hierarchy=DB, term=3)
 
 
-def test_an_operators_word_stands_for_a_voter_that_is_off_for_good() -> None:
+def test_owner_is_off_completes_rejoin_without_absent_voter() -> None:
     host = Host(MAJORITY, machine="i-1")
     host.asks(BringInService(hierarchy=DB, node=ME, owner_is_off=PEER))
     host.pass_time(5_000)
     assert vote(host) is not None
 
 
-def test_two_nodes_that_need_the_word_each_name_the_command_that_gives_it() -> None:
+def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
     nodes = (A, B, C)
     world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
     for name in nodes:
         world.machines[name].id = f"i-{name}"
-    world.start(A, B)  # C was never there
+    world.start(A, B)  # db-03 has never started.
     world.run(60_000)
     for node in (A, B):
         assert world.in_service(GROUPWARE) == []
@@ -135,7 +136,7 @@ def test_two_nodes_that_need_the_word_each_name_the_command_that_gives_it() -> N
     assert world.in_service(GROUPWARE) != []
 
 
-def test_a_copy_of_a_node_that_has_none_of_its_addresses_takes_nothing_over() -> None:
+def test_clone_without_node_addresses_takes_nothing_over() -> None:
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
     host.happens(Addressed(Instant(host.now), own=False))
     host.pass_time(30_000)
@@ -147,7 +148,7 @@ def test_a_copy_of_a_node_that_has_none_of_its_addresses_takes_nothing_over() ->
     assert host.runs
 
 
-def test_a_last_owner_with_a_new_disk_leaves_it_to_the_node_that_has_the_data() -> None:
+def test_last_owner_with_new_disk_yields_to_in_sync_node() -> None:
     spec = with_resource(groupware(), FS, replicated=True)
     world = World(cluster(spec, quorum=Quorum.MAJORITY, arbiter=True))
     register = Register(hierarchy=GROUPWARE, term=5, revision=9, owner=A, in_sync=(B,))
@@ -159,16 +160,17 @@ def test_a_last_owner_with_a_new_disk_leaves_it_to_the_node_that_has_the_data() 
     assert world.node(B).parts.authority.register(GROUPWARE).in_sync == (B,)
 
 
-def test_an_agent_that_is_killed_and_cut_off_with_its_state_lost_ends_its_node_in_time() -> None:
+def test_partitioned_owner_with_lost_state_self_fences_before_takeover() -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     world.crash(A)
     world.machines[A].disk, world.machines[A].disk_boot = Durable(learning=True), 0
     world.network.part(A, B)
     world.start(A)
-    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)  # and never on both
+    # The checkers verify that it never runs on both nodes.
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)
 
 
-def test_a_copy_of_the_owner_starts_nothing_either() -> None:
+def test_clone_of_owner_starts_nothing() -> None:
     owner = Host()
     copy = Host(disk=owner.disk, starts=False)
     copy.begin(same_boot=True, addressed=False)

@@ -1,4 +1,6 @@
-"""Which node brings a hierarchy up when none runs it: the first time, after an outage, found running."""
+"""Tests of which node starts a hierarchy: at the first start, after an outage, or when it is found
+running.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from tests.simulated.world import World
 GRACE_MS = 30_000
 
 
-def test_the_first_start_is_on_the_node_of_highest_priority() -> None:
+def test_first_start_is_on_highest_priority_node() -> None:
     world = World(cluster(groupware(nodes=(B, A))))
     world.start()
     world.run(2_000)
@@ -36,9 +38,7 @@ def test_the_first_start_is_on_the_node_of_highest_priority() -> None:
 
 @pytest.mark.parametrize("late_ms", [0, 1_000, 3_000, 10_000])
 @pytest.mark.parametrize("count", [3, 8])
-def test_where_nodes_vote_only_that_node_asks_for_votes_however_late_it_starts(
-    count: int, late_ms: int
-) -> None:
+def test_only_highest_priority_node_campaigns_even_if_it_starts_late(count: int, late_ms: int) -> None:
     first, *others = nodes = tuple(NodeId(f"db-0{number + 1}") for number in range(count))
     world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
     for node in others:
@@ -50,7 +50,7 @@ def test_where_nodes_vote_only_that_node_asks_for_votes_however_late_it_starts(
     assert {node for _, node, each in world.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {first}
 
 
-def test_the_node_that_ran_it_last_comes_first() -> None:
+def test_cold_start_prefers_last_owner() -> None:
     world = running()
     world.command(A, bring(B))
     world.run(3_000)
@@ -59,13 +59,13 @@ def test_the_node_that_ran_it_last_comes_first() -> None:
     world.run(5_000)
     world.boot(A)
     world.run(5_000)
-    assert world.occupied(GROUPWARE) == []  # it waits for the last owner
+    assert world.occupied(GROUPWARE) == []  # db-01 waits for the last owner.
     world.boot(B)
     world.run(2_000)
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_node_that_waits_for_the_last_owner_waits_no_longer_than_the_grace() -> None:
+def test_wait_for_last_owner_ends_after_startup_grace() -> None:
     world = running()
     world.command(A, bring(B))
     world.run(3_000)
@@ -78,7 +78,7 @@ def test_a_node_that_waits_for_the_last_owner_waits_no_longer_than_the_grace() -
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_first_start_of_one_node_alone_waits_for_the_grace_as_well() -> None:
+def test_first_start_of_lone_node_waits_for_startup_grace() -> None:
     world = World(cluster())
     world.start(A)
     world.run(GRACE_MS - 1_000)
@@ -87,7 +87,7 @@ def test_a_first_start_of_one_node_alone_waits_for_the_grace_as_well() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_while_the_first_node_looks_around_slowly_the_second_waits_for_it() -> None:
+def test_standby_waits_for_slow_probe_of_preferred_node() -> None:
     world = World(cluster())
     world.script.once(A, FS, Action.CHECK, Turn(Outcome.FAILED, takes_ms=5_000))
     world.start()
@@ -97,7 +97,7 @@ def test_while_the_first_node_looks_around_slowly_the_second_waits_for_it() -> N
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_first_node_whose_probe_hangs_delays_it_no_longer_than_the_grace() -> None:
+def test_hung_probe_delays_start_only_until_startup_grace() -> None:
     world = World(cluster(startup_grace_ms=5_000))
     world.script.always(A, FS, Action.CHECK, HANGS)
     world.start()
@@ -116,7 +116,7 @@ def test_resources_found_running_are_adopted_where_they_run() -> None:
     assert any(notice.kind is Kind.ADOPTED for _, _, notice in world.notices)
 
 
-def test_what_runs_in_part_is_completed_where_it_runs() -> None:
+def test_partly_running_hierarchy_is_completed_on_same_node() -> None:
     world = World(cluster())
     world.machines[B].occupied |= set(CHAIN[:2])
     world.machines[B].working |= set(CHAIN[:2])
@@ -127,7 +127,7 @@ def test_what_runs_in_part_is_completed_where_it_runs() -> None:
     assert restored == list(CHAIN[2:])
 
 
-def test_an_operator_need_not_wait_for_the_grace() -> None:
+def test_in_service_command_skips_startup_grace() -> None:
     world = World(cluster())
     world.start(A)
     world.run(1_000)
@@ -144,7 +144,7 @@ def three() -> World:
     return running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
 
 
-def test_of_three_nodes_the_next_by_priority_takes_over() -> None:
+def test_next_node_by_priority_takes_over() -> None:
     world = three()
     world.power_off(A)
     world.run(3_000)
@@ -154,7 +154,7 @@ def test_of_three_nodes_the_next_by_priority_takes_over() -> None:
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_if_both_before_it_die_at_once_the_last_takes_over() -> None:
+def test_third_node_takes_over_when_first_two_fail_together() -> None:
     world = three()
     world.power_off(A)
     world.power_off(B)
@@ -162,9 +162,9 @@ def test_if_both_before_it_die_at_once_the_last_takes_over() -> None:
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_if_the_first_never_takes_it_the_next_does_one_dead_after_later() -> None:
+def test_next_node_takes_over_one_dead_after_after_stalled_candidate() -> None:
     world = three()
-    world.machines[B].persist_ms = 3_600_000  # it looks fit, but its disk never answers
+    world.machines[B].persist_ms = 3_600_000  # db-02 appears eligible, but its disk writes never finish.
     world.power_off(A)
     world.run(3_000)
     assert world.occupied(GROUPWARE) == []
@@ -172,7 +172,7 @@ def test_if_the_first_never_takes_it_the_next_does_one_dead_after_later() -> Non
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_a_node_that_failed_is_passed_over() -> None:
+def test_failover_skips_node_whose_restore_failed() -> None:
     world = three()
     world.script.always(B, FS, Action.RESTORE, FAILS)
     world.power_off(A)
@@ -181,25 +181,26 @@ def test_a_node_that_failed_is_passed_over() -> None:
     assert world.occupied(GROUPWARE) == [C]
 
 
-def test_an_owner_that_came_back_to_others_has_a_moment_to_be_heard_here_too() -> None:
+def test_node_waits_for_owner_known_only_through_peer() -> None:
     world = running(groupware(nodes=(A, B, C)), nodes=(A, B, C), startup_grace_ms=1_000)
     for other in (B, C):
-        world.machines[other].disk_full = True  # neither can take over
+        world.machines[other].disk_full = True  # Neither node can take over.
     world.power_off(A)
     world.run(4_000)
     for path in (ENI_0, ENI_1):
-        world.network.cut(path, A, C)  # slow to come up
+        world.network.cut(path, A, C)  # These paths come up late.
     world.boot(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
     world.machines[C].disk_full = False
     world.run(1_400)
     world.network.heal()
-    world.run(5_000)  # the rules see that the last node, which heard of it from the second, starts nothing
+    # The checkers verify that db-03, which learned of the owner through db-02, starts nothing.
+    world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_on_a_first_start_with_a_majority_only_the_first_node_asks_for_votes() -> None:
-    """Both have to hear each other first, and may vote from the same moment on."""
+def test_only_preferred_node_campaigns_after_initial_rejoin() -> None:
+    """Both new nodes must first hear from each other, so they become able to vote at the same moment."""
     world = World(cluster(quorum=Quorum.MAJORITY, arbiter=True))
     for machine in world.machines.values():
         machine.id = f"the machine of {machine.name}"

@@ -1,4 +1,6 @@
-"""What becomes of failures that can't be mended in place: the next node, slower tries, force, a fence."""
+"""Tests of failures that local recovery cannot fix: failover, retries with backoff, forced removal and
+fencing.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ from tests.simulated.world import World
 from tests.support.messages import fields
 
 
-def test_of_a_long_reason_the_first_and_the_last_words_are_told_whole() -> None:
+def test_long_reason_is_shortened_in_middle_at_word_boundaries() -> None:
     why = "restore exited with 1: Traceback " + 'File "start.py", line 12, in main ' * 8 + "KeyError: 'port'"
     told = brief(why)
     head, tail = told.split(" … ")
@@ -43,7 +45,7 @@ def test_of_a_long_reason_the_first_and_the_last_words_are_told_whole() -> None:
     assert len(brief("x" * 300)) == MOST_WHY
 
 
-def test_a_restore_that_nobody_answers_is_tried_again_and_ends_within_5_s_of_an_answer() -> None:
+def test_restore_with_unknown_result_is_retried_at_least_every_5_s() -> None:
     world = World(cluster())
     world.script.always(A, ROUTE, Action.RESTORE, UNANSWERED)
     world.start()
@@ -60,13 +62,15 @@ def test_a_restore_that_nobody_answers_is_tried_again_and_ends_within_5_s_of_an_
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_is_accepted_and_not_shown_is_in_service_and_said_again_until_it_shows() -> None:
-    """A route that EC2 shows after 20 s: no failure, no move, and what rests on it doesn't wait."""
+def test_accepted_but_invisible_restore_is_in_service_and_reasserted() -> None:
+    """EC2 may show a new route only after 20 s. That is no failure, and dependent resources do not wait for
+    it.
+    """
     world = World(cluster(with_resource(groupware(), ROUTE, reasserts=True)))
     shown = (Action.RESTORE, ACCEPTED), (Action.REASSERT, ACCEPTED), (Action.CHECK, NOT_SHOWN)
     for action, turn in shown:
         world.script.always(A, ROUTE, action, turn)
-    world.script.once(A, ROUTE, Action.CHECK, WORKS)  # at the start: it isn't here
+    world.script.once(A, ROUTE, Action.CHECK, WORKS)  # The result of the initial probe.
     world.start()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
@@ -84,7 +88,7 @@ def test_what_is_accepted_and_not_shown_is_in_service_and_said_again_until_it_sh
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_restore_that_fails_is_undone_and_the_next_node_takes_it() -> None:
+def test_failed_restore_is_rolled_back_and_fails_over() -> None:
     world = World(cluster())
     world.script.always(A, CYSS, Action.RESTORE, FAILS)
     world.start()
@@ -95,7 +99,7 @@ def test_a_restore_that_fails_is_undone_and_the_next_node_takes_it() -> None:
     assert state(world, A, FS) is ResourceState.OSU
 
 
-def test_a_failed_node_is_not_tried_again_before_failure_timeout() -> None:
+def test_failed_node_is_not_retried_before_failure_timeout() -> None:
     world = World(cluster(groupware(failure_timeout_ms=100_000)))
     world.script.always(A, CYSS, Action.RESTORE, FAILS)
     world.start()
@@ -103,12 +107,12 @@ def test_a_failed_node_is_not_tried_again_before_failure_timeout() -> None:
     tried = len(starts(world, Action.RESTORE, tag=CYSS))
     world.script.always(B, CYSS, Action.RECOVER, FAILS)
     world.breaks(B, CYSS)
-    world.run(80_000)  # db-02 has nowhere to go
+    world.run(80_000)  # db-02 has no node to fail over to.
     assert len(starts(world, Action.RESTORE, tag=CYSS)) == tried
     assert world.occupied(GROUPWARE) == [B]
 
 
-def test_once_failure_timeout_is_over_it_is_fit_again() -> None:
+def test_failed_node_is_eligible_again_after_failure_timeout() -> None:
     world = World(cluster(groupware(failure_timeout_ms=100_000)))
     world.script.once(A, CYSS, Action.RESTORE, FAILS)
     world.start()
@@ -120,7 +124,7 @@ def test_once_failure_timeout_is_over_it_is_fit_again() -> None:
     assert of_kind(world, Kind.FAILURES_CLEARED)
 
 
-def test_a_failure_is_remembered_over_a_restart_of_the_agent() -> None:
+def test_failure_record_survives_agent_restart() -> None:
     world = World(cluster())
     world.script.once(A, CYSS, Action.RESTORE, FAILS)
     world.start()
@@ -131,7 +135,7 @@ def test_a_failure_is_remembered_over_a_restart_of_the_agent() -> None:
     assert "cyss_cbgrn failed there" in why_not(world, A)
 
 
-def test_recover_forgets_failures_at_once() -> None:
+def test_recover_command_clears_failures_immediately() -> None:
     world = World(cluster())
     world.script.once(A, CYSS, Action.RESTORE, FAILS)
     world.start()
@@ -142,8 +146,10 @@ def test_recover_forgets_failures_at_once() -> None:
     assert state(world, A, CYSS) is ResourceState.OSU
 
 
-def test_what_fails_since_something_below_it_is_gone_is_repaired_after_that() -> None:
-    """The scheduler's check comes first; a repair without its database would fail, and move both."""
+def test_failed_dependency_is_recovered_before_its_dependent() -> None:
+    """The scheduler's check fails first. Recovering it without its database would fail and cause a
+    failover.
+    """
     seldom = with_resource(groupware(), CYDE, check_interval_ms=3_600_000)
     world = World(cluster(seldom))
     world.start()
@@ -156,14 +162,14 @@ def test_what_fails_since_something_below_it_is_gone_is_repaired_after_that() ->
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_if_every_node_fails_it_stays_on_the_last_and_comes_up_when_that_is_mended() -> None:
+def test_hierarchy_failing_everywhere_retries_on_last_node_with_backoff() -> None:
     world = World(cluster(groupware(failure_timeout_ms=3_600_000)))
     for node in (A, B):
         world.script.always(node, CYSS, Action.RESTORE, FAILS)
     world.start()
     world.run(200_000)
     tries = starts(world, Action.RESTORE, B, CYSS)
-    assert len(starts(world, Action.RESTORE, A, CYSS)) == 1  # no ping-pong
+    assert len(starts(world, Action.RESTORE, A, CYSS)) == 1  # The hierarchy does not move back and forth.
     assert 2 <= len(tries) <= 6
     gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
     assert gaps == sorted(gaps)
@@ -172,7 +178,7 @@ def test_if_every_node_fails_it_stays_on_the_last_and_comes_up_when_that_is_mend
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_with_failover_off_a_failure_stays_where_it_is() -> None:
+def test_failure_is_retried_locally_when_failover_is_disabled() -> None:
     world = running(with_resource(groupware(), CYDE, failover=False))
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.breaks(A, CYDE)
@@ -184,7 +190,7 @@ def test_with_failover_off_a_failure_stays_where_it_is() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_with_nowhere_to_go_the_alarm_is_raised_once_for_each_try() -> None:
+def test_missing_failover_target_alarms_once_per_attempt() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
@@ -194,7 +200,7 @@ def test_with_nowhere_to_go_the_alarm_is_raised_once_for_each_try() -> None:
     assert len(alarms) == len(tries) <= 5
 
 
-def test_with_nowhere_to_go_what_cannot_be_recovered_is_restored_again() -> None:
+def test_resource_without_local_recovery_is_restored_if_no_target_exists() -> None:
     world = running(with_resource(groupware(), CYDE, local_recovery=False))
     world.power_off(B)
     world.breaks(A, CYDE)
@@ -203,7 +209,7 @@ def test_with_nowhere_to_go_what_cannot_be_recovered_is_restored_again() -> None
     assert not starts(world, Action.RECOVER)
 
 
-def test_it_moves_as_soon_as_another_node_becomes_fit() -> None:
+def test_failed_hierarchy_fails_over_once_peer_becomes_eligible() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
@@ -215,7 +221,7 @@ def test_it_moves_as_soon_as_another_node_becomes_fit() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_remove_that_fails_is_forced() -> None:
+def test_failed_remove_escalates_to_force_remove() -> None:
     world = running()
     world.script.always(A, FS, Action.REMOVE, FAILS)
     world.command(A, bring(B))
@@ -225,7 +231,7 @@ def test_a_remove_that_fails_is_forced() -> None:
     assert not world.fenced
 
 
-def test_a_remove_that_cannot_be_forced_fences_the_node_and_the_other_takes_over() -> None:
+def test_failed_force_remove_self_fences_and_standby_takes_over() -> None:
     world = running()
     world.script.always(A, FS, Action.REMOVE, HANGS)
     world.script.always(A, FS, Action.FORCE_REMOVE, FAILS)
@@ -235,9 +241,9 @@ def test_a_remove_that_cannot_be_forced_fences_the_node_and_the_other_takes_over
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_node_that_fences_itself_refuses_to_take_out_of_service() -> None:
+def test_self_fencing_node_rejects_out_of_service_command() -> None:
     world = running()
-    setattr(world, "power_off", lambda _name: None)  # noqa: B010 (the fence doesn't work yet)
+    setattr(world, "power_off", lambda _name: None)  # noqa: B010 (keeps the self-fence from taking effect)
     for action in (Action.REMOVE, Action.FORCE_REMOVE):
         world.script.always(A, CYSS, action, FAILS)
     world.command(A, bring(B))
@@ -247,7 +253,7 @@ def test_a_node_that_fences_itself_refuses_to_take_out_of_service() -> None:
     assert "fences itself" in world.answers[asked].text
 
 
-def test_after_an_hour_of_calm_local_tries_begin_anew() -> None:
+def test_retry_backoff_resets_after_one_healthy_hour() -> None:
     rarely = Heartbeat(interval_ms=10_000, dead_after_ms=60_000)
     world = World(cluster(groupware(nodes=(A,)), heartbeat=rarely, startup_grace_ms=1_000))
     world.start(A)
@@ -266,7 +272,7 @@ def test_after_an_hour_of_calm_local_tries_begin_anew() -> None:
     assert fields(of_kind(world, Kind.NOWHERE_TO_GO)[-1], "stays-here")["seconds"] == 30
 
 
-def test_the_last_node_tries_again_whatever_failed_there_before() -> None:
+def test_last_surviving_node_takes_over_despite_earlier_failure() -> None:
     world = running()
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.breaks(A, CYDE)
@@ -277,7 +283,7 @@ def test_the_last_node_tries_again_whatever_failed_there_before() -> None:
     assert world.in_service(GROUPWARE) == [A], "no need to wait until failure_timeout is over"
 
 
-def test_what_is_suspected_to_have_failed_is_checked_at_once_and_only_where_it_should_run() -> None:
+def test_suspected_resource_is_checked_immediately_on_owner() -> None:
     world = running()
     checks = len(starts(world, Action.CHECK, tag=CYDE))
     for node in (A, B):

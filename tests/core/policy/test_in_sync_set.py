@@ -1,4 +1,6 @@
-"""Whose copy of the data may be used: what a kit says, what voters know, what an operator insists on."""
+"""Tests of the in-sync set, which decides whose replica may be used: kit reports, commits and operator
+overrides.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,14 @@ from tests.simulated.world import World
 from tests.support.messages import english, fields
 
 
-def test_where_no_copy_counts_yet_nobody_starts_it_and_status_says_why() -> None:
+def test_hierarchy_without_in_sync_replica_stays_down_with_reason() -> None:
     world = beginning()
     assert world.in_service(GROUPWARE) == []
     assert starts(world, Action.RESTORE) == []
     assert why_not(world, A) == why_not(world, B) == "no node's copy of fs-dir1 is in sync yet"
 
 
-def test_the_first_copy_is_named_by_an_operator_and_from_then_on_the_register_says_it() -> None:
+def test_first_replica_chosen_by_operator_is_recorded_in_register() -> None:
     world = beginning()
     answer = trust(world, B, first=True, asked=A)
     assert answer.accepted
@@ -37,7 +39,7 @@ def test_the_first_copy_is_named_by_an_operator_and_from_then_on_the_register_sa
     assert why_not(world, A) == "its copy lacks writes that db-02 may have"
 
 
-def test_a_second_first_copy_is_refused() -> None:
+def test_create_is_rejected_when_replica_is_already_in_sync() -> None:
     world = begun(copies=(A,))
     world.command(A, take_out())
     world.run(2_000)
@@ -46,7 +48,7 @@ def test_a_second_first_copy_is_refused() -> None:
     assert "the copy of db-01 is in sync already" in answer.text
 
 
-def test_a_node_that_is_not_in_sync_takes_nothing_over_however_long_the_owner_is_gone() -> None:
+def test_node_with_stale_replica_never_takes_over() -> None:
     world = begun(copies=(A,))
     world.power_off(A)
     world.run(120_000)
@@ -54,7 +56,7 @@ def test_a_node_that_is_not_in_sync_takes_nothing_over_however_long_the_owner_is
     assert starts(world, Action.RESTORE, B) == []
 
 
-def test_a_node_that_is_in_sync_takes_over_and_the_returning_owner_counts_until_it_is_dropped() -> None:
+def test_lost_owner_stays_in_sync_set_until_new_owner_drops_it() -> None:
     world = begun()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
@@ -66,7 +68,7 @@ def test_a_node_that_is_in_sync_takes_over_and_the_returning_owner_counts_until_
     assert why_not(world, A) == "its copy lacks writes that db-02 may have"
 
 
-def test_a_dropped_copy_is_an_alarm_and_a_whole_one_again_is_told() -> None:
+def test_dropped_replica_alarms_and_resynced_replica_emits_info() -> None:
     world = begun()
     say(world, A, A)
     say(world, A, A, B)
@@ -81,7 +83,7 @@ def test_a_dropped_copy_is_an_alarm_and_a_whole_one_again_is_told() -> None:
     )
 
 
-def test_a_node_that_was_taken_from_the_hierarchy_is_told_and_no_alarm() -> None:
+def test_dropping_replica_of_deconfigured_node_raises_no_alarm() -> None:
     world = begun()
     (spec,) = world.cluster.hierarchies
     world.reload(replace(world.cluster, hierarchies=(replace(spec, nodes=(A,)),)), A, B)
@@ -94,9 +96,10 @@ def test_a_node_that_was_taken_from_the_hierarchy_is_told_and_no_alarm() -> None
 
 
 @pytest.mark.parametrize("lost", [True, False])
-def test_what_may_be_lost_is_told_when_a_lost_owner_is_replaced_and_not_else(lost: bool) -> None:
+def test_possible_data_loss_is_reported_on_failover_but_not_switchover(lost: bool) -> None:
     world = begun(may_lose="the last 5 s")
-    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))  # in which its kit speaks
+    # The kit reports the replicas during this restore.
+    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))
     if lost:
         world.power_off(A)
     else:
@@ -112,11 +115,12 @@ def test_what_may_be_lost_is_told_when_a_lost_owner_is_replaced_and_not_else(los
 
 @pytest.mark.parametrize("restarts", [True, False])
 @pytest.mark.parametrize("is_back", [True, False])
-def test_a_move_raises_an_alarm_only_if_the_other_copy_is_not_back_within_a_minute(
+def test_switchover_alarms_only_if_replica_is_not_resynced_within_one_minute(
     is_back: bool, restarts: bool
 ) -> None:
     world = begun()
-    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))  # in which its kit speaks
+    # The kit reports the replicas during this restore.
+    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))
     world.command(A, bring(B))
     assert world.run_until(lambda: world.node(B).parts.machines[GROUPWARE].life.goal is Goal.UP, 20_000)
     say(world, B, B)
@@ -138,7 +142,7 @@ def test_a_move_raises_an_alarm_only_if_the_other_copy_is_not_back_within_a_minu
     assert alarms() == ([] if is_back else [english("dropped", node=A)])
 
 
-def test_a_copy_that_is_dropped_while_the_hierarchy_stops_is_an_alarm_at_once() -> None:
+def test_replica_dropped_during_stop_alarms_immediately() -> None:
     world = begun()
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
     world.command(A, take_out())
@@ -151,20 +155,20 @@ def test_a_copy_that_is_dropped_while_the_hierarchy_stops_is_an_alarm_at_once() 
     )
 
 
-def test_only_the_owners_kit_is_believed() -> None:
+def test_in_sync_report_from_standby_is_ignored() -> None:
     world = begun()
     say(world, B, B)
     world.run(1_000)
     assert in_sync(world, A) == in_sync(world, B) == (A, B)
 
 
-def test_the_last_copy_is_never_dropped() -> None:
+def test_last_in_sync_replica_is_never_dropped() -> None:
     world = begun(copies=(A,))
     say(world, A)
     assert in_sync(world, A) == (A,)
 
 
-def test_nothing_is_agreed_before_it_is_on_disk() -> None:
+def test_in_sync_set_is_not_committed_before_it_is_persisted() -> None:
     world = begun()
     parts, at = world.node(A).parts, world.machines[A].clock(world.now)
     assert in_sync_set.agreed(parts, GROUPWARE, (A, B), at)
@@ -175,7 +179,7 @@ def test_nothing_is_agreed_before_it_is_on_disk() -> None:
     assert in_sync_set.agreed(parts, GROUPWARE, (A,), world.machines[A].clock(world.now))
 
 
-def test_with_two_replicated_resources_a_node_is_in_sync_when_both_its_copies_are() -> None:
+def test_node_is_in_sync_only_if_all_its_replicas_are() -> None:
     spec = replicated()
     second = replace(spec.resources[0], tag=OTHER)
     world = World(cluster(replace(spec, resources=(second, *spec.resources))))
@@ -184,14 +188,14 @@ def test_with_two_replicated_resources_a_node_is_in_sync_when_both_its_copies_ar
     assert trust(world, A, first=True).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
     say(world, A, A, B)
-    assert in_sync(world, A) == (A,)  # nothing is known of the other one yet
+    assert in_sync(world, A) == (A,)  # The second resource has not reported yet.
     say(world, A, A, B, tag=OTHER)
     assert in_sync(world, A) == (A, B)
     say(world, A, A)
     assert in_sync(world, A) == (A,)
 
 
-def test_what_kits_said_under_an_earlier_ownership_is_forgotten() -> None:
+def test_kit_replica_reports_are_cleared_when_ownership_ends() -> None:
     world = begun()
     say(world, A, A, B)
     world.command(A, bring(B))
@@ -202,7 +206,7 @@ def test_what_kits_said_under_an_earlier_ownership_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_no_copy_is_trusted_while_another_node_may_be_writing(first: bool) -> None:
+def test_create_and_force_are_rejected_while_other_node_runs_hierarchy(first: bool) -> None:
     world = begun(copies=(A,))
     answer = trust(world, B, first=first)
     assert not answer.accepted
@@ -210,7 +214,7 @@ def test_no_copy_is_trusted_while_another_node_may_be_writing(first: bool) -> No
     assert in_sync(world, B) == (A,)
 
 
-def test_a_forced_copy_goes_in_service_and_what_is_lost_is_said() -> None:
+def test_forced_replica_goes_in_service_and_reports_data_loss() -> None:
     world = begun(copies=(A,))
     world.power_off(A)
     world.run(5_000)
@@ -226,21 +230,19 @@ def test_a_forced_copy_goes_in_service_and_what_is_lost_is_said() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_copy_may_be_forced_by_a_node_that_has_just_started_once_the_owner_had_its_time_to_be_heard() -> (
-    None
-):
+def test_freshly_booted_node_accepts_force_only_after_startup_grace() -> None:
     world = begun(copies=(A,))
     for node in (A, B):
         world.power_off(node)
     world.boot(B)
     world.run(1_000)
     assert "may still run it" in trust(world, B, first=False).text
-    world.run(60_000)  # the startup grace, and more
+    world.run(60_000)  # This is longer than the startup grace.
     assert trust(world, B, first=False).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
-def test_an_owner_whose_agent_was_stopped_is_done_without_step_by_step() -> None:
+def test_force_requires_owner_is_off_when_owner_agent_was_stopped() -> None:
     world = begun(copies=(A,))
     world.stop(A)
     world.run(3_000)
@@ -256,7 +258,7 @@ def test_an_owner_whose_agent_was_stopped_is_done_without_step_by_step() -> None
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
-def test_force_is_refused_where_there_is_nothing_to_force() -> None:
+def test_force_is_rejected_for_in_sync_replica_or_unreplicated_hierarchy() -> None:
     world = begun()
     world.command(A, take_out())
     world.run(2_000)
@@ -267,11 +269,11 @@ def test_force_is_refused_where_there_is_nothing_to_force() -> None:
     assert "has no replicated resource" in trust(unreplicated, B, first=False).text
 
 
-def test_an_operators_word_is_over_after_a_while() -> None:
+def test_unexecuted_force_expires() -> None:
     world = begun(nodes=(A, B, C), copies=(A,))
     world.power_off(A)
     world.run(5_000)
-    world.machines[B].disk_full = True  # the takeover can't be recorded
+    world.machines[B].disk_full = True  # The takeover cannot be persisted.
     assert trust(world, B, first=False).accepted
     world.run(70_000)
     world.machines[B].disk_full = False
@@ -280,9 +282,9 @@ def test_an_operators_word_is_over_after_a_while() -> None:
     assert why_not(world, B) == "its copy lacks writes that db-01 may have"
 
 
-def test_an_owner_that_ran_on_without_its_own_copy_gives_it_up_once_it_is_down() -> None:
+def test_former_owner_with_failed_disk_does_not_take_hierarchy_back() -> None:
     world = begun()
-    say(world, A, B)  # its own disk has failed: md goes on with the other leg alone
+    say(world, A, B)  # The owner's own disk has failed, and md continues with only the remote leg.
     world.breaks(A, CYDE)
     world.command(A, bring(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
@@ -291,7 +293,7 @@ def test_an_owner_that_ran_on_without_its_own_copy_gives_it_up_once_it_is_down()
     assert world.in_service(GROUPWARE) == []
 
 
-def test_an_owner_without_its_own_copy_does_not_start_it_again_when_a_move_finds_no_node() -> None:
+def test_owner_with_stale_replica_does_not_restart_after_aborted_switchover() -> None:
     world = begun()
     say(world, A, B)
     restored = starts(world, Action.RESTORE, A)
@@ -306,7 +308,9 @@ def test_an_owner_without_its_own_copy_does_not_start_it_again_when_a_move_finds
 
 
 def with_an_arbiter() -> World:
-    """db-01 runs it, and both copies are in sync."""
+    """Return a cluster with an arbiter, in which db-01 has the hierarchy in service and both replicas are in
+    sync.
+    """
     world = World(cluster(replicated(), quorum=Quorum.MAJORITY, arbiter=True))
     world.start()
     world.run(40_000)
@@ -317,7 +321,7 @@ def with_an_arbiter() -> World:
     return world
 
 
-def test_a_release_does_not_list_the_owners_dropped_copy_though_its_disk_still_does() -> None:
+def test_release_keeps_unpersisted_removal_of_owner_from_in_sync_set() -> None:
     world = with_an_arbiter()
     restored = starts(world, Action.RESTORE, A)
     world.machines[A].persist_ms = 5_000
@@ -330,7 +334,7 @@ def test_a_release_does_not_list_the_owners_dropped_copy_though_its_disk_still_d
     assert starts(world, Action.RESTORE, A) == restored
 
 
-def test_a_node_whose_disk_hangs_leaves_at_the_arbiter_that_its_copy_was_dropped() -> None:
+def test_stale_node_with_hung_disk_preserves_newer_in_sync_set_at_arbiter() -> None:
     world = with_an_arbiter()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)

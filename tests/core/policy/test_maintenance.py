@@ -1,4 +1,4 @@
-"""Maintenance: nothing is done by itself about a hierarchy, or with a node, until it is over."""
+"""Tests of maintenance, which suspends the automatic actions for a hierarchy or a node until it ends."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ LONG_MS = 60_000
 
 
 def maintain(world: World, at: Any = A, *, lasts_ms: int = LONG_MS, **word: Any) -> bool:
-    """Of the reference hierarchy, where no node is named; 0 ms: it is over."""
+    """Start maintenance for the given `node`, or otherwise for the reference hierarchy. Return whether it was
+    accepted.
+
+    `lasts_ms=0` ends the maintenance instead.
+    """
     until_ms = world.now + lasts_ms if lasts_ms else 0
     about = word if "node" in word else {"hierarchy": GROUPWARE, **word}
     request = world.command(at, Maintain(word=Maintenance(since_ms=world.now, until_ms=until_ms, **about)))
@@ -31,7 +35,7 @@ def maintain(world: World, at: Any = A, *, lasts_ms: int = LONG_MS, **word: Any)
     return world.answers[request].accepted
 
 
-def test_an_owner_killed_in_maintenance_is_replaced_once_that_is_over() -> None:
+def test_failover_from_lost_owner_waits_until_maintenance_ends() -> None:
     world = running()
     assert maintain(world, lasts_ms=30_000, why="new disks")
     world.power_off(A)
@@ -43,7 +47,7 @@ def test_an_owner_killed_in_maintenance_is_replaced_once_that_is_over() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=11_000)
 
 
-def test_the_end_can_be_told_to_any_node_also_when_the_owner_is_gone() -> None:
+def test_standby_can_end_maintenance_while_owner_is_lost() -> None:
     world = running()
     maintain(world)
     world.power_off(A)
@@ -52,7 +56,7 @@ def test_the_end_can_be_told_to_any_node_also_when_the_owner_is_gone() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=3_000)
 
 
-def test_what_fails_in_maintenance_is_shown_and_repaired_only_after_it() -> None:
+def test_failure_in_maintenance_is_reported_and_recovered_afterwards() -> None:
     world = running()
     maintain(world)
     world.breaks(A, CYDE)
@@ -67,7 +71,7 @@ def test_what_fails_in_maintenance_is_shown_and_repaired_only_after_it() -> None
     assert len(starts(world, Action.RECOVER)) == 1
 
 
-def test_what_an_operator_started_again_in_maintenance_is_left_alone_after_it() -> None:
+def test_resource_restarted_by_hand_in_maintenance_is_not_recovered() -> None:
     world = running()
     maintain(world)
     world.breaks(A, CYDE)
@@ -78,7 +82,7 @@ def test_what_an_operator_started_again_in_maintenance_is_left_alone_after_it() 
     assert starts(world, Action.RECOVER) == []
 
 
-def test_an_agent_that_starts_in_maintenance_starts_nothing_that_was_stopped() -> None:
+def test_agent_started_in_maintenance_restores_nothing() -> None:
     world = running()
     maintain(world)
     world.breaks(A, CYDE)
@@ -92,7 +96,7 @@ def test_an_agent_that_starts_in_maintenance_starts_nothing_that_was_stopped() -
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
-def test_maintenance_outlasts_a_reboot_of_every_node() -> None:
+def test_maintenance_survives_reboot_of_all_nodes() -> None:
     world = running()
     maintain(world)
     for node in (A, B):
@@ -104,7 +108,7 @@ def test_maintenance_outlasts_a_reboot_of_every_node() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
-def test_a_node_that_was_off_hears_of_it_from_the_arbiter() -> None:
+def test_returning_node_learns_of_maintenance_from_arbiter() -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     (owner,) = world.in_service(GROUPWARE)
     other = B if owner == A else A
@@ -119,14 +123,14 @@ def test_a_node_that_was_off_hears_of_it_from_the_arbiter() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [other], within_ms=60_000)
 
 
-def test_commands_work_in_maintenance() -> None:
+def test_switchover_command_works_in_maintenance() -> None:
     world = running()
     maintain(world)
     world.command(A, bring(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=3_000)
 
 
-def test_a_machine_that_is_shut_down_in_maintenance_hands_nothing_over() -> None:
+def test_host_shutdown_in_maintenance_causes_no_switchover() -> None:
     world = running()
     maintain(world, lasts_ms=30_000)
     world.shut_down(A)
@@ -135,7 +139,7 @@ def test_a_machine_that_is_shut_down_in_maintenance_hands_nothing_over() -> None
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=25_000)
 
 
-def test_a_hierarchy_can_be_stopped_for_as_long_as_its_maintenance_lasts() -> None:
+def test_stopping_maintenance_keeps_hierarchy_down_until_it_ends() -> None:
     world = running()
     maintain(world, B, lasts_ms=20_000, stops=True)
     world.run(10_000)
@@ -147,7 +151,7 @@ def test_a_hierarchy_can_be_stopped_for_as_long_as_its_maintenance_lasts() -> No
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=12_000)
 
 
-def test_of_several_nodes_that_could_take_it_after_maintenance_one_tries() -> None:
+def test_only_one_node_campaigns_when_maintenance_ends() -> None:
     world = running(nodes=(A, B, C))
     maintain(world, stops=True)
     world.power_off(A)
@@ -160,7 +164,7 @@ def test_of_several_nodes_that_could_take_it_after_maintenance_one_tries() -> No
     assert Severity.ALARM not in {each.severity for each in alarms}
 
 
-def test_a_node_in_maintenance_takes_nothing_over() -> None:
+def test_failover_skips_node_in_maintenance() -> None:
     world = running(nodes=(A, B, C))
     maintain(world, node=B)
     assert world.in_service(GROUPWARE) == [A]
@@ -168,7 +172,7 @@ def test_a_node_in_maintenance_takes_nothing_over() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=10_000)
 
 
-def test_a_node_in_maintenance_can_give_away_what_it_owns_and_gets_it_back() -> None:
+def test_node_maintenance_moves_hierarchy_away_and_switchback_returns_it() -> None:
     world = running(groupware(switchback=Switchback.AUTOMATIC))
     maintain(world, B, node=A, moves=True)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=3_000)
@@ -178,7 +182,7 @@ def test_a_node_in_maintenance_can_give_away_what_it_owns_and_gets_it_back() -> 
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
-def test_a_node_that_takes_nothing_in_maintenance_has_nothing_to_repair() -> None:
+def test_switchover_to_node_in_maintenance_suggests_ending_maintenance() -> None:
     world = running()
     maintain(world, node=B)
     request = world.command(A, bring(B))
@@ -188,7 +192,7 @@ def test_a_node_that_takes_nothing_in_maintenance_has_nothing_to_repair() -> Non
     )
 
 
-def test_whose_turn_it_would_be_explains_nothing_in_maintenance() -> None:
+def test_explanation_names_maintenance_instead_of_takeover_order() -> None:
     world = running()
     maintain(world)
     world.power_off(A)
@@ -199,7 +203,7 @@ def test_whose_turn_it_would_be_explains_nothing_in_maintenance() -> None:
     assert (found.text, found.until) == ("it is in maintenance", FOREVER)
 
 
-def test_a_stop_for_maintenance_is_told_as_no_move() -> None:
+def test_stop_for_maintenance_is_reported_as_out_of_service() -> None:
     world = running()
     maintain(world, stops=True)
     assert [each.text for each in of_kind(world, Kind.MOVE_BEGUN)] == [
@@ -207,7 +211,7 @@ def test_a_stop_for_maintenance_is_told_as_no_move() -> None:
     ]
 
 
-def test_one_node_tells_of_the_end() -> None:
+def test_start_and_end_of_maintenance_are_each_reported_once() -> None:
     world = running()
     maintain(world, lasts_ms=5_000)
     world.run(10_000)
@@ -215,7 +219,7 @@ def test_one_node_tells_of_the_end() -> None:
     assert told == ["groupware is in maintenance for 5 s", "the maintenance of groupware is over"]
 
 
-def test_it_is_refused_while_a_node_would_not_understand_it() -> None:
+def test_maintenance_is_rejected_while_peer_runs_first_release() -> None:
     world = World(cluster())
     world.machines[B].speaks = FIRST
     world.start()
@@ -223,7 +227,7 @@ def test_it_is_refused_while_a_node_would_not_understand_it() -> None:
     assert not maintain(world)
 
 
-def test_its_end_is_heard_also_when_a_node_was_put_back_to_a_version_without_it() -> None:
+def test_maintenance_can_end_after_peer_is_downgraded() -> None:
     world = running(nodes=(A, B, C))
     maintain(world)
     world.crash(B)
@@ -235,7 +239,7 @@ def test_its_end_is_heard_also_when_a_node_was_put_back_to_a_version_without_it(
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
 
 
-def test_a_node_in_maintenance_starts_its_own_again_after_a_reboot_if_no_other_can() -> None:
+def test_rebooted_owner_in_maintenance_restarts_if_no_peer_is_eligible() -> None:
     world = running()
     for node in (A, B):
         maintain(world, node=node)
@@ -247,7 +251,7 @@ def test_a_node_in_maintenance_starts_its_own_again_after_a_reboot_if_no_other_c
 
 
 @pytest.mark.parametrize("other_ms", [-3_600_000, 3_600_000], ids=["slow", "fast"])
-def test_it_ends_by_the_clock_of_the_node_that_was_told(other_ms: int) -> None:
+def test_maintenance_expires_by_clock_of_receiving_node(other_ms: int) -> None:
     world = running()
     other = world.machines[B]
     assert other.agent is not None
@@ -263,7 +267,7 @@ def test_it_ends_by_the_clock_of_the_node_that_was_told(other_ms: int) -> None:
 
 @pytest.mark.parametrize("quorum", Quorum)
 @pytest.mark.parametrize("stopped", ["for maintenance", "by out-of-service"])
-def test_what_an_operator_stopped_stays_stopped_under_another_name(quorum: Quorum, stopped: str) -> None:
+def test_stopped_hierarchy_stays_stopped_after_rename(quorum: Quorum, stopped: str) -> None:
     world, other = running(quorum=quorum), HierarchyId("mail")
     if stopped == "for maintenance":
         assert maintain(world, stops=True)

@@ -1,4 +1,6 @@
-"""What operators ask for: switchover, switchback, out of service, and what comes between."""
+"""Tests of switchover, switchback, out-of-service and recover, including faults and commands during a
+move.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +37,18 @@ def kinds(world: World) -> list[Kind]:
     return [notice.kind for _, _, notice in world.notices]
 
 
-def test_a_switchover_stops_everything_here_before_it_starts_anything_there() -> None:
+def test_switchover_stops_source_before_starting_target() -> None:
     world = running()
     request = world.command(A, bring(B))
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
     assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
-    assert order(world, B, Action.RESTORE) == list(CHAIN)  # and the rules saw that none overlapped
+    # The checkers also verify that no resource ran on both nodes.
+    assert order(world, B, Action.RESTORE) == list(CHAIN)
 
 
-def test_a_switchover_waits_for_nothing_but_its_actions() -> None:
+def test_switchover_adds_no_delay_to_resource_actions() -> None:
     world = running()
     began = world.now
     world.command(A, bring(B))
@@ -53,7 +56,7 @@ def test_a_switchover_waits_for_nothing_but_its_actions() -> None:
     assert world.now - began <= 200
 
 
-def test_where_it_is_already_nothing_is_done() -> None:
+def test_switchover_to_current_owner_does_nothing() -> None:
     world = running()
     seen = len(world.actions)
     request = world.command(B, bring(A))
@@ -63,7 +66,7 @@ def test_where_it_is_already_nothing_is_done() -> None:
     assert all(start.action is Action.CHECK for _, _, start in world.actions[seen:])
 
 
-def test_a_target_that_is_not_fit_is_refused_with_the_reason() -> None:
+def test_switchover_to_ineligible_node_is_rejected_with_reason() -> None:
     world = running()
     world.breaks(A, CYDE)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
@@ -76,7 +79,7 @@ def test_a_target_that_is_not_fit_is_refused_with_the_reason() -> None:
     assert "kage recover cyde_5_0" in world.answers[request].text
 
 
-def test_a_target_that_is_away_is_refused() -> None:
+def test_switchover_to_lost_node_is_rejected() -> None:
     world = running()
     world.power_off(B)
     world.run(5_000)
@@ -86,7 +89,7 @@ def test_a_target_that_is_away_is_refused() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_if_the_target_dies_while_this_node_still_stops_it_comes_up_here_again() -> None:
+def test_source_restarts_hierarchy_if_target_dies_during_stop() -> None:
     world = running()
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
     world.command(A, bring(B))
@@ -96,7 +99,7 @@ def test_if_the_target_dies_while_this_node_still_stops_it_comes_up_here_again()
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_if_the_target_dies_after_the_hand_over_it_comes_up_here_again() -> None:
+def test_source_takes_hierarchy_back_if_target_dies_after_handover() -> None:
     world = running()
     world.script.once(B, CYDE, Action.RESTORE, HANGS)
     world.command(A, bring(B))
@@ -106,7 +109,7 @@ def test_if_the_target_dies_after_the_hand_over_it_comes_up_here_again() -> None
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_if_the_target_of_a_failover_dies_this_node_tries_again_rather_than_nobody() -> None:
+def test_failed_owner_retries_if_failover_target_dies() -> None:
     world = running()
     world.breaks(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
@@ -117,7 +120,7 @@ def test_if_the_target_of_a_failover_dies_this_node_tries_again_rather_than_nobo
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_second_command_in_the_middle_of_a_move_decides() -> None:
+def test_second_switchover_command_redirects_move() -> None:
     world = running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
     first = world.command(A, bring(B))
@@ -129,7 +132,7 @@ def test_a_second_command_in_the_middle_of_a_move_decides() -> None:
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_asking_for_it_here_again_in_the_middle_of_a_move_ends_the_move() -> None:
+def test_in_service_command_for_source_cancels_move() -> None:
     world = running()
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
     world.command(A, bring(B))
@@ -141,7 +144,7 @@ def test_asking_for_it_here_again_in_the_middle_of_a_move_ends_the_move() -> Non
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_taking_it_out_in_the_middle_of_a_move_holds_it() -> None:
+def test_out_of_service_during_move_holds_hierarchy() -> None:
     world = running()
     world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
     world.command(A, bring(B))
@@ -151,7 +154,7 @@ def test_taking_it_out_in_the_middle_of_a_move_holds_it() -> None:
     assert world.occupied(GROUPWARE) == []
 
 
-def test_taking_it_out_while_the_next_owner_waits_for_its_disk_holds_it() -> None:
+def test_out_of_service_during_unpersisted_takeover_holds_hierarchy() -> None:
     world = running()
     world.machines[B].persist_ms = 1_000
     world.command(A, bring(B))
@@ -162,14 +165,14 @@ def test_taking_it_out_while_the_next_owner_waits_for_its_disk_holds_it() -> Non
     assert world.occupied(GROUPWARE) == []
 
 
-def test_intelligent_switchback_leaves_it_where_it_is() -> None:
+def test_intelligent_switchback_keeps_hierarchy_on_current_owner() -> None:
     world = running()
     world.command(A, bring(B))
     world.run(120_000)
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_automatic_switchback_gives_it_back_once_the_better_node_was_fit_for_long_enough() -> None:
+def test_automatic_switchback_waits_until_preferred_node_is_stably_eligible() -> None:
     world = running(groupware(switchback=Switchback.AUTOMATIC, switchback_after_ms=5_000))
     world.power_off(A)
     world.run(10_000)
@@ -180,7 +183,7 @@ def test_automatic_switchback_gives_it_back_once_the_better_node_was_fit_for_lon
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=3_000)
 
 
-def test_automatic_switchback_waits_while_the_better_node_remembers_a_failure() -> None:
+def test_automatic_switchback_waits_for_failure_timeout_of_preferred_node() -> None:
     spec = groupware(switchback=Switchback.AUTOMATIC, failure_timeout_ms=60_000)
     world = running(spec)
     world.breaks(A, CYDE)
@@ -191,7 +194,7 @@ def test_automatic_switchback_waits_while_the_better_node_remembers_a_failure() 
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)
 
 
-def test_out_of_service_is_held_over_restarts_and_reboots_of_every_node() -> None:
+def test_out_of_service_survives_restarts_and_reboots() -> None:
     world = running()
     world.command(A, take_out())
     world.run(5_000)
@@ -209,7 +212,7 @@ def test_out_of_service_is_held_over_restarts_and_reboots_of_every_node() -> Non
     assert world.occupied(GROUPWARE) == []
 
 
-def test_out_of_service_is_held_when_the_other_node_dies() -> None:
+def test_out_of_service_survives_loss_of_last_owner() -> None:
     world = running()
     world.command(A, take_out())
     world.run(5_000)
@@ -218,7 +221,7 @@ def test_out_of_service_is_held_when_the_other_node_dies() -> None:
     assert world.occupied(GROUPWARE) == []
 
 
-def test_what_is_held_comes_up_where_an_operator_asks_for_it() -> None:
+def test_held_hierarchy_starts_on_requested_node() -> None:
     world = running()
     world.command(A, take_out())
     world.run(5_000)
@@ -228,7 +231,7 @@ def test_what_is_held_comes_up_where_an_operator_asks_for_it() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_what_is_held_and_asked_for_anywhere_comes_up_on_the_node_of_highest_priority() -> None:
+def test_held_hierarchy_starts_on_highest_priority_node_by_default() -> None:
     world = running()
     world.command(A, take_out())
     world.run(5_000)
@@ -237,7 +240,7 @@ def test_what_is_held_and_asked_for_anywhere_comes_up_on_the_node_of_highest_pri
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_it_is_not_started_elsewhere_while_its_owners_agent_is_stopped_and_may_still_run_it() -> None:
+def test_in_service_is_rejected_while_owner_agent_is_stopped() -> None:
     world = running()
     world.stop(A)
     world.run(5_000)
@@ -247,7 +250,7 @@ def test_it_is_not_started_elsewhere_while_its_owners_agent_is_stopped_and_may_s
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_it_can_be_asked_for_while_its_owner_is_lost_and_no_node_took_it() -> None:
+def test_in_service_starts_on_failed_node_when_owner_is_lost() -> None:
     world = running()
     world.script.always(B, FS, Action.RESTORE, FAILS)
     world.command(A, bring(B))
@@ -255,7 +258,7 @@ def test_it_can_be_asked_for_while_its_owner_is_lost_and_no_node_took_it() -> No
     assert world.in_service(GROUPWARE) == [A]
     world.power_off(A)
     world.run(10_000)
-    assert world.in_service(GROUPWARE) == []  # db-02 failed to run it
+    assert world.in_service(GROUPWARE) == []  # The earlier restore on db-02 failed.
     world.script.well()
     request = world.command(B, bring(B))
     world.run(2_000)
@@ -263,7 +266,7 @@ def test_it_can_be_asked_for_while_its_owner_is_lost_and_no_node_took_it() -> No
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_recover_mends_a_node_that_failed_so_that_it_can_be_moved_there() -> None:
+def test_recover_makes_failed_node_eligible_for_switchover() -> None:
     world = running()
     world.breaks(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
@@ -276,7 +279,7 @@ def test_recover_mends_a_node_that_failed_so_that_it_can_be_moved_there() -> Non
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_recover_of_any_resource_has_everything_tried_again_that_failed() -> None:
+def test_recover_of_any_resource_retries_all_failed_resources() -> None:
     spec = with_resource(groupware(), CYDE, failover=False)
     world = running(spec)
     world.breaks(A, CYDE)
@@ -287,7 +290,7 @@ def test_recover_of_any_resource_has_everything_tried_again_that_failed() -> Non
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_recover_in_the_middle_of_a_recovery_that_nobody_answers_forgets_nothing() -> None:
+def test_recover_during_recovery_with_unknown_result_still_retries() -> None:
     world = running()
     world.breaks(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, Turn(outcome=UNANSWERED.outcome, takes_ms=1_000))
@@ -297,7 +300,7 @@ def test_recover_in_the_middle_of_a_recovery_that_nobody_answers_forgets_nothing
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_recover_on_two_idle_nodes_at_once_brings_it_up_on_one() -> None:
+def test_concurrent_recover_and_in_service_start_hierarchy_on_one_node() -> None:
     spec = groupware(failure_timeout_ms=3_600_000)
     world = running(spec)
     for node in (A, B):
@@ -317,13 +320,13 @@ def test_recover_on_two_idle_nodes_at_once_brings_it_up_on_one() -> None:
     assert len(world.in_service(GROUPWARE)) == 1
 
 
-def test_an_owner_that_left_and_was_switched_off_is_replaced_on_the_operators_word() -> None:
+def test_takeover_from_stopped_owner_requires_owner_is_off() -> None:
     world = running()
     world.stop(A)
     world.run(1_000)
     world.power_off(A)
     world.run(60_000)
-    assert world.in_service(GROUPWARE) == []  # nobody can tell that the machine is off
+    assert world.in_service(GROUPWARE) == []  # db-02 cannot determine that the host is off.
     asked = world.command(B, bring())
     world.run(1_000)
     assert not world.answers[asked].accepted
@@ -337,7 +340,7 @@ def test_an_owner_that_left_and_was_switched_off_is_replaced_on_the_operators_wo
     assert world.occupied(GROUPWARE) == [B]
 
 
-def test_the_word_that_an_owner_is_off_is_refused_while_it_answers_or_owns_nothing() -> None:
+def test_owner_is_off_is_rejected_for_reachable_node_or_non_owner() -> None:
     world = running()
     off = world.command(B, replace(bring(B), owner_is_off=A))
     other = world.command(A, replace(bring(B), owner_is_off=B))

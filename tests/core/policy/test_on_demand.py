@@ -1,4 +1,6 @@
-"""Instances of pools, to a worker's agent: hierarchies that are started only when they are asked for."""
+"""Tests of on-demand hierarchies, which start only on request. A worker's agent runs pool instances this
+way.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ ALONE = replace(CLUSTER, nodes=(ME,), quorum=Quorum.NONE, hierarchies=(INSTANCE,
 
 
 def worker(*runs: Tag) -> Host:
-    """It has just got its first agent; these ran there before."""
+    """Return a worker whose first agent has just started and found these resources already running."""
     host = Host(ALONE, starts=False)
     host.comes_up = set(runs)
     host.begin(same_boot=False)
@@ -28,7 +30,7 @@ def phase(host: Host) -> Phase:
     return host.node.parts.machines[DB].phase
 
 
-def test_an_instance_waits_until_it_is_asked_for() -> None:
+def test_instance_starts_only_on_request() -> None:
     host = worker()
     assert (phase(host), host.runs) == (Phase.STOPPED, set())
     host.asks(BringInService(hierarchy=DB, node=ME))
@@ -36,20 +38,20 @@ def test_an_instance_waits_until_it_is_asked_for() -> None:
 
 
 @pytest.mark.parametrize("runs", [(DISK, APP, ADDRESS), (DISK, APP), (APP,)])
-def test_an_application_that_ran_before_it_was_in_a_pool_goes_on(runs: tuple[Tag, ...]) -> None:
+def test_running_application_is_adopted_as_instance(runs: tuple[Tag, ...]) -> None:
     host = worker(*runs)
     assert phase(host) is Phase.RUNNING
     assert not [each for each in host.done if each[0] is Action.REMOVE]
 
 
 @pytest.mark.parametrize("runs", [(DISK,), (ADDRESS,), (DISK, ADDRESS)])
-def test_a_mount_or_an_address_alone_starts_no_instance(runs: tuple[Tag, ...]) -> None:
+def test_mount_or_address_without_application_starts_no_instance(runs: tuple[Tag, ...]) -> None:
     host = worker(*runs)
     assert (phase(host), host.runs) == (Phase.STOPPED, set())
     assert not [each for each in host.done if each[0] is Action.RESTORE]
 
 
-def test_what_was_stopped_by_a_word_and_comes_up_with_the_machine_is_stopped_again() -> None:
+def test_out_of_service_instance_started_at_boot_is_stopped_again() -> None:
     host = worker(DISK, APP, ADDRESS)
     host.asks(TakeOutOfService(hierarchy=DB))
     host.begin(same_boot=False)

@@ -1,4 +1,4 @@
-"""What stands between a node and a hierarchy whose owner is lost: isolation, an operator, fencing."""
+"""Tests of the preconditions for taking over from a lost owner: isolation check, confirmation and fencing."""
 
 from __future__ import annotations
 
@@ -42,15 +42,16 @@ def waits_for(world: World, node: NodeId) -> Reason | None:
 # Fencing
 
 
-def test_without_quorum_a_lost_owner_is_fenced_before_anything_starts_elsewhere() -> None:
-    world = running(fencing=Fencing.REQUIRED)  # the rules see that nothing runs on two living nodes
+def test_lost_owner_is_fenced_before_takeover_without_quorum() -> None:
+    # The checkers verify that the hierarchy never runs on two nodes.
+    world = running(fencing=Fencing.REQUIRED)
     world.network.part(A, B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
     assert world.shots == [(B, A)]
     assert not world.machines[A].powered
 
 
-def test_while_the_fence_gives_no_evidence_nothing_starts_and_an_alarm_is_raised_once() -> None:
+def test_failed_fencing_blocks_takeover_and_alarms_once() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
     world.network.part(A, B)
@@ -61,7 +62,7 @@ def test_while_the_fence_gives_no_evidence_nothing_starts_and_an_alarm_is_raised
     assert len(told(world, Kind.FENCING_FAILED)) == 1
 
 
-def test_an_owner_that_is_back_before_there_was_evidence_keeps_it() -> None:
+def test_owner_returning_before_fencing_succeeds_keeps_hierarchy() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
     world.network.part(A, B)
@@ -72,7 +73,7 @@ def test_an_owner_that_is_back_before_there_was_evidence_keeps_it() -> None:
     assert not told(world, Kind.OWNERSHIP_TAKEN)[1:], "nobody else ever took it"
 
 
-def test_an_operators_word_stands_for_evidence() -> None:
+def test_owner_is_off_substitutes_for_fencing() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
     world.power_off(A)
@@ -84,7 +85,7 @@ def test_an_operators_word_stands_for_evidence() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_evidence_is_over_as_soon_as_the_node_is_heard_again() -> None:
+def test_fencing_result_is_cleared_when_node_returns() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.power_off(A)
     world.run(10_000)
@@ -95,14 +96,14 @@ def test_evidence_is_over_as_soon_as_the_node_is_heard_again() -> None:
     assert A not in agent.node.state.fences
 
 
-def test_at_a_cold_start_nodes_that_were_never_heard_are_fenced_too() -> None:
+def test_cold_start_fences_nodes_never_seen() -> None:
     world = World(cluster(fencing=Fencing.REQUIRED, startup_grace_ms=5_000))
     world.start(B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=15_000)
     assert world.shots == [(B, A)]
 
 
-def test_an_owner_whose_agent_was_stopped_is_not_shot() -> None:
+def test_owner_with_stopped_agent_is_not_fenced() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.stop(A)
     world.run(MINUTE_MS)
@@ -113,7 +114,7 @@ def test_an_owner_whose_agent_was_stopped_is_not_shot() -> None:
 THREE = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
 
 
-def test_with_a_majority_fencing_goes_beside_and_nothing_waits_for_it() -> None:
+def test_optional_fencing_does_not_delay_takeover_with_majority() -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.BESIDE, **THREE)
     world.script.fence_works = False
     world.power_off(A)
@@ -121,7 +122,7 @@ def test_with_a_majority_fencing_goes_beside_and_nothing_waits_for_it() -> None:
     assert world.shots == [(B, A)]
 
 
-def test_with_a_majority_and_required_fencing_the_winner_waits_for_evidence() -> None:
+def test_required_fencing_delays_takeover_with_majority() -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
     world.script.fence_works = False
     world.power_off(A)
@@ -133,7 +134,7 @@ def test_with_a_majority_and_required_fencing_the_winner_waits_for_evidence() ->
 
 
 @pytest.mark.parametrize("asked_at", [B, C])
-def test_with_a_majority_an_operators_word_reaches_the_winner_from_any_node(asked_at: NodeId) -> None:
+def test_owner_is_off_reaches_election_winner_from_any_node(asked_at: NodeId) -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
     world.script.fence_works = False
     world.power_off(A)
@@ -145,7 +146,10 @@ def test_with_a_majority_an_operators_word_reaches_the_winner_from_any_node(aske
 
 
 def restarted_winner(first_check: Turn) -> World:
-    """db-01 can't be fenced; db-02 has won, and its next agent got that answer about one resource."""
+    """Return a cluster in which db-02 has won, cannot fence db-01, and has then restarted its agent.
+
+    `first_check` is the result of the new agent's first probe of the filesystem.
+    """
     world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.REQUIRED)
     world.script.fence_works = False
     world.power_off(A)
@@ -164,7 +168,7 @@ def assert_it_waits_and_starts_with_evidence(world: World) -> None:
     assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B)), within_ms=15_000)
 
 
-def test_a_winner_whose_move_finds_no_node_still_waits_for_evidence() -> None:
+def test_winner_still_waits_for_fencing_after_aborted_switchover() -> None:
     world = restarted_winner(UNANSWERED)
     world.script.once(B, FS, Action.REMOVE, Turn(takes_ms=1_000))
     request = world.command(B, bring(C))
@@ -174,11 +178,11 @@ def test_a_winner_whose_move_finds_no_node_still_waits_for_evidence() -> None:
     assert_it_waits_and_starts_with_evidence(world)
 
 
-def test_a_winner_that_finds_one_resource_running_starts_no_other_without_evidence() -> None:
+def test_winner_with_one_running_resource_restores_nothing_before_fencing() -> None:
     assert_it_waits_and_starts_with_evidence(restarted_winner(Turn(Outcome.OK)))
 
 
-def test_a_node_that_gets_no_majority_fences_nobody() -> None:
+def test_node_without_majority_does_not_fence() -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
     world.network.part(A, B)
     world.network.part(B, C)
@@ -191,9 +195,7 @@ def test_a_node_that_gets_no_majority_fences_nobody() -> None:
 
 
 @pytest.mark.parametrize(("reached", "owners"), [(0, []), (1, []), (2, [B]), (OUTSIDE, [B])])
-def test_a_node_that_reaches_less_than_half_of_the_outside_takes_nothing_over(
-    reached: int, owners: list[str]
-) -> None:
+def test_takeover_requires_reaching_half_of_isolation_addresses(reached: int, owners: list[str]) -> None:
     world = running(isolation_check=True)
     world.reached[B] = reached
     world.power_off(A)
@@ -202,7 +204,7 @@ def test_a_node_that_reaches_less_than_half_of_the_outside_takes_nothing_over(
     assert bool(told(world, Kind.ISOLATED)) == (not owners)
 
 
-def test_it_is_asked_anew_until_the_outside_is_back() -> None:
+def test_isolation_check_is_retried_until_it_passes() -> None:
     world = running(isolation_check=True)
     world.reached[B] = 0
     world.power_off(A)
@@ -213,7 +215,7 @@ def test_it_is_asked_anew_until_the_outside_is_back() -> None:
 
 
 @pytest.mark.parametrize("heals_ms", range(10_000, 12_200, 100))
-def test_a_node_whose_network_returns_takes_nothing_from_an_owner_that_lives(heals_ms: int) -> None:
+def test_reconnected_node_does_not_take_over_from_live_owner(heals_ms: int) -> None:
     world = running(isolation_check=True, may_part=True)
     world.reached[B] = 0
     world.network.part(A, B)
@@ -228,7 +230,7 @@ def test_a_node_whose_network_returns_takes_nothing_from_an_owner_that_lives(hea
     assert len(world.probes) == asked
 
 
-def test_while_all_is_well_nobody_asks_the_outside() -> None:
+def test_healthy_cluster_runs_no_isolation_probes() -> None:
     world = running(isolation_check=True)
     asked = len(world.probes)
     world.run(MINUTE_MS)
@@ -239,7 +241,9 @@ def test_while_all_is_well_nobody_asks_the_outside() -> None:
 
 
 def asking(*, default: bool) -> World:
-    """db-01 is dead, and db-02 asks an operator."""
+    """Return a cluster in which db-01 is powered off and db-02 waits for an operator to confirm the
+    failover.
+    """
     spec = replace(groupware(), confirm=Confirmation(within_ms=MINUTE_MS, default=default))
     world = running(spec)
     world.power_off(A)
@@ -250,7 +254,7 @@ def asking(*, default: bool) -> World:
 
 
 @pytest.mark.parametrize("default", [True, False])
-def test_without_an_answer_the_default_is_one(default: bool) -> None:
+def test_confirmation_timeout_applies_default_answer(default: bool) -> None:
     world = asking(default=default)
     world.run(MINUTE_MS - 10_000)
     assert world.in_service(GROUPWARE) == []
@@ -258,7 +262,7 @@ def test_without_an_answer_the_default_is_one(default: bool) -> None:
     assert world.in_service(GROUPWARE) == ([B] if default else [])
 
 
-def test_yes_takes_it_at_once_and_no_leaves_it_until_yes_is_said() -> None:
+def test_declined_failover_waits_until_it_is_confirmed() -> None:
     world = asking(default=True)
     world.command(B, Confirm(hierarchy=GROUPWARE, take=False))
     world.run(10 * MINUTE_MS)
@@ -268,7 +272,7 @@ def test_yes_takes_it_at_once_and_no_leaves_it_until_yes_is_said() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_an_owner_that_comes_back_makes_the_question_void() -> None:
+def test_returning_owner_cancels_pending_confirmation() -> None:
     world = asking(default=True)
     world.boot(A)
     world.run(10_000)
@@ -278,7 +282,7 @@ def test_an_owner_that_comes_back_makes_the_question_void() -> None:
     assert "no node waits for an answer" in world.answers[request].text
 
 
-def test_what_an_operator_asks_for_needs_no_confirmation_and_no_outside() -> None:
+def test_in_service_command_bypasses_confirmation_and_isolation_check() -> None:
     spec = replace(groupware(), confirm=Confirmation(within_ms=MINUTE_MS, default=False))
     world = running(spec, isolation_check=True)
     world.reached[B] = 0
@@ -292,7 +296,7 @@ def test_what_an_operator_asks_for_needs_no_confirmation_and_no_outside() -> Non
 # Reasserting
 
 
-def test_what_a_former_owner_may_undo_late_is_said_again_after_1_5_and_30_seconds() -> None:
+def test_resource_is_reasserted_1_5_and_30_seconds_after_takeover() -> None:
     resources = tuple(replace(each, reasserts=each.tag == FS) for each in groupware().resources)
     world = running(groupware(resources=resources))
     world.power_off(A)

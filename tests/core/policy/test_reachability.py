@@ -1,4 +1,4 @@
-"""A hierarchy goes where more of its targets are reached, and stays where no other node reaches more."""
+"""Tests of the handover to a node that reaches more of a hierarchy's targets than the owner does."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ def reaches(world: World, node: NodeId, reached: int | None, mark: str = "member
 
 
 def seen(reached: dict[NodeId, int | None], **settings: object) -> World:
+    """Return a running cluster in which each node has reported the given number of reachable targets."""
     spec = groupware(nodes=tuple(reached), failure_timeout_ms=TIMEOUT_MS, **settings)
     world = running(spec, nodes=tuple(reached))
     for node, count in reached.items():
@@ -42,7 +43,7 @@ def why(world: World, node: NodeId) -> str:
     return explain(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now)).text
 
 
-def test_a_node_that_is_cut_off_at_its_back_gives_it_to_one_that_isnt() -> None:
+def test_owner_without_targets_hands_over_after_stable_lead() -> None:
     world = seen({A: 3, B: 3})
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
@@ -59,31 +60,31 @@ def test_a_node_that_is_cut_off_at_its_back_gives_it_to_one_that_isnt() -> None:
 
 
 @pytest.mark.parametrize("left", [2, 0])
-def test_what_no_node_reaches_moves_nothing(left: int) -> None:
+def test_target_lost_by_all_nodes_causes_no_handover(left: int) -> None:
     world = seen({A: 3, B: 3})
     reaches(world, A, left)
-    world.run(2_000)  # the other notices it later
+    world.run(2_000)  # The peer notices the failure later.
     reaches(world, B, left)
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
 
 
 @pytest.mark.parametrize("unknown", [A, B])
-def test_what_nobody_can_tell_is_no_number(unknown: NodeId) -> None:
+def test_unknown_probe_result_causes_no_handover(unknown: NodeId) -> None:
     world = seen({A: 0, B: 3})
     reaches(world, unknown, None)
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_numbers_of_other_targets_are_not_compared() -> None:
+def test_counts_for_different_target_sets_are_not_compared() -> None:
     world = seen({A: 3, B: 3})
     reaches(world, A, 0, mark="a list that only this node has")
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_break_begins_the_wait_anew() -> None:
+def test_interrupted_lead_restarts_handover_timer() -> None:
     world = seen({A: 3, B: 3})
     for _ in range(10):
         reaches(world, A, 0)
@@ -93,17 +94,17 @@ def test_a_break_begins_the_wait_anew() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_a_node_slept_through_may_have_been_a_break() -> None:
+def test_agent_pause_restarts_handover_timer() -> None:
     world = seen({A: 0, B: 3})
     world.run(CALM_MS - 1_000)
-    world.pause(A, 1_500)  # below dead_after: nobody takes it over
+    world.pause(A, 1_500)  # This is below `dead_after`, so no takeover happens.
     world.run(2_500)
     assert world.in_service(GROUPWARE) == [A]
     world.run(CALM_MS)
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_when_the_other_back_dies_next_it_stays_until_the_failure_timeout_is_over() -> None:
+def test_reverse_handover_waits_for_failure_timeout() -> None:
     world = seen({A: 0, B: 3})
     world.run(MOST_MS)
     assert world.in_service(GROUPWARE) == [B]
@@ -117,7 +118,7 @@ def test_when_the_other_back_dies_next_it_stays_until_the_failure_timeout_is_ove
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_an_operator_ends_that_time() -> None:
+def test_recover_allows_reverse_handover_before_failure_timeout() -> None:
     world = seen({A: 0, B: 3})
     world.run(MOST_MS)
     reaches(world, A, 3)
@@ -128,7 +129,7 @@ def test_an_operator_ends_that_time() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_node_that_gave_it_away_takes_it_back_when_it_is_needed() -> None:
+def test_former_owner_remains_failover_target_after_handover() -> None:
     world = seen({A: 0, B: 3})
     world.run(MOST_MS)
     world.script.always(B, CYDE, Action.RECOVER, FAILS)
@@ -137,7 +138,7 @@ def test_a_node_that_gave_it_away_takes_it_back_when_it_is_needed() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_it_goes_back_by_priority_only_to_a_node_that_reaches_as_much() -> None:
+def test_switchback_requires_preferred_node_to_reach_as_many_targets() -> None:
     world = seen({A: 0, B: 3}, switchback=Switchback.AUTOMATIC)
     world.run(TIMEOUT_MS + LONG_MS)
     moves = [each.kind for _, _, each in world.notices if each.kind in (Kind.MOVE_BEGUN, Kind.FAILOVER_BEGUN)]
@@ -149,7 +150,7 @@ def test_it_goes_back_by_priority_only_to_a_node_that_reaches_as_much() -> None:
 
 
 @pytest.mark.parametrize("switchback", Switchback)
-def test_a_way_that_fails_again_and_again_costs_one_move(switchback: Switchback) -> None:
+def test_flapping_connectivity_causes_only_one_handover(switchback: Switchback) -> None:
     world = seen({A: 3, B: 3}, switchback=switchback)
     for _ in range(2):
         reaches(world, A, 0)
@@ -160,7 +161,7 @@ def test_a_way_that_fails_again_and_again_costs_one_move(switchback: Switchback)
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_an_operator_who_moves_it_to_a_node_that_reaches_less_is_told_and_obeyed() -> None:
+def test_switchover_to_node_with_fewer_targets_warns_and_proceeds() -> None:
     world = seen({A: 3, B: 0})
     request = world.command(A, bring(B))
     assert "though db-02 reaches 0 of 3 targets, and this node 3" in world.answers[request].text
@@ -168,7 +169,7 @@ def test_an_operator_who_moves_it_to_a_node_that_reaches_less_is_told_and_obeyed
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_in_maintenance_it_stays() -> None:
+def test_maintenance_prevents_handover() -> None:
     world = seen({A: 3, B: 3})
     until_ms = world.now + 2 * LONG_MS
     world.command(A, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=until_ms)))
@@ -178,13 +179,13 @@ def test_in_maintenance_it_stays() -> None:
     assert "it stays while it is in maintenance" in why(world, A)
 
 
-def test_of_several_nodes_the_one_gets_it_that_reaches_most() -> None:
+def test_handover_chooses_node_with_most_targets() -> None:
     world = seen({A: 0, B: 1, C: 3})
     world.run(MOST_MS)
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_a_failure_moves_it_to_the_node_that_reaches_most() -> None:
+def test_failover_chooses_node_with_most_targets() -> None:
     world = seen({A: 3, B: 0, C: 3})
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.breaks(A, CYDE, killed=True)
@@ -192,7 +193,7 @@ def test_a_failure_moves_it_to_the_node_that_reaches_most() -> None:
     assert world.in_service(GROUPWARE) == [C]
 
 
-def test_a_node_that_cant_take_it_doesnt_get_it() -> None:
+def test_handover_skips_ineligible_node() -> None:
     world = seen({A: 3, B: 3})
     world.script.always(B, FS, Action.RESTORE, FAILS)
     world.command(A, bring(B))
@@ -204,7 +205,7 @@ def test_a_node_that_cant_take_it_doesnt_get_it() -> None:
     assert "db-02 can't take it" in why(world, A)
 
 
-def test_an_agent_that_doesnt_count_says_nothing_and_gets_nothing() -> None:
+def test_peer_without_reach_report_receives_no_handover() -> None:
     world = running()
     reaches(world, A, 0)
     world.run(LONG_MS)

@@ -1,6 +1,7 @@
-"""Every state that a mirror's copies can be in: what may be done to them, and that a way leads back.
+"""Exhaustive tests of the rules for replica commands, over every state that a mirror's replicas can be in.
 
-An operator does what the way says, command by command, in a model of the disks and the register.
+They check which commands each state allows, and that its recovery plan restores service. The plan's commands
+are executed one by one on a model of the disks and the register.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from agent.core.policy.replica_rules import Copies, Copy
 
 TAG, NAME = "mirror-dir1", "groupware"
 NODES = ("db-01", "db-02", "db-03")
-AWAY = None  # its agent doesn't answer: nobody knows what its disk holds
+AWAY = None  # The node's agent is unreachable, so the content of its disk is unknown.
 SEEN = (AWAY, *Holds)
 USABLE = {Holds.WHOLE, Holds.UNKNOWN}
 
 
 @dataclass(frozen=True)
 class Disk:
-    """One node, as it really is."""
+    """The actual state of one node: its disk content, membership in the in-sync set, and whether it is on."""
 
     holds: Holds
     counts: bool
@@ -35,7 +36,7 @@ State = tuple[Disk, ...]
 
 
 def known(state: State, owner: str | None = None) -> Copies:
-    """What the agents that are on know of it."""
+    """Return the `ReplicaSet` that the running agents can observe in this state."""
     return Copies(
         hierarchy=NAME,
         tag=TAG,
@@ -54,7 +55,9 @@ def known(state: State, owner: str | None = None) -> Copies:
 
 
 def states(nodes: int) -> Iterator[State]:
-    """All there are; of a trio one kind of useless disk stands for all."""
+    """Yield every state. With three nodes, blank and foreign disks are left out, as other invalid disks cover
+    them.
+    """
     holds = SEEN if nodes == 2 else [each for each in SEEN if each not in {Holds.BLANK, Holds.FOREIGN}]
     for seen in product(holds, (True, False), repeat=nodes):
         yield tuple(
@@ -64,18 +67,22 @@ def states(nodes: int) -> Iterator[State]:
 
 
 def serves(state: State) -> bool:
-    """Can a node that is on bring data in service that every voter knows as the newest?"""
+    """Return whether a running node has a usable in-sync replica, and can therefore bring the data in
+    service.
+    """
     return any(disk.on and disk.counts and disk.holds in USABLE for disk in state)
 
 
 def obey(state: State, owner: str | None, command: str) -> tuple[State, str | None]:
-    """What one command makes of it; AssertionError if it is refused."""
+    """Apply one `kage` command to the model, and return the new state and owner. Assert that it is
+    accepted.
+    """
     match shlex.split(command):
         case ["kage", "out-of-service", name]:
             assert name == NAME
             return state, None
         case ["kage", "mirror", "force", tag, node]:
-            named = known(state, owner).at_stake(node)  # which `kage` asks for
+            named = known(state, owner).at_stake(node)  # `kage` asks the operator to confirm these nodes.
             assert (tag, known(state, owner).why_not("force", node, lose=named)) == (TAG, "")
             assert owner is None
             return _truth(state, node), owner
@@ -98,13 +105,13 @@ def obey(state: State, owner: str | None, command: str) -> tuple[State, str | No
 
 
 def _truth(state: State, node: str) -> State:
-    """It is the only copy that counts from now on."""
+    """Return the state in which only this node's replica is in sync."""
     return tuple(replace(disk, counts=name == node) for name, disk in zip(NODES, state, strict=False))
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("owned", [False, True])
-def test_from_every_state_the_way_that_is_named_leads_back_to_a_service(nodes: int, owned: bool) -> None:
+def test_recovery_plan_restores_service_from_every_state(nodes: int, owned: bool) -> None:
     for state in states(nodes):
         present = [name for name, disk in zip(NODES, state, strict=False) if disk.on]
         owner = present[-1] if owned and present else None
@@ -118,12 +125,12 @@ def test_from_every_state_the_way_that_is_named_leads_back_to_a_service(nodes: i
             assert all(not disk.on or disk.holds is Holds.UNREADABLE for disk in state), state
             continue
         for command in way.command.split(" && "):
-            state, owner = obey(state, owner, command)  # noqa: PLW2901 (step by step)
+            state, owner = obey(state, owner, command)  # noqa: PLW2901 (each command builds on the last)
         assert serves(state)
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_no_verb_destroys_the_last_copy_that_is_known_to_be_whole(nodes: int) -> None:
+def test_no_subcommand_destroys_last_complete_replica(nodes: int) -> None:
     for state in states(nodes):
         copies = known(state)
         whole = [each.node for each in copies.each if each.present and each.holds is Holds.WHOLE]
@@ -135,12 +142,12 @@ def test_no_verb_destroys_the_last_copy_that_is_known_to_be_whole(nodes: int) ->
         assert copies.why_not("wipe", whole[0]), state
         if any(each.counts for each in copies.each):
             assert all(copies.why_not("create", node, lose=NODES) for node in NODES[:nodes]), state
-        else:  # no voter knows of any data: the word that names it is enough
+        else:  # No replica is in sync, so `--lose-writes-of` is enough to overwrite the data.
             assert all(copies.why_not("create", each.node) for each in others), state
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_no_copy_takes_the_place_of_one_that_can_be_used_unless_a_word_names_it(nodes: int) -> None:
+def test_usable_replica_is_superseded_only_with_lose_writes_of(nodes: int) -> None:
     for state in states(nodes):
         copies, born = known(state), any(disk.counts for disk in state)
         for node, other in product(NODES[:nodes], repeat=2):
@@ -152,7 +159,7 @@ def test_no_copy_takes_the_place_of_one_that_can_be_used_unless_a_word_names_it(
 
 
 @pytest.mark.parametrize("elsewhere", [Holds.WHOLE, Holds.BLANK])
-def test_a_copy_that_cannot_be_read_is_emptied_only_where_another_is_whole(elsewhere: Holds) -> None:
+def test_unreadable_replica_is_wiped_only_if_another_is_complete(elsewhere: Holds) -> None:
     state = (Disk(Holds.UNREADABLE, counts=False, on=True), Disk(elsewhere, counts=False, on=True))
     why = (
         ""
@@ -163,7 +170,7 @@ def test_a_copy_that_cannot_be_read_is_emptied_only_where_another_is_whole(elsew
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_only_a_whole_copy_is_made_the_truth(nodes: int) -> None:
+def test_incomplete_replica_cannot_become_authoritative(nodes: int) -> None:
     for state in states(nodes):
         for each in known(state).each:
             if each.present and each.holds not in USABLE:
@@ -172,7 +179,7 @@ def test_only_a_whole_copy_is_made_the_truth(nodes: int) -> None:
 
 
 @pytest.mark.parametrize("counts", [True, False])
-def test_the_newest_whole_copy_is_named(counts: bool) -> None:
+def test_recovery_plan_suggests_newest_complete_replica(counts: bool) -> None:
     older, newer = (
         Copy(node=node, counts=False, holds=Holds.WHOLE, as_of_s=at)
         for node, at in (("db-01", 1), ("db-02", 2))
@@ -184,21 +191,21 @@ def test_the_newest_whole_copy_is_named(counts: bool) -> None:
     assert way.command == f"kage mirror force {TAG} db-02"
 
 
-def test_a_new_copy_is_begun_where_the_hierarchys_other_mirrors_count() -> None:
+def test_recovery_plan_creates_replica_on_in_sync_node() -> None:
     state = (Disk(Holds.BLANK, counts=False, on=True), Disk(Holds.BLANK, counts=True, on=True))
     for owner in (None, "db-01"):
         assert (way := known(state, owner).way_back()) is not None
         assert way.command.endswith(f"kage mirror create {TAG} db-02")
 
 
-def test_where_voters_know_of_no_copy_one_that_is_away_may_be_newer() -> None:
+def test_unreachable_replica_may_be_newer_if_in_sync_set_is_empty() -> None:
     state = (Disk(Holds.WHOLE, counts=False, on=True), Disk(Holds.WHOLE, counts=False, on=False))
     assert (way := known(state).way_back()) is not None
     assert (way.mend, way.command) == (("db-02",), f"kage mirror force {TAG} db-01")
     assert known(state).costs("force", "db-01") == "what only db-02 has"
 
 
-def test_what_an_operator_reads_when_a_copy_is_refused() -> None:
+def test_incomplete_replica_yields_rejection_and_recovery_plan() -> None:
     cut = (Disk(Holds.PARTIAL, counts=False, on=True), Disk(Holds.WHOLE, counts=True, on=False))
     assert known(cut).why_not("force", "db-01") == "the copy of db-01 is incomplete and can't be used"
     way = known(cut).way_back()
@@ -218,7 +225,7 @@ def test_what_an_operator_reads_when_a_copy_is_refused() -> None:
         (False, Disk(Holds.BLANK, counts=False, on=True), False),
     ],
 )
-def test_unconvert_needs_the_name_of_a_node_that_may_be_newer(
+def test_unconvert_requires_lose_writes_of_for_possibly_newer_replica(
     counts: bool, other: Disk, needs_option: bool
 ) -> None:
     state = (Disk(Holds.WHOLE, counts=counts, on=True), other)
@@ -228,7 +235,7 @@ def test_unconvert_needs_the_name_of_a_node_that_may_be_newer(
     assert "out-of-service" in known(state, "db-01").why_not("unconvert", "db-01", lose=NODES)
 
 
-def test_wipe_accepts_an_in_sync_copy_only_beside_an_unconverted_one() -> None:
+def test_wipe_accepts_in_sync_replica_only_if_peer_is_unconverted() -> None:
     for state, owner in product(states(2), (None, "db-02")):
         if state[1] != Disk(Holds.WHOLE, counts=True, on=True):
             continue

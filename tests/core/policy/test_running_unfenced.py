@@ -1,4 +1,7 @@
-"""What runs while a required fence is missing is watched, and isn't stopped for a start that would wait."""
+"""Tests of a hierarchy that is already running while a required fencing is still outstanding.
+
+It must be monitored, and must not be stopped for a restart or move whose start would wait for that fencing.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ ON_THREE = groupware(nodes=(A, B, C))
 
 
 def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> World:
-    """db-01 can't be fenced; db-02 runs it, and only its next agent requires the fence."""
+    """Return a cluster in which db-02 took over from the unfenceable db-01 before fencing became required."""
     world = running(hierarchy, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.BESIDE)
     world.script.fence_works = False
     world.power_off(A)
@@ -50,7 +53,7 @@ def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> Wor
     return world
 
 
-def test_what_runs_when_fencing_becomes_required_is_not_stopped_for_a_restart() -> None:
+def test_restart_is_not_started_while_fencing_is_outstanding() -> None:
     world = required_later(ON_THREE)
     owner, removed = world.machines[B], starts(world, Action.REMOVE, B)
     world.step(owner, owner.agent, BeginningAnew(owner.clock(world.now), GROUPWARE, "it is slow"))
@@ -59,7 +62,7 @@ def test_what_runs_when_fencing_becomes_required_is_not_stopped_for_a_restart() 
     assert starts(world, Action.REMOVE, B) == removed
 
 
-def test_it_is_not_moved_to_a_node_that_could_not_start_it() -> None:
+def test_switchover_is_rejected_while_fencing_is_outstanding() -> None:
     world = required_later(ON_THREE)
     removed, request = starts(world, Action.REMOVE, B), world.command(B, bring(C))
     world.run(MINUTE_MS)
@@ -67,7 +70,7 @@ def test_it_is_not_moved_to_a_node_that_could_not_start_it() -> None:
     assert starts(world, Action.REMOVE, B) == removed
 
 
-def test_it_is_switched_back_only_after_the_fence() -> None:
+def test_automatic_switchback_waits_for_outstanding_fencing() -> None:
     world = required_later(ON_THREE)
     back = groupware(nodes=(A, C, B), switchback=Switchback.AUTOMATIC, switchback_after_ms=1_000)
     for node in (C, B):
@@ -82,19 +85,19 @@ def test_it_is_switched_back_only_after_the_fence() -> None:
 
 
 @pytest.mark.parametrize("interval_ms", [0, 2_000])
-def test_it_is_watched_though_a_first_check_got_no_answer(interval_ms: int) -> None:
+def test_hierarchy_is_monitored_after_probe_with_unknown_result(interval_ms: int) -> None:
     world = required_later(with_resource(ON_THREE, FS, check_interval_ms=interval_ms), UNANSWERED)
     world.breaks(B, CYDE)
     assert world.run_until(lambda: bool(of_kind(world, Kind.RESOURCE_FAILED, B)), within_ms=MINUTE_MS)
 
 
-def test_it_is_moved_with_an_operators_word_in_the_same_command() -> None:
+def test_switchover_with_owner_is_off_succeeds_despite_outstanding_fencing() -> None:
     world = required_later(ON_THREE)
     world.command(B, BringInService(hierarchy=GROUPWARE, node=C, owner_is_off=A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=MINUTE_MS)
 
 
-def test_what_is_being_removed_is_not_taken_to_run() -> None:
+def test_resource_being_removed_is_not_assumed_running() -> None:
     world = required_later(with_resource(ON_THREE, IP, check_interval_ms=0))
     restored = starts(world, Action.RESTORE, B)
     world.script.once(B, IP, Action.REMOVE, Turn(takes_ms=2_000))
@@ -112,7 +115,7 @@ def restart_owner(world: World) -> None:
     world.run(40_000)
 
 
-def test_it_is_not_moved_while_one_check_gets_no_answer() -> None:
+def test_switchover_is_rejected_while_probe_result_is_unknown() -> None:
     world = required_later(ON_THREE)
     world.script.always(B, FS, Action.CHECK, UNANSWERED)
     restart_owner(world)
@@ -122,7 +125,7 @@ def test_it_is_not_moved_while_one_check_gets_no_answer() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_what_an_operator_stopped_is_not_asked_about_again() -> None:
+def test_manually_stopped_resource_is_probed_only_once() -> None:
     world = required_later(ON_THREE)
     world.command(B, AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="stop"))
     world.run(5_000)
@@ -133,7 +136,7 @@ def test_what_an_operator_stopped_is_not_asked_about_again() -> None:
     assert len(starts(world, Action.CHECK, B, IP)) == checks + 1
 
 
-def test_a_check_that_hangs_does_not_delay_the_start_after_an_operators_word() -> None:
+def test_hung_check_does_not_delay_start_after_owner_is_off() -> None:
     world = required_later(ON_THREE)
     world.script.always(B, FS, Action.CHECK, HANGS)
     restart_owner(world)
@@ -143,7 +146,7 @@ def test_a_check_that_hangs_does_not_delay_the_start_after_an_operators_word() -
     assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B, FS)[1:]), within_ms=1_000)
 
 
-def test_maintenance_of_its_node_does_not_stop_it_at_an_agents_restart() -> None:
+def test_node_maintenance_does_not_stop_hierarchy_after_agent_restart() -> None:
     world = required_later(ON_THREE)
     removed = starts(world, Action.REMOVE, B)
     word = Maintenance(node=B, moves=True, since_ms=world.now, until_ms=world.now + 10 * MINUTE_MS)

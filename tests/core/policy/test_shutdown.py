@@ -1,4 +1,4 @@
-"""A machine that is shut down cleanly: what it runs goes to another node, or waits for its return."""
+"""Tests of a clean host shutdown, in which a hierarchy either moves to another node or waits for the host."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ def order(world: World, node: NodeId, action: Action) -> list[str]:
 
 
 def running_and_staying() -> World:
-    """In service on db-01, which keeps it when it is shut down."""
+    """Return a cluster in service on db-01, whose hierarchy stops instead of moving when its host shuts
+    down.
+    """
     return running(groupware(on_shutdown=OnShutdown.STOP))
 
 
-def test_another_node_runs_it_before_the_machine_is_off() -> None:
+def test_shutdown_switches_over_before_host_is_off() -> None:
     world = running()
     world.depart(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=1_000)
@@ -37,7 +39,7 @@ def test_another_node_runs_it_before_the_machine_is_off() -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_without_another_node_it_is_stopped_in_order_and_comes_back_with_the_machine() -> None:
+def test_shutdown_without_peer_stops_in_order_and_restarts_after_boot() -> None:
     world = running()
     world.power_off(B)
     world.run(5_000)
@@ -47,7 +49,7 @@ def test_without_another_node_it_is_stopped_in_order_and_comes_back_with_the_mac
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
-def test_what_waits_for_its_machine_is_stopped_in_order_and_taken_by_nobody() -> None:
+def test_stop_policy_stops_in_order_without_takeover() -> None:
     world = running_and_staying()
     world.shut_down(A)
     assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
@@ -57,7 +59,7 @@ def test_what_waits_for_its_machine_is_stopped_in_order_and_taken_by_nobody() ->
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
-def test_what_waits_for_its_machine_is_not_taken_by_a_peer_that_restarts() -> None:
+def test_stop_policy_prevents_takeover_by_rebooted_peer() -> None:
     world = running_and_staying()
     world.shut_down(A)
     world.power_off(B)
@@ -67,7 +69,7 @@ def test_what_waits_for_its_machine_is_not_taken_by_a_peer_that_restarts() -> No
     assert world.occupied(GROUPWARE) == []
 
 
-def test_an_operator_may_take_what_waits_for_a_machine_that_is_off() -> None:
+def test_stop_policy_allows_takeover_with_owner_is_off() -> None:
     world = running_and_staying()
     world.shut_down(A)
     world.command(B, bring(B))
@@ -77,10 +79,10 @@ def test_an_operator_may_take_what_waits_for_a_machine_that_is_off() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
-def test_a_node_that_leaves_takes_nothing_any_more() -> None:
+def test_node_shutting_down_accepts_no_switchover_or_failover() -> None:
     world = running()
     world.depart(B)
-    world.run(500)  # its peer knows
+    world.run(500)  # Let the peer learn of the shutdown.
     request = world.command(A, bring(B))
     world.run(500)
     assert not world.answers[request].accepted
@@ -92,17 +94,17 @@ def test_a_node_that_leaves_takes_nothing_any_more() -> None:
     assert world.occupied(GROUPWARE) == []
 
 
-def test_a_takeover_that_has_begun_goes_on_to_a_third_node_or_ends_here() -> None:
+def test_shutdown_during_takeover_removes_started_resources() -> None:
     world = running()
     world.power_off(A)
     assert world.run_until(lambda: world.occupied(GROUPWARE) == [B], within_ms=10_000)
-    world.depart(B)  # in the midst of its restores
+    world.depart(B)  # Its restores are still in progress.
     world.run(2_000)
     assert world.occupied(GROUPWARE) == []
     assert order(world, B, Action.REMOVE)[-1] == CHAIN[0]
 
 
-def test_what_an_operator_has_begun_is_finished() -> None:
+def test_shutdown_completes_pending_out_of_service_command() -> None:
     world = running_and_staying()
     world.command(A, take_out())
     world.depart(A)
@@ -111,16 +113,16 @@ def test_what_an_operator_has_begun_is_finished() -> None:
     assert world.node(B).parts.authority.register(GROUPWARE).held
 
 
-def test_a_successor_that_fails_meanwhile_does_not_give_it_back() -> None:
+def test_failed_successor_does_not_fail_back_to_node_shutting_down() -> None:
     world = running()
     world.script.always(B, CYDE, Action.RESTORE, FAILS)
     world.depart(A)
     world.run(5_000)
     assert A not in world.occupied(GROUPWARE)
-    assert order(world, A, Action.RESTORE) == list(CHAIN)  # at its start, and never again
+    assert order(world, A, Action.RESTORE) == list(CHAIN)  # These are only the restores of the first start.
 
 
-def test_an_agent_that_is_restarted_instead_runs_it_again() -> None:
+def test_agent_restart_after_aborted_shutdown_restores_hierarchy() -> None:
     world = running_and_staying()
     world.depart(A)
     world.run(2_000)
@@ -131,7 +133,7 @@ def test_an_agent_that_is_restarted_instead_runs_it_again() -> None:
 
 
 @pytest.mark.parametrize("on_shutdown", OnShutdown)
-def test_leaving_twice_is_leaving_once(on_shutdown: OnShutdown) -> None:
+def test_repeated_shutdown_announcement_is_idempotent(on_shutdown: OnShutdown) -> None:
     world = running(groupware(on_shutdown=on_shutdown))
     world.depart(A)
     world.depart(A)

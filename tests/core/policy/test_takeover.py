@@ -1,4 +1,6 @@
-"""Why a node doesn't run a hierarchy: one answer names the first thing in the way, and when that ends."""
+"""Tests of the takeover blocker, which names the first reason why a node does not take over and when it
+ends.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ NODES = (A, B, C)
 
 
 def voting() -> World:
-    """Three nodes, in service on the first."""
+    """Return a three-node cluster with majority quorum and the hierarchy in service on db-01."""
     world = World(cluster(groupware(nodes=NODES), nodes=NODES, quorum=Quorum.MAJORITY))
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
@@ -30,7 +32,7 @@ def wait(world: World, node: NodeId) -> Blocker | None:
     return look(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now)).wait
 
 
-def test_a_node_that_is_bound_by_its_promise_waits_for_its_end_and_calls_nobody_a_refuser() -> None:
+def test_node_bound_by_promise_reports_only_promised() -> None:
     world, told = voting(), list[Reason | None]()
 
     def taken() -> bool:
@@ -42,7 +44,7 @@ def test_a_node_that_is_bound_by_its_promise_waits_for_its_end_and_calls_nobody_
     assert set(told) == {None, Reason.PROMISED}
 
 
-def test_the_answer_is_the_first_thing_in_the_way_and_when_it_ends() -> None:
+def test_blocker_names_first_reason_and_its_expiry() -> None:
     world = voting()
     assert wait(world, B) == Blocker(Reason.OWNER_RUNS_IT)
     world.power_off(A)
@@ -60,7 +62,7 @@ def test_the_answer_is_the_first_thing_in_the_way_and_when_it_ends() -> None:
     assert wait(world, B) == wait(world, C) == Blocker(Reason.HELD)
 
 
-def test_where_too_few_voters_answer_nobody_is_said_to_refuse() -> None:
+def test_missing_voters_are_reported_as_unreached_not_refusing() -> None:
     world = voting()
     world.power_off(A)
     world.power_off(C)
@@ -69,7 +71,7 @@ def test_where_too_few_voters_answer_nobody_is_said_to_refuse() -> None:
     assert world.node(B).state.hierarchies[GROUPWARE].candidacy.waits_for is Reason.UNREACHED
 
 
-def test_a_cold_start_says_until_when_it_waits_for_others_and_then_doesnt_wait() -> None:
+def test_cold_start_blocker_expires_with_startup_grace() -> None:
     world = World(cluster(startup_grace_ms=20_000))
     world.start(B)
     world.run(10_000)
@@ -83,7 +85,7 @@ def test_a_cold_start_says_until_when_it_waits_for_others_and_then_doesnt_wait()
 
 
 @pytest.mark.parametrize("default", [True, False])
-def test_a_question_says_until_when_it_waits_only_if_silence_means_yes(default: bool) -> None:
+def test_confirmation_blocker_has_expiry_only_if_default_is_yes(default: bool) -> None:
     world = running(replace(groupware(), confirm=Confirmation(within_ms=60_000, default=default)))
     world.power_off(A)
     world.run(10_000)
@@ -100,12 +102,12 @@ def test_a_question_says_until_when_it_waits_only_if_silence_means_yes(default: 
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=4_000)
 
 
-def test_while_the_arbiters_vote_is_still_the_lost_owners_that_is_said_and_until_when() -> None:
+def test_arbiter_blocker_reports_expiry_of_extended_lease() -> None:
     world = World(cluster(groupware(), quorum=Quorum.MAJORITY, arbiter=True))
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
     world.network.part(A, B)
-    world.run(20_000)  # the owner is alone, and holds that vote for long
+    world.run(20_000)  # The owner is alone and obtains an extended lease from the arbiter.
     world.power_off(A)
     world.run(5_000)
     bound = wait(world, B)

@@ -1,4 +1,4 @@
-"""One hierarchy on one node: order, checks and local recovery."""
+"""Tests of the state machine of one hierarchy on one node: action order, checks and local recovery."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from tests.simulated.world import World
 # Order
 
 
-def test_children_are_restored_first_and_each_waits_for_its_own() -> None:
+def test_resources_are_restored_in_dependency_order() -> None:
     world = running()
     order = [start.tag for _, _, start in world.actions if start.action is Action.RESTORE]
     assert order == list(CHAIN)
 
 
-def test_branches_that_do_not_depend_on_each_other_run_in_parallel() -> None:
+def test_independent_branches_are_restored_in_parallel() -> None:
     left, right, top = Tag("left"), Tag("right"), Tag("top")
     tree = Hierarchy(
         name=HierarchyId("fork"),
@@ -63,7 +63,7 @@ def test_branches_that_do_not_depend_on_each_other_run_in_parallel() -> None:
     assert three == one + 500
 
 
-def test_probing_touches_nothing() -> None:
+def test_standby_probes_with_checks_only() -> None:
     world = running()
     before = world.machines[B]
     assert {start.action for _, node, start in world.actions if node == B} == {Action.CHECK}
@@ -73,7 +73,7 @@ def test_probing_touches_nothing() -> None:
 # Checks
 
 
-def test_a_check_that_nobody_answers_is_an_alarm_and_moves_nothing() -> None:
+def test_unknown_check_result_alarms_without_recovery_or_failover() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.CHECK, UNANSWERED)
     world.run(120_000)
@@ -83,7 +83,7 @@ def test_a_check_that_nobody_answers_is_an_alarm_and_moves_nothing() -> None:
     assert state(world, A, ROUTE) is ResourceState.ISU
 
 
-def test_once_it_is_answered_again_the_alarm_is_over() -> None:
+def test_successful_check_clears_unknown_state() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.CHECK, UNANSWERED)
     world.run(30_000)
@@ -93,7 +93,7 @@ def test_once_it_is_answered_again_the_alarm_is_over() -> None:
     assert state(world, A, ROUTE) is ResourceState.ISP
 
 
-def test_a_check_out_of_time_is_a_failure_only_the_last_of_check_failures_times() -> None:
+def test_check_timeouts_fail_resource_only_after_check_failures_in_row() -> None:
     spec = with_resource(groupware(), CYDE, check_failures=3, limits=Limits(check_ms=1_000))
     world = running(spec)
     world.script.once(A, CYDE, Action.CHECK, HANGS, HANGS)
@@ -105,7 +105,7 @@ def test_a_check_out_of_time_is_a_failure_only_the_last_of_check_failures_times(
     assert "timed out 3 times" in of_kind(world, Kind.RESOURCE_FAILED)[0].text
 
 
-def test_a_check_in_flight_when_the_hierarchy_moves_is_cut_short_and_believed_by_nobody() -> None:
+def test_switchover_cancels_running_check_and_ignores_its_result() -> None:
     world = running()
     world.script.once(A, CYDE, Action.CHECK, HANGS)
     assert world.run_until(lambda: len(starts(world, Action.CHECK, tag=CYDE)) == 2, within_ms=15_000)
@@ -115,7 +115,7 @@ def test_a_check_in_flight_when_the_hierarchy_moves_is_cut_short_and_believed_by
     assert not of_kind(world, Kind.RESOURCE_FAILED)
 
 
-def test_a_resource_that_cannot_be_checked_is_restored_and_removed_but_never_checked_in_service() -> None:
+def test_resource_with_zero_check_interval_is_never_checked_in_service() -> None:
     world = running(with_resource(groupware(), CYDE, check_interval_ms=0))
     seen = len(world.actions)
     world.run(60_000)
@@ -126,7 +126,7 @@ def test_a_resource_that_cannot_be_checked_is_restored_and_removed_but_never_che
 # Local recovery
 
 
-def test_a_failed_resource_is_recovered_in_place_and_nothing_else_is_touched() -> None:
+def test_local_recovery_affects_only_failed_resource() -> None:
     world = running()
     seen = len(world.actions)
     world.breaks(A, CYDE)
@@ -137,7 +137,7 @@ def test_a_failed_resource_is_recovered_in_place_and_nothing_else_is_touched() -
     assert of_kind(world, Kind.RESOURCE_RECOVERED)
 
 
-def test_of_several_failed_resources_the_children_are_recovered_first() -> None:
+def test_failed_resources_are_recovered_in_dependency_order() -> None:
     world = running()
     for tag in (IP, FS, CYSS):
         world.breaks(A, tag)
@@ -147,7 +147,7 @@ def test_of_several_failed_resources_the_children_are_recovered_first() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_rests_on_a_recovered_resource_is_looked_at_at_once() -> None:
+def test_dependents_are_checked_immediately_after_recovery() -> None:
     world = running()
     world.breaks(A, CYDE)
     assert world.run_until(lambda: bool(of_kind(world, Kind.RESOURCE_RECOVERED)), within_ms=15_000)
@@ -159,7 +159,7 @@ def test_what_rests_on_a_recovered_resource_is_looked_at_at_once() -> None:
     assert {CYDE, CYSS, ROUTE, IP} <= set(recent)
 
 
-def test_more_recoveries_than_allowed_within_the_window_are_a_failover() -> None:
+def test_exceeding_max_recoveries_within_window_causes_failover() -> None:
     world = running(with_resource(groupware(), CYDE, max_recoveries=2))
     for _ in range(2):
         world.breaks(A, CYDE)
@@ -171,7 +171,7 @@ def test_more_recoveries_than_allowed_within_the_window_are_a_failover() -> None
     assert "2 local recoveries" in of_kind(world, Kind.FAILOVER_BEGUN)[0].text
 
 
-def test_recoveries_longer_ago_than_the_window_do_not_count() -> None:
+def test_recoveries_outside_window_are_not_counted() -> None:
     world = running(with_resource(groupware(), CYDE, max_recoveries=1, recovery_window_ms=30_000))
     for _ in range(4):
         world.breaks(A, CYDE)
@@ -179,7 +179,7 @@ def test_recoveries_longer_ago_than_the_window_do_not_count() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_without_local_recovery_a_failure_is_a_failover_at_once() -> None:
+def test_failure_without_local_recovery_causes_immediate_failover() -> None:
     world = running(with_resource(groupware(), CYDE, local_recovery=False))
     world.breaks(A, CYDE)
     world.run(15_000)
@@ -188,7 +188,7 @@ def test_without_local_recovery_a_failure_is_a_failover_at_once() -> None:
 
 
 @pytest.mark.parametrize("turn", [FAILS, HANGS])
-def test_a_recovery_that_fails_or_hangs_is_a_failover(turn: Turn) -> None:
+def test_failed_or_hung_recovery_causes_failover(turn: Turn) -> None:
     spec = with_resource(groupware(), CYDE, limits=Limits(recover_ms=5_000))
     world = running(spec)
     world.script.always(A, CYDE, Action.RECOVER, turn)
@@ -197,7 +197,7 @@ def test_a_recovery_that_fails_or_hangs_is_a_failover(turn: Turn) -> None:
     assert world.in_service(GROUPWARE) == [B]
 
 
-def test_a_recovery_that_nobody_answers_is_tried_again_and_moves_nothing() -> None:
+def test_recovery_with_unknown_result_is_retried_without_failover() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.RECOVER, UNANSWERED)
     world.breaks(A, ROUTE)
@@ -227,10 +227,11 @@ def test_checks_of_many_resources_are_spread_over_their_interval() -> None:
         assert min(gaps[1:]) >= 5_000, (tag, gaps)
 
 
-def test_the_good_end_of_a_regular_check_is_taken_in_without_a_look_at_everything(
+def test_successful_routine_check_skips_full_reconciliation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("agent.core.resources.machine.TURNS", 1)  # all at once, so that most end in a row
+    # All checks start together, so that their results arrive back to back.
+    monkeypatch.setattr("agent.core.resources.machine.TURNS", 1)
     world = running(groupware(resources=chain(*(Tag(f"r{number}") for number in range(20)))))
     world.run(20_000)
     looks, before = Counter[str](), len(starts(world, Action.CHECK))

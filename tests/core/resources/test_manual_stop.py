@@ -1,4 +1,6 @@
-"""An operator stops single resources, and the rest of their hierarchy serves on."""
+"""Tests of `kage stop` and `kage start` for single resources, while the rest of the hierarchy stays in
+service.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ def ask(world: World, verb: str, tag: Tag, *, above: bool = False, at: NodeId = 
     return world.answers[request]
 
 
-def test_a_resource_that_was_stopped_stays_so_until_it_is_started_and_nothing_moves() -> None:
+def test_stopped_resource_stays_stopped_until_started_without_failover() -> None:
     world = running()
     assert ask(world, "stop", IP).text == "stopping ip-vip on db-01"
     world.run(60_000)
@@ -32,7 +34,7 @@ def test_a_resource_that_was_stopped_stays_so_until_it_is_started_and_nothing_mo
     assert starts(world, Action.RESTORE, B) == []
 
 
-def test_what_depends_on_it_stops_only_by_an_operators_word() -> None:
+def test_stopping_resource_with_dependents_requires_above_option() -> None:
     world = running()
     refused = ask(world, "stop", CYSS)
     assert (
@@ -45,7 +47,7 @@ def test_what_depends_on_it_stops_only_by_an_operators_word() -> None:
     assert world.machines[A].working == {FS, CYDE, CYSS, ROUTE}, "with what it depends on"
 
 
-def test_the_last_that_runs_is_stopped_as_a_hierarchy() -> None:
+def test_stopping_all_resources_is_rejected_in_favour_of_out_of_service() -> None:
     world = running()
     refused = ask(world, "stop", FS, above=True)
     assert (
@@ -53,7 +55,7 @@ def test_the_last_that_runs_is_stopped_as_a_hierarchy() -> None:
     )
 
 
-def test_an_agent_that_is_restarted_starts_nothing_that_was_stopped_alone() -> None:
+def test_manual_stop_survives_agent_restart() -> None:
     world = running()
     ask(world, "stop", IP)
     world.crash(A)
@@ -64,7 +66,7 @@ def test_an_agent_that_is_restarted_starts_nothing_that_was_stopped_alone() -> N
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_a_hierarchy_that_moves_starts_whole() -> None:
+def test_switchover_clears_manual_stop() -> None:
     world = running()
     ask(world, "stop", IP)
     world.command(A, bring(B))
@@ -75,7 +77,7 @@ def test_a_hierarchy_that_moves_starts_whole() -> None:
     assert world.in_service(GROUPWARE) == [A]
 
 
-def test_what_cannot_be_stopped_serves_on() -> None:
+def test_failed_manual_stop_leaves_resource_in_service() -> None:
     world = running()
     world.script.always(A, IP, Action.REMOVE, Turn(Outcome.FAILED))
     ask(world, "stop", IP)
@@ -88,7 +90,7 @@ def test_what_cannot_be_stopped_serves_on() -> None:
     assert len(starts(world, Action.REMOVE)) == 1, "the next agent doesn't try again"
 
 
-def test_a_failure_elsewhere_still_moves_the_hierarchy() -> None:
+def test_failure_of_other_resource_still_causes_failover() -> None:
     world = running()
     ask(world, "stop", IP)
     world.script.always(A, CYDE, Action.RECOVER, Turn(Outcome.FAILED))
@@ -96,7 +98,7 @@ def test_a_failure_elsewhere_still_moves_the_hierarchy() -> None:
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)
 
 
-def test_a_stopped_resource_can_fail_no_more() -> None:
+def test_manual_stop_during_failing_recovery_prevents_failover() -> None:
     world = running()
     world.script.always(A, IP, Action.RECOVER, Turn(Outcome.FAILED, 20_000))
     world.breaks(A, IP)

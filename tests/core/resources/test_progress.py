@@ -1,4 +1,4 @@
-"""A database that recovers for long: its limit is renewed while it makes progress, up to `restore_most`."""
+"""Tests that progress reports extend the timeout of a restore or recover, up to `max_restore`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_short_limits() -> World:
         (Turn(takes_ms=70_000, progress=True), A),
     ],
 )
-def test_a_restore_goes_on_while_it_makes_progress_but_not_for_ever(turn: Turn, owner: str) -> None:
+def test_progress_extends_restore_timeout_up_to_max_restore(turn: Turn, owner: str) -> None:
     world = with_short_limits()
     world.script.once(B, CYDE, Action.RESTORE, turn)
     world.command(A, bring(B))
@@ -34,7 +34,7 @@ def test_a_restore_goes_on_while_it_makes_progress_but_not_for_ever(turn: Turn, 
 
 
 @pytest.mark.parametrize(("progress", "owner"), [(True, A), (False, B)])
-def test_a_repair_that_makes_progress_is_no_reason_to_move(progress: bool, owner: str) -> None:
+def test_progress_extends_recover_timeout_and_avoids_failover(progress: bool, owner: str) -> None:
     world = with_short_limits()
     world.script.once(A, CYDE, Action.RECOVER, Turn(takes_ms=50_000, progress=progress))
     world.breaks(A, CYDE)
@@ -42,7 +42,7 @@ def test_a_repair_that_makes_progress_is_no_reason_to_move(progress: bool, owner
     assert world.in_service(GROUPWARE) == [owner]
 
 
-def test_progress_gives_a_remove_no_more_time() -> None:
+def test_progress_does_not_extend_remove_timeout() -> None:
     world = with_short_limits()
     world.script.once(A, CYDE, Action.REMOVE, Turn(takes_ms=50_000, progress=True))
     world.command(A, bring(B))

@@ -1,4 +1,4 @@
-"""A new configuration changes single resources of a hierarchy that is in service."""
+"""Tests of configuration changes that replace or remove single resources of a hierarchy in service."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def retire(host: Host, *tags: Tag) -> None:
     host.happens(Retiring(Instant(host.now), tags))
 
 
-def test_only_what_changes_is_taken_out_and_comes_back_with_the_new_configuration() -> None:
+def test_only_changed_resource_is_removed_and_restored_after_reload() -> None:
     host = in_service()
     retire(host, ADDRESS)
     host.pass_time(20_000)
@@ -31,7 +31,7 @@ def test_only_what_changes_is_taken_out_and_comes_back_with_the_new_configuratio
     assert host.done == [(Action.REMOVE, ADDRESS), (Action.RESTORE, ADDRESS)]
 
 
-def test_what_does_not_work_as_changed_moves_nothing() -> None:
+def test_failure_of_changed_resource_causes_no_failover() -> None:
     host = in_service()
     host.peer_says(standby())
     retire(host, ADDRESS)
@@ -41,7 +41,7 @@ def test_what_does_not_work_as_changed_moves_nothing() -> None:
     assert host.done == [(Action.REMOVE, ADDRESS)]
 
 
-def test_where_all_was_changed_and_does_not_work_the_other_node_may_try() -> None:
+def test_failure_after_changing_all_resources_causes_failover() -> None:
     host = in_service()
     host.peer_says(standby())
     retire(host, DISK, APP, ADDRESS)
@@ -51,7 +51,7 @@ def test_where_all_was_changed_and_does_not_work_the_other_node_may_try() -> Non
     assert in_english(fields(host.notices, "failing-over")["why"]).startswith("disk")
 
 
-def test_what_a_new_configuration_has_not_got_goes_alone() -> None:
+def test_deleted_resource_is_removed_without_affecting_others() -> None:
     host = in_service()
     retire(host, ADDRESS)
     host.happens(ConfigLoaded(Instant(host.now), with_resources(*SPEC.resources[:2])))
@@ -60,7 +60,7 @@ def test_what_a_new_configuration_has_not_got_goes_alone() -> None:
     assert host.runs == {DISK, APP}
 
 
-def test_a_parent_that_changes_with_its_child_goes_first_and_comes_last() -> None:
+def test_changed_resources_are_replaced_in_dependency_order() -> None:
     host = in_service()
     retire(host, DISK, APP, ADDRESS)
     assert host.done[-1] == (Action.REMOVE, DISK)
@@ -69,7 +69,7 @@ def test_a_parent_that_changes_with_its_child_goes_first_and_comes_last() -> Non
     assert host.runs == {DISK, APP, ADDRESS}
 
 
-def test_a_change_that_is_taken_back_puts_everything_back() -> None:
+def test_cancelled_change_restores_removed_resources() -> None:
     host = in_service()
     retire(host, ADDRESS)
     assert ADDRESS not in host.runs
@@ -77,7 +77,7 @@ def test_a_change_that_is_taken_back_puts_everything_back() -> None:
     assert ADDRESS in host.runs
 
 
-def test_a_resource_that_cannot_be_removed_stays_and_the_node_lives() -> None:
+def test_failed_remove_for_config_change_does_not_self_fence() -> None:
     host = in_service()
     host.failing = {(Action.REMOVE, ADDRESS): Fault.HERE}
     retire(host, ADDRESS)
@@ -87,7 +87,7 @@ def test_a_resource_that_cannot_be_removed_stays_and_the_node_lives() -> None:
     assert not host.node.state.hierarchies[DB].stuck
 
 
-def test_what_touches_more_than_before_is_restored_once_more_while_all_runs_on() -> None:
+def test_resource_managing_more_objects_is_reasserted_without_downtime() -> None:
     host = in_service()
     host.happens(ConfigLoaded(Instant(host.now), CLUSTER, grown=(ADDRESS,)))
     host.pass_time(20_000)
