@@ -1,1 +1,1 @@
-"""What writes docs/reference, builds the site, and shows that neither is stale."""
+"""Generators of the reference pages, charts and documentation site, and tests of the documentation."""

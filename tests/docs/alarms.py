@@ -1,7 +1,8 @@
-"""Which kinds of notice the agent can raise as alarms: read from its source.
+"""Static analysis of the agent's source that finds the notice kinds that can be raised as alarms.
 
-An alarm is a call that is given `Severity.ALARM`, itself or by a local name, and a `Kind`. A place that
-is given the one without the other would be missed, so it is an error.
+A call raises an alarm if its arguments include `Severity.ALARM`, directly or through a local variable. Such a
+call must also have a literal `Kind.X` argument. Otherwise the analysis fails, because it would miss that
+kind.
 """
 
 from __future__ import annotations
@@ -18,34 +19,40 @@ AGENT = Path(__file__).parents[2] / "agent"
 
 @functools.cache
 def raised() -> frozenset[Kind]:
-    """All kinds of alarms."""
+    """Return every notice kind that the agent can raise as an alarm."""
     return frozenset(
         kind for path in sorted(AGENT.rglob("*.py")) for kind in raised_in(ast.parse(path.read_text()))
     )
 
 
 def raised_in(module: ast.AST) -> Iterator[Kind]:
-    """The kinds that one module raises; ValueError where an alarm's kind can't be told."""
+    """Yield the notice kinds that a parsed module raises as alarms.
+
+    Raise ValueError if a call has the alarm severity but no literal `Kind.X` argument.
+    """
     functions = [
-        each for each in ast.walk(module) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
+        node for node in ast.walk(module) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
     for function in functions:
         names = {
             target.id
-            for each in ast.walk(function)
-            if isinstance(each, ast.Assign) and _says_alarm(each.value, set())
-            for target in each.targets
+            for node in ast.walk(function)
+            if isinstance(node, ast.Assign) and _says_alarm(node.value, set())
+            for target in node.targets
             if isinstance(target, ast.Name)
         }
         for call in ast.walk(function):
             if isinstance(call, ast.Call):
-                given = [*call.args, *(keyword.value for keyword in call.keywords)]
-                if any(_says_alarm(each, names) for each in given):
-                    yield _kind(given, call.lineno)
+                arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+                if any(_says_alarm(argument, names) for argument in arguments):
+                    yield _kind(arguments, call.lineno)
 
 
 def _says_alarm(value: ast.expr, names: set[str]) -> bool:
-    """Whether an argument is an alarm's severity, for certain or on a condition."""
+    """Return whether an expression can evaluate to `Severity.ALARM`, in either branch of a conditional.
+
+    `names` lists the local variables that may hold that severity.
+    """
     match value:
         case ast.IfExp():
             return _says_alarm(value.body, names) or _says_alarm(value.orelse, names)
@@ -58,8 +65,8 @@ def _says_alarm(value: ast.expr, names: set[str]) -> bool:
 
 
 def _kind(given: list[ast.expr], line: int) -> Kind:
-    for each in given:
-        match each:
+    for argument in given:
+        match argument:
             case ast.Attribute(value=ast.Name(id="Kind"), attr=name):
                 return Kind[name]
-    raise ValueError(f"line {line}: an alarm is raised without a Kind beside it")
+    raise ValueError(f"line {line}: an alarm is raised without a Kind literal among the call's arguments")

@@ -1,4 +1,7 @@
-"""What the bench measured of Kagemusha and its peers: a table for docs/comparison.md, and docs/peers.svg."""
+"""Table and bar chart that compare the benchmark results of Kagemusha, keepalived and Pacemaker.
+
+The table is for docs/comparison.md, and the chart is docs/peers.svg.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,16 @@ from statistics import median
 from agent.api.analysis.timeline_svg import STYLE, written
 from tests.bench.figures import Figure
 
-WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 90, 20, 34  # pixels
+WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 90, 20, 34  # In pixels.
 COLOURS = {"Kagemusha": "#2f855a", "keepalived": "#d8a657", "Pacemaker": "#7a5cc7"}
-Table = dict[str, dict[str, Figure]]  # what was measured -> of which cluster -> the figure
+Table = dict[str, dict[str, Figure]]  # Results by measurement name, then by cluster name.
 
 
 def table(figures: Sequence[Figure]) -> str:
-    """Medians of what clients saw; of what it costs, the busier node's."""
+    """Return a Markdown table with one row per cluster and one column per measurement.
+
+    An outage is shown as the median of all runs. CPU and memory usage are those of the busier node.
+    """
     columns = _by_kind(figures)
     clusters = list(next(iter(columns.values())))
     rows = ([cluster, *(_short(column[cluster]) for column in columns.values())] for cluster in clusters)
@@ -24,18 +30,22 @@ def table(figures: Sequence[Figure]) -> str:
 
 
 def draw(figures: Sequence[Figure]) -> str:
-    """The outages, as SVG: a bar up to the median, a line from the least to the most."""
-    outages = {what: row for what, row in _by_kind(figures).items() if next(iter(row.values())).unit == "s"}
-    most_s = max(max(each.values) for row in outages.values() for each in row.values())
-    scale = (WIDTH - LEFT - RIGHT) / most_s
+    """Return an SVG chart of the outages, with a bar for each median and a line from minimum to maximum."""
+    outages = {
+        measurement: row
+        for measurement, row in _by_kind(figures).items()
+        if next(iter(row.values())).unit == "s"
+    }
+    max_s = max(max(result.values) for row in outages.values() for result in row.values())
+    scale = (WIDTH - LEFT - RIGHT) / max_s
     lines, y = list[str](), 50
-    for what, row in outages.items():
-        lines.append(written(24, y + 20, what))
+    for measurement, row in outages.items():
+        lines.append(written(24, y + 20, measurement))
         y += HEAD
         for cluster, figure in row.items():
             lines += _bar(cluster, figure, y, scale)
             y += ROW
-    title = "How long clients wait: Kagemusha beside keepalived and Pacemaker"
+    title = "Outage measured by a client: Kagemusha compared with keepalived and Pacemaker"
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y + 20}" role="img">',
@@ -50,23 +60,23 @@ def draw(figures: Sequence[Figure]) -> str:
 
 
 def _bar(cluster: str, figure: Figure, y: int, scale: float) -> list[str]:
-    middle, least, most = (scale * of(figure.values) for of in (median, min, max))
+    median_px, min_px, max_px = (scale * statistic(figure.values) for statistic in (median, min, max))
     colour = COLOURS[cluster.partition(",")[0]]
     return [
         written(LEFT - 12, y + 13, cluster, "small", anchor="end"),
-        f'<rect x="{LEFT}" y="{y + 2}" width="{max(middle, 2):.1f}" height="14" rx="2" fill="{colour}"/>',
-        f'<path d="M{LEFT + least:.1f} {y + 9}H{LEFT + most:.1f}" stroke="#24292f"/>',
-        written(LEFT + max(most, 2) + 6, y + 13, _short(figure), "small"),
+        f'<rect x="{LEFT}" y="{y + 2}" width="{max(median_px, 2):.1f}" height="14" rx="2" fill="{colour}"/>',
+        f'<path d="M{LEFT + min_px:.1f} {y + 9}H{LEFT + max_px:.1f}" stroke="#24292f"/>',
+        written(LEFT + max(max_px, 2) + 6, y + 13, _short(figure), "small"),
     ]
 
 
 def _by_kind(figures: Sequence[Figure]) -> Table:
-    """Figures are called "CLUSTER: WHAT"."""
-    found = Table()
+    """Group results, which are named "CLUSTER: MEASUREMENT", by measurement and then by cluster."""
+    grouped = Table()
     for figure in figures:
-        cluster, _, what = figure.what.partition(": ")
-        found.setdefault(what, {})[cluster] = figure
-    return found
+        cluster, _, measurement = figure.what.partition(": ")
+        grouped.setdefault(measurement, {})[cluster] = figure
+    return grouped
 
 
 def _short(figure: Figure) -> str:

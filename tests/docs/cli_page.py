@@ -1,4 +1,4 @@
-"""docs/reference/cli.md: every verb and option of `kage`, as its parser has them."""
+"""Generator of docs/reference/cli.md, which lists every subcommand and option of the `kage` parser."""
 
 from __future__ import annotations
 
@@ -12,27 +12,29 @@ from agent.cli.setup.doctor import KAGE_CHECK
 from agent.doctor.checks import CHECKS
 
 INTRODUCTION = """\
-# Every verb of `kage`
+# `kage` command reference
 
-Written from the code by `make reference`; a test compares the two. What the verbs print, and when to use
-which: [cli.md](../cli.md). `kage --version` prints the version, too.
+This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-Every verb takes these options, before or after its name:
+See [cli.md](../cli.md) for the output of the subcommands and when to use each one. `kage --version` also
+prints the version.
+
+Every subcommand accepts the following options, before or after its name:
 """
 DOCTOR = f"""\
 ### What `kage doctor` looks at
 
-The account is looked at where the configuration calls AWS. Network ACLs, prefix lists and other accounts
-aren't.
+The AWS account is checked only if the configuration uses AWS. Network ACLs, prefix lists and other accounts
+are not checked.
 
-| check | group | what must be so |
+| check | group | requirement |
 |---|---|---|
-| `{KAGE_CHECK}` | configuration | all that `kage check` looks for |
+| `{KAGE_CHECK}` | configuration | all checks of `kage check` pass |
 """
 
 
 def page() -> str:
-    """The whole page: options of all verbs, exit codes, then verb by verb."""
+    """Return the Markdown page: the global options, the exit codes, and one section per subcommand."""
     parser = build_parser()
     codes = [f"| {code} | {meaning} |" for code, meaning in MEANINGS.items()]
     return "\n".join(
@@ -56,9 +58,9 @@ def _section(verb: Verb) -> Iterator[str]:
     yield f"```\n{verb.usage}\n```\n"
     yield from _table((*verb.arguments, *verb.options))
     if verb.name == "doctor":
-        yield DOCTOR + "".join(f"| `{each.name}` | {each.group} | {each.summary} |\n" for each in CHECKS)
+        yield DOCTOR + "".join(f"| `{check.name}` | {check.group} | {check.summary} |\n" for check in CHECKS)
 
 
 def _table(actions: Iterable[Action]) -> Iterator[str]:
-    if rows := [f"| `{shown(each)}` | {explained(each)} |" for each in actions]:
-        yield from ("| | |", "|---|---|", *rows, "")
+    if rows := [f"| `{shown(action)}` | {explained(action)} |" for action in actions]:
+        yield from ("| argument | description |", "|---|---|", *rows, "")

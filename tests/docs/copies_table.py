@@ -1,4 +1,4 @@
-"""Generates docs/reference/copies.md: what the core's replica rules allow in each state of a pair."""
+"""Generator of docs/reference/copies.md: the commands allowed in each state of a two-node mirror."""
 
 from __future__ import annotations
 
@@ -8,65 +8,77 @@ from itertools import combinations_with_replacement
 from agent.core.enums import Holds
 from agent.core.policy.replica_rules import Copies, Copy
 
-HEAD = """# The copies of a mirror, and what can be done with them
+HEAD = """# Mirror replica states and allowed commands
 
-Written from the code by `make reference`; a test compares the two.
+This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-What each `kage mirror` verb is allowed on in a pair, and what is lost by it (`-`: it is refused).
-[The mirror](../mirror.md#which-copy-can-be-used) has the verbs.
+For each state of a two-node mirror, the second table shows how to recover, on which node `kage mirror force`,
+`wipe` and `create` are allowed, and which data each one discards. `-` means that the subcommand is rejected
+on both nodes. [The mirror guide](../mirror.md#which-copy-can-be-used) describes the subcommands.
 
-| a copy | means |
+| replica state | meaning |
 |---|---|
-| counts | in sync, as far as voters know |
-| whole, older | it can be used, and goes back to the date that `kage mirror status` shows |
-| useless | partly filled, blank, or something else than a copy of this mirror |
-| away | its node doesn't answer, or its disk can't be read |
+| in sync | The voters list the replica as in sync. It may nevertheless be unavailable or unusable. |
+| stale | The replica is usable, but its data is as of the time that `kage mirror status` shows. |
+| unusable | The disk is partially synchronized or blank, or does not hold a replica of this mirror. |
+| unavailable | The node does not respond, or its disk cannot be read. |
 
-Only where voters know of no copy in sync may `create` lose one that may be whole, with an option that says
-so. `pause`, `resync` and `full-resync` are refused for the only copy in sync, and for any while the hierarchy
-is being moved.
+`create` can discard a replica that is known to be complete only if the voters know of no in-sync replica. If
+another node's replica is or may be complete, `create` requires that node's name in `--lose-writes-of`.
+
+`pause`, `resync` and `full-resync` are rejected for the only in-sync replica, and for every replica while the
+hierarchy is moving to another node.
 
 """
 NODES = ("db-01", "db-02")
-SEEN = {  # of a blank disk and one that holds something else as much is allowed as of a partly filled one
-    "counts": (True, Holds.WHOLE, True),
-    "counts; away": (True, Holds.UNKNOWN, False),
-    "counts; useless": (True, Holds.PARTIAL, True),
-    "whole, older": (False, Holds.WHOLE, True),
-    "away": (False, Holds.UNKNOWN, False),
-    "useless": (False, Holds.PARTIAL, True),
+# For each replica state: whether the replica is in the in-sync set, what its disk holds, and whether its node
+# responds. A partially synchronized disk represents all unusable disks, including blank and foreign ones.
+SEEN = {
+    "in sync": (True, Holds.WHOLE, True),
+    "in sync, unavailable": (True, Holds.UNKNOWN, False),
+    "in sync, unusable": (True, Holds.PARTIAL, True),
+    "stale": (False, Holds.WHOLE, True),
+    "unavailable": (False, Holds.UNKNOWN, False),
+    "unusable": (False, Holds.PARTIAL, True),
 }
 
 
 def page() -> str:
-    """The page as the code has it now."""
+    """Return the Markdown page, with one row for each combination of two replica states."""
     return HEAD + "".join(_lines())
 
 
 def _lines() -> Iterator[str]:
-    yield "| db-01's copy | db-02's copy | way back | `force` | `wipe` | `create` |\n"
+    yield "| replica on db-01 | replica on db-02 | recovery | `force` | `wipe` | `create` |\n"
     yield f"{'|---' * 6}|\n"
-    for seen in combinations_with_replacement(SEEN, 2):
-        each = tuple(
+    for states in combinations_with_replacement(SEEN, 2):
+        replicas = tuple(
             Copy(node=node, counts=counts, holds=holds, present=present)
-            for node, (counts, holds, present) in zip(NODES, (SEEN[name] for name in seen), strict=True)
+            for node, (counts, holds, present) in zip(NODES, (SEEN[name] for name in states), strict=True)
         )
-        copies = Copies(hierarchy="groupware", tag="mirror-dir1", owner=None, each=each)
-        cells = (*seen, _way(copies), *(_allowed(copies, verb) for verb in ("force", "wipe", "create")))
+        replica_set = Copies(hierarchy="groupware", tag="mirror-dir1", owner=None, each=replicas)
+        cells = (
+            *states,
+            _way(replica_set),
+            *(_allowed(replica_set, verb) for verb in ("force", "wipe", "create")),
+        )
         yield f"| {' | '.join(cells)} |\n"
 
 
 def _way(copies: Copies) -> str:
-    way = copies.way_back()
-    if way is None:
-        return "needs none"
-    start = [f"start {' or '.join(way.mend)}"] if way.mend else []
-    command = way.command.replace("kage mirror ", "").replace(" mirror-dir1", "").partition(" --")[0]
-    return "; else ".join([*start, *([f"`{command}`"] if command else [])])
+    """Return the table cell that lists the recovery steps for a state of the mirror."""
+    plan = copies.way_back()
+    if plan is None:
+        return "not needed"
+    start = [f"start {' or '.join(plan.mend)}"] if plan.mend else []
+    command = plan.command.replace("kage mirror ", "").replace(" mirror-dir1", "").partition(" --")[0]
+    return "; otherwise ".join([*start, *([f"`{command}`"] if command else [])])
 
 
 def _allowed(copies: Copies, verb: str) -> str:
-    """On whose copy, and what it costs."""
-    here = [copy.node for copy in copies.each if copy.present]
-    allowed = [node for node in here if not copies.why_not(verb, node, lose=NODES)]
-    return "; ".join(f"{node}: {copies.costs(verb, node) or 'nothing'}" for node in allowed) or "-"
+    """Return the table cell that shows where a subcommand is allowed and which data it discards."""
+    reachable = [replica.node for replica in copies.each if replica.present]
+    allowed = [node for node in reachable if not copies.why_not(verb, node, lose=NODES)]
+    return (
+        "; ".join(f"on {node}: discards {copies.costs(verb, node) or 'nothing'}" for node in allowed) or "-"
+    )

@@ -1,4 +1,6 @@
-"""docs/reference/events.md: every kind of notice, in the words that notices themselves use."""
+"""Generator of docs/reference/events.md, which describes every notice kind with its message catalogue
+text.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +11,19 @@ from tests.docs.alarms import raised
 INTRODUCTION = """\
 # Events
 
-Written from the code by `make reference`; a test compares the two.
+This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-Every kind of notice in `kage events`, in [messages](../notices.md) and for the filters `notices = […]`.
-Those with a link can be alarms; [alarms.md](../alarms.md) says what to do about each.
+The table lists every kind of notice. The kinds appear in `kage events` and in [notifications](../notices.md),
+and can be used in `notices = […]` filters. A kind with a link can be raised as an alarm;
+[alarms.md](../alarms.md) explains how to respond to each alarm.
 
-| kind | what happened | what the cluster does by itself |
+| kind | description | automatic action |
 |---|---|---|
 """
 
 
 def page() -> str:
-    """The whole page, in the order of the names."""
+    """Return the Markdown page, with the notice kinds in alphabetical order."""
     return INTRODUCTION + "".join(f"{_row(kind)}\n" for kind in sorted(Kind, key=lambda kind: kind.value))
 
 
@@ -28,5 +31,5 @@ def _row(kind: Kind) -> str:
     name = f"`{kind.value}`"
     if kind in raised():
         name = f"[{name}](../alarms.md#{kind.value})"
-    words = texts().notice[kind.value]
-    return f"| {name} | {words.happened} | {words.did} |"
+    description = texts().notice[kind.value]
+    return f"| {name} | {description.happened} | {description.did} |"

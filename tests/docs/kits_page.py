@@ -1,4 +1,4 @@
-"""docs/reference/kits.md: the kits' parameters, and what AWS must allow for the example of each."""
+"""Generator of docs/reference/kits.md: the parameters of each kit and the IAM permissions of its example."""
 
 from __future__ import annotations
 
@@ -20,20 +20,22 @@ from recovery_kits.registry import BUILT_IN, kits
 ROOT = Path(__file__).parents[2]
 NODES = [NodeId("db-01"), NodeId("db-02")]
 INTRODUCTION = """\
-# The kits' parameters
+# Recovery kit parameters
 
-Written from the code by `make reference`; a test compares the two.
+This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-They stand in the resource's own table, beside
-[the keys that every resource has](toml.md#hierarchynameresourcetag). What each action does and when a check
-fails: see each kit's own page. The permissions are those of the kit's `example.toml`; `kage iam-policy`
-prints exactly those of your own configuration. What differs between nodes is written per node:
-`node.db-02.device = "ens6"`.
+Set a kit's parameters in the table of the resource, together with
+[the keys that are common to all resources](toml.md#hierarchynameresourcetag). To set a different value on one
+node, prefix the key with the node: `node.db-02.device = "ens6"`. Each kit's own page describes what its
+actions do and when its checks fail.
+
+The IAM permissions listed below are those that the kit's `example.toml` needs. Run `kage iam-policy` to print
+the exact permissions for your own configuration.
 """
 
 
 def page() -> str:
-    """The whole page, in the order of the kits' names."""
+    """Return the Markdown page, with one section per built-in kit in alphabetical order."""
     return "\n".join([INTRODUCTION, *map(_section, sorted(BUILT_IN))])
 
 
@@ -42,8 +44,8 @@ def _section(kind: str) -> str:
     interval = format_duration(kit.default_check_interval_ms)
     lines = [
         f"## `{kind}`\n",
-        f"{kit.summary[:1].upper()}{kit.summary[1:]}. `check_interval` is {interval} unless given.",
-        f"More: [what it does](../../recovery_kits/{folder}/README.md),",
+        f"{kit.summary[:1].upper()}{kit.summary[1:]}. The default `check_interval` is {interval}.",
+        f"See the [kit's documentation](../../recovery_kits/{folder}/README.md) and its",
         f"[example](../../recovery_kits/{folder}/example.toml).\n",
         table_of(kit.Parameters),
         "",
@@ -52,12 +54,14 @@ def _section(kind: str) -> str:
 
 
 def _permissions(kind: str, folder: str) -> Iterator[str]:
-    """The rows of what its example needs, each once."""
-    rows = {_row(each) for each in _needed(kind, ROOT / "recovery_kits" / folder / "example.toml")}
+    """Yield the Markdown table of the distinct IAM permissions that the kit's example needs."""
+    rows = {
+        _row(permission) for permission in _needed(kind, ROOT / "recovery_kits" / folder / "example.toml")
+    }
     if not rows:
-        yield "It calls nothing of AWS.\n"
+        yield "The example needs no IAM permissions.\n"
         return
-    yield "| AWS must allow | on | if |"
+    yield "| IAM actions | resources | conditions |"
     yield "|---|---|---|"
     yield from sorted(rows)
     yield ""
@@ -72,8 +76,10 @@ def _needed(kind: str, example: Path) -> Iterator[Permission]:
         for tag, table in tables["resource"].items():
             if table["kit"] != kind:
                 continue
-            where = ("hierarchy", hierarchy, "resource", tag)
-            draft = read_resource(tag, table, where, nodes=NODES, kits=kits(), problems=problems, pools=pools)
+            key_path = ("hierarchy", hierarchy, "resource", tag)
+            draft = read_resource(
+                tag, table, key_path, nodes=NODES, kits=kits(), problems=problems, pools=pools
+            )
             for parameters in draft.parameters.values():
                 yield from kits()[kind].permissions(parameters)
 

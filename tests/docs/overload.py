@@ -1,4 +1,7 @@
-"""Who is served when there are too many requests: a table for its kit's page, and docs/overload.svg."""
+"""Table and bar chart of the response times per request class when the backends of a pool are overloaded.
+
+The table is for the README of the haproxy kit, and the chart is docs/overload.svg.
+"""
 
 from __future__ import annotations
 
@@ -8,44 +11,50 @@ from html import escape
 
 from agent.api.analysis.timeline_svg import STYLE, written
 
-WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 150, 20, 34  # pixels
-TITLE = "Twice as many requests as the servers can answer: how long each class waits"
+WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 150, 20, 34  # In pixels.
+TITLE = "Response time by request class at twice the capacity of the backends"
 
 
 @dataclass(frozen=True)
 class Served:
-    """What became of one class's requests."""
+    """The benchmark results for the requests of one class."""
 
-    took_s: tuple[float, float, float]  # 5th percentile, median, 95th, of the answered ones
+    took_s: tuple[float, float, float]  # The 5th, 50th and 95th percentile of the successful requests.
     refused_percent: float
-    share_percent: float  # of all answers
+    share_percent: float  # The share of this class in the successful responses of all classes.
 
 
-Found = Mapping[str, Mapping[str, Served]]  # with classes or without -> class -> its fate
+Found = Mapping[str, Mapping[str, Served]]  # Results by variant (with or without classes), then by class.
 
 
 def table(found: Found) -> str:
-    """A row for each way, a column for each class: median, 95th percentile; refused."""
+    """Return a Markdown table with one row per benchmark variant and one column per request class.
+
+    A cell shows the median and 95th percentile response times and the percentage of rejected requests.
+    """
     names = list(next(iter(found.values())))
     rows = [
-        f"| {how} | " + " | ".join(_cell(served) for served in classes.values()) + " |"
-        for how, classes in found.items()
+        f"| {variant} | " + " | ".join(_cell(served) for served in classes.values()) + " |"
+        for variant, classes in found.items()
     ]
     return "\n".join([f"| | {' | '.join(names)} |", "|---" * (1 + len(names)) + "|", *rows])
 
 
 def _cell(served: Served) -> str:
-    _, middle, most = served.took_s
-    return f"{middle:.2f}, {most:.2f} s; {served.refused_percent:.0f} %"
+    _, median_s, p95_s = served.took_s
+    return f"{median_s:.2f}, {p95_s:.2f} s; {served.refused_percent:.0f} %"
 
 
 def draw(found: Found, goals_s: Mapping[str, float]) -> str:
-    """As SVG: a bar up to the median, a line up to the 95th percentile, a red line for the goal."""
-    most_s = max([*goals_s.values(), *(each.took_s[2] for row in found.values() for each in row.values())])
-    scale = (WIDTH - LEFT - RIGHT) / most_s
+    """Return an SVG chart of the response times of each request class.
+
+    A bar shows the median, a thin line the 95th percentile, and a red mark the response time goal.
+    """
+    max_s = max([*goals_s.values(), *(result.took_s[2] for row in found.values() for result in row.values())])
+    scale = (WIDTH - LEFT - RIGHT) / max_s
     lines, y = list[str](), 50
-    for how, classes in found.items():
-        lines.append(written(24, y + 20, how))
+    for variant, classes in found.items():
+        lines.append(written(24, y + 20, variant))
         y += HEAD
         for name, served in classes.items():
             lines += _bar(name, served, goals_s.get(name), y, scale)
@@ -57,7 +66,7 @@ def draw(found: Found, goals_s: Mapping[str, float]) -> str:
             f'<rect width="{WIDTH}" height="{y + 40}" rx="8" fill="#ffffff" stroke="#d0d7de"/>',
             written(24, 34, TITLE, "title"),
             *lines,
-            written(24, y + 24, "Bar: median; thin line: 95th percentile; red: the class's goal", "small"),
+            written(24, y + 24, "Bar: median; thin line: 95th percentile; red: response time goal", "small"),
             "</svg>",
             "",
         ]
@@ -65,13 +74,13 @@ def draw(found: Found, goals_s: Mapping[str, float]) -> str:
 
 
 def _bar(name: str, served: Served, goal_s: float | None, y: int, scale: float) -> list[str]:
-    _, middle, most = (scale * each for each in served.took_s)
-    told = f"{served.took_s[1]:.2f} s; {served.refused_percent:.0f} % refused"
+    _, median_px, p95_px = (scale * seconds for seconds in served.took_s)
+    label = f"{served.took_s[1]:.2f} s; {served.refused_percent:.0f} % refused"
     lines = [
         written(LEFT - 12, y + 13, name, "small", anchor="end"),
-        f'<rect x="{LEFT}" y="{y + 2}" width="{max(middle, 2):.1f}" height="14" rx="2" fill="#2f855a"/>',
-        f'<path d="M{LEFT} {y + 9}h{most:.1f}" stroke="#24292f"/>',
-        written(LEFT + max(most, 2) + 6, y + 13, told, "small"),
+        f'<rect x="{LEFT}" y="{y + 2}" width="{max(median_px, 2):.1f}" height="14" rx="2" fill="#2f855a"/>',
+        f'<path d="M{LEFT} {y + 9}h{p95_px:.1f}" stroke="#24292f"/>',
+        written(LEFT + max(p95_px, 2) + 6, y + 13, label, "small"),
     ]
     if goal_s is not None:
         lines.append(f'<path d="M{LEFT + scale * goal_s:.1f} {y}v18" stroke="#cf222e" stroke-width="2"/>')

@@ -1,7 +1,10 @@
-"""Draws docs/failover.svg from what `make demo` measured: `python -m tests.docs.picture build/demo.json`.
+"""Generator of docs/failover.svg, a Gantt chart of a failover that `make demo` measured.
 
-One bar for each step of the new owner's timeline, from the last heartbeat that was heard; above them what
-the client saw. The text is the run's own figures, so a picture never says more than a run did.
+Usage: `python -m tests.docs.picture build/demo.json`.
+
+The chart has one bar for each step in the new owner's timeline, starting at the last heartbeat from the
+failed node. The text above the bars gives the outages that the client measured. All of these values come from
+the run.
 """
 
 from __future__ import annotations
@@ -18,37 +21,38 @@ PICTURE = Path(__file__).parents[2] / "docs" / "failover.svg"
 
 
 def rows(timeline: dict[str, Any]) -> list[PictureRow]:
-    """Those of a timeline as `kage timeline --json` has them, and the wait between its first two steps.
+    """Return the chart rows for a timeline in the format of `kage timeline --json`.
 
-    That wait is the rest of the new owner's promise to the old one, which has made itself harmless by then.
+    An extra row shows the gap between the first two steps. During that gap, the new owner waits for the lease
+    that it granted to the old owner to expire. The old owner has self-fenced by the end of the wait.
     """
     silence, *others = timeline["steps"]
     silent_ms = silence["start_ms"] + silence["length_ms"]
-    promise = {
-        "name": "promise to it ends",
+    lease_wait = {
+        "name": "promise (lease) expires",  # The first word selects the colour in `timeline_svg.COLOURS`.
         "start_ms": silent_ms,
         "length_ms": others[0]["start_ms"] - silent_ms,
     }
-    steps = (silence, promise, *others)
-    return [PictureRow(each["name"], (Bar(each["start_ms"], each["length_ms"]),)) for each in steps]
+    steps = (silence, lease_wait, *others)
+    return [PictureRow(step["name"], (Bar(step["start_ms"], step["length_ms"]),)) for step in steps]
 
 
 def draw(figures: dict[str, Any]) -> str:
-    """The whole picture, as SVG."""
+    """Return the failover chart as SVG, given the JSON results of `make demo`."""
     timeline = figures["timeline"]
-    title = f"A node dies, and its service goes on: {figures['failover_outage_s']:.2f} s without an answer"
-    told = f"{timeline['hierarchy']}, as {timeline['node']} tells it with kage timeline"
-    under = f"{told}; one run of make demo, on one machine; 0 s is the last heartbeat heard"
-    return timeline_svg.draw(title, _story(figures), rows(timeline), under)
+    title = f"Failover after a node failure: {figures['failover_outage_s']:.2f} s without a response"
+    source = f"Output of kage timeline for {timeline['hierarchy']} on {timeline['node']}"
+    caption = f"{source}, from one run of make demo on a single host. 0 s is the last heartbeat received."
+    return timeline_svg.draw(title, _story(figures), rows(timeline), caption)
 
 
 def _story(figures: dict[str, Any]) -> list[str]:
-    switchovers = ", ".join(f"{each:.2f}" for each in figures["switchover_outages_s"])
-    moved = f"The same client when an operator moves the service: {switchovers} s."
-    parted = f"When both networks between the nodes are cut: {figures['parted_outage_s']:.2f} s."
+    switchovers = ", ".join(f"{outage_s:.2f}" for outage_s in figures["switchover_outages_s"])
+    switchover_text = f"Outage of the same client in planned switchovers: {switchovers} s."
+    partition_text = f"With both comm paths cut: {figures['parted_outage_s']:.2f} s."
     return [
-        "The power of the active node is cut. A client that writes every 5 ms waits for the other node.",
-        f"{moved} {parted}",
+        "The active node loses power. A client that writes every 5 ms waits for the standby to take over.",
+        f"{switchover_text} {partition_text}",
     ]
 
 

@@ -1,4 +1,4 @@
-"""A helper that extracts the text of a picture."""
+"""Extraction of the `<text>` elements of an SVG image, for tests of charts."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ from xml.etree import ElementTree as ET
 
 
 def words(picture: str) -> list[str]:
-    return [each.text or "" for each in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]
+    return [element.text or "" for element in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]

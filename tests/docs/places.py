@@ -1,4 +1,4 @@
-"""A hook of mkdocs: gives a place to every page that mkdocs.yml doesn't name, so that none is missing."""
+"""MkDocs hook that adds every page not listed in mkdocs.yml to the site's navigation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from mkdocs.config.defaults import MkDocsConfig
 
-FOLDERS = {  # whose pages have a section
+FOLDERS = {  # The navigation section for the pages under each folder.
     "recovery_kits/": "Kits",
     "terraform/": "Terraform modules",
     "examples/": "Examples",
@@ -16,19 +16,19 @@ FOLDERS = {  # whose pages have a section
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """Put each page without a place in its folder's section, or under Project."""
+    """Add each unlisted page to the navigation section of its folder, or to "Project" by default."""
     assert config.nav is not None
     source = Path(config.docs_dir)
     place(config.nav, sorted(str(page.relative_to(source)) for page in source.rglob("*.md")))
 
 
 def place(nav: list[dict[str, Any]], pages: list[str]) -> None:
-    """Append to the sections of `nav` what it doesn't name yet."""
-    sections = {name: entries for each in nav for name, entries in each.items() if isinstance(entries, list)}
-    placed = {page for each in nav for page in each.values() if isinstance(page, str)}
-    placed |= {page for entries in sections.values() for each in entries for page in each.values()}
+    """Append each of `pages` that `nav` does not list yet to the matching section of `nav`."""
+    sections = {name: entries for item in nav for name, entries in item.items() if isinstance(entries, list)}
+    placed = {page for item in nav for page in item.values() if isinstance(page, str)}
+    placed |= {page for entries in sections.values() for item in entries for page in item.values()}
     for page in pages:
         if page not in placed:
-            sections[next((FOLDERS[each] for each in FOLDERS if page.startswith(each)), "Project")].append(
-                page
-            )
+            sections[
+                next((FOLDERS[folder] for folder in FOLDERS if page.startswith(folder)), "Project")
+            ].append(page)

@@ -1,4 +1,4 @@
-"""Writes every page of docs/reference from the code: `make reference`."""
+"""Entry point of `make reference`, which generates every page in docs/reference from the code."""
 
 from __future__ import annotations
 

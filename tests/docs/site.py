@@ -1,7 +1,7 @@
-"""Builds the documentation's site: `make docs`. A link or anchor that leads nowhere is an error.
+"""Builder of the documentation site (`make docs`). A broken link or anchor fails the build.
 
-The pages link each other, and files of the source, as they lie in the repository. So they are laid out
-the same way below build/docs/source, with the files that they link, and mkdocs takes that for its root.
+The pages link to each other and to source files by their relative paths in the repository. The pages and the
+linked files are therefore copied to the same paths under build/docs/source, which MkDocs uses as its root.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ LIMIT_S = 180.0
 
 
 def pages(root: Path = ROOT) -> list[Path]:
-    """Every page of the site, as it lies in the repository."""
+    """Return the repository path of every Markdown page of the site."""
     return sorted(path for pattern in PAGES for path in root.glob(pattern) if ".terraform" not in path.parts)
 
 
 def lay_out(root: Path, source: Path) -> None:
-    """Copy the pages and what they link to `source`, which is made anew."""
+    """Recreate the directory `source`, and copy the pages and the files that they link to into it."""
     shutil.rmtree(source, ignore_errors=True)
     for page in pages(root):
         for path in (page, *_linked(page)):
@@ -42,7 +42,9 @@ def _linked(page: Path) -> Iterator[Path]:
 
 
 def build(root: Path, output: Path) -> subprocess.CompletedProcess[str]:
-    """Write the site of the repository at `root` to `output`/site; the result tells what mkdocs said."""
+    """Build the site of the repository at `root` in `output`/site, and return the completed MkDocs
+    process.
+    """
     lay_out(root, output / "source")
     return subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(output / "site")],
@@ -56,6 +58,6 @@ def build(root: Path, output: Path) -> subprocess.CompletedProcess[str]:
 
 
 if __name__ == "__main__":
-    done = build(ROOT, ROOT / "build" / "docs")
-    print(done.stdout + done.stderr, file=sys.stderr, end="")
-    sys.exit(done.returncode)
+    result = build(ROOT, ROOT / "build" / "docs")
+    print(result.stdout + result.stderr, file=sys.stderr, end="")
+    sys.exit(result.returncode)

@@ -1,4 +1,4 @@
-"""Which kinds of notice can be alarms is found in the source, however they are raised."""
+"""Tests of the source analysis that finds alarm kinds, and of the operator action that each alarm names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.i18n import texts
 from tests.docs.alarms import raised, raised_in
 
 
-def test_what_can_be_an_alarm_says_what_is_left_to_do() -> None:
+def test_every_alarm_kind_names_an_operator_action() -> None:
     assert [kind for kind in raised() if texts().notice[kind.value].left == "Nothing."] == []
 
 
@@ -19,7 +19,7 @@ def kinds(source: str) -> set[Kind]:
     return set(raised_in(ast.parse(source)))
 
 
-def test_an_alarm_is_found_however_it_is_raised() -> None:
+def test_analysis_finds_positional_keyword_and_conditional_alarms() -> None:
     assert kinds("def f(): tell(Kind.PAUSED, Severity.ALARM, '')") == {Kind.PAUSED}
     assert kinds("def f(): tell(kind=Kind.PAUSED, severity=Severity.ALARM if x else y)") == {Kind.PAUSED}
     assert kinds("def f():\n s = Severity.ALARM if x else Severity.INFO\n tell(Kind.PAUSED, s)") == {

@@ -1,7 +1,7 @@
-"""docs/backups.md: the documented commands restore a database with its rows from a snapshot.
+"""Test that the commands in docs/backups.md restore a database and its rows from a snapshot.
 
-What EBS keeps is a copy of the disk's content at one moment here; tests/cli/operate/test_mirror_snapshot.py
-has its calls.
+A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API calls are tested in
+tests/cli/operate/test_mirror_snapshot.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = PROJECT / "examples/postgresql/cluster.toml"
 ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
-# A disk of a mirror, with a filesystem behind md's superblock; no md is needed for what is tried here.
+# Create a disk image like a mirror's, with the filesystem at an offset after md's superblock. The test does
+# not need md itself.
 SET_UP = """
 exec 2>&1
 mount --make-rprivate /
@@ -44,7 +45,7 @@ runuser -u postgres -- /usr/lib/postgresql/15/bin/initdb --no-sync --auth peer -
 kit restore
 ask 'CREATE TABLE rows (number int)'
 """
-# Rows come all the time; those of before the snapshot must be in it.
+# Take a snapshot while rows are being inserted. It must contain every row that was acknowledged before it.
 SNAPSHOT = """
 for number in $(seq 1000); do
     ask "INSERT INTO rows VALUES ($number)" && echo $number >>/mnt/acknowledged
@@ -59,7 +60,7 @@ sleep 1
 kill $writer
 ask 'DROP TABLE rows'
 """
-# The database's files are copied while it is stopped.
+# Copy the database files back from the mounted snapshot while the database is stopped.
 COPY = """
 kit remove
 rm -r /mnt/data/postgresql
@@ -70,10 +71,10 @@ kit remove
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for filesystems of its own")
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to mount private filesystems")
 @pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the example is for PostgreSQL 15")
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="nothing is tried on a node")
-def test_a_dropped_table_comes_back_from_a_snapshot_with_every_row_of_that_moment() -> None:
+@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
     page = (PROJECT / "docs/backups.md").read_text()
     (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert "ext4: without nouuid" in mount

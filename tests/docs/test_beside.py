@@ -1,4 +1,4 @@
-"""What the bench measured of peers stands in the table and in the picture."""
+"""Tests of the table and chart that compare the benchmark results of Kagemusha and other cluster managers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FIGURES = (
 )
 
 
-def test_each_cluster_has_a_line_and_each_event_a_column() -> None:
+def test_table_has_row_per_cluster_and_column_per_measurement() -> None:
     assert table(FIGURES).splitlines() == [
         "| | CPU when idle | node cut off | application killed |",
         "|---|---|---|---|",
@@ -25,7 +25,7 @@ def test_each_cluster_has_a_line_and_each_event_a_column() -> None:
     ]
 
 
-def test_the_picture_shows_the_outages_alone() -> None:
+def test_chart_shows_outages_but_not_resource_usage() -> None:
     said = words(draw(FIGURES))
     assert {"node cut off", "Kagemusha, fast", "0.46 s", "3.10 s", "application killed"} <= {*said}
     assert "CPU when idle" not in said

@@ -1,4 +1,4 @@
-"""The clusters that people begin with are valid, and so is the part that comes into force first."""
+"""Tests that the example configurations are valid, including the storage-only part that is applied first."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ MARK = "# What follows"
 
 
 @pytest.mark.parametrize("name", [file.parent.name for file in sorted(EXAMPLES.glob("*/cluster.toml"))])
-def test_an_examples_file_is_valid(name: str) -> None:
+def test_example_configuration_passes_offline_check(name: str) -> None:
     assert main(["check", "--offline", str(EXAMPLES / name / "cluster.toml")]) == 0
 
 
 @pytest.mark.parametrize("name", ["postgresql", "samba"])
-def test_the_place_for_the_data_can_be_made_alone(name: str, tmp_path: Path) -> None:
+def test_storage_part_of_example_is_valid_on_its_own(name: str, tmp_path: Path) -> None:
     assert f"sed '/^{MARK}/,$d' /root/cluster.toml" in (EXAMPLES / "postgresql/README.md").read_text()
     first = tmp_path / "cluster.toml"
     first.write_text((EXAMPLES / name / "cluster.toml").read_text().partition(MARK)[0])

@@ -1,4 +1,4 @@
-"""The page on limits says those of the code."""
+"""Test that the limits in docs/limits.md match the constants in the code."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ def figures(text: str) -> list[int]:
     return [int(digits.replace(",", "")) << (20 if mib else 0) for digits, mib in found]
 
 
-def test_each_figure_is_the_codes() -> None:
+def test_documented_limits_match_constants_in_code() -> None:
     rows = re.findall(r"^\| (.+?) \| (\d.*?) \|", (ROOT / "docs/limits.md").read_text(), re.MULTILINE)
     assert {what: figures(most) for what, most in rows} == LIMITS

@@ -1,4 +1,4 @@
-"""What the haproxy kit's page says of too many requests follows from what was measured."""
+"""Tests of the table and chart that present the results of the load balancer overload benchmark."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ FOUND = {
 }
 
 
-def test_a_row_has_median_most_and_what_was_refused() -> None:
+def test_table_row_shows_median_p95_and_rejected_percentage() -> None:
     assert table(FOUND).splitlines()[2:] == [
         "| without classes | 2.90, 3.00 s; 55 % |",
         "| with classes | 0.12, 0.16 s; 0 % |",
     ]
 
 
-def test_the_picture_has_a_bar_as_long_as_the_median() -> None:
+def test_chart_bar_length_is_proportional_to_median() -> None:
     picture = ElementTree.fromstring(draw(FOUND, {"platinum": 1.25}))
     _, *bars = (float(each.get("width", 0)) for each in picture.iter("{http://www.w3.org/2000/svg}rect"))
     assert round(bars[0] / bars[1], 1) == round(2.9 / 0.12, 1)

@@ -1,4 +1,6 @@
-"""The picture of a failover is drawn from a run's figures, and the READMEs say the same ones."""
+"""Tests that the failover chart shows the measurements of a run, and that the READMEs quote the same
+outage.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ FIGURES = {
 }
 
 
-def test_a_picture_says_the_runs_figures() -> None:
+def test_failover_chart_shows_measured_steps_and_outages() -> None:
     said = words(draw(FIGURES))
     assert {"silence of db-01", "2000 ms", "120 ms", "ownership", "13 ms", "restore ip-vip", "9 ms"} <= {
         *said
@@ -40,7 +42,7 @@ def test_a_picture_says_the_runs_figures() -> None:
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.ja.md"])
-def test_what_a_readme_says_of_the_picture_stands_in_it(page: str) -> None:
+def test_readme_alt_text_quotes_outage_from_failover_chart(page: str) -> None:
     outage = re.search(r": ([\d.]+) s without", " ".join(words(PICTURE.read_text())))
     assert outage is not None
     told = re.search(r"!\[([^\]]*)\]\(docs/failover\.svg\)", (ROOT / page).read_text())

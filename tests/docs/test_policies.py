@@ -1,4 +1,7 @@
-"""The policies on pages are those that `kage iam-policy` prints: who copies one gets no wider rights."""
+"""Test that the IAM policies in docs/arbiters.md match the output of `kage iam-policy`.
+
+A user who copies a documented policy must not grant more permissions than the generated policy does.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tests.machines.machine import PROJECT
 HOME = Home(region="ap-northeast-1", account="111122223333")
 
 
-def test_a_policy_written_by_hand_lets_a_node_write_its_own_clusters_records_alone() -> None:
+def test_documented_arbiter_policies_match_generated_cluster_scoped_policies() -> None:
     page = (PROJECT / "docs/arbiters.md").read_text()
     shown = [json.loads(text) for text in re.findall(r"```json\n(.*?)```", page, re.DOTALL)]
     arbiters: list[ArbiterParameters] = [

@@ -1,7 +1,7 @@
-"""examples/postgresql: what it has people type makes a database, and moves one.
+"""Tests that the commands in examples/postgresql/README.md create a database and migrate an existing one.
 
-The steps before and after need machines with disks. The database's own are typed to the letter here, on
-folders that no other process sees, and the kit starts the result with the example's file.
+The other steps of the example need hosts with disks and are not run. The database commands run verbatim in
+private namespaces, and the postgresql kit then starts the database with the example's configuration.
 """
 
 from __future__ import annotations
@@ -42,23 +42,23 @@ pg_createcluster 15 main --start
 
 
 def typed(section: str) -> list[str]:
-    """The blocks of a section of the page."""
+    """Return the shell blocks that a section of the README runs on db-01."""
     text = (EXAMPLE / "README.md").read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     found = re.findall(r"^On db-01:\n\n```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert found, section
     return found
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for folders of its own")
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to mount private directories")
 @pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the page is for PostgreSQL 15")
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="nothing is tried on a node")
-def test_a_new_database_is_made_and_one_moves_in_with_every_row() -> None:
+@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+def test_readme_commands_create_database_and_migrate_all_rows() -> None:
     copy, switch, promote = typed("Or move in")
     (make,) = typed("3. A new database")
     script = [
         SET_UP,
         f"put\n{make}",
-        ADOPT,  # as if it had been Debian's all the time
+        ADOPT,  # Turn the new database into an existing Debian cluster, the source of the migration.
         "ask 'CREATE TABLE kept AS SELECT 1 AS row'",
         f"put\n{copy}",
         "ask 'INSERT INTO kept VALUES (2)'",
@@ -81,6 +81,6 @@ def test_a_new_database_is_made_and_one_moves_in_with_every_row() -> None:
     assert done.stdout.endswith("\nkept 3\n")
 
 
-def test_every_block_of_the_page_says_where_to_type_it() -> None:
+def test_every_readme_shell_block_names_its_node() -> None:
     page = (EXAMPLE / "README.md").read_text()
     assert page.count("```sh") == len(steps(page)) > 0

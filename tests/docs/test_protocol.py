@@ -1,4 +1,4 @@
-"""The page on the protocol names whatever a report carries."""
+"""Tests that docs/protocol.md covers every field of a heartbeat report and every fallback for enum values."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from agent.core.protocol_version import HEARD
 from tests.docs.site import ROOT
 
 PAGE = (ROOT / "docs/protocol.md").read_text()
-PARTS = {"hierarchies", "hierarchy", "register", "stance", "resources", "copies", "tag"}  # have words or rows
+# The page describes these fields in prose or in table rows of their own, not by name.
+PARTS = {"hierarchies", "hierarchy", "register", "stance", "resources", "copies", "tag"}
 
 
 @pytest.mark.parametrize("part", [Report, HierarchyReport, Register, ResourceReport, CopyReport])
-def test_every_field_of_a_report_is_named(part: type) -> None:
+def test_protocol_page_names_every_report_field(part: type) -> None:
     named = set(re.findall(r"`(\w+)`", PAGE))
     assert {each.name for each in fields(part)} - PARTS <= named
 
 
-def test_the_page_says_what_each_unknown_word_is_taken_for() -> None:
+def test_protocol_page_lists_every_fallback_for_unknown_enum_values() -> None:
     table = PAGE.partition("| heard in a report |")[2].partition("\n\n")[0]
     rows = [line.split(" | ")[0] for line in table.splitlines()[2:]]
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == set(HEARD)

@@ -1,4 +1,4 @@
-"""What documents show to be typed works: commands of `kage`, and TOML."""
+"""Tests that the `kage` commands and TOML blocks in the documentation are syntactically valid."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ import pytest
 from agent.cli.parser import build_parser
 from tests.docs.site import ROOT, pages
 
-NOT_LITERAL = re.compile(r"[…|<>\[\]{}]|ACTION")  # a form, or a line of several commands
+NOT_LITERAL = re.compile(r"[…|<>\[\]{}]|ACTION")  # Matches a usage pattern or a shell pipeline.
 KAGE = re.compile(r"`kage ([^`]+)`|^(?:\S*\$ +)?(?:sudo )?kage (\S.*?)(?: +#.*)?$", re.MULTILINE)
 PARSER = build_parser()
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 
 
 def commands() -> Iterator[tuple[str, str]]:
-    """Each command of `kage` with the page that shows it; the reference has forms, not commands."""
+    """Yield (page, command) for each literal `kage` command in the documentation.
+
+    The reference pages are skipped, because they show usage patterns.
+    """
     for page in pages():
         if page.parent.name == "reference":
             continue
@@ -31,7 +34,10 @@ def commands() -> Iterator[tuple[str, str]]:
 
 
 def objection(command: str) -> str:
-    """Why `kage` wouldn't take it; empty if it would, or where it is only the name of a verb."""
+    """Return an error if the `kage` parser rejects the command, or "" if the parser accepts it.
+
+    A bare subcommand name is accepted even if that subcommand has required arguments.
+    """
     words, parser = shlex.split(command), PARSER
     for number, word in enumerate(words):
         verbs = _verbs(parser)
@@ -43,28 +49,28 @@ def objection(command: str) -> str:
     try:
         PARSER.parse_args(words)
     except SystemExit as end:
-        return f"{command} ends with {end.code}" if end.code else ""
+        return f"{command} exits with status {end.code}" if end.code else ""
     return ""
 
 
 def _verbs(parser: ArgumentParser) -> dict[str, ArgumentParser]:
-    for each in parser._actions:
-        if isinstance(each, _SubParsersAction):
-            return dict(each.choices)
+    for action in parser._actions:
+        if isinstance(action, _SubParsersAction):
+            return dict(action.choices)
     return {}
 
 
-def test_the_commands_that_documents_show_are_such_that_kage_takes() -> None:
+def test_parser_accepts_every_documented_kage_command() -> None:
     shown = sorted(set(commands()))
     assert len(shown) > 50
     assert [(page, why) for page, command in shown if (why := objection(command))] == []
 
 
-def test_a_wrong_command_would_be_found() -> None:
+def test_command_check_detects_invalid_kage_commands() -> None:
     assert objection("stauts")
     assert objection("in-service groupware --nodes db-02")
     assert objection("mirror pause mirror-dir1")
-    assert objection("mirror pause") == ""  # it is only named
+    assert objection("mirror pause") == ""  # A bare subcommand name needs no arguments.
 
 
 def blocks(language: str) -> list[tuple[str, str]]:
@@ -77,5 +83,5 @@ def blocks(language: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("page", "text"), blocks("toml"))
-def test_the_toml_that_documents_show_is_toml(page: str, text: str) -> None:
+def test_every_documented_toml_block_parses(page: str, text: str) -> None:
     assert tomllib.loads(text), page

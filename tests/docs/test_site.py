@@ -1,4 +1,4 @@
-"""The site is built without a warning; links, anchors, lists and tables are as they are meant."""
+"""Tests that the documentation site builds without warnings, with valid links, anchors, lists and tables."""
 
 from __future__ import annotations
 
@@ -20,20 +20,22 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output / "site"
 
 
-def test_every_page_is_in_the_site(site: Path) -> None:
+def test_built_site_contains_every_page(site: Path) -> None:
     built = {path.relative_to(site).with_suffix(".md") for path in site.rglob("*.html")}
     meant = {page.relative_to(ROOT) for page in pages()}
     assert {page.with_name("index.md") if page.name == "README.md" else page for page in meant} <= built
 
 
-def test_no_list_or_table_is_left_as_text(site: Path) -> None:
-    """GitHub takes one right below a paragraph; Markdown proper wants an empty line between."""
+def test_no_list_or_table_is_rendered_as_plain_text(site: Path) -> None:
+    """GitHub renders a list or table directly below a paragraph, but MkDocs requires a blank line before
+    it.
+    """
     left = re.compile(r"<p>(?:(?!</p>).)*?\n(?:- |\d\. |\|)", re.DOTALL)
     texts = {path.relative_to(site): left.findall(path.read_text()) for path in site.rglob("*.html")}
     assert {path: found for path, found in texts.items() if found} == {}
 
 
-def test_every_kit_is_in_the_list_of_its_section(site: Path) -> None:
+def test_site_navigation_lists_every_kit(site: Path) -> None:
     listed = re.findall(
         r'<a href="(\S+)" class="md-nav__link">\s*<span[^>]*>\s*([\w-]+):', (site / "index.html").read_text()
     )
@@ -42,7 +44,7 @@ def test_every_kit_is_in_the_list_of_its_section(site: Path) -> None:
     ]
 
 
-def test_links_that_lead_nowhere_are_found(tmp_path: Path) -> None:
+def test_build_fails_on_broken_links_and_anchors(tmp_path: Path) -> None:
     root = tmp_path / "root"
     for page in pages():
         copy = root / page.relative_to(ROOT)
@@ -55,7 +57,7 @@ def test_links_that_lead_nowhere_are_found(tmp_path: Path) -> None:
     assert [link for link in links if f"'{link}'" not in done.stderr] == []
 
 
-def test_a_page_without_a_place_gets_one() -> None:
+def test_unlisted_pages_are_added_to_navigation() -> None:
     changelog = {"Changelog": "CHANGELOG.md"}
     nav: list[dict[str, Any]] = [{"Why": "README.md"}, {"Kits": []}, {"Project": [changelog]}]
     place(nav, ["CHANGELOG.md", "README.md", "docs/new.md", "recovery_kits/ip/README.md"])

@@ -1,4 +1,6 @@
-"""The kit that the page on writing kits shows works as the page says, from outside of the project."""
+"""Test that the example kit in docs/writing-kits.md works as documented when installed as a separate
+package.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ PAGE = ROOT / "docs/writing-kits.md"
 
 
 def install(package: Path, to: Path) -> None:
-    """As pip leaves it."""
+    """Write the package's `.dist-info` directory with its entry points into `to`, as pip would."""
     project = tomllib.loads((package / "pyproject.toml").read_text())["project"]
     ((group, points),) = project["entry-points"].items()
     installed = to / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
@@ -28,8 +30,8 @@ def install(package: Path, to: Path) -> None:
     (installed / "entry_points.txt").write_text(f"[{group}]\n{''.join(lines)}")
 
 
-@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="nothing is tried on a node")
-def test_the_kit_of_the_page_is_made_keeps_its_contract_and_runs_action_by_action(tmp_path: Path) -> None:
+@pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
+def test_generated_kit_matches_page_passes_contract_tests_and_runs_actions(tmp_path: Path) -> None:
     def kage(*words: str) -> tuple[int, str]:
         environment = {
             **os.environ,
