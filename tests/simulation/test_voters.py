@@ -150,7 +150,7 @@ def test_replacing_unfenced_host_needs_confirmation_and_spares_new_host(
     scene.power_off(OWNER)
     scene.run(10 * GRANT_MS)
     after = scene.replaced(OWNER, "1")
-    scene.crash(OWNER)  # the new machine is on, and has no agent yet
+    scene.crash(OWNER)  # The new host is on but has no agent yet.
     for node in (VOTER, CANDIDATE):
         assert f"kage in-service {SERVICE} --owner-is-off {OWNER}" in scene.why_not(node, after)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
