@@ -1,4 +1,6 @@
-"""Kits with small parameters of every kind, and the files the tests start from."""
+"""Fake recovery kits whose parameters cover the supported types, and the valid base configuration
+(good.toml).
+"""
 
 from __future__ import annotations
 

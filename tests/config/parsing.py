@@ -12,7 +12,9 @@ DB1, DB2 = NodeId("db-01"), NodeId("db-02")
 
 
 def parsed(*changes: tuple[str, str], append: str = "") -> Config:
-    """good.toml with some of its text replaced."""
+    """Parse good.toml after applying the `(old, new)` text replacements in `changes` and appending
+    `append`.
+    """
     text = GOOD
     for old, new in changes:
         assert old in text, old
@@ -21,4 +23,6 @@ def parsed(*changes: tuple[str, str], append: str = "") -> Config:
 
 
 def resource(config: Config, tag: str) -> Resource:
-    return next(one for each in config.cluster.hierarchies for one in each.resources if one.tag == tag)
+    return next(
+        item for hierarchy in config.cluster.hierarchies for item in hierarchy.resources if item.tag == tag
+    )

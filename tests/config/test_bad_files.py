@@ -1,4 +1,4 @@
-"""Every wrong file in bad/ is refused with exactly the messages at its top."""
+"""Tests that each invalid file in bad/ is rejected with exactly the messages in its `# expect:` comments."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def shown(problem: Problem) -> str:
     return ": ".join(part for part in (str(problem.line), problem.key, problem.message) if part)
 
 
-def test_the_corpus_is_there() -> None:
+def test_corpus_of_invalid_files_is_found() -> None:
     assert len(BAD_FILES) >= 150
 
 
 @pytest.mark.parametrize("path", BAD_FILES, ids=lambda path: path.stem)
-def test_a_wrong_file_is_refused_with_all_that_is_wrong(path: Path) -> None:
+def test_invalid_file_is_rejected_with_all_expected_problems(path: Path) -> None:
     text = path.read_text()
     expected = [line.removeprefix(EXPECT) for line in text.splitlines() if line.startswith(EXPECT)]
     assert expected, "a wrong file says what is wrong with it"

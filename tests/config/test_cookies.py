@@ -1,4 +1,4 @@
-"""Pools behind one load balancer don't replace each other's cookie."""
+"""Tests that pools behind the same load balancer cannot overwrite each other's affinity cookie."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ def read(shop: str, images: str, rule: str = RULE) -> None:
         (PASSIVE, NAMED.replace("SHOP", "JSESSIONID")),
     ],
 )
-def test_one_cookie_for_two_pools_is_refused(shop: str, images: str) -> None:
+def test_same_cookie_for_two_pools_is_rejected(shop: str, images: str) -> None:
     with pytest.raises(
         ConfigError, match=r'pool.images.affinity_cookie: pool "shop" has the cookie "\w+" too'
     ):
         read(shop, images)
 
 
-def test_cookies_that_the_balancer_names_and_those_of_applications_are_accepted() -> None:
+def test_default_cookie_names_are_accepted() -> None:
     read(ACTIVE, ACTIVE)
-    read(PASSIVE, PASSIVE)  # each application says for which paths its cookie is
+    read(PASSIVE, PASSIVE)  # Each application sets the path of its own cookie.
     read("", "")
 
 
-def test_pools_that_no_balancer_serves_together_may_have_the_same_cookie() -> None:
+def test_pools_without_common_balancer_may_share_cookie_name() -> None:
     read(NAMED, NAMED, rule="")

@@ -1,4 +1,6 @@
-"""Which changes a running agent takes over, and which it refuses."""
+"""Tests of which configuration changes a running agent applies, which need a restart, and which it
+rejects.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,7 @@ nodes = ["db-01", "db-02"]
 
 
 def compared(old: Config, new: Config, *tags: str) -> Plan:
-    """What it takes while these run on db-01."""
+    """Plan the change from `old` to `new` while the resources `tags` are in service on db-01."""
     running = {
         each.name: InService(NODE, here)
         for each in old.cluster.hierarchies
@@ -58,7 +60,7 @@ def compared(old: Config, new: Config, *tags: str) -> Plan:
     return plan(old, new, running)
 
 
-def test_the_same_file_may_replace_itself() -> None:
+def test_identical_configuration_gives_empty_plan() -> None:
     assert compared(parsed(), parsed(), "vip", "server") == NOTHING
 
 
@@ -107,7 +109,7 @@ def test_policies_change_while_resources_are_in_service(old: str, new: str) -> N
         ("[comm_path.front]", '[aws]\nconnect_timeout = "900ms"\n[comm_path.front]', "[aws] changed"),
     ],
 )
-def test_what_an_agent_takes_up_once_needs_a_restart(old: str, new: str, reason: str) -> None:
+def test_settings_read_at_startup_require_agent_restart(old: str, new: str, reason: str) -> None:
     found = compared(parsed(), parsed((old, new)))
     assert f"{reason}; {RESTART}" in found.restarts
     assert found.stops == ()
@@ -123,56 +125,61 @@ def test_what_an_agent_takes_up_once_needs_a_restart(old: str, new: str, reason:
         ('name = "shop"', f'name = "shop"\n{STOP}', "cluster.stop_within changed"),
         ('table = "kagemusha"', 'table = "votes"', "[arbiter] changed"),
         ("[comm_path.front]", '[aws]\nregion = "eu-west-1"\n[comm_path.front]', "[arbiter] changed"),
-        ('name = "shop"', 'name = "store"', "cluster.name changed"),  # the arbiter's records go by it
+        # The arbiter's records are keyed by the cluster name.
+        ('name = "shop"', 'name = "store"', "cluster.name changed"),
         (ARBITER, 'quorum = "none"\n', "cluster.quorum changed"),
     ],
 )
-def test_what_grants_rest_on_needs_a_restart_of_all(old: str, new: str, reason: str) -> None:
+def test_settings_that_leases_depend_on_require_restart_of_all_agents(
+    old: str, new: str, reason: str
+) -> None:
     before, after = parsed(), parsed((old, new))
     assert f"{reason}; {ALL_ALIKE}" in compared(before, after).stops
     assert f"{reason}; {ALL_ALIKE}" in compared(after, before).stops
 
 
-def test_without_votes_nobody_needs_to_agree() -> None:
+def test_dead_after_change_without_quorum_needs_only_agent_restart() -> None:
     alone = (ARBITER, 'quorum = "none"\n')
     faster = parsed(alone, ('name = "shop"', 'name = "shop"\ndead_after = "1s"'))
     assert compared(parsed(alone), faster).restarts == (f"cluster.dead_after changed; {RESTART}",)
 
 
-def test_without_an_arbiter_agents_take_up_another_name_one_by_one() -> None:
+def test_cluster_rename_without_arbiter_needs_only_agent_restart() -> None:
     alone = (ARBITER, 'quorum = "none"\n')
     renamed = parsed(alone, ('name = "shop"', 'name = "store"'))
     assert compared(parsed(alone), renamed).restarts == (f"cluster.name changed; {RESTART}",)
 
 
 def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
-    """`then`: what the hierarchy is called afterwards; "": it is gone."""
+    """Return the expected rejection and remedy. `then` is the hierarchy's new name, or "" if it is
+    deleted.
+    """
     start = f", then kage in-service {then}" if then else ""
     return f"{what} is in service on db-01, and {why}", f"{WAY_OUT.format(hierarchy)}{start}"
 
 
-def test_a_hierarchy_in_service_is_not_dropped() -> None:
+def test_deleting_hierarchy_in_service_is_rejected() -> None:
     before = parsed(append=WEB)
     why = "the new configuration doesn't have it"
     assert compared(before, parsed(), "mail").refusals == refusal("web", why, "web", "")
     assert compared(before, parsed(), "vip", "server") == NOTHING
 
 
-def test_a_hierarchy_in_service_under_another_name_is_the_same_one() -> None:
+def test_renaming_hierarchy_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("hierarchy.web", "hierarchy.post").replace("mail", "letters"))
     why = "the new configuration calls it post: a hierarchy keeps its name while it runs"
     assert compared(parsed(append=WEB), renamed, "mail").refusals == refusal("web", why, "web", "post")
     assert compared(parsed(append=WEB), renamed, "vip") == NOTHING
 
 
-def test_a_resource_in_service_under_another_tag_is_the_same_one() -> None:
+def test_renaming_resource_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("resource.mail", "resource.letters"))
     why = "the new configuration calls it letters: a resource keeps its tag while it runs"
     assert compared(parsed(append=WEB), renamed, "mail").refusals == refusal("mail", why, "web", "web")
     assert compared(parsed(append=WEB), renamed) == NOTHING
 
 
-def test_a_resource_in_service_is_not_moved_to_another_hierarchy() -> None:
+def test_moving_resource_in_service_to_other_hierarchy_is_rejected() -> None:
     before = parsed(append=WEB + OTHER)
     moved = parsed(append=WEB.replace(MAIL, "") + OTHER + MAIL.replace("hierarchy.web", "hierarchy.app"))
     why = "moves from hierarchy web to app"
@@ -181,7 +188,7 @@ def test_a_resource_in_service_is_not_moved_to_another_hierarchy() -> None:
 
 
 @pytest.mark.parametrize("stays", ["", ('address = "10.1.0.11/32"', 'address = "10.1.0.12/32"')])
-def test_what_a_resource_in_service_touches_does_not_go_to_another_hierarchy(
+def test_moving_managed_object_in_service_to_other_hierarchy_is_rejected(
     stays: str | tuple[str, str],
 ) -> None:
     address = '[hierarchy.{0}.resource.{0}-ip]\nkit = "address"\naddress = "10.1.0.11/32"\n'
@@ -193,8 +200,10 @@ def test_what_a_resource_in_service_touches_does_not_go_to_another_hierarchy(
     assert compared(before, after, "mail", "vip", "server").refusals == (), "it isn't in service"
 
 
-def test_its_node_may_run_it_as_long_as_it_does() -> None:
-    """Where another node may run it before and after, nobody has to stop it."""
+def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
+    """The remedy is a switchover, not a stop, if another node may run the hierarchy in both
+    configurations.
+    """
     both, nodes = parsed(append=WEB), 'nodes = ["db-01", "db-02"]'
     first, second = (parsed(append=WEB.replace(nodes, f'nodes = ["{each}"]')) for each in ("db-01", "db-02"))
     why = "db-01 may not run it any more"
@@ -212,25 +221,25 @@ def test_its_node_may_run_it_as_long_as_it_does() -> None:
         ('kit = "script"\nrestore = "/start"\nremove = "/stop"', 'kit = "address"\naddress = "10.1.0.11/32"'),
     ],
 )
-def test_what_touches_something_else_is_taken_out_and_started_anew(old: str, new: str) -> None:
+def test_resource_is_replaced_when_its_managed_objects_change(old: str, new: str) -> None:
     found = compared(parsed(append=WEB), parsed(append=WEB.replace(old, new)), "mail")
     assert (found.replaced, found.retiring, found.changed) == ((Tag("mail"),),) * 3
     assert found.refusals == ()
 
 
-def test_what_touches_the_same_in_another_way_goes_on() -> None:
+def test_resource_keeps_running_when_managed_objects_are_unchanged() -> None:
     other = parsed(append=WEB.replace('remove = "/stop"', 'remove = "/halt"'))
     found = compared(parsed(append=WEB), other, "mail")
     assert found.retuned == (Tag("mail"),)
     assert found.retiring == ()
 
 
-def test_what_changes_on_other_nodes_alone_touches_nothing() -> None:
+def test_parameter_change_for_standby_only_gives_empty_plan() -> None:
     other = parsed(append=WEB.replace('remove = "/stop"', 'remove = "/stop"\nnode.db-02.restore = "/begin"'))
     assert compared(parsed(append=WEB), other, "mail") == NOTHING
 
 
-def test_nothing_stops_for_what_it_rests_on() -> None:
+def test_replacing_dependency_of_unchanged_running_resource_is_rejected() -> None:
     other = parsed(('restore = "/opt/server/restore"', 'restore = "/opt/server/begin"'))
     why = "it changes, and vip would have to stop for that"
     assert compared(parsed(), other, "vip", "server").refusals == refusal("server", why, "app", "app")
@@ -242,7 +251,7 @@ def test_nothing_stops_for_what_it_rests_on() -> None:
     assert (found.refusals, found.replaced) == ((), (Tag("server"), Tag("vip")))
 
 
-def test_the_way_to_delete_what_others_rest_on_is_told() -> None:
+def test_deleting_dependency_is_rejected_with_two_step_remedy() -> None:
     more = MAIL.replace("hierarchy.web", "hierarchy.app")
     below = parsed(('depends_on = ["server"]', 'depends_on = ["server", "mail"]'), append=more)
     refusals = compared(below, parsed(), "vip", "server", "mail").refusals
@@ -252,13 +261,13 @@ def test_the_way_to_delete_what_others_rest_on_is_told() -> None:
     assert compared(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
 
 
-def test_another_preset_is_called_that() -> None:
+def test_preset_change_is_reported_as_single_reason() -> None:
     found = compared(parsed(), parsed(('name = "shop"', 'name = "shop"\npreset = "conservative"')))
     assert found.restarts == ()
     assert found.stops == (f"cluster.preset changed; {ALL_ALIKE}",)
 
 
-def test_a_resource_that_is_gone_goes_alone() -> None:
+def test_deleted_resource_is_removed_without_stopping_others() -> None:
     more = MAIL.replace("hierarchy.web", "hierarchy.app")
     assert compared(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
     assert compared(parsed(append=more), parsed(), "vip", "server") == NOTHING, "it never started"

@@ -1,4 +1,4 @@
-"""A change that is made for people leaves the rest of their file as they wrote it."""
+"""Tests that automatic edits of the configuration file preserve the operator's layout and comments."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def test_extended_list_keeps_its_layout_and_comments() -> None:
     assert with_nodes(TEXT, "app", ["a", "b", "c"]) == TEXT.replace('  "b",\n', '  "b",\n  "c",\n')
 
 
-def test_where_there_is_none_it_is_added() -> None:
+def test_missing_nodes_key_is_added() -> None:
     new = with_nodes(with_nodes(TEXT, "shop", ["a"]), "the web", ["b"])
     assert '[hierarchy.shop]\nnodes = ["a"]\n\n[hierarchy.shop.resource.ip] # only resources\n' in new
     assert '[hierarchy."the web"]\nafter = "x"\nnodes = ["b"]\n' in new
 
 
-def test_another_machine_has_its_addresses_and_is_told_from_the_one_before() -> None:
+def test_replacing_host_updates_addresses_and_marks_node_replaced() -> None:
     paths = '[comm_path.one]\na = "10.0.1.1" # old\n"b" = \'10.0.1.2\'\n[comm_path.two]\nb = "10.0.2.2"\n'
     text = TEXT + paths
     new = with_machine(text, "b", {"one": "10.0.1.9"})
@@ -62,7 +62,7 @@ def test_another_machine_has_its_addresses_and_is_told_from_the_one_before() -> 
     assert 'replaced = ["b", "a"]' in with_machine(new, "a", {})
 
 
-def test_a_node_comes_and_goes_and_all_else_stays_as_it_was() -> None:
+def test_adding_and_removing_node_preserves_other_text() -> None:
     paths = '[comm_path.one]\na = "10.0.1.1" # first\nb = "10.0.1.2"\n\n[comm_path.two]\nb = "10.0.2.2"'
     text = f"{TEXT}{paths}"
     new = with_node(text, "c", {"one": "10.0.1.3", "two": "10.0.2.3"})
@@ -89,7 +89,7 @@ instance = "i-2"
 """
 
 
-def test_what_is_one_nodes_own_is_changed_where_it_stands_or_added_to_its_table() -> None:
+def test_per_node_settings_are_updated_in_place_or_appended() -> None:
     assert own_settings(OWN, "b") == {"data.disk": "/dev/two", "stop.instance": "i-2"}
     new = with_own_settings(OWN, "b", {"data.disk": "/dev/new", "stop.instance": "i-9"})
     assert new == OWN.replace("/dev/two", "/dev/new").replace("i-2", "i-9")
@@ -103,7 +103,7 @@ def test_what_is_one_nodes_own_is_changed_where_it_stands_or_added_to_its_table(
         with_own_settings(OWN, "b", {"dta.disk": "/dev/new"})
 
 
-def test_what_is_one_nodes_own_goes_with_it() -> None:
+def test_removing_node_deletes_its_per_node_settings() -> None:
     assert own_settings(with_nodes(OWN, "app", ["a"]), "b") == {"stop.instance": "i-2"}
     left = without_node(OWN, "b")
     assert own_settings(left, "b") == {}
@@ -187,13 +187,13 @@ def test_edits_work_in_every_spelling_and_keep_comments_and_line_endings(seed: i
     st.sampled_from(["app", "shop", "the web"]),
     st.sampled_from(["\n", "\r\n"]),
 )
-def test_it_says_what_was_wanted_in_any_names(nodes: list[str], name: str, ending: str) -> None:
+def test_node_list_round_trips_for_arbitrary_names(nodes: list[str], name: str, ending: str) -> None:
     meant = tomllib.loads(TEXT)
     meant["hierarchy"][name]["nodes"] = nodes
     assert tomllib.loads(with_nodes(TEXT.replace("\n", ending), name, nodes)) == meant
 
 
-def test_the_former_arbiter_comes_beside_the_new_one_and_goes_without_a_trace() -> None:
+def test_adding_and_removing_former_arbiter_restores_original_text() -> None:
     before = '[arbiter]\nkind = "s3"\nbucket = "old"\n[arbiter.former]\nkind = "s3"\nbucket = "older"\n'
     text = '[arbiter] # ours\nkind = "dynamodb"\ntable = "new"\n' + TEXT
     new = with_former_arbiter(text, before, "eu-west-1")

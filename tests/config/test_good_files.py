@@ -1,4 +1,4 @@
-"""What a right file becomes."""
+"""Tests of the model that a valid configuration file is parsed into."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.config.fakes import GOOD, KITS, SOURCE, AddressParameters, ScriptPara
 from tests.config.parsing import DB1, DB2, parsed, resource
 
 
-def test_the_smallest_file_has_sensible_defaults() -> None:
+def test_minimal_file_gets_default_values() -> None:
     config = parsed()
     assert config.source == SOURCE
     assert config.text_digest == hashlib.sha256(GOOD.encode()).hexdigest()[:12]
@@ -53,11 +53,11 @@ def test_the_smallest_file_has_sensible_defaults() -> None:
         ),
     ],
 )
-def test_a_preset_can_be_overridden(settings: str, expected: Heartbeat) -> None:
+def test_explicit_heartbeat_settings_override_preset(settings: str, expected: Heartbeat) -> None:
     assert parsed(('name = "shop"', f'name = "shop"\n{settings}')).cluster.heartbeat == expected
 
 
-def test_comm_paths_are_by_priority_with_a_port_each() -> None:
+def test_comm_paths_are_sorted_by_priority_with_own_ports() -> None:
     config = parsed(("priority = 1", "priority = 9"), ("priority = 2", "priority = 3\nport = 7500"))
     assert [(path.name, path.priority, path.port) for path in config.paths] == [
         (PathId("back"), 3, 7500),
@@ -67,12 +67,12 @@ def test_comm_paths_are_by_priority_with_a_port_each() -> None:
     assert config.paths[1].addresses == {DB1: IPv4Address("10.0.3.4"), DB2: IPv4Address("10.0.6.4")}
 
 
-def test_a_comm_path_may_be_ipv6() -> None:
+def test_comm_path_accepts_ipv6_addresses() -> None:
     config = parsed(('"10.0.3.4"', '"fd00::3"'), ('"10.0.6.4"', '"fd00::6"'))
     assert config.paths[0].addresses[DB2] == IPv6Address("fd00::6")
 
 
-def test_three_nodes_are_a_cluster_too() -> None:
+def test_third_node_joins_cluster_but_not_hierarchy() -> None:
     config = parsed(
         ('db-02 = "10.0.6.4"', 'db-02 = "10.0.6.4"\ndb-03 = "10.0.7.4"'),
         ('db-02 = "10.0.14.4"', 'db-02 = "10.0.14.4"\ndb-03 = "10.0.15.4"'),
@@ -82,17 +82,17 @@ def test_three_nodes_are_a_cluster_too() -> None:
     assert set(config.resources[Tag("vip")].parameters) == {DB1, DB2}
 
 
-def test_what_has_no_way_to_recover_has_no_local_recovery() -> None:
+def test_local_recovery_is_disabled_if_kit_cannot_recover() -> None:
     assert not resource(parsed(), "server").local_recovery
     scripts = 'kit = "script"\nrecover = "/mend"'
     assert resource(parsed(('kit = "script"', scripts)), "server").local_recovery
 
 
-def test_a_cluster_may_begin_without_hierarchies() -> None:
+def test_cluster_without_hierarchies_is_valid() -> None:
     assert parse(GOOD[: GOOD.index("[hierarchy.app]")], SOURCE, KITS).cluster.hierarchies == ()
 
 
-def test_a_hierarchy_keeps_the_order_of_its_nodes_and_its_switchback() -> None:
+def test_hierarchy_node_order_and_switchback_policy_are_parsed() -> None:
     policy = 'switchback = "automatic"\nswitchback_after = "1min"\nfailure_timeout = "1h"'
     config = parsed(('nodes = ["db-01", "db-02"]', f'nodes = ["db-02", "db-01"]\n{policy}'))
     (hierarchy,) = config.cluster.hierarchies
@@ -101,7 +101,7 @@ def test_a_hierarchy_keeps_the_order_of_its_nodes_and_its_switchback() -> None:
     assert (hierarchy.switchback_after_ms, hierarchy.failure_timeout_ms) == (60_000, 3_600_000)
 
 
-def test_a_resource_has_its_own_policy_and_limits() -> None:
+def test_resource_policy_and_timeouts_are_parsed() -> None:
     policy = (
         'check_interval = "2s"\ncheck_failures = 4\nlocal_recovery = false\nmax_recoveries = 0\n'
         'recovery_window = "5min"\nfailover = false\nannounce = "5s"\n'
@@ -127,7 +127,7 @@ def test_a_resource_has_its_own_policy_and_limits() -> None:
     )
 
 
-def test_the_kit_says_how_often_it_is_checked_and_whether_at_all() -> None:
+def test_default_check_interval_comes_from_kit() -> None:
     with_check = ('kit = "script"', 'kit = "script"\nquick_check = "/opt/check"')
     assert resource(parsed(), "vip").check_interval_ms == 10_000
     assert resource(parsed(), "server").check_interval_ms == 0
@@ -150,14 +150,14 @@ def test_parameters_of_every_type_are_read() -> None:
     )
 
 
-def test_a_node_can_have_parameters_of_its_own() -> None:
+def test_per_node_parameter_overrides_shared_value() -> None:
     config = parsed(append='\n[hierarchy.app.resource.vip.node.db-02]\ndevice = "eth1"\n')
     parameters = config.resources[Tag("vip")].parameters
     assert (parameters[DB1].device, parameters[DB2].device) == ("eth0", "eth1")
     assert parameters[DB2].address == IPv4Interface("10.1.0.10/32")
 
 
-def test_a_parameter_may_be_given_for_each_node_alone() -> None:
+def test_required_parameter_may_be_given_only_per_node() -> None:
     table = "[hierarchy.app.resource.vip.node]\n"
     config = parsed(
         ('address = "10.1.0.10/32"\n', ""),
@@ -167,7 +167,7 @@ def test_a_parameter_may_be_given_for_each_node_alone() -> None:
     assert [str(parameters[node].address) for node in (DB1, DB2)] == ["10.1.0.1/32", "10.1.0.2/32"]
 
 
-def test_children_come_before_their_parents_and_otherwise_the_file_decides() -> None:
+def test_resources_are_ordered_by_dependency_then_file_order() -> None:
     children = {"d": '["b", "c"]', "c": '["a"]', "b": '["a"]', "a": "[]", "z": "[]"}
     script = 'kit = "script"\nrestore = "/r"\nremove = "/s"\n'
     scripts = "".join(
@@ -179,7 +179,7 @@ def test_children_come_before_their_parents_and_otherwise_the_file_decides() -> 
     assert order == ["server", "a", "z", "vip", "c", "b", "d"]
 
 
-def test_what_is_not_wise_is_noted() -> None:
+def test_risky_or_ignored_settings_cause_warnings() -> None:
     (note,) = parsed().notes
     assert note.startswith("no [watchdog]: ")
     one_path = GOOD[: GOOD.index("[comm_path.back]")] + GOOD[GOOD.index("[hierarchy.app]") :]
@@ -198,7 +198,7 @@ def test_aws_and_self_fencing_can_be_set() -> None:
     assert config.self_fence == SelfFence(command=("/usr/sbin/reboot", "-f"))
 
 
-def test_consoles_have_a_certificate_and_users() -> None:
+def test_console_settings_and_users_are_parsed() -> None:
     line = f"scrypt:{'a' * 22}:{'b' * 43}"
     console = parsed(
         append='[console]\ncertificate = "/c.crt"\ncertificate_key = "/c.key"\ndomain = "example.com"\n'
@@ -209,9 +209,9 @@ def test_consoles_have_a_certificate_and_users() -> None:
     assert {name: each.role for name, each in console.users.items()} == {"m.sato": "operator"}
 
 
-def test_a_file_is_loaded_as_its_text_is_parsed(tmp_path: Path) -> None:
+def test_load_of_crlf_file_gives_same_cluster_as_parse(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
-    path.write_bytes(GOOD.replace("\n", "\r\n").encode())  # as an editor on Windows leaves it
+    path.write_bytes(GOOD.replace("\n", "\r\n").encode())  # Windows line endings.
     config = load(path, KITS)
     assert config.source == path
     assert config.text_digest == hashlib.sha256(path.read_bytes()).hexdigest()[:12]
@@ -219,7 +219,7 @@ def test_a_file_is_loaded_as_its_text_is_parsed(tmp_path: Path) -> None:
     assert tomllib.loads(GOOD)["cluster"]["name"] == config.cluster.name
 
 
-def test_a_digest_is_of_what_a_file_says() -> None:
+def test_digest_ignores_formatting_but_not_values() -> None:
     digest = parsed().digest
     swapped = ('kit = "address"\ndepends_on = ["server"]', 'depends_on = ["server"]\nkit = "address"')
     for same in (("[cluster]", "# ours\n[cluster]"), ("\n", "\r\n"), swapped):

@@ -1,4 +1,4 @@
-"""Whatever is in the file, the answer is a Config or a ConfigError."""
+"""Property tests that any input gives a `Config` or a `ConfigError`, and tests of duration parsing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def answer(text: str) -> Config | ConfigError:
 
 
 def check(text: str) -> None:
-    """Any other exception than ConfigError is an error of this test, too."""
+    """Assert that parsing `text` succeeds or raises a well-formed `ConfigError`. Other exceptions fail the
+    test.
+    """
     result = answer(text)
     if isinstance(result, ConfigError):
         assert result.problems
@@ -52,25 +54,25 @@ def check(text: str) -> None:
 
 
 @given(st.text())
-def test_any_text(text: str) -> None:
+def test_arbitrary_text_raises_only_config_error(text: str) -> None:
     check(text)
 
 
 @given(st.text(alphabet=st.characters(codec=None, categories=["Cs", "Lu"]), max_size=5))
-def test_text_that_no_file_can_hold(text: str) -> None:
+def test_lone_surrogates_raise_only_config_error(text: str) -> None:
     check(f'{GOOD}\n[hierarchy.app.resource.vip.node.db-01]\ndevice = "{text}"')
 
 
 @given(st.binary())
-def test_any_bytes(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
+def test_arbitrary_bytes_raise_config_error(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
     path = tmp_path_factory.getbasetemp() / "any.toml"
     path.write_bytes(data)
-    with pytest.raises(ConfigError):  # nothing so short is a cluster
+    with pytest.raises(ConfigError):  # No input this short is a valid configuration.
         load(path, KITS)
 
 
 @given(st.data())
-def test_a_good_file_with_lines_taken_out_moved_or_changed(data: st.DataObject) -> None:
+def test_mutated_valid_file_raises_only_config_error(data: st.DataObject) -> None:
     lines = list(LINES)
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(lines) - 1))
@@ -93,7 +95,7 @@ def test_a_good_file_with_lines_taken_out_moved_or_changed(data: st.DataObject) 
     check("".join(lines))
 
 
-def test_a_good_file_in_every_value_position() -> None:
+def test_wrong_type_for_any_key_raises_only_config_error() -> None:
     for at, line in enumerate(LINES):
         key, equals, _ = line.partition(" = ")
         for value in ("1", '""', "[]", "{}", "true", "[{}]") if equals else ():
@@ -107,7 +109,7 @@ def test_a_good_file_in_every_value_position() -> None:
         *(("1m", 60_000), ("10 s", 10_000), ("0.5s", 500), ("1m30s", 90_000), ("1h 30 min", 5_400_000)),
     ],
 )
-def test_a_duration_is_read(text: str, ms: int) -> None:
+def test_valid_duration_is_parsed_to_milliseconds(text: str, ms: int) -> None:
     assert parse_duration(text) == ms
 
 
@@ -131,17 +133,17 @@ def test_a_duration_is_read(text: str, ms: int) -> None:
         "²s",
     ],
 )
-def test_anything_else_is_no_duration(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a duration"):
         parse_duration(text)
 
 
 @given(st.integers(1, 99), st.integers(0, 59), st.integers(0, 59_999), st.sampled_from(["", " "]))
-def test_a_duration_in_parts_is_their_sum(hours: int, minutes: int, ms: int, gap: str) -> None:
+def test_compound_duration_is_sum_of_parts(hours: int, minutes: int, ms: int, gap: str) -> None:
     text = gap.join([f"{hours}{gap}h", f"{minutes}{gap}m", f"{ms / 1_000:.3f}{gap}s"])
     assert parse_duration(text) == (hours * 60 + minutes) * 60_000 + ms
 
 
 @given(st.integers(0, 10**9 - 1))
-def test_a_duration_survives_being_written(ms: int) -> None:
+def test_duration_round_trips_through_format(ms: int) -> None:
     assert parse_duration(format_duration(ms)) == ms

@@ -1,4 +1,4 @@
-"""The files that Kagemusha ships: the example cluster and each kit's example."""
+"""Tests that the shipped example clusters and each kit's example.toml are valid."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 GAROON = ROOT / "examples" / "garoon" / "cluster.toml"
 
 
-def test_the_example_cluster_loads() -> None:
+def test_garoon_example_loads_without_warnings() -> None:
     config = load(GAROON, kits())
     (hierarchy,) = config.cluster.hierarchies
     assert hierarchy.nodes == config.cluster.nodes == ("db-01", "db-02")
@@ -32,7 +32,7 @@ def test_the_example_cluster_loads() -> None:
     assert config.notes == ()
 
 
-def test_the_file_servers_example_loads() -> None:
+def test_nfs_example_loads_without_warnings() -> None:
     config = load(ROOT / "examples" / "nfs" / "cluster.toml", kits())
     (hierarchy,) = config.cluster.hierarchies
     order = [resource.tag for resource in hierarchy.resources]
@@ -41,7 +41,7 @@ def test_the_file_servers_example_loads() -> None:
     assert config.notes == ()
 
 
-def test_the_load_balancers_example_loads() -> None:
+def test_web_example_loads_without_warnings() -> None:
     config = load(ROOT / "examples" / "web" / "cluster.toml", kits())
     (hierarchy,) = config.cluster.hierarchies
     assert [resource.tag for resource in hierarchy.resources] == ["lb-web", "route-web", "ip-web"]
@@ -49,7 +49,7 @@ def test_the_load_balancers_example_loads() -> None:
 
 
 @pytest.mark.parametrize("kind", BUILT_IN)
-def test_a_kits_example_is_right(kind: str) -> None:
+def test_example_of_each_built_in_kit_is_valid(kind: str) -> None:
     text = (ROOT / "recovery_kits" / kind.replace("-", "_") / "example.toml").read_text()
     document, problems = tomllib.loads(text), Problems(find_lines(text))
     pools, nodes = read_pools(document, problems), [NodeId("db-01"), NodeId("db-02")]

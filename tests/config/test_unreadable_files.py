@@ -1,4 +1,6 @@
-"""A file that can't be read is a ConfigError like any other, not an exception of Python's."""
+"""Tests that an unreadable, malformed or oversized configuration raises `ConfigError` and no other
+exception.
+"""
 
 from __future__ import annotations
 
@@ -23,26 +25,26 @@ def refusal(path: Path) -> str:
     return problem.text(Path(path.name))
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_missing_file_is_rejected(tmp_path: Path) -> None:
     assert refusal(tmp_path / "a.toml") == "a.toml: doesn't exist: create it, or name another file"
 
 
-def test_an_empty_file(tmp_path: Path) -> None:
+def test_empty_file_is_rejected_with_remedy(tmp_path: Path) -> None:
     (tmp_path / "a.toml").touch()
     assert refusal(tmp_path / "a.toml").endswith("just after it was written; copy it from another node")
 
 
-def test_a_directory(tmp_path: Path) -> None:
+def test_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").mkdir()
     assert refusal(tmp_path / "a.toml") == "a.toml: is not a regular file; name the cluster's TOML file"
 
 
-def test_a_pipe_is_not_waited_for(tmp_path: Path) -> None:
+def test_fifo_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "a.toml")
     assert "is not a regular file" in refusal(tmp_path / "a.toml")
 
 
-def test_more_resources_than_an_agent_bears_are_refused_at_once() -> None:
+def test_too_many_resources_are_rejected() -> None:
     tables = "".join(f"[hierarchy.app.resource.r{number}]\n" for number in range(1_001))
     with pytest.raises(ConfigError) as refused:
         parse(tables, SOURCE, KITS)
@@ -52,7 +54,7 @@ def test_more_resources_than_an_agent_bears_are_refused_at_once() -> None:
     )
 
 
-def test_so_are_more_hierarchies() -> None:
+def test_too_many_hierarchies_are_rejected() -> None:
     with pytest.raises(ConfigError, match="there are 101 hierarchies, and an agent supports at most 100: "):
         parse("".join(f"[hierarchy.h{number}]\n" for number in range(101)), SOURCE, KITS)
 
@@ -61,12 +63,12 @@ def test_so_are_more_hierarchies() -> None:
     ("table", "count", "what"),
     [("[pool.p{}]\n", 101, "101 pools"), ("[pool.shop.resource.r{}]\n", 1_001, "1,001 resources of pools")],
 )
-def test_pools_have_the_same_limits(table: str, count: int, what: str) -> None:
+def test_too_many_pools_or_pool_resources_are_rejected(table: str, count: int, what: str) -> None:
     with pytest.raises(ConfigError, match=f"pool: there are {what}, and an agent supports at most"):
         parse("".join(map(table.format, range(count))), SOURCE, KITS)
 
 
-def test_hundreds_of_wrong_names_are_all_told_and_not_each_compared_with_all_others() -> None:
+def test_all_unknown_names_are_reported_but_suggestions_are_capped() -> None:
     table = '[hierarchy.h0.resource.web{0}]\nkit = "generic"\ndepends_on = ["webb{0}"]\n'
     table += 'id = "web{0}"\nrestore = "/start{0}"\nremove = "/stop{0}"\n'
     with pytest.raises(ConfigError) as refused:
@@ -77,9 +79,9 @@ def test_hundreds_of_wrong_names_are_all_told_and_not_each_compared_with_all_oth
 
 
 @pytest.mark.parametrize(("workers", "refused"), [("", True), ('workers = ["n32"]', False)])
-def test_at_most_32_nodes_vote(workers: str, refused: bool) -> None:
+def test_more_than_32_voters_are_rejected(workers: str, refused: bool) -> None:
     nodes = "".join(f'n{number} = "10.0.0.{number + 1}"\n' for number in range(33))
-    with pytest.raises(ConfigError) as found:  # it lacks other things
+    with pytest.raises(ConfigError) as found:  # The file has other errors in both cases.
         parse(f"[cluster]\n{workers}\n[comm_path.lan]\n{nodes}", SOURCE, KITS)
     assert ("nodes that vote, and a cluster supports at most 32" in str(found.value)) is refused
 
@@ -93,9 +95,7 @@ def _cluster_of(nodes: int, hierarchies: int) -> str:
 
 
 @pytest.mark.parametrize(("nodes", "hierarchies"), [(33, 1), (2, 101)])
-def test_a_larger_cluster_that_an_earlier_version_ran_is_read_and_can_be_changed(
-    nodes: int, hierarchies: int
-) -> None:
+def test_grandfathered_oversized_cluster_loads_and_can_be_changed(nodes: int, hierarchies: int) -> None:
     text = _cluster_of(nodes, hierarchies)
     with pytest.raises(ConfigError, match="supports at most"):
         parse(text, SOURCE, kits())
@@ -106,23 +106,23 @@ def test_a_larger_cluster_that_an_earlier_version_ran_is_read_and_can_be_changed
         parse(_cluster_of(33, 101), SOURCE, kits(), before.borne)
 
 
-def test_a_loopback_address_that_is_in_force_stops_no_agent() -> None:
+def test_loopback_address_in_active_configuration_only_warns() -> None:
     text = _cluster_of(3, 1).replace("10.0.0.3", "127.0.0.1")
     assert any("is a loopback address" in note for note in parse(text, SOURCE, kits(), None).notes)
 
 
-def test_a_file_that_is_too_large(tmp_path: Path) -> None:
+def test_file_larger_than_1_mib_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text(GOOD + "#" * (1 << 20))
     assert refusal(tmp_path / "a.toml") == "a.toml: is larger than 1 MiB; a configuration is a few kilobytes"
 
 
-def test_text_that_is_not_utf8(tmp_path: Path) -> None:
+def test_invalid_utf8_is_rejected_with_line_number(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_bytes(b"# one\n# two \xff\n")
     assert refusal(tmp_path / "a.toml") == "a.toml:2: is not UTF-8 text; save the file as UTF-8"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_a_file_as_windows_saves_it_is_the_same_file(tmp_path: Path, encoding: str) -> None:
+def test_windows_encodings_give_same_digest(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "a.toml").write_bytes(GOOD.replace("\n", "\r\n").encode(encoding))
     assert load(tmp_path / "a.toml", KITS).digest == parse(GOOD, SOURCE, KITS).digest
 
@@ -137,31 +137,31 @@ def test_a_file_as_windows_saves_it_is_the_same_file(tmp_path: Path, encoding: s
         ('# ours\rname = "shop"', "save the file with the line ends of Unix or Windows"),
     ],
 )
-def test_a_character_that_nobody_sees_is_named(tmp_path: Path, line: str, says: str) -> None:
+def test_error_names_invisible_or_lookalike_character(tmp_path: Path, line: str, says: str) -> None:
     (tmp_path / "a.toml").write_bytes(f"[cluster]\r\n{line}\r\n".encode())
     assert refusal(tmp_path / "a.toml").startswith("a.toml:2: ")
     assert says in refusal(tmp_path / "a.toml")
 
 
-def test_a_number_of_thousands_of_digits(tmp_path: Path) -> None:
+def test_integer_with_thousands_of_digits_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text("a = 1" + "0" * 5_000)
     assert refusal(tmp_path / "a.toml").startswith("a.toml: is not valid TOML: Exceeds the limit")
 
 
 @pytest.mark.parametrize("opening", ["[", "{a="])
-def test_brackets_nested_beyond_reason(tmp_path: Path, opening: str) -> None:
+def test_deeply_nested_brackets_are_rejected(tmp_path: Path, opening: str) -> None:
     (tmp_path / "a.toml").write_text("a = " + opening * 50_000)
     assert refusal(tmp_path / "a.toml") == "a.toml: is nested too deeply to be a configuration"
 
 
-def test_a_file_without_permission(tmp_path: Path) -> None:
+def test_file_without_read_permission_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.toml"
     path.write_text(GOOD)
     path.chmod(0)
     if not os.access(path, os.R_OK):
         assert refusal(path) == "a.toml: can't be read: Permission denied"
         return
-    # root may read everything: look with another user's eyes, in a process of its own
+    # Root can read every file, so load it as an unprivileged user in a subprocess.
     for folder in (tmp_path, *tmp_path.parents[:2]):
         folder.chmod(0o755)
     script = (

@@ -1,4 +1,4 @@
-"""For every StartAction exactly one ActionFinished, whatever the kit does."""
+"""Tests that every `StartAction` produces exactly one `ActionFinished`, however the kit behaves."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_each_action_calls_its_method_once(action: Action, method: str) ->
 
 
 def lacking() -> KitError:
-    """A kit's error for want of memory."""
+    """Return a `KitError` whose cause is ENOMEM."""
     error = KitError("t", "recover", "no process")
     error.__cause__ = OSError(errno.ENOMEM, "Cannot allocate memory")
     return error
@@ -54,12 +54,13 @@ NOT_TEXT: Any = ValueError("no text")
 
 
 @on_loop
-async def test_an_action_out_of_time_tells_what_its_command_said_last(tmp_path: Path) -> None:
+async def test_timeout_detail_includes_last_command_output(tmp_path: Path) -> None:
     run = Runner(tmp_path / "output", grace_ms=100)
 
     async def wait(_kit: FakeKit) -> None:
         said = tmp_path / "said"
-        asyncio.get_running_loop().call_soon(wait_until, said.exists)  # it holds up the loop's time limits
+        # Block the loop so that the timeout cannot fire before the command has printed.
+        asyncio.get_running_loop().call_soon(wait_until, said.exists)
         await run("sh", "-c", f"echo starting; echo >&2 'no such file: it.conf'; : >{said}; sleep 60")
 
     async with world(wait) as each:
@@ -69,7 +70,7 @@ async def test_an_action_out_of_time_tells_what_its_command_said_last(tmp_path: 
 
 
 @on_loop
-async def test_an_action_that_makes_progress_has_its_limit_anew_from_then_on() -> None:
+async def test_progress_restarts_action_timeout() -> None:
     async def recover(_kit: FakeKit) -> None:
         for second in range(30):
             each.actions.progressed(TAG, f"recovering, {second}")
@@ -84,7 +85,7 @@ async def test_an_action_that_makes_progress_has_its_limit_anew_from_then_on() -
 
 @pytest.mark.parametrize("most_ms", [0, 100])
 @on_loop
-async def test_progress_gives_no_more_time_than_there_is_in_all(most_ms: int) -> None:
+async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> None:
     async def never_ready(_kit: FakeKit) -> None:
         while True:
             each.actions.progressed(TAG, "recovering")
@@ -108,10 +109,11 @@ async def test_progress_gives_no_more_time_than_there_is_in_all(most_ms: int) ->
         (Action.CHECK, raising(RuntimeError("can't start new thread")), Outcome.UNKNOWN, LACKS),
         (Action.CHECK, raising(MemoryError()), Outcome.UNKNOWN, LACKS),
         (Action.RECOVER, raising(lacking()), Outcome.UNKNOWN, f"{LACKS}t: recover: no process"),
-        (Action.REMOVE, raising(lacking()), Outcome.FAILED, "no process"),  # else nothing would follow
+        # An unknown outcome of a remove would trigger no escalation.
+        (Action.REMOVE, raising(lacking()), Outcome.FAILED, "no process"),
         (Action.CHECK, raising(Unanswered("t", "quick-check", "no answer")), Outcome.UNKNOWN, "no answer"),
         (Action.REMOVE, raising(asyncio.CancelledError()), Outcome.FAILED, "the kit cancelled itself"),
-        # Kits that are broken, each in its own way:
+        # The remaining cases are defects in the kit.
         (
             Action.REMOVE,
             raising(ZeroDivisionError("oops")),
@@ -130,7 +132,7 @@ async def test_progress_gives_no_more_time_than_there_is_in_all(most_ms: int) ->
     ],
 )
 @on_loop
-async def test_how_a_kit_ends_is_the_outcome(
+async def test_kit_result_or_exception_maps_to_outcome(
     action: Action, behave: Behaviour, outcome: Outcome, detail: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with world(behave) as each:
@@ -143,7 +145,7 @@ async def test_how_a_kit_ends_is_the_outcome(
 
 
 @on_loop
-async def test_details_are_bounded_and_keep_their_beginning_and_their_end() -> None:
+async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
     async with world(raising(KitError("t", "restore", "it failed: " + "x" * 100_000 + "the end"))) as each:
         each.start()
         _, detail = await each.end()
@@ -153,7 +155,7 @@ async def test_details_are_bounded_and_keep_their_beginning_and_their_end() -> N
 
 
 @on_loop
-async def test_an_action_out_of_time_is_ended() -> None:
+async def test_action_is_cancelled_on_timeout() -> None:
     async with world(forever) as each:
         each.start(limit_ms=20)
         assert await each.end() == (Outcome.TIMED_OUT, "not done within 0.02 s; ended")
@@ -172,7 +174,7 @@ async def _stubborn(kit: FakeKit) -> None:
 
 @pytest.mark.parametrize("early", [False, True])
 @on_loop
-async def test_a_kit_that_ignores_its_end_does_not_hold_up_the_rest(
+async def test_kit_ignoring_cancellation_is_abandoned_as_timed_out(
     early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "GIVE_UP_S", 0.05)
@@ -191,7 +193,7 @@ async def test_a_kit_that_ignores_its_end_does_not_hold_up_the_rest(
 
 
 @on_loop
-async def test_cancelling_ends_it_early_and_once() -> None:
+async def test_repeated_cancel_reports_single_cancelled_outcome() -> None:
     async with world(forever) as each:
         action = each.start()
         await until(lambda: each.kit.called)
@@ -201,7 +203,7 @@ async def test_cancelling_ends_it_early_and_once() -> None:
 
 
 @on_loop
-async def test_cancelling_before_it_begins_never_calls_the_kit() -> None:
+async def test_cancel_before_start_never_calls_kit() -> None:
     async with world(forever) as each:
         each.actions.cancel(each.start())
         assert await each.end() == (Outcome.CANCELLED, "")
@@ -209,7 +211,7 @@ async def test_cancelling_before_it_begins_never_calls_the_kit() -> None:
 
 
 @on_loop
-async def test_cancelling_what_has_ended_changes_nothing() -> None:
+async def test_cancel_of_finished_or_unknown_action_is_ignored() -> None:
     async with world(returning(Check.ok())) as each:
         action = each.start()
         assert await each.end() == (Outcome.OK, "")
@@ -218,7 +220,7 @@ async def test_cancelling_what_has_ended_changes_nothing() -> None:
 
 
 @on_loop
-async def test_work_that_was_done_when_it_was_cancelled_counts_as_done() -> None:
+async def test_action_completing_during_cancellation_reports_success() -> None:
     async with world(forever) as each:
         begun = asyncio.Event()
 
@@ -237,14 +239,14 @@ async def test_work_that_was_done_when_it_was_cancelled_counts_as_done() -> None
 
 
 @on_loop
-async def test_a_tag_that_this_node_has_no_kit_for_is_a_failure() -> None:
+async def test_action_on_resource_without_kit_fails() -> None:
     async with world(forever) as each:
         each.start(tag=Tag("elsewhere"))
         assert await each.end() == (Outcome.FAILED, "this node has no parameters for it")
 
 
 @on_loop
-async def test_actions_in_progress_go_on_with_the_kit_they_began_with() -> None:
+async def test_running_action_keeps_its_kit_when_kits_are_replaced() -> None:
     async with world(forever) as each:
         let_go = asyncio.Event()
 
@@ -263,7 +265,7 @@ async def test_actions_in_progress_go_on_with_the_kit_they_began_with() -> None:
 
 
 @on_loop
-async def test_the_agents_end_leaves_no_task() -> None:
+async def test_abandon_cancels_all_action_tasks() -> None:
     async with asyncio.TaskGroup() as group:
         each = World(group, FakeKit(forever))
         each.start()
@@ -274,7 +276,7 @@ async def test_the_agents_end_leaves_no_task() -> None:
 
 
 @on_loop
-async def test_thousands_of_actions_leave_nothing_behind() -> None:
+async def test_thousands_of_actions_leak_no_memory_or_tasks() -> None:
     async with world(returning(Check.ok())) as each:
 
         async def some(count: int) -> None:
@@ -297,7 +299,7 @@ async def test_thousands_of_actions_leave_nothing_behind() -> None:
         assert len(asyncio.all_tasks()) == tasks
 
 
-def test_the_loop_serves_others_between_any_two_of_many_actions_that_begin_or_end_at_once() -> None:
+def test_simultaneous_actions_yield_to_loop_between_starts_and_results() -> None:
     turns, begun, ended = 0, list[int](), list[int]()
 
     async def count_turns() -> None:
@@ -330,7 +332,7 @@ def test_the_loop_serves_others_between_any_two_of_many_actions_that_begin_or_en
     assert len(set(ended)) == 50
 
 
-def test_a_failure_that_a_drill_pretends_ends_when_the_resource_is_stopped_or_by_itself() -> None:
+def test_injected_fault_is_cleared_by_remove_or_expiry() -> None:
     def order(action: Action) -> StartAction:
         return StartAction(ActionId(1), HierarchyId("h"), TAG, action, limit_ms=1_000)
 

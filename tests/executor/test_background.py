@@ -1,4 +1,8 @@
-"""Kits attend what runs here and stand by where it doesn't; nothing of it overlaps an action."""
+"""Tests of the kits' background tasks: `attend` in service, `stand_by` out of service, `withdraw` once
+deleted.
+
+A background task must not overlap a restore or a remove of its resource.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ START = BringInService(hierarchy=NAME, node=ME)
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What a kit with duties does, in order; each duty needs a moment to end."""
+    """Record the generic kit's actions and background tasks in order. Each task takes 20 ms to stop."""
     seen = list[str]()
 
     async def for_ever(name: str) -> None:
@@ -53,9 +57,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @on_loop
-async def test_a_duty_ends_before_an_action_begins_and_the_next_begins_after_it(
-    tmp_path: Path, seen: list[str]
-) -> None:
+async def test_background_task_never_overlaps_restore_or_remove(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service") and seen)
@@ -69,7 +71,7 @@ async def test_a_duty_ends_before_an_action_begins_and_the_next_begins_after_it(
 
 @pytest.mark.parametrize("stopped", [False, True])
 @on_loop
-async def test_what_is_deleted_is_withdrawn_once_it_is_out_of_service_and_until_it_is_back(
+async def test_deleted_resource_is_withdrawn_until_configured_again(
     tmp_path: Path, seen: list[str], stopped: bool
 ) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
@@ -91,9 +93,7 @@ async def test_what_is_deleted_is_withdrawn_once_it_is_out_of_service_and_until_
 
 
 @on_loop
-async def test_a_kit_is_withdrawn_when_another_one_gets_its_resources_name(
-    tmp_path: Path, seen: list[str]
-) -> None:
+async def test_old_kit_is_withdrawn_when_resource_changes_kit(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
@@ -107,7 +107,7 @@ async def test_a_kit_is_withdrawn_when_another_one_gets_its_resources_name(
 
 
 @on_loop
-async def test_checks_go_on_beside_a_duty(tmp_path: Path, seen: list[str]) -> None:
+async def test_checks_run_concurrently_with_background_task(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more='check_interval = "100ms"\n')))
     async with running(agent):
         await until(lambda: told(agent, "in-service") and seen)
@@ -127,7 +127,7 @@ async def test_checks_go_on_beside_a_duty(tmp_path: Path, seen: list[str]) -> No
 
 
 @on_loop
-async def test_a_duty_that_breaks_is_told_once_and_begun_again(
+async def test_failing_background_task_is_reported_once_and_restarted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries = list[float]()
@@ -148,7 +148,7 @@ async def test_a_duty_that_breaks_is_told_once_and_begun_again(
 
 
 @on_loop
-async def test_kits_without_duties_cost_no_task(tmp_path: Path) -> None:
+async def test_kit_without_background_methods_starts_no_task(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))

@@ -1,4 +1,4 @@
-"""Whatever an operator asks of a kit is answered once, whatever the kit does."""
+"""Tests that an operator's control request to a kit gets exactly one response, however the kit behaves."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def controllable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
-async def test_answers_refusals_and_breaks_come_back_in_words(tmp_path: Path) -> None:
+async def test_control_returns_kit_result_rejection_or_defect_as_text(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         done = await ask(agent, "pause", node="b")
@@ -57,7 +57,7 @@ async def test_answers_refusals_and_breaks_come_back_in_words(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_kit_that_hangs_is_answered_for_and_others_go_on(
+async def test_hung_control_times_out_without_blocking_other_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.executor.controls.LIMIT_S", 0.3)
@@ -69,7 +69,7 @@ async def test_a_kit_that_hangs_is_answered_for_and_others_go_on(
 
 
 @on_loop
-async def test_a_node_that_is_asked_too_much_says_so_until_it_has_answered(
+async def test_controls_beyond_concurrency_limit_are_rejected_as_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     let_go = asyncio.Event()

@@ -1,4 +1,4 @@
-"""An agent whose machine has no descriptors left: that is no failure of what it runs."""
+"""Tests that an agent that runs out of file descriptors does not treat this as a resource failure."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from pathlib import Path
 from tests.support.loopback import KAGE, AgentProcess, loopback
 from tests.support.waiting import wait_until
 
-SHORT_FOR_S = 5.0  # more than twice `dead_after`
+SHORT_FOR_S = 5.0  # More than twice `dead_after`.
 
 
 @contextlib.contextmanager
 def without_descriptors(agent: AgentProcess) -> Iterator[None]:
-    """It may open nothing more, until the end of the block."""
+    """Prevent the agent from opening file descriptors for the duration of the block."""
     pid, kind = agent.process.pid, resource.RLIMIT_NOFILE
     usual, most = resource.prlimit(pid, kind)
     resource.prlimit(pid, kind, (0, most))
@@ -28,9 +28,10 @@ def without_descriptors(agent: AgentProcess) -> Iterator[None]:
         resource.prlimit(pid, kind, (usual, most))
 
 
-def test_without_descriptors_an_agent_and_what_it_runs_go_on_though_somebody_asks_it(tmp_path: Path) -> None:
+def test_agent_and_resources_survive_descriptor_exhaustion(tmp_path: Path) -> None:
     with loopback(tmp_path) as cluster:
-        cluster.program = KAGE  # a forked one has modules that this one could still have to open
+        # A forked agent inherits imported modules, which would hide a failing lazy import.
+        cluster.program = KAGE
         a, b = cluster.start_both()
         began = time.monotonic()
         with without_descriptors(a), socket.socket(socket.AF_UNIX) as client:
@@ -42,5 +43,5 @@ def test_without_descriptors_an_agent_and_what_it_runs_go_on_though_somebody_ask
         assert cluster.calls("quick-check") == ["a restore db", "a restore web"]
         assert not b.events("peer-lost")
         tries = a.log.read_text().count("accept() out of system resource")
-        assert 0 < tries <= short_for_s + 1  # the loop has better things to do
+        assert 0 < tries <= short_for_s + 1  # The event loop must not spin on accept().
         assert {each.tag for each in a.events("resource-unknown")} == {"db", "web"}

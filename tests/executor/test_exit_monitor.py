@@ -1,4 +1,6 @@
-"""An application that is killed is checked at once; one that was asked to end, or ends by itself, isn't."""
+"""Tests that a killed or crashed application triggers an immediate check, and that a requested exit does
+not.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ esac
 
 
 class Applications:
-    """Two applications of a process each, and whose death was told."""
+    """Two single-process applications and an `ExitMonitor`. `killed` lists the tags that the monitor
+    reported.
+    """
 
     def __init__(self) -> None:
         self.processes = {tag: subprocess.Popen(["sleep", "600"]) for tag in (WEB, DB)}
@@ -73,24 +77,24 @@ async def followed() -> AsyncIterator[Applications]:
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT])
 @on_loop
-async def test_a_killed_process_is_told_with_its_resource(how: signal.Signals) -> None:
+async def test_killed_process_is_reported_with_its_resource_tag(how: signal.Signals) -> None:
     async with followed() as both:
         both.end(WEB, how)
         await until(lambda: both.killed == [WEB])
 
 
 @on_loop
-async def test_an_end_that_was_asked_for_and_the_death_of_strangers_are_not_told() -> None:
+async def test_sigterm_and_unrelated_processes_are_not_reported() -> None:
     async with followed() as both:
         await asyncio.to_thread(subprocess.run, ["sh", "-c", "kill -9 $$"], check=False)
         both.end(WEB, signal.SIGTERM)
-        both.end(DB, signal.SIGKILL)  # what came before would have been told before
+        both.end(DB, signal.SIGKILL)  # Events are ordered, so a report of an earlier exit would come first.
         await until(lambda: both.killed)
         assert both.killed == [DB]
 
 
 @on_loop
-async def test_a_killed_application_is_repaired_long_before_its_next_check(
+async def test_killed_application_is_recovered_before_next_periodic_check(
     tmp_path: Path, apps: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (own := apps / "own.resource").mkdir()

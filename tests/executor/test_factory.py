@@ -1,4 +1,6 @@
-"""What an agent gives its kits: the authority over their own hierarchy, and time-outs that fit it."""
+"""Tests of `KitFactory`: each kit's lease authority, reuse of kits on reload, and AWS timeouts and
+warm-up.
+"""
 
 from __future__ import annotations
 
@@ -38,21 +40,21 @@ def config(tmp_path: Path) -> Config:
     return read_config(write_config(tmp_path, port=7365, more=OTHER))
 
 
-def test_each_kit_asks_for_the_authority_over_its_own_hierarchy(config: Config, tmp_path: Path) -> None:
+def test_each_kit_sees_lease_time_of_own_hierarchy(config: Config, tmp_path: Path) -> None:
     left_ms = {HierarchyId("app"): 700, HierarchyId("other"): -3}
     with closing(KitFactory(ME, config, tmp_path, time_left_ms=left_ms.__getitem__)) as box:
         made = box.make(config)
         assert {tag: kit.tools.authority.ms_left() for tag, kit in made.items()} == {"db": 700, "web": -3}
         left_ms[HierarchyId("app")] = 0
-        assert made[Tag("db")].tools.authority.ms_left() == 0  # asked anew each time
+        assert made[Tag("db")].tools.authority.ms_left() == 0  # The value is not cached.
 
 
-def test_without_a_quorum_it_never_runs_out(config: Config, tmp_path: Path) -> None:
+def test_authority_never_expires_without_quorum(config: Config, tmp_path: Path) -> None:
     with closing(KitFactory(ME, config, tmp_path)) as box:
         assert {kit.tools.authority.ms_left() for kit in box.make(config).values()} == {FOREVER}
 
 
-def test_a_changed_file_costs_no_unchanged_resource_what_its_kit_knows(tmp_path: Path) -> None:
+def test_reload_reuses_kits_of_unchanged_resources(tmp_path: Path) -> None:
     path = write_config(tmp_path, port=7365, more=OTHER)
     with closing(KitFactory(ME, read_config(path), tmp_path)) as box:
         before = box.make(read_config(path))
@@ -66,7 +68,7 @@ def test_a_changed_file_costs_no_unchanged_resource_what_its_kit_knows(tmp_path:
         assert kept('nodes = ["a", "b"]', 'nodes = ["a"]') == [], "its surroundings are others"
 
 
-def test_a_kit_that_plans_by_its_limits_is_made_anew_when_they_change(
+def test_kit_depending_on_timeouts_is_rebuilt_when_they_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_config(tmp_path, port=7365, more=OTHER)
@@ -85,7 +87,7 @@ def test_a_kit_that_plans_by_its_limits_is_made_anew_when_they_change(
     ("quorum", "dead_after_ms", "expected_ms"),
     [(Quorum.NONE, 300, 1_000), (Quorum.MAJORITY, 300, 150), (Quorum.MAJORITY, 10_000, 1_000)],
 )
-def test_a_connection_that_comes_to_nothing_leaves_half_a_grant(
+def test_aws_connect_timeout_is_capped_at_half_of_lease(
     config: Config, quorum: Quorum, dead_after_ms: int, expected_ms: int
 ) -> None:
     heartbeat = Heartbeat(interval_ms=dead_after_ms // 8, dead_after_ms=dead_after_ms)
@@ -94,7 +96,7 @@ def test_a_connection_that_comes_to_nothing_leaves_half_a_grant(
 
 
 @on_loop
-async def test_a_client_that_cannot_be_loaded_when_the_agent_starts_is_loaded_before_it_is_urgent(
+async def test_aws_client_warm_up_is_retried_after_failure(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries = list[str]()
@@ -114,7 +116,7 @@ async def test_a_client_that_cannot_be_loaded_when_the_agent_starts_is_loaded_be
 
 
 @on_loop
-async def test_just_the_clients_of_the_configured_kits_are_loaded_also_of_a_configuration_that_comes_later(
+async def test_warm_up_loads_only_clients_of_currently_configured_kits(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = list[Sequence[Service]]()
@@ -126,7 +128,7 @@ async def test_just_the_clients_of_the_configured_kits_are_loaded_also_of_a_conf
     with closing(KitFactory(ME, config, tmp_path)) as box:
         keeping = asyncio.create_task(box.keep_warm())
         try:
-            box.make(config)  # none of its kits calls AWS
+            box.make(config)  # None of these kits calls AWS.
             await asyncio.sleep(0)
             monkeypatch.setattr(GenericKit, "aws_services", ("ec2",))
             box.make(config)

@@ -1,4 +1,4 @@
-"""Hundreds of actions at once cost no more than so many times one."""
+"""Tests that results of simultaneous actions are batched, so that the cost is linear in their number."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def journal(tmp_path: Path) -> Iterator[Journal]:
 
 
 @on_loop
-async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(journal: Journal) -> None:
+async def test_simultaneous_results_are_batched_into_few_reports(journal: Journal) -> None:
     reports = list[Publish]()
 
     def perform(_parts: NodeContext, effects: list[Effect]) -> None:
@@ -45,7 +45,8 @@ async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(
             if isinstance(each, StartAction):
                 actions.start(each)
 
-    at = boottime_ms() + 3_600_000  # its clock stands still, and no tick comes
+    # Start an hour ahead, so that the core's clock stands still and no timer fires.
+    at = boottime_ms() + 3_600_000
     steps = CoreDriver(journal, perform, lambda: None)
     steps.begin(Node.starting(ME, CLUSTER, Durable(), Instant(at), same_boot=False))
     async with asyncio.TaskGroup() as group:
@@ -60,7 +61,7 @@ async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(
 
 
 @on_loop
-async def test_what_is_due_does_not_wait_for_more_ends(journal: Journal) -> None:
+async def test_due_deadline_is_not_deferred_by_batching(journal: Journal) -> None:
     done = list[list[Effect]]()
     steps = CoreDriver(journal, lambda _parts, effects: done.append(effects), lambda: None)
     node = Node.starting(ME, CLUSTER, Durable(), Instant(0), same_boot=False)

@@ -1,4 +1,4 @@
-"""What only the host can tell of a new configuration."""
+"""Tests of the preflight checks, which validate a new configuration against the local host."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def mounted(device: str) -> Kit[Any]:
 
 
 @on_loop
-async def test_one_device_under_two_names_is_found_and_the_new_resource_is_to_blame(
+async def test_device_alias_conflict_is_reported_for_new_resource(
     tmp_path: Path,
 ) -> None:
     kits = {
@@ -70,7 +70,7 @@ depends_on = ["program"]
 
 
 @on_loop
-async def test_a_standby_objects_to_all_but_what_only_the_active_node_has(tmp_path: Path) -> None:
+async def test_preflight_skips_objects_provided_by_inactive_dependencies(tmp_path: Path) -> None:
     config = read_config(write_config(tmp_path, more=STACK))
     made = KitFactory(ME, config, tmp_path).build(config)
     changed = [Tag("data"), Tag("program"), Tag("vip")]

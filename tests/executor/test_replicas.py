@@ -1,4 +1,6 @@
-"""A kit goes on without a copy only once that is agreed, and hears soon when it can't be."""
+"""Tests that a kit's change of the in-sync set returns only once committed, and fails promptly on a
+non-owner.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from tests.support.waiting import ends_when_cancelled, on_loop, until
 
 @pytest.fixture(autouse=True)
 def replicated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The generic kit's data has copies; none of them is asked for before an application starts."""
+    """Mark the generic kit as replicated, and let it start without an in-sync replica."""
     monkeypatch.setattr(GenericKit, "replicated", True)
     for asker in ("fitness", "reconcile"):
         monkeypatch.setattr(f"agent.core.{asker}.why_not_in_sync", lambda _parts, _name: "")
@@ -33,7 +35,7 @@ def resource(agent: Agent) -> Resource:
 
 
 @on_loop
-async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> None:
+async def test_committed_in_sync_set_is_in_register_and_on_disk(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     async with running(agent):
@@ -47,9 +49,7 @@ async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> 
 
 
 @on_loop
-async def test_nothing_is_agreed_while_the_disk_does_not_take_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_commit_waits_while_state_store_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     save = agent._store.save
@@ -70,11 +70,11 @@ async def test_nothing_is_agreed_while_the_disk_does_not_take_it(
 
 
 @on_loop
-async def test_a_node_that_does_not_own_it_hears_so(tmp_path: Path) -> None:
+async def test_commit_on_non_owner_raises_not_agreed(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     with pytest.raises(NotAgreed):
-        await copies.agree({ME})  # no step was taken yet
+        await copies.agree({ME})  # The core has not run a step yet.
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         await agent.command(TakeOutOfService(hierarchy=NAME))
@@ -85,8 +85,8 @@ async def test_a_node_that_does_not_own_it_hears_so(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("turns", range(6))
 @on_loop
-async def test_a_kit_that_takes_its_word_back_at_a_step_of_the_core_is_let_go(turns: int) -> None:
-    """It has a newer set, which would wait for this one."""
+async def test_commit_can_be_cancelled_during_core_step(turns: int) -> None:
+    """A kit cancels its request when it has a newer in-sync set, which must not wait for the old request."""
     scene = Scene()
     parts = scene.node(OWNER).parts
     agreements = Agreements(lambda _: None, lambda: scene.machines[OWNER].clock(scene.now))

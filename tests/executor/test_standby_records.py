@@ -1,4 +1,6 @@
-"""A starting agent withdraws resources that stood by in its previous run and are no longer configured."""
+"""Tests that a starting agent withdraws resources that were on standby in its previous run and are now
+deleted.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a hierarchy takes on this node, whoever has started its processes."""
+"""Tests of measuring a hierarchy's memory and CPU usage, including processes that the agent did not start."""
 
 from __future__ import annotations
 
@@ -25,12 +25,14 @@ SPEC = Hierarchy(
 
 
 def consumption(*processes: int) -> Consumption:
-    """Of a kit that names processes, and has started none itself."""
+    """Return a usage meter for a kit that reports `processes` and has no control group of its own."""
     kit: Any = SimpleNamespace(tools=SimpleNamespace(group=None), processes=lambda: processes)
     return Consumption(lambda: {SHOP: kit}, dict)
 
 
-def test_a_units_memory_is_known_by_its_main_process(apps: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_unit_usage_is_found_through_main_process(
+    apps: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(app_cgroup, "_MOUNT", apps.parent)
     unit = apps / "shop.service"
     unit.mkdir()

@@ -1,4 +1,4 @@
-"""What commands leave behind is moved out of the agent's control group."""
+"""Tests that processes left running by commands are moved out of the agent's control group."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from agent.process.app_cgroup import VARIABLE, Apart
 
 @pytest.fixture
 def groups(tmp_path: Path) -> tuple[Path, Path]:
-    """Two folders as cgroup v2 has them, as far as it matters here."""
+    """Return two directories that imitate the cgroup v2 groups of the agent and of the applications."""
     own, apps = tmp_path / "agent", tmp_path / "apps"
     for each in (own, apps):
         each.mkdir()
@@ -24,7 +24,7 @@ def groups(tmp_path: Path) -> tuple[Path, Path]:
 
 
 def spawned(*arguments: str) -> subprocess.Popen[bytes]:
-    """A process that waits for the end of its input; it runs, so its arguments can be read."""
+    """Start a process that runs until its stdin closes, and wait until its command line can be read."""
     program = "import sys; print('up', flush=True); sys.stdin.read()"
     argv = [sys.executable, "-c", program, *arguments]
     process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -33,7 +33,7 @@ def spawned(*arguments: str) -> subprocess.Popen[bytes]:
     return process
 
 
-def test_all_but_the_agent_and_its_guardian_are_moved(groups: tuple[Path, Path]) -> None:
+def test_sweep_moves_all_processes_except_agent_and_guardian(groups: tuple[Path, Path]) -> None:
     own, apps = groups
     application, guardian = spawned(), spawned(str(PROGRAM))
     try:
@@ -46,7 +46,7 @@ def test_all_but_the_agent_and_its_guardian_are_moved(groups: tuple[Path, Path])
             each.communicate(timeout=20)
 
 
-def test_a_group_that_cannot_be_written_is_told_once(
+def test_unwritable_cgroup_is_logged_once(
     groups: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     own, apps = groups
@@ -57,6 +57,6 @@ def test_a_group_that_cannot_be_written_is_told_once(
     assert [each.levelname for each in caplog.records] == ["WARNING"]
 
 
-def test_an_agent_without_its_unit_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mover_is_disabled_without_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
     assert Apart.from_environment() is None

@@ -1,4 +1,4 @@
-"""A command is started directly or by setpriv; the same holds of it either way."""
+"""Tests that a command behaves the same whether it is started directly or through setpriv."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ from recovery_kits.contract import CommandFailed
 from tests.support.commands import lives, pids_in, script
 from tests.support.waiting import until
 
-DIRECTLY, BY_SETPRIV = "/bin/sh", "sh"  # nobody looks for a bare name on the event loop
+DIRECTLY, BY_SETPRIV = "/bin/sh", "sh"  # A bare name is never looked up in PATH on the event loop.
 EITHER_WAY = pytest.mark.parametrize("shell", [DIRECTLY, BY_SETPRIV])
 
 
 def comes_into_memory(program: str) -> bool:
-    """Once it was read. The kernel says no, too, while anybody mounts something."""
+    """Read `program` and return whether it is then reported as cached.
+
+    Retries, because the kernel also reports a cache miss while any process mounts a filesystem.
+    """
     return any(Path(program).read_bytes() and is_in_memory(program) for _ in range(100))
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Runner:
-    """A runner on a machine that has its shell in memory."""
+    """Return a runner, or skip the test if the shell is not reported as cached."""
     if not comes_into_memory(DIRECTLY):
         pytest.skip("this kernel, or its root filesystem, doesn't tell what it has in memory")
     return Runner(tmp_path / "output")
@@ -36,40 +39,40 @@ def run(tmp_path: Path) -> Runner:
 
 @pytest.fixture
 def on_root(run: Runner, tmp_path: Path) -> Path:
-    """A folder of the root filesystem."""
+    """Return a directory on the root filesystem, or skip the test."""
     if tmp_path.stat().st_dev != Path("/").stat().st_dev:
         pytest.skip("temporary files have a filesystem of their own here")
     return tmp_path
 
 
-def test_what_is_in_memory_needs_no_setpriv(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_program_starts_without_setpriv(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.process.launcher._LAUNCHER", ("/bin/echo", "launched"))
     said = [asyncio.run(run(DIRECTLY, "-c", "echo itself")) for _ in range(2 * MOST_DIRECT)]
     assert said.count("itself\n") > MOST_DIRECT, "each gives its place back"
     assert asyncio.run(run(BY_SETPRIV)) == "launched sh\n"
 
 
-def test_a_script_that_a_disk_would_be_asked_for_is_not_in_memory(on_root: Path) -> None:
+def test_script_evicted_from_page_cache_is_not_in_memory(on_root: Path) -> None:
     path = script(on_root, "true")
     assert comes_into_memory(path)
     with Path(path).open() as file:
         os.fsync(file.fileno())
-        for _ in range(100):  # to ask begins to read it, and a disk may answer at once
+        for _ in range(100):  # The query triggers readahead, which a fast disk may complete at once.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             if not is_in_memory(path):
                 return
     pytest.fail("it counts as in memory, though the kernel has dropped it")
 
 
-def test_nothing_is_in_memory_that_is_reached_by_another_filesystem(on_root: Path) -> None:
-    """That one may be a network's, which asks its server whatever it has in memory."""
+def test_path_crossing_other_filesystem_is_not_in_memory(on_root: Path) -> None:
+    """Another filesystem may be a network filesystem, which contacts its server even for cached files."""
     elsewhere = f"/proc/self/root{DIRECTLY}"
     (on_root / "link").symlink_to(elsewhere)
     (on_root / "script").write_text(f"#!{elsewhere}\n")
     assert not any(map(is_in_memory, (elsewhere, f"{on_root}/link", f"{on_root}/script")))
 
 
-def test_what_cannot_be_executed_directly_ends_as_by_setpriv(run: Runner, on_root: Path) -> None:
+def test_failed_direct_exec_gives_same_result_as_setpriv(run: Runner, on_root: Path) -> None:
     path = Path(script(on_root, "echo ran"))
     path.chmod(0o644)
     with pytest.raises(CommandFailed, match=r"exited with 126: .*Permission denied"):
@@ -80,7 +83,7 @@ def test_what_cannot_be_executed_directly_ends_as_by_setpriv(run: Runner, on_roo
 
 
 @EITHER_WAY
-def test_a_command_has_three_descriptors_and_leaves_its_agent_none(run: Runner, shell: str) -> None:
+def test_command_inherits_only_stdio_and_leaks_no_descriptors(run: Runner, shell: str) -> None:
     async def body() -> None:
         before = psutil.Process().num_fds()
         assert (await run(shell, "-c", "ls /proc/$$/fd; true")).split() == ["0", "1", "2"]
@@ -91,9 +94,7 @@ def test_a_command_has_three_descriptors_and_leaves_its_agent_none(run: Runner, 
 
 @EITHER_WAY
 @pytest.mark.usefixtures("run")
-def test_a_command_ends_with_an_agent_that_was_killed_and_what_it_started_does_not(
-    tmp_path: Path, shell: str
-) -> None:
+def test_command_dies_with_killed_agent_but_its_children_survive(tmp_path: Path, shell: str) -> None:
     note, logged = tmp_path / "pids", b"begun\n"
     command = f"sleep 600 & echo $$ $! > {note}; echo begun; wait"
     program = (
@@ -114,7 +115,7 @@ def test_a_command_ends_with_an_agent_that_was_killed_and_what_it_started_does_n
 
 
 @EITHER_WAY
-def test_a_command_has_not_its_agents_place_before_the_out_of_memory_killer(
+def test_command_does_not_inherit_agent_oom_score(
     run: Runner, tmp_path: Path, shell: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = Path("/proc/self/oom_score_adj")
@@ -123,13 +124,14 @@ def test_a_command_has_not_its_agents_place_before_the_out_of_memory_killer(
     monkeypatch.setattr(run._launcher, "_has_groups", True)
     own.write_text("100")  # only root may go below 0, and not everywhere
     try:
-        # Its agent says so once it has started it.
+        # The agent resets the score after it has started the command.
         command = run(shell, "-c", "until grep -qx 0 /proc/$$/oom_score_adj; do :; done")
         asyncio.run(asyncio.wait_for(command, 20))
         application = run(shell, "-c", "cat /proc/self/oom_score_adj", group=tmp_path / "group")
         assert asyncio.run(application) == "0\n", "from its first moment on"
         monkeypatch.setattr(run._launcher, "_has_groups", False)
-        with monkeypatch.context() as late:  # an agent that doesn't get the processor back in time
+        # Simulate an agent that is not scheduled in time to reset the score.
+        with monkeypatch.context() as late:
             late.setattr(Path, "write_bytes", lambda *_: 0)
             assert asyncio.run(run(shell, "-c", "cat /proc/self/oom_score_adj")) == "0\n", "without groups"
     finally:

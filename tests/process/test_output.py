@@ -1,4 +1,4 @@
-"""What commands print is read and logged as it comes, and bounded, also that of daemons they leave."""
+"""Tests that the output of commands and of their daemons is logged as it arrives and is bounded in size."""
 
 from __future__ import annotations
 
@@ -19,38 +19,38 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where the runner keeps what commands print."""
+    """Return the directory for the runner's output files."""
     return tmp_path / "output"
 
 
 @pytest.fixture
 def run(folder: Path) -> Runner:
-    """A runner that keeps it there."""
+    """Return a runner that writes its output files to `folder`."""
     return Runner(folder)
 
 
 def sizes(folder: Path) -> list[int]:
-    """What all output files hold on disk, in bytes, smallest first."""
+    """Return the allocated size of each output file in bytes, in ascending order."""
     return sorted(path.stat().st_blocks * 512 for path in folder.iterdir())
 
 
 def names(folder: Path) -> set[str]:
-    """Of all output files."""
+    """Return the names of all output files."""
     return {path.name for path in folder.iterdir()}
 
 
 def lengths(folder: Path) -> list[int]:
-    """How much was printed into each output file, smallest first."""
+    """Return the number of bytes written to each output file, in ascending order."""
     return sorted(path.stat().st_size for path in folder.iterdir())
 
 
 def tidied(folder: Path) -> list[int]:
-    """What `tidy` leaves, as another life of the agent would."""
+    """Run `spool.tidy`, as a restarted agent would, and return the allocated sizes of the remaining files."""
     spool.tidy(folder)
     return sizes(folder)
 
 
-def test_stdout_comes_back_and_both_streams_are_logged(run: Runner, folder: Path) -> None:
+def test_stdout_is_returned_and_both_streams_are_logged(run: Runner, folder: Path) -> None:
     lines: list[str] = []
     printed = asyncio.run(run("sh", "-c", "echo one; echo two >&2; printf three", log=lines.append))
     assert printed == "one\nthree"
@@ -71,7 +71,7 @@ def test_lines_are_logged_while_the_command_runs(run: Runner) -> None:
     asyncio.run(body())
 
 
-def test_a_daemon_survives_with_the_output_it_inherited(run: Runner, folder: Path, tmp_path: Path) -> None:
+def test_daemon_keeps_writing_to_inherited_output_files(run: Runner, folder: Path, tmp_path: Path) -> None:
     note = tmp_path / "pid"
     start = script(tmp_path, f"(while :; do echo alive; sleep 0.05; done) &\necho $! > {note}\necho started")
 
@@ -79,7 +79,7 @@ def test_a_daemon_survives_with_the_output_it_inherited(run: Runner, folder: Pat
         assert "started" in await run(start)
         (pid,) = pids_in(note, 1)
         try:
-            empty, length = lengths(folder)  # stderr isn't written to, but held as well
+            empty, length = lengths(folder)  # The daemon also holds stderr open, but never writes to it.
             assert empty == 0
             await until(lambda: lengths(folder)[1] > length)
             assert len(tidied(folder)) == 2
@@ -91,7 +91,7 @@ def test_a_daemon_survives_with_the_output_it_inherited(run: Runner, folder: Pat
     asyncio.run(body())
 
 
-def test_silent_commands_use_the_same_files_and_never_those_of_a_daemon(
+def test_empty_output_files_are_reused_unless_daemon_holds_them(
     run: Runner, folder: Path, tmp_path: Path
 ) -> None:
     note = tmp_path / "pid"
@@ -119,7 +119,7 @@ def test_silent_commands_use_the_same_files_and_never_those_of_a_daemon(
     asyncio.run(body())
 
 
-def test_what_a_daemon_prints_for_months_is_bounded(run: Runner, folder: Path, tmp_path: Path) -> None:
+def test_tidy_bounds_disk_usage_of_daemon_output(run: Runner, folder: Path, tmp_path: Path) -> None:
     note = tmp_path / "pid"
     start = script(tmp_path, f"(yes chatter | head -c 3000000; exec sleep 600) &\necho $! > {note}")
 
@@ -128,14 +128,14 @@ def test_what_a_daemon_prints_for_months_is_bounded(run: Runner, folder: Path, t
         (pid,) = pids_in(note, 1)
         try:
             await until(lambda: lengths(folder) == [0, 3_000_000])
-            assert tidied(folder)[1] < spool.FILE_BYTES + 65_536  # whole pages of it are kept
+            assert tidied(folder)[1] < spool.FILE_BYTES + 65_536  # Space is freed in whole pages only.
         finally:
             psutil.Process(pid).kill()
 
     asyncio.run(body())
 
 
-def test_ten_megabytes_end_and_are_bounded_everywhere(run: Runner, folder: Path) -> None:
+def test_large_output_is_bounded_in_result_log_and_spool(run: Runner, folder: Path) -> None:
     lines: list[str] = []
     printed = asyncio.run(run("sh", "-c", "yes 1234567 | head -c 10000000; echo last", log=lines.append))
     assert printed.endswith("last\n")
@@ -145,10 +145,10 @@ def test_ten_megabytes_end_and_are_bounded_everywhere(run: Runner, folder: Path)
     assert lengths(folder) == [0], "the one that nothing was printed into waits for the next command"
 
 
-def test_what_is_printed_while_the_output_is_read_or_tidied_is_not_lost(
+def test_output_written_during_read_or_tidy_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A script that says its next word at the moment when one is read."""
+    """The simulated script writes its next line at the moment when the previous line is read."""
     monkeypatch.setattr(output, "LINES_PER_S", 1_000_000)
     words = [f"{number:03} {'x' * 4_000}" for number in range(400)]
     rest = iter(words)
@@ -157,7 +157,7 @@ def test_what_is_printed_while_the_output_is_read_or_tidied_is_not_lost(
     def speak(heard: str | None = None) -> None:
         if heard is not None:
             read.append(heard)
-            spool.tidy(tmp_path)  # as each command does that begins meanwhile
+            spool.tidy(tmp_path)  # Any command that starts in the meantime may do this.
         os.write(script_end, f"{next(rest, '')}\n".encode())
 
     stream = output.OutputFile(spool.Spool(tmp_path), "script", output.LineLog(speak))
@@ -174,13 +174,13 @@ def test_what_is_printed_while_the_output_is_read_or_tidied_is_not_lost(
     stream.close()
 
 
-def test_a_line_without_end_is_cut(run: Runner) -> None:
+def test_overlong_line_is_truncated(run: Runner) -> None:
     lines: list[str] = []
     asyncio.run(run("sh", "-c", "head -c 200000 /dev/zero | tr '\\0' x; echo; echo short", log=lines.append))
     assert lines == ["x" * output.LINE_BYTES + " …", "short"]
 
 
-def test_a_script_that_truncates_its_own_output_is_still_read(run: Runner, tmp_path: Path) -> None:
+def test_output_is_still_read_after_script_truncates_it(run: Runner, tmp_path: Path) -> None:
     lines: list[str] = []
 
     def log(line: str) -> None:
@@ -192,8 +192,8 @@ def test_a_script_that_truncates_its_own_output_is_still_read(run: Runner, tmp_p
     assert lines == ["before", "after"]
 
 
-def test_a_full_run_folder_makes_no_command_fail(tmp_path: Path) -> None:
-    """Of a healthy check nothing could be written, it ended with 1, and the service moved."""
+def test_command_succeeds_when_run_directory_is_full(tmp_path: Path) -> None:
+    """Regression test: a healthy check could not write its output, exited with 1, and caused a failover."""
     if os.geteuid() != 0:
         pytest.skip("it mounts a small disk: run as root")
     body = """
@@ -214,6 +214,6 @@ print(asyncio.run(run("sh", "-ec", "echo healthy")), end="")
     assert done.stdout == "healthy\n"
 
 
-def test_commands_run_although_somebody_cleaned_their_folder_away(run: Runner, folder: Path) -> None:
+def test_command_succeeds_after_output_directory_is_deleted(run: Runner, folder: Path) -> None:
     folder.rmdir()
     assert asyncio.run(run("echo", "printed")) == "printed\n"

@@ -1,4 +1,4 @@
-"""Each resource's processes are in a control group of their own, and what a stop left there can be ended."""
+"""Tests of the per-resource control group, which tracks a resource's processes and kills leftover ones."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ time.sleep(60)
 
 @pytest.fixture
 def run(tmp_path: Path) -> Runner:
-    """A runner of commands."""
+    """Return a command runner."""
     return Runner(tmp_path / "output")
 
 
-def test_what_a_command_leaves_running_is_in_the_group_and_is_ended(apps: Path, run: Runner) -> None:
+def test_daemonized_process_stays_in_group_and_is_terminated(apps: Path, run: Runner) -> None:
     async def scenario() -> None:
         group = ResourceGroup(apps, "web", run)
         assert group.is_empty()
@@ -51,7 +51,7 @@ def test_what_a_command_leaves_running_is_in_the_group_and_is_ended(apps: Path, 
     asyncio.run(scenario())
 
 
-def test_it_tells_what_its_processes_take(apps: Path, run: Runner) -> None:
+def test_group_reports_memory_and_cpu_usage(apps: Path, run: Runner) -> None:
     async def scenario() -> None:
         group = ResourceGroup(apps, "web", run)
         assert group.memory()[0] == 0
@@ -63,7 +63,7 @@ def test_it_tells_what_its_processes_take(apps: Path, run: Runner) -> None:
     asyncio.run(scenario())
 
 
-def test_what_does_not_heed_sigterm_is_killed(apps: Path, run: Runner) -> None:
+def test_process_ignoring_sigterm_is_killed(apps: Path, run: Runner) -> None:
     async def scenario() -> None:
         group = ResourceGroup(apps, "web", run)
         await group.run("python3", "-c", DAEMON, "stubborn")
@@ -73,7 +73,7 @@ def test_what_does_not_heed_sigterm_is_killed(apps: Path, run: Runner) -> None:
     asyncio.run(scenario())
 
 
-def test_the_groups_of_two_resources_are_apart(apps: Path, run: Runner) -> None:
+def test_ending_one_group_leaves_other_group_running(apps: Path, run: Runner) -> None:
     async def scenario() -> None:
         web, till = ResourceGroup(apps, "web", run), ResourceGroup(apps, "till", run)
         await web.run("python3", "-c", DAEMON)
@@ -85,7 +85,7 @@ def test_the_groups_of_two_resources_are_apart(apps: Path, run: Runner) -> None:
     asyncio.run(scenario())
 
 
-def test_an_application_starts_where_its_group_cannot_be_made(tmp_path: Path, run: Runner) -> None:
+def test_command_runs_when_group_cannot_be_created(tmp_path: Path, run: Runner) -> None:
     async def scenario() -> None:
         group = ResourceGroup(tmp_path / "gone", "web", run)
         assert await group.run("echo", "started") == "started\n"
@@ -98,7 +98,7 @@ def test_an_application_starts_where_its_group_cannot_be_made(tmp_path: Path, ru
     asyncio.run(scenario())
 
 
-def test_scripts_that_start_an_application_run_in_its_group_and_others_do_not(tmp_path: Path) -> None:
+def test_only_restore_and_recover_scripts_run_in_group(tmp_path: Path) -> None:
     async def scenario() -> None:
         inside, outside = Table(), Table()
         for each in (inside, outside):

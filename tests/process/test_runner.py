@@ -1,4 +1,4 @@
-"""Commands end when they are told to, leave daemons alone, and can't hang the agent."""
+"""Tests that `Runner` terminates cancelled commands, leaves daemons running, and never blocks the agent."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where the runner keeps what commands print."""
+    """Return the directory for the runner's output files."""
     return tmp_path / "output"
 
 
 @pytest.fixture
 def run(folder: Path) -> Runner:
-    """A runner that soon kills what ignores SIGTERM."""
+    """Return a runner that sends SIGKILL 200 ms after SIGTERM."""
     return Runner(folder, grace_ms=200)
 
 
@@ -39,7 +39,7 @@ async def cancel_after(run: Runner, ready: Callable[[], bool], *argv: str) -> No
         await task
 
 
-def test_a_failure_carries_the_code_and_the_last_4_kib(run: Runner) -> None:
+def test_failure_includes_exit_code_and_last_4_kib_of_output(run: Runner) -> None:
     with pytest.raises(CommandFailed) as caught:
         asyncio.run(run("sh", "-c", "yes 12345678 | head -n 5000; echo the end >&2; exit 3"))
     assert caught.value.code == 3
@@ -47,7 +47,7 @@ def test_a_failure_carries_the_code_and_the_last_4_kib(run: Runner) -> None:
     assert len(caught.value.output) <= 4096
 
 
-def test_a_missing_program_is_told_from_one_that_fails(run: Runner) -> None:
+def test_missing_program_is_distinguished_from_failing_program(run: Runner) -> None:
     with pytest.raises(FileNotFoundError, match="/no/such/program"):
         asyncio.run(run("/no/such/program"))
     with pytest.raises(CommandFailed, match=r"exited with 126: /etc/passwd: Permission denied"):
@@ -63,13 +63,13 @@ def test_the_environment_is_minimal(run: Runner, monkeypatch: pytest.MonkeyPatch
     assert names == {"PATH", "LANG", "HOME", "KAGE_TAG"}
 
 
-def test_stdin_is_empty_and_the_group_is_its_own(run: Runner) -> None:
+def test_command_has_empty_stdin_and_own_session(run: Runner) -> None:
     printed = asyncio.run(run("sh", "-c", "cat; echo $$; cut -d ' ' -f 5,6 /proc/$$/stat"))
     pid, group, session = printed.split()
     assert pid == group == session
 
 
-def test_a_cancelled_command_ends_with_all_its_descendants(run: Runner, tmp_path: Path) -> None:
+def test_cancellation_kills_command_and_all_descendants(run: Runner, tmp_path: Path) -> None:
     note = tmp_path / "pids"
     stubborn = "trap '' TERM; while :; do sleep 0.1; done"
     start = script(
@@ -85,7 +85,7 @@ def test_a_cancelled_command_ends_with_all_its_descendants(run: Runner, tmp_path
 
 
 def test_a_command_may_clean_up_after_sigterm(folder: Path, tmp_path: Path) -> None:
-    run = Runner(folder, grace_ms=20_000)  # it ends long before, but on a busy machine
+    run = Runner(folder, grace_ms=20_000)  # The long grace period matters only on a busy host.
     note, cleaned = tmp_path / "pids", tmp_path / "cleaned"
     start = script(
         tmp_path, f"trap 'touch {cleaned}; exit' TERM\necho $$ > {note}\nwhile :; do sleep 0.01; done"
@@ -94,7 +94,7 @@ def test_a_command_may_clean_up_after_sigterm(folder: Path, tmp_path: Path) -> N
     assert cleaned.exists()
 
 
-def test_a_second_cancellation_leaves_nothing_behind(folder: Path, tmp_path: Path) -> None:
+def test_repeated_cancellation_still_kills_command(folder: Path, tmp_path: Path) -> None:
     run = Runner(folder, grace_ms=400)
     note = tmp_path / "pids"
     start = script(tmp_path, f"trap '' TERM\necho $$ > {note}\nwhile :; do sleep 0.1; done")
@@ -112,8 +112,8 @@ def test_a_second_cancellation_leaves_nothing_behind(folder: Path, tmp_path: Pat
     asyncio.run(body())
 
 
-def test_a_daemon_that_left_before_is_not_killed_with_the_command(run: Runner, tmp_path: Path) -> None:
-    note, left = tmp_path / "pid", tmp_path / "left"  # until setsid has ended the daemon is a descendant
+def test_detached_daemon_survives_cancellation_of_command(run: Runner, tmp_path: Path) -> None:
+    note, left = tmp_path / "pid", tmp_path / "left"  # The daemon is a descendant until setsid has exited.
     start = script(tmp_path, f"setsid -f sh -c 'echo $$ > {note}; exec sleep 600'\n: > {left}\nsleep 600")
     asyncio.run(cancel_after(run, lambda: left.exists() and bool(pids_in(note, 1)), start))
     (pid,) = pids_in(note, 1)
@@ -123,10 +123,10 @@ def test_a_daemon_that_left_before_is_not_killed_with_the_command(run: Runner, t
         psutil.Process(pid).kill()
 
 
-def test_what_cannot_be_killed_is_left_behind_and_not_started_again(
+def test_unkillable_command_is_abandoned_and_not_started_again(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A process that no signal reaches stands for one in an uninterruptible sleep."""
+    """Signal delivery is disabled to simulate a process in uninterruptible sleep."""
 
     run = Runner(folder, grace_ms=200, abandon_ms=500)
 
@@ -146,13 +146,13 @@ def test_what_cannot_be_killed_is_left_behind_and_not_started_again(
         with pytest.raises(CommandFailed, match=f"an earlier one, pid {stuck.pid}, still hangs"):
             await run("sleep", "600")
         stuck.send_signal(signal.SIGKILL)
-        await until(lambda: not stuck.is_running())  # reaped, too
+        await until(lambda: not stuck.is_running())  # The process must also be reaped.
         await cancel_after(run, lambda: True, "sleep", "600")
 
     asyncio.run(body())
 
 
-def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> None:
+def test_running_command_does_not_block_event_loop(run: Runner, tmp_path: Path) -> None:
     async def body() -> None:
         command = asyncio.create_task(run("sh", "-c", f"until test -e {tmp_path}/end; do sleep 0.01; done"))
         for _ in range(5):
@@ -164,10 +164,8 @@ def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> Non
     asyncio.run(body())
 
 
-def test_more_commands_than_there_are_descriptors_for_wait_and_do_not_fail(
-    run: Runner, tmp_path: Path
-) -> None:
-    begun, count = tmp_path / "begun", 400  # three descriptors each would be 1,200
+def test_excess_commands_queue_instead_of_exhausting_descriptors(run: Runner, tmp_path: Path) -> None:
+    begun, count = tmp_path / "begun", 400  # At three descriptors each, these commands would need 1,200.
     os.mkfifo(tmp_path / "gate")
     command = ("/bin/sh", "-c", f"exec <{tmp_path}/gate; echo $$ >>{begun}; read _")
 

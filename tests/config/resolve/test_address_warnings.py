@@ -1,4 +1,7 @@
-"""An address to which nothing leads is told, for no check finds it: both resources work."""
+"""Tests of the warning for a virtual address that its route or private IP resource does not cover.
+
+No health check finds this mistake, because each of the two resources works by itself.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ ROUTE = 'kit = "route"\nroute_tables = ["rtb-0123456789abcdef0"]\ndestination = 
 
 
 def notes(way: str) -> list[str]:
-    """What is said of the address, and of what is to lead to it."""
+    """Return the warnings about `vip`, given the TOML keys of the resource that should route traffic to
+    it.
+    """
     return [each for each in parse(FILE + way, SOURCE, kits()).notes if "vip" in each]
 
 
@@ -37,7 +42,7 @@ def notes(way: str) -> list[str]:
         ('kit = "private-ip"\naddress = "10.0.3.50"', "10.0.3.50/32"),
     ],
 )
-def test_an_address_that_its_route_passes_by_is_noted(way: str, network: str) -> None:
+def test_address_not_covered_by_route_causes_warning(way: str, network: str) -> None:
     (note,) = notes(way)
     assert note.startswith(f"vip has the address 10.1.0.11, and way leads {network} here: ")
 
@@ -45,10 +50,10 @@ def test_an_address_that_its_route_passes_by_is_noted(way: str, network: str) ->
 @pytest.mark.parametrize(
     "destination", ["10.1.0.11/32", "10.1.0.0/24", "fd00::11/128", "pl-0123456789abcdef0"]
 )
-def test_a_route_that_holds_the_address_or_may_is_not(destination: str) -> None:
+def test_route_that_may_cover_address_causes_no_warning(destination: str) -> None:
     assert notes(f'{ROUTE}"{destination}"') == []
 
 
-def test_a_second_route_may_lead_to_what_no_resource_answers_on() -> None:
+def test_additional_route_to_other_network_causes_no_warning() -> None:
     other = f'[hierarchy.app.resource.network]\n{ROUTE}"10.7.0.0/16"'
     assert notes(f'{ROUTE}"10.1.0.11/32"\n{other}') == []

@@ -1,4 +1,6 @@
-"""Two resources never change the same thing, and none takes a node's own address along."""
+"""Tests that two resources cannot manage the same object, and that no resource can use a node's own
+address.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +29,7 @@ def line_of(text: str, part: str) -> int:
     ("copy", "thing", "tag"),
     [(ADDRESS, "address 10.1.0.10", "vip"), (SCRIPT, "/opt/server/restore ", "server")],
 )
-def test_two_resources_that_touch_the_same_are_refused_with_both_lines(
-    copy: str, thing: str, tag: str
-) -> None:
+def test_resources_managing_same_object_are_rejected_with_both_lines(copy: str, thing: str, tag: str) -> None:
     text = GOOD + OTHER + copy
     with pytest.raises(ConfigError) as refused:
         parse(text, SOURCE, KITS)
@@ -40,12 +40,12 @@ def test_two_resources_that_touch_the_same_are_refused_with_both_lines(
     assert problem.message.startswith(f"{thing} belongs to {first} on line {line_of(text, f'[{first}]')} ")
 
 
-def test_a_block_that_was_copied_within_a_hierarchy_is_refused() -> None:
+def test_duplicate_resource_within_hierarchy_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"belongs to hierarchy\.app\.resource\.vip on line"):
         parsed(append=f"[hierarchy.app.resource.copy]\n{ADDRESS}")
 
 
-def test_what_each_node_has_for_itself_collides_only_on_a_node_that_runs_both() -> None:
+def test_node_local_objects_conflict_only_on_shared_node() -> None:
     apart = OTHER.replace('"db-01", "db-02"', '"db-02"')
     only_first = ('nodes = ["db-01", "db-02"]', 'nodes = ["db-01"]')
     assert parsed(only_first, append=apart + SCRIPT).borne == ()
@@ -53,7 +53,7 @@ def test_what_each_node_has_for_itself_collides_only_on_a_node_that_runs_both() 
         parsed(only_first, append=apart + ADDRESS)
 
 
-def test_what_differs_between_nodes_is_compared_node_by_node() -> None:
+def test_per_node_parameters_are_checked_for_conflicts_per_node() -> None:
     here = SCRIPT.replace("/opt/server/restore", "/opt/mine")
     swapped = f'{here}node.db-02.restore = "/opt/server/restore"\n'
     parsed(
@@ -68,14 +68,14 @@ def test_what_differs_between_nodes_is_compared_node_by_node() -> None:
 
 
 @pytest.mark.parametrize("own", ["10.0.3.4/32", "10.0.14.4/24"])
-def test_a_nodes_own_address_is_no_virtual_one(own: str) -> None:
+def test_comm_path_address_is_rejected_as_virtual_address(own: str) -> None:
     with pytest.raises(
         ConfigError, match=r"belongs to one node, by comm_path\.(front\.db-01|back\.db-02) on"
     ):
         parsed(("10.1.0.10/32", own))
 
 
-def test_what_is_in_force_since_before_is_a_warning_and_something_new_is_not() -> None:
+def test_grandfathered_conflict_warns_and_new_conflict_is_rejected() -> None:
     old = GOOD + OTHER + ADDRESS
     before = parse(old, SOURCE, KITS, None)
     (clash,) = before.borne
@@ -109,7 +109,7 @@ disk = "/dev/sdy"
 """
 
 
-def test_second_mirror_on_the_default_port_is_told_to_set_another() -> None:
+def test_second_mirror_on_default_port_is_rejected_with_hint() -> None:
     with pytest.raises(
         ConfigError, match=r"port 10809 belongs to .* another port \(for a mirror, set `port`\)"
     ):

@@ -1,4 +1,6 @@
-"""What two configurations must have in common, while some agents go by the one and some by the other."""
+"""Tests of the compatibility rules for a rolling restart, during which agents run two different
+configurations.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +18,13 @@ from tests.config.parsing import parsed
         ('name = "shop"', 'name = "store"', "cluster.name changes only while"),
     ],
 )
-def test_neighbours_hear_each_other_and_wait_for_each_other(old: str, new: str, why: str) -> None:
+def test_rolling_restart_requires_compatible_heartbeat_and_cluster_name(old: str, new: str, why: str) -> None:
     (found,) = [*why_not_one_by_one(parsed(), parsed((old, new)))] or [""]
     assert why in found
     assert bool(why) == bool(found)
 
 
-def test_every_address_of_a_node_changes_only_with_its_machine() -> None:
+def test_changing_all_addresses_of_node_requires_node_replacement() -> None:
     moved = [('"10.0.6.4"', '"10.0.6.9"'), ('"10.0.14.4"', '"10.0.14.9"')]
     (why,) = why_not_one_by_one(parsed(), parsed(*moved))
     assert "use kage node replace db-02" in why
@@ -31,14 +33,14 @@ def test_every_address_of_a_node_changes_only_with_its_machine() -> None:
     assert new.cluster.voters_mark != parsed().cluster.voters_mark
 
 
-def test_one_comm_path_keeps_its_name() -> None:
+def test_renaming_all_comm_paths_at_once_is_rejected() -> None:
     renamed = [(f"[comm_path.{path.name}]", f"[comm_path.new-{path.name}]") for path in parsed().paths]
     assert not [*why_not_one_by_one(parsed(), parsed(renamed[0]))]
     (why,) = why_not_one_by_one(parsed(), parsed(*renamed))
     assert "no comm path between db-01 and db-02" in why
 
 
-def test_two_nodes_keep_their_addresses_on_the_same_path() -> None:
+def test_changing_address_on_every_comm_path_is_rejected() -> None:
     crosswise = zip(parsed().paths, ("db-01", "db-02"), strict=True)
     moved = [(f'"{path.addresses[node]}"', f'"{path.addresses[node]}0"') for path, node in crosswise]
     (why,) = why_not_one_by_one(parsed(), parsed(*moved))

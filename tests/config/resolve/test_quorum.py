@@ -1,4 +1,6 @@
-"""What a right file says of votes, fencing and watchdog, and what is noted of it."""
+"""Tests of the quorum, fencing and watchdog settings of a valid configuration, and of the warnings about
+them.
+"""
 
 from __future__ import annotations
 
@@ -45,29 +47,29 @@ node.db-02.options = ["plug=2"]
 
 
 def settings(*lines: str) -> tuple[str, str]:
-    """Put more keys into [cluster]."""
+    """Return the text replacement that adds `lines` to [cluster]."""
     return ('name = "shop"', "\n".join(('name = "shop"', *lines)))
 
 
 def without_arbiter(*lines: str) -> tuple[str, str]:
-    """Put more keys into [cluster], which comes just before [arbiter]."""
+    """Return the text replacement that removes [arbiter] and adds `lines` to [cluster], which precedes it."""
     return (ARBITER, "".join(f"{line}\n" for line in lines))
 
 
-def test_a_witness_votes_and_runs_nothing() -> None:
+def test_witness_votes_but_runs_no_hierarchy() -> None:
     cluster = parsed(*THIRD_NODE, without_arbiter('witnesses = ["w-01"]')).cluster
     assert (cluster.nodes, cluster.witnesses) == ((DB1, DB2, W1), (W1,))
     assert (cluster.voters, cluster.arbiter) == (3, False)
     assert cluster.hierarchies[0].nodes == (DB1, DB2)
 
 
-def test_an_arbiter_may_be_a_bucket() -> None:
+def test_s3_arbiter_is_parsed() -> None:
     config = parsed((ARBITER, '\n[arbiter]\nkind = "s3"\nbucket = "votes"\nregion = "eu-west-1"\n'))
     assert config.arbiter == S3Parameters(bucket="votes", region="eu-west-1")
     assert config.cluster.arbiter
 
 
-def test_losing_authority_has_its_ways() -> None:
+def test_on_authority_lost_sets_self_fence_action_and_margin() -> None:
     power_off = parsed(settings('on_authority_lost = "poweroff"', 'takeover_margin = "3s"'))
     assert power_off.cluster.on_authority_lost is OnAuthorityLost.POWEROFF
     assert power_off.cluster.margin_ms == 3_000
@@ -78,7 +80,7 @@ def test_losing_authority_has_its_ways() -> None:
     assert stop.self_fence.order == ("reboot",)
 
 
-def test_an_operator_may_be_asked_first() -> None:
+def test_confirm_failover_is_parsed() -> None:
     def asked(default: str) -> Confirmation | None:
         confirm = f'confirm_failover = {{ within = "5min", default = "{default}" }}'
         old = 'nodes = ["db-01", "db-02"]'
@@ -89,7 +91,7 @@ def test_an_operator_may_be_asked_first() -> None:
     assert parsed().cluster.hierarchies[0].confirm is None
 
 
-def test_the_outside_may_be_looked_for() -> None:
+def test_isolation_check_targets_are_parsed() -> None:
     config = parsed(settings('isolation_check = ["10.0.0.1:53", "[fd00::1]:443", "proxy.example.com:3128"]'))
     assert config.isolation_check == (
         HostPort("10.0.0.1", 53),
@@ -101,7 +103,7 @@ def test_the_outside_may_be_looked_for() -> None:
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1:53", "[fd00::1]:443", "proxy.example.com:3128"])
-def test_a_host_and_port_is_told_as_it_was_written(text: str) -> None:
+def test_host_port_round_trips_through_str(text: str) -> None:
     assert str(parse_host_port(text)) == text
 
 
@@ -109,12 +111,12 @@ def test_a_host_and_port_is_told_as_it_was_written(text: str) -> None:
     "text",
     ["", ":53", "host:", "host:-1", "host:65536", "a..b:1", "a b:1", "10.1:53", "[10.0.0.1]:53", "[]:1"],
 )
-def test_what_is_no_host_and_port_is_refused(text: str) -> None:
+def test_invalid_host_port_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         parse_host_port(text)
 
 
-def test_fencing_levels_are_by_priority_with_a_target_for_each_node() -> None:
+def test_fencing_levels_are_sorted_by_priority_with_per_node_targets() -> None:
     stop, power = (
         Ec2Level(
             name="stop",
@@ -142,7 +144,7 @@ def test_fencing_levels_are_by_priority_with_a_target_for_each_node() -> None:
     assert parsed(append=STOP_INSTANCE + POWER).fencing_levels == (power, stop)
 
 
-def test_a_node_that_runs_nothing_needs_no_target_and_may_have_one() -> None:
+def test_fencing_target_is_optional_for_node_without_hierarchies() -> None:
     (level,) = parsed(*THIRD_NODE, append=STOP_INSTANCE).fencing_levels
     assert set(level.targets) == {DB1, DB2}
     third = 'node.w-01.instance = "i-0123456789abcdef2"\n'
@@ -160,7 +162,7 @@ def test_a_node_that_runs_nothing_needs_no_target_and_may_have_one() -> None:
         ("none", "required = true", Fencing.REQUIRED),
     ],
 )
-def test_fencing_is_required_where_no_majority_protects(
+def test_fencing_is_required_without_quorum_or_when_configured(
     quorum: str, required: str, expected: Fencing
 ) -> None:
     change = without_arbiter('quorum = "none"') if quorum == "none" else settings()
@@ -169,14 +171,14 @@ def test_fencing_is_required_where_no_majority_protects(
     assert config.cluster.fencing is expected
 
 
-def test_a_watchdog_is_used_where_one_is_named() -> None:
+def test_watchdog_table_selects_default_or_named_device() -> None:
     assert parsed(append=WATCHDOG).watchdog == WatchdogSetup(device=Path("/dev/watchdog"))
     assert parsed(append=f'{WATCHDOG}device = "/dev/watchdog1"\n').watchdog == WatchdogSetup(
         device=Path("/dev/watchdog1")
     )
 
 
-def test_a_kit_says_whether_others_may_undo_it_late() -> None:
+def test_resource_takes_reasserts_flag_from_kit() -> None:
     assert resource(parsed(), "vip").reasserts
     assert not resource(parsed(), "server").reasserts
 
@@ -203,18 +205,20 @@ REQUIRED = f"\n[fencing]\nrequired = true\n{STOP_INSTANCE}"
         ([without_arbiter('quorum = "none"')], STOP_INSTANCE, ['quorum = "none": ']),
     ],
 )
-def test_what_is_not_wise_is_noted(changes: list[tuple[str, str]], append: str, expected: list[str]) -> None:
+def test_risky_quorum_and_watchdog_settings_cause_warnings(
+    changes: list[tuple[str, str]], append: str, expected: list[str]
+) -> None:
     notes = parsed(*changes, append=append).notes
     assert [note[: len(start)] for note, start in zip(notes, expected, strict=True)] == expected
 
 
-def test_without_quorum_the_note_says_what_a_lost_network_does() -> None:
+def test_no_quorum_warning_describes_effect_of_network_partition() -> None:
     alone = without_arbiter('quorum = "none"')
     assert parsed(alone).notes[0].endswith("both may run the same hierarchy.")
     assert parsed(alone, append=STOP_INSTANCE).notes[0].endswith("both may be stopped.")
 
 
-def test_the_dead_after_that_is_noted_as_enough_is_enough() -> None:
+def test_suggested_dead_after_clears_watchdog_warning() -> None:
     (note,) = parsed(FAST, append=WATCHDOG).notes
     assert note.endswith('a dead_after of at least "1500ms".')
     (note,) = parsed(settings('dead_after = "1s"'), append=WATCHDOG).notes
@@ -222,12 +226,12 @@ def test_the_dead_after_that_is_noted_as_enough_is_enough() -> None:
     assert parsed(settings('dead_after = "1500ms"'), append=WATCHDOG).notes == ()
 
 
-def test_a_stop_that_may_take_longer_than_it_has_is_noted() -> None:
+def test_remove_timeouts_exceeding_stop_timeout_cause_warning() -> None:
     def notes(within: str, limit: str) -> tuple[str, ...]:
         stop = settings('on_authority_lost = "stop"', f'stop_within = "{within}"')
         limited = ('kit = "address"', f'kit = "address"\nlimits = {{ remove = "{limit}" }}')
         return parsed(stop, limited, append=WATCHDOG).notes
 
-    assert notes("150s", "30s") == ()  # 30 s, and then the 120 s of the script below it
+    assert notes("150s", "30s") == ()  # 30 s for vip, plus 120 s for the script that it depends on.
     (note,) = notes("150s", "31s")
     assert note.startswith("app may take 151s to stop by its remove limits, more than stop_within = ")

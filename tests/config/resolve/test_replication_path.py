@@ -1,4 +1,6 @@
-"""A mirror's `comm_path` names an existing comm path. It and `bitmap_chunk_kib` may change in service."""
+"""Tests that a mirror's `comm_path` must exist, and that `comm_path` and `bitmap_chunk_kib` may change in
+service.
+"""
 
 from __future__ import annotations
 

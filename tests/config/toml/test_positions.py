@@ -1,4 +1,4 @@
-"""The line finder knows the same keys as tomllib, and where each stands."""
+"""Tests that `find_lines` finds the same keys as tomllib, and the correct line of each key."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ name = "yellow"
 
 
 def places(value: Any, where: Where = ()) -> set[Where]:
-    """Every key and item of a parsed document."""
+    """Return the path of every key and list item of a parsed document."""
     items: list[tuple[str | int, Any]] = []
     if isinstance(value, dict):
         items = list(value.items())
@@ -70,7 +70,7 @@ def places(value: Any, where: Where = ()) -> set[Where]:
     return {(*where, key) for key, _ in items}.union(*(places(each, (*where, key)) for key, each in items))
 
 
-def test_tricky_toml_has_every_place_that_tomllib_finds() -> None:
+def test_find_lines_matches_tomllib_keys_for_tricky_document() -> None:
     assert set(find_lines(TRICKY)) == places(tomllib.loads(TRICKY))
 
 
@@ -102,12 +102,12 @@ def test_tricky_toml_has_every_place_that_tomllib_finds() -> None:
         (("fruit", 1, "variety", 0), 44),
     ],
 )
-def test_tricky_toml_has_the_right_lines(where: Where, line: int) -> None:
+def test_find_lines_returns_correct_lines_for_tricky_document(where: Where, line: int) -> None:
     assert find_lines(TRICKY)[where] == line
     assert find_lines(TRICKY.replace("\n", "\r\n"))[where] == line
 
 
-def test_a_key_is_shown_as_toml_writes_it() -> None:
+def test_key_is_formatted_with_toml_quoting() -> None:
     assert show_key(("a", "b c", 3, "d.e", 'f"\n')) == 'a."b c"."d.e"."f\\"\\u000a"'
     assert tomllib.loads(f"{show_key(('a', 'x', chr(0x7F)))} = 1") == {"a": {"x": {chr(0x7F): 1}}}
 
@@ -150,15 +150,15 @@ LINES = st.one_of(
 
 
 @given(st.lists(LINES, max_size=8).map("".join))
-def test_any_valid_toml_has_every_place_that_tomllib_finds(text: str) -> None:
+def test_find_lines_matches_tomllib_keys_for_any_valid_document(text: str) -> None:
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError:
-        return  # keys drawn twice
+        return  # The generated text has a duplicate key.
     found = find_lines(text)
     assert set(found) == places(document)
     lines = text.split("\n")
     for where, line in found.items():
         last = where[-1]
-        if isinstance(last, str):  # the key stands on that line, or in a header or dotted key there
+        if isinstance(last, str):  # The key appears on that line, possibly in a header or a dotted key.
             assert any(shown in lines[line - 1] for shown in (last, show_key((last,)))), (where, line)

@@ -1,4 +1,4 @@
-"""How a kit's parameter dataclass is understood."""
+"""Tests of reading a TOML table into a kit's parameter dataclass."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Sample:
     mode: Switchback = Switchback.AUTOMATIC
 
 
-def test_fields_become_keys() -> None:
+def test_dataclass_fields_map_to_toml_keys() -> None:
     parameters = parameters_of(Sample)
     assert list(parameters) == ["size", "wait", "owner", "mode"]
     assert [each.name for each in parameters.values()] == ["size", "wait_ms", "owner", "mode"]
@@ -35,7 +35,7 @@ def test_fields_become_keys() -> None:
     assert [each.description for each in parameters.values()] == ["How much.", "How long.", "Who.", ""]
 
 
-def test_a_table_becomes_the_dataclass() -> None:
+def test_valid_table_is_read_into_dataclass() -> None:
     problems = Problems({})
     table = {"size": 3, "wait": "2s", "owner": "me", "mode": "intelligent"}
     sample = Sample(size=3, wait_ms=2_000, owner="me", mode=Switchback.INTELLIGENT)
@@ -43,7 +43,7 @@ def test_a_table_becomes_the_dataclass() -> None:
     assert problems.sorted() == []
 
 
-def test_every_problem_of_a_table_is_told_on_its_line() -> None:
+def test_every_problem_is_reported_with_its_line() -> None:
     problems = Problems({("sample",): 4, ("sample", "wait"): 6, ("sample", "mod"): 5})
     assert read(Sample, {"mod": "x", "wait": "100ms"}, ("sample",), problems) is None
     assert problems.sorted() == [
@@ -57,7 +57,7 @@ def test_every_problem_of_a_table_is_told_on_its_line() -> None:
     ]
 
 
-def test_a_table_of_any_keys_keeps_them_and_names_the_wrong_value() -> None:
+def test_mapping_accepts_any_keys_and_reports_invalid_values() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Free:
         given: Mapping[str, str | int | bool]
@@ -93,11 +93,11 @@ def test_a_table_of_any_keys_keeps_them_and_names_the_wrong_value() -> None:
         (Switchback, '"intelligent" or "automatic"'),
     ],
 )
-def test_a_hint_says_what_to_write(hint: Any, words: str) -> None:
+def test_type_hint_is_described_as_expected_value(hint: Any, words: str) -> None:
     assert expected(hint) == words
 
 
-def test_a_kit_whose_parameter_hides_a_resources_own_key_is_refused() -> None:
+def test_kit_parameter_shadowing_resource_key_is_rejected() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Hiding:
         address: str
