@@ -1,4 +1,4 @@
-"""One list of what waits for an operator's word, and one answer to each question, from any node."""
+"""Tests that every node lists all pending approval requests, and that each request is answered only once."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from tests.support.messages import fields
 
 
 def asking() -> tuple[World, Tasks, Tasks]:
-    """db-01 is dead; the nodes that may take its service ask first."""
+    """Return a cluster whose failover from db-01 awaits confirmation, and the `Tasks` of the two
+    survivors.
+    """
     spec = replace(groupware(nodes=(A, B)), confirm=Confirmation(within_ms=60_000, default=False))
     world = running(spec, nodes=(A, B, C))
     desks = dict[NodeId, Desk]()
@@ -26,7 +28,7 @@ def asking() -> tuple[World, Tasks, Tasks]:
     return world, tasks[B], tasks[C]
 
 
-def test_a_question_is_listed_on_every_node_and_can_be_answered_there() -> None:
+def test_approval_request_is_listed_and_answerable_on_every_node() -> None:
     world, asker, other = asking()
     tasks, silent = asyncio.run(other.all())
     assert silent == {A: "it doesn't answer"}
@@ -38,7 +40,7 @@ def test_a_question_is_listed_on_every_node_and_can_be_answered_there() -> None:
     assert asyncio.run(other.all())[0] == []
 
 
-def test_of_two_answers_at_once_the_first_counts() -> None:
+def test_only_one_of_two_concurrent_answers_is_accepted() -> None:
     world, asker, other = asking()
     (task,) = asyncio.run(other.all())[0]
 
@@ -52,7 +54,7 @@ def test_of_two_answers_at_once_the_first_counts() -> None:
     assert world.in_service(GROUPWARE) == ([B] if answers[1].accepted else [])
 
 
-def test_a_question_whose_reason_has_gone_is_gone() -> None:
+def test_approval_request_is_withdrawn_when_owner_returns() -> None:
     world, asker, other = asking()
     (task,) = asyncio.run(other.all())[0]
     world.boot(A)

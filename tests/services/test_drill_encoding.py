@@ -1,4 +1,4 @@
-"""Drill reports for a peer are compressed outside the event loop."""
+"""Tests that drill reports for a peer are compressed outside the event loop."""
 
 from __future__ import annotations
 

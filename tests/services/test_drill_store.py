@@ -1,4 +1,4 @@
-"""Reports of drills are known on every node, and the oldest make room."""
+"""Tests that every node can list all drill reports, and that the oldest reports are pruned."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def report(number: int) -> bytes:
 
 
 @on_loop
-async def test_every_node_knows_all_reports_and_who_may_have_more(tmp_path: Path, text: str) -> None:
+async def test_listing_merges_reports_of_peers_and_names_failed_peers(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         here, there = DrillBook(a.agent.context), DrillBook(b.agent.context)
         for number, book in enumerate((here, there)):
@@ -41,7 +41,7 @@ async def garbage(_request: None) -> str:
 
 
 @on_loop
-async def test_the_newest_are_kept(tmp_path: Path, text: str) -> None:
+async def test_oldest_reports_are_pruned_beyond_limit(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, _):
         book, folder = DrillBook(a.agent.context), a.agent.state_dir / drill_store.FOLDER
         for number in range(drill_store.MOST + 2):

@@ -1,4 +1,4 @@
-"""What a health policy does to hierarchies, by cores of a whole cluster: it moves them, and not too often."""
+"""Tests that a health policy moves or restarts a hierarchy at a limited rate, in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -32,11 +32,13 @@ LEAK = Policy(
 
 
 class Leaking:
-    """A hierarchy that has too much memory a minute after its start, wherever that is."""
+    """A simulated cluster whose hierarchy exceeds the memory threshold a minute after each start, on any
+    node.
+    """
 
     def __init__(self, policy: Policy = LEAK) -> None:
         self.world, self.policy = running(), policy
-        self.moves = list[int]()  # when
+        self.moves = list[int]()  # Simulated time of each move or restart.
         self.clock = FakeClock(lambda: self.world.machines[A].clock(self.world.now) / 1_000, epoch_s=10**9)
         self.watches = [self._watch(each) for each in (A, B)]
 
@@ -72,7 +74,7 @@ class Leaking:
                 asyncio.run(each.look())
 
 
-def test_a_hierarchy_that_moved_for_its_health_stays_for_the_time_between_two() -> None:
+def test_health_moves_respect_min_restart_interval() -> None:
     leaking = Leaking()
     leaking.run(18)
     assert len(leaking.moves) == 6, "three from each node: it doesn't help"
@@ -80,7 +82,7 @@ def test_a_hierarchy_that_moved_for_its_health_stays_for_the_time_between_two() 
     assert min(pauses) >= LEAK.restart_every_ms
 
 
-def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often() -> None:
+def test_restart_reaction_restarts_in_place_up_to_max_restarts() -> None:
     leaking = Leaking(replace(LEAK, reaction=Reaction.RESTART))
     leaking.run(18)
     assert leaking.world.in_service(GROUPWARE) == [A]
@@ -90,7 +92,7 @@ def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often() -> None:
 
 
 @pytest.mark.parametrize("about", [{"hierarchy": GROUPWARE}, {"node": A}])
-def test_a_hierarchy_in_maintenance_is_moved_for_its_health_only_afterwards(
+def test_health_move_is_deferred_until_maintenance_ends(
     about: dict[str, Any],
 ) -> None:
     leaking = Leaking()
@@ -104,7 +106,7 @@ def test_a_hierarchy_in_maintenance_is_moved_for_its_health_only_afterwards(
 
 
 @pytest.mark.parametrize("reaction", Reaction)
-def test_a_hierarchy_of_which_an_operator_stopped_a_part_is_left_alone(
+def test_policy_skips_hierarchy_with_operator_stopped_resource(
     reaction: Reaction,
 ) -> None:
     leaking = Leaking(replace(LEAK, reaction=reaction))

@@ -1,4 +1,4 @@
-"""Health policies: what breaches one, and how often something is begun anew for it."""
+"""Tests of the conditions that violate a health policy, and of the limits on the restarts that follow."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def wrong(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) ->
     return breach(policy, record, figures, at_ms) or ""
 
 
-def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
+def test_high_memory_violates_policy_only_after_duration() -> None:
     full = Figures(memory=90.0)
     record = seen(LEAK, HealthRecord(), full, AT_MS)
     assert wrong(LEAK, record, full, AT_MS + 299_999) == ""
@@ -47,14 +47,14 @@ def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
     assert seen(LEAK, record, Figures(), AT_MS + 1).full_since_ms is None, "what is unknown is no breach"
 
 
-def test_what_is_old_breaches_a_policy() -> None:
+def test_age_above_limit_violates_policy() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS)
     assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS), AT_MS) == ""
     assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == say("breach-age", minutes=60)
     assert wrong(old, HealthRecord(), Figures(), AT_MS) == ""
 
 
-def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
+def test_slow_responses_violate_policy_only_after_duration() -> None:
     policy = Policy(name="slow", of=(SHOP,), slower_than_ms=500, lasting_ms=60_000)
     record = seen(policy, HealthRecord(), Figures(answer_ms=501), AT_MS)
     assert wrong(policy, record, Figures(answer_ms=501), AT_MS + 59_999) == ""
@@ -64,14 +64,14 @@ def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
         assert wrong(policy, seen(policy, record, well, AT_MS + 1), well, AT_MS + 60_000) == ""
 
 
-def test_many_requests_breach_a_policy() -> None:
+def test_request_count_above_limit_violates_policy() -> None:
     policy = Policy(name="worn", of=(SHOP,), requests_above=1_000)
     assert wrong(policy, HealthRecord(), Figures(requests=1_000), AT_MS) == ""
     assert wrong(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == say("breach-requests", count=1000)
     assert wrong(policy, HealthRecord(), Figures(), AT_MS) == ""
 
 
-def test_what_new_starts_dont_help_is_left_alone_until_it_was_well_for_long() -> None:
+def test_restarts_stop_at_max_restarts_until_subject_is_healthy() -> None:
     at_ms = AT_MS
     record = seen(LEAK, HealthRecord(), Figures(memory=90.0), at_ms)
     for _ in range(LEAK.restarts_most):
@@ -81,13 +81,14 @@ def test_what_new_starts_dont_help_is_left_alone_until_it_was_well_for_long() ->
         assert not is_due(LEAK, record, at_ms + HOUR_MS - 1)
         at_ms += HOUR_MS
         record = seen(LEAK, record, Figures(memory=90.0), at_ms)
-    for each in (Figures(memory=90.0), Figures(), Figures(memory=50.0)):  # None: it may be as full as ever
+    # Unknown memory usage does not count as a recovery.
+    for each in (Figures(memory=90.0), Figures(), Figures(memory=50.0)):
         at_ms += 10 * HOUR_MS
         record = seen(LEAK, record, each, at_ms)
         assert is_hopeless(LEAK, record) is (each.memory != 50.0)
 
 
-def test_what_a_new_start_helps_for_long_enough_gets_the_next_one_as_well() -> None:
+def test_age_restarts_do_not_count_toward_max_restarts() -> None:
     old, record = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS), HealthRecord()
     for hour in range(10):
         record = seen(old, record, Figures(age_ms=HOUR_MS + 1), AT_MS + hour * HOUR_MS)
@@ -95,7 +96,7 @@ def test_what_a_new_start_helps_for_long_enough_gets_the_next_one_as_well() -> N
         record = restarted(record, AT_MS + hour * HOUR_MS)
 
 
-def test_new_starts_for_its_age_never_count_as_no_help_though_nobody_asked_it_for_a_while() -> None:
+def test_age_restarts_continue_when_response_time_is_unknown() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS, slower_than_ms=100)
     record = HealthRecord()
     for hour in range(10):
@@ -105,7 +106,7 @@ def test_new_starts_for_its_age_never_count_as_no_help_though_nobody_asked_it_fo
 
 
 class Watched:
-    """A watch over one thing that is old, and what it did."""
+    """A `HealthWatch` over one instance that is too old, with a record of its notices and restarts."""
 
     def __init__(
         self,
@@ -136,7 +137,7 @@ class Watched:
         asyncio.run(self.watch.look({THING: Figures(age_ms=2 * HOUR_MS, memory=90.0)}))
 
 
-def test_a_policy_that_monitors_tells_once() -> None:
+def test_monitor_mode_emits_one_notice_and_never_restarts() -> None:
     watched = Watched(PolicyMode.MONITOR)
     watched.look()
     watched.look()
@@ -145,7 +146,7 @@ def test_a_policy_that_monitors_tells_once() -> None:
     assert watched.begun == []
 
 
-def test_an_automatic_one_begins_it_anew_but_not_at_hours_that_are_spared() -> None:
+def test_automatic_mode_restarts_except_during_excluded_hours() -> None:
     now = datetime.fromtimestamp(AT_MS / 1_000, UTC)
     spared = f"{now - timedelta(hours=1):%H:%M}-{now + timedelta(hours=1):%H:%M}"
     watched = Watched(PolicyMode.AUTOMATIC, spares=spared)
@@ -157,7 +158,7 @@ def test_an_automatic_one_begins_it_anew_but_not_at_hours_that_are_spared() -> N
     assert watched.begun == [THING], "once in an hour"
 
 
-def test_a_supervised_one_asks_and_an_answer_counts_once() -> None:
+def test_supervised_mode_requests_approval_that_applies_once() -> None:
     watched = Watched(PolicyMode.SUPERVISED)
     watched.look()
     (asked,) = watched.watch.open()
@@ -170,7 +171,7 @@ def test_a_supervised_one_asks_and_an_answer_counts_once() -> None:
     assert watched.begun == [THING]
 
 
-def test_who_refuses_is_asked_again_after_the_time_between_two() -> None:
+def test_denied_restart_is_proposed_again_after_min_restart_interval() -> None:
     watched = Watched(PolicyMode.SUPERVISED)
     for count in range(1, 6):
         watched.look()
@@ -183,7 +184,7 @@ def test_who_refuses_is_asked_again_after_the_time_between_two() -> None:
 
 
 @pytest.mark.parametrize("mode", [PolicyMode.SUPERVISED, PolicyMode.AUTOMATIC])
-def test_what_operators_want_left_alone_is_only_told(
+def test_exempt_subject_is_reported_but_not_restarted(
     mode: PolicyMode,
 ) -> None:
     watched = Watched(mode)
@@ -196,9 +197,9 @@ def test_what_operators_want_left_alone_is_only_told(
     assert len(watched.begun) + len([*watched.watch.open()]) == 1
 
 
-def test_there_is_one_alarm_when_new_starts_dont_help() -> None:
+def test_one_alarm_is_raised_when_restarts_do_not_help() -> None:
     watched = Watched(PolicyMode.AUTOMATIC, policy=replace(LEAK, mode=PolicyMode.AUTOMATIC))
-    for _ in range(10 * 12):  # every five minutes, for ten hours
+    for _ in range(10 * 12):  # Check every five minutes for ten hours.
         watched.look()
         watched.now_ms += HOUR_MS // 12
     assert len(watched.begun) == 3

@@ -1,4 +1,4 @@
-"""What AWS announces becomes a question, or a planned move; never one that nobody wants."""
+"""Tests that an AWS scheduled event moves hierarchies only if an operator or the configuration approves."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.simulated.world import World
 from tests.support.desk import Desk
 from tests.support.messages import english, shows
 
-AT = 4_000_000_000.0  # after any test
+AT = 4_000_000_000.0  # A Unix time far in the future.
 RETIREMENT = Announcement(id="event-1", code="instance-retirement", begins=AT, ends=AT)
 
 
 class Machine:
-    """db-01, which runs the hierarchy."""
+    """The scheduled-event service of db-01, the node that runs the hierarchy in a simulated cluster."""
 
     def __init__(self, state_dir: Path, wants: str = "ask") -> None:
         self.world: World = running()
@@ -41,7 +41,7 @@ class Machine:
         return [each.task.number for each in self.watch.open()]
 
 
-def test_an_accepted_announcement_moves_what_runs_in_time_and_only_then(tmp_path: Path) -> None:
+def test_approved_event_moves_hierarchy_at_lead_time_and_not_earlier(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     machine.look(AT - 86_400)
     machine.look(AT - 86_000)
@@ -57,7 +57,7 @@ def test_an_accepted_announcement_moves_what_runs_in_time_and_only_then(tmp_path
     assert machine.world.in_service(GROUPWARE) == [B]
 
 
-def test_a_denied_one_moves_nothing_and_is_not_asked_again_by_the_next_agent(tmp_path: Path) -> None:
+def test_denied_event_moves_nothing_and_stays_denied_after_restart(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     machine.look(AT - 86_400)
     (number,) = machine.questions()
@@ -72,7 +72,7 @@ def test_a_denied_one_moves_nothing_and_is_not_asked_again_by_the_next_agent(tmp
     assert machine.world.in_service(GROUPWARE) == [A]
 
 
-def test_where_the_file_says_so_it_moves_unasked_and_the_node_is_back_when_aws_is_done(
+def test_move_policy_evacuates_node_until_event_is_over(
     tmp_path: Path,
 ) -> None:
     machine = Machine(tmp_path, wants="move")
@@ -85,7 +85,7 @@ def test_where_the_file_says_so_it_moves_unasked_and_the_node_is_back_when_aws_i
     assert machine.world.run_until(lambda: machine.world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
-def test_maintenance_that_an_operator_began_is_never_ended_because_aws_is_done(tmp_path: Path) -> None:
+def test_end_of_event_does_not_end_operator_maintenance(tmp_path: Path) -> None:
     machine = Machine(tmp_path, wants="move")
     until_ms = machine.world.now + 3_600_000
     word = Maintenance(node=A, until_ms=until_ms, why="a disk, before the reboot announced by AWS")

@@ -1,4 +1,4 @@
-"""The journal is bounded, private and never in the way; what it holds replays to the same decisions."""
+"""Tests that the journal is bounded, private and non-blocking, and that a replay reproduces the decisions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ OTHERWISE = "!! this version decides differently from the agent"
 
 
 class Writer:
-    """A node that ticks, and its journal."""
+    """A core that is fed `Tick` events, and the journal that records them."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal, self.at = journal, AT
@@ -48,7 +48,7 @@ class Writer:
             self.journal.after(event, self.node.step(event))
 
     def tick_until(self, condition: Callable[[], object]) -> None:
-        """Time goes on while the test waits."""
+        """Feed ticks until `condition` is true."""
 
         def come_true() -> bool:
             self.tick()
@@ -58,13 +58,13 @@ class Writer:
 
 
 def close(journal: Journal) -> None:
-    """Return when all is written: `close` waits for a second, and a busy disk may take longer."""
+    """Close the journal and wait until all is written. `Journal.close` itself waits only for a second."""
     journal.close()
     wait_until(lambda: not journal._writer.is_alive())
 
 
 def journals(directory: Path) -> list[Path]:
-    """Newest first."""
+    """Return the journal files in `directory`, newest first."""
     return sorted(directory.glob("journal-*.jsonl"))
 
 
@@ -74,7 +74,7 @@ def ticks_in(path: Path) -> int:
 
 @contextmanager
 def files_no_larger_than(limit: int) -> Iterator[None]:
-    """What a full disk is to a file that grows."""
+    """Simulate a full disk by limiting the size of files to `limit` bytes."""
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
     try:
@@ -110,15 +110,15 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
     assert began == sorted(began, reverse=True)
 
 
-def test_what_was_written_is_on_disk_soon_though_events_never_stop(tmp_path: Path) -> None:
-    """An agent that is killed must not take its last minute along."""
+def test_journal_is_flushed_during_continuous_events(tmp_path: Path) -> None:
+    """Otherwise the last events of a killed agent would be lost."""
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick_until(lambda: journals(tmp_path) and ticks_in(journals(tmp_path)[0]) > 5)
     close(writer.journal)
     assert ticks_in(journals(tmp_path)[0]) == (writer.at - AT) // 100
 
 
-def test_a_line_that_broke_off_ends_the_replay_and_says_so(tmp_path: Path) -> None:
+def test_replay_reports_truncated_last_line(tmp_path: Path) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(20)
     close(writer.journal)
@@ -147,7 +147,9 @@ def test_a_line_that_broke_off_ends_the_replay_and_says_so(tmp_path: Path) -> No
         (7, b'{"event":{"kind":"Reply","request":"1","accepted":true,"text":""}}', "line 7: "),
     ],
 )
-def test_damage_is_told_with_file_and_line(tmp_path: Path, number: int, damage: bytes, why: str) -> None:
+def test_replay_reports_corruption_with_file_and_line(
+    tmp_path: Path, number: int, damage: bytes, why: str
+) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(20)
     close(writer.journal)
@@ -166,7 +168,9 @@ def test_damage_is_told_with_file_and_line(tmp_path: Path, number: int, damage: 
         (7, b'{"event":{"kind":"DiskNearlyFull","at":3},"decided":0}'),
     ],
 )
-def test_a_later_versions_journal_is_left_to_that_version(tmp_path: Path, number: int, line: bytes) -> None:
+def test_unreadable_journal_of_newer_version_names_that_version(
+    tmp_path: Path, number: int, line: bytes
+) -> None:
     writer = Writer(Journal(tmp_path, "99.0"))
     writer.tick(20)
     close(writer.journal)
@@ -179,13 +183,13 @@ def test_a_later_versions_journal_is_left_to_that_version(tmp_path: Path, number
         list(replay(path))
 
 
-def test_a_missing_file_and_a_directory_are_told(tmp_path: Path) -> None:
+def test_replay_rejects_missing_file_and_directory(tmp_path: Path) -> None:
     for path, why in ((tmp_path / "none", "No such file"), (tmp_path, "Is a directory")):
         with pytest.raises(ReplayError, match=f"^{path}: {why}"):
             list(replay(path))
 
 
-def test_a_line_that_this_version_decides_otherwise_is_marked(tmp_path: Path) -> None:
+def test_replay_marks_diverging_decision(tmp_path: Path) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(5)
     close(writer.journal)
@@ -194,7 +198,7 @@ def test_a_line_that_this_version_decides_otherwise_is_marked(tmp_path: Path) ->
     assert [line for line in replay(path) if OTHERWISE in line]
 
 
-def test_a_full_disk_costs_the_journal_only_and_a_new_file_begins_after_it(
+def test_journal_resumes_in_new_file_after_full_disk(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0", retry_s=0.02))
@@ -203,7 +207,8 @@ def test_a_full_disk_costs_the_journal_only_and_a_new_file_begins_after_it(
     with files_no_larger_than(1_000):
         writer.tick_until(lambda: "can't be written" in caplog.text)
         tried = writer.journal._fresh_from
-        writer.tick_until(lambda: writer.journal._fresh_from > tried + 0.1)  # in vain, some times
+        # Wait for several failed retries.
+        writer.tick_until(lambda: writer.journal._fresh_from > tried + 0.1)
         assert len(journals(tmp_path)) == 1, "what can't be written pushes nothing out"
     assert caplog.text.count("can't be written") == 1
     writer.tick_until(lambda: len(journals(tmp_path)) == 2)
@@ -214,7 +219,7 @@ def test_a_full_disk_costs_the_journal_only_and_a_new_file_begins_after_it(
         assert not [line for line in replay(path) if OTHERWISE in line]
 
 
-def test_a_directory_that_cannot_be_made_harms_nothing(
+def test_journal_retries_when_directory_cannot_be_created(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -225,7 +230,7 @@ def test_a_directory_that_cannot_be_made_harms_nothing(
     close(writer.journal)
 
 
-def test_a_hanging_disk_costs_bounded_memory_and_leaves_no_gap(
+def test_hung_disk_bounds_queue_and_leaves_no_gap_within_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_WAITING", 50)
@@ -248,7 +253,7 @@ def test_a_hanging_disk_costs_bounded_memory_and_leaves_no_gap(
 
 
 @on_loop
-async def test_a_real_agents_life_replays_to_the_same_decisions(
+async def test_journal_of_real_agent_replays_to_same_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "Journal", partial(Journal, file_bytes=8_000))
@@ -265,7 +270,7 @@ async def test_a_real_agents_life_replays_to_the_same_decisions(
     assert any("CommandGiven" in line for lines in walked for line in lines)
 
 
-def test_a_killed_agents_journal_replays_up_to_its_death(tmp_path: Path) -> None:
+def test_journal_of_killed_agent_replays_without_divergence(tmp_path: Path) -> None:
     with loopback(tmp_path) as cluster:
         a, b = cluster.start_both()
         journal = a.state / "journal" / "journal-0.jsonl"
@@ -274,7 +279,8 @@ def test_a_killed_agents_journal_replays_up_to_its_death(tmp_path: Path) -> None
         a.kill()
         wait_until(lambda: b.sees("b", "ISP", "ISP"))
         b_journal = b.state / "journal" / "journal-0.jsonl"
-        wait_until(lambda: in_service in "".join(replay(b_journal)))  # written within a second
+        # The journal is flushed within a second.
+        wait_until(lambda: in_service in "".join(replay(b_journal)))
         assert english("taking", why=english("reason-owner-lost")) in "".join(replay(b_journal))
         os.kill(b.process.pid, signal.SIGKILL)
         b.process.wait()

@@ -1,4 +1,4 @@
-"""Whatever a journal holds comes back as it was; anything else is refused."""
+"""Tests that journal records round-trip, that invalid lines are rejected, and that checksums are stable."""
 
 from __future__ import annotations
 
@@ -174,14 +174,14 @@ EVENTS: list[Event] = [
 EFFECTS: list[Effect] = [Publish(REPORT), Send(B, MESSAGES[0])]
 
 
-def test_every_kind_there_is_is_tried_here() -> None:
+def test_samples_cover_every_event_message_and_command() -> None:
     assert {type(each) for each in EVENTS} == set(get_args(Event))
     assert {type(each) for each in MESSAGES} == set(get_args(Message))
     assert {type(each) for each in COMMANDS} == set(get_args(Command))
 
 
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: type(event).__name__)
-def test_an_event_comes_back_as_it_was(event: Event) -> None:
+def test_event_round_trips(event: Event) -> None:
     line = encode_entry(event, EFFECTS)
     assert b"\n" not in line
     assert decode_entry(line) == (event, checksum(EFFECTS))
@@ -189,7 +189,7 @@ def test_an_event_comes_back_as_it_was(event: Event) -> None:
 
 
 @pytest.mark.parametrize("quorum", Quorum)
-def test_a_nodes_state_comes_back_as_it_was_and_goes_on_alike(quorum: Quorum) -> None:
+def test_node_state_round_trips_and_gives_same_effects(quorum: Quorum) -> None:
     failure = Failure(hierarchy=NAME, tag=TAG, until=Instant(2**42), why="no")
     register = Register(hierarchy=NAME, term=1, revision=2, owner=A, in_sync=(A,))
     durable = Durable(registers=(register,), failures=(failure,))
@@ -215,7 +215,7 @@ def test_a_nodes_state_comes_back_as_it_was_and_goes_on_alike(quorum: Quorum) ->
         assert other.state == node.state
 
 
-def test_other_decisions_have_another_checksum() -> None:
+def test_different_effects_have_different_checksums() -> None:
     sums = {checksum([]), checksum(EFFECTS), checksum(EFFECTS[:1]), checksum(EFFECTS[::-1])}
     assert len(sums) == 4
     assert checksum([]) == 0
@@ -228,7 +228,10 @@ VOTE_REPLY = VoteReply(hierarchy=NAME, term=4, granted=True, register=REGISTER)
 
 
 def test_checksum_changes_only_with_its_version() -> None:
-    """Increment CHECKSUM_VERSION if a changed projection, not a new effect, is the cause of a failure."""
+    """If this fails because the checksum covers different fields of an effect, increment `CHECKSUM_VERSION`.
+
+    If a new kind of effect is the cause, update only the expected checksum.
+    """
     assert (CHECKSUM_VERSION, checksum(ALL_EFFECTS)) == (2, 141_176_945)
 
 
@@ -309,7 +312,7 @@ GOOD: dict[str, Any] = {"kind": "Tick", "at": 5}
         json.dumps({"event": GOOD, "decided": "no"}).encode(),
     ],
 )
-def test_what_is_no_event_is_refused(line: bytes) -> None:
+def test_invalid_entry_is_rejected(line: bytes) -> None:
     with pytest.raises(BadRecord):
         decode_entry(line)
 
@@ -317,6 +320,6 @@ def test_what_is_no_event_is_refused(line: bytes) -> None:
 @pytest.mark.parametrize(
     "line", [b"", b"{}", b"\xff", b'{"kagemusha":"1","state":{}}', encode_entry(Tick(AT), [])]
 )
-def test_what_is_no_header_is_refused(line: bytes) -> None:
+def test_invalid_header_is_rejected(line: bytes) -> None:
     with pytest.raises(BadRecord):
         decode_header(line)

@@ -1,4 +1,6 @@
-"""Notices: bounded, in order, numbered upwards for ever; the disk can cost history and nothing else."""
+"""Tests that the notice log is bounded and ordered, that its IDs increase, and that disk faults lose only
+history.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ async def opened(path: Path) -> NoticeLog:
 
 
 @on_loop
-async def test_what_was_told_is_told_again_after_a_restart(tmp_path: Path) -> None:
+async def test_notices_are_reloaded_after_restart(tmp_path: Path) -> None:
     log = await opened(tmp_path / "events.jsonl")
     for number in range(3):
         log.add(notice(f"{number}: a newline \n, an umlaut ä"))
@@ -57,7 +59,7 @@ async def test_what_was_told_is_told_again_after_a_restart(tmp_path: Path) -> No
 
 
 @on_loop
-async def test_the_newest_or_the_next_ones_oldest_first(tmp_path: Path) -> None:
+async def test_newest_returns_latest_or_following_notices_in_order(tmp_path: Path) -> None:
     log = await opened(tmp_path / "events.jsonl")
     assert log.newest(5) == []
     before = log.last_id
@@ -72,14 +74,14 @@ async def test_the_newest_or_the_next_ones_oldest_first(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_ids_go_up_over_restarts_and_crashes(tmp_path: Path) -> None:
+async def test_ids_increase_across_restarts_and_crashes(tmp_path: Path) -> None:
     seen = [0]
     for life in range(4):
         log = await opened(tmp_path / "events.jsonl")
         for _ in range(5):
             log.add(notice())
         if life % 2:
-            await log.flush()  # every other life is killed with what it had told but not written
+            await log.flush()  # The other runs simulate a crash before the flush.
         ids = [each.id for each in log.newest(5)]
         assert ids == sorted(set(ids))
         assert ids[0] > seen[-1] or life % 2, "the number of what a crash lost is given again"
@@ -87,7 +89,7 @@ async def test_ids_go_up_over_restarts_and_crashes(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_it_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module._log, "disabled", True)
     path = tmp_path / "events.jsonl"
     log = await opened(path)
@@ -102,7 +104,7 @@ async def test_it_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch: 
 
 
 @on_loop
-async def test_a_flood_between_two_writes_is_bounded_too(
+async def test_unwritten_notices_are_bounded_between_flushes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module._log, "disabled", True)
@@ -115,7 +117,7 @@ async def test_a_flood_between_two_writes_is_bounded_too(
 
 
 @on_loop
-async def test_after_a_line_that_a_power_cut_left_unfinished_the_next_one_is_whole(tmp_path: Path) -> None:
+async def test_notice_appended_after_truncated_line_is_readable(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     log = await opened(path)
     for text in ("whole", "half"):
@@ -129,7 +131,7 @@ async def test_after_a_line_that_a_power_cut_left_unfinished_the_next_one_is_who
 
 
 @on_loop
-async def test_lines_that_cannot_be_read_are_left_out(tmp_path: Path) -> None:
+async def test_corrupt_lines_are_skipped(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     log = await opened(path)
     for number in range(3):
@@ -145,7 +147,7 @@ async def test_lines_that_cannot_be_read_are_left_out(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lost", ["deleted", "emptied", "the whole directory", "rotated"])
 @on_loop
-async def test_no_id_is_used_twice_whatever_became_of_the_file(tmp_path: Path, lost: str) -> None:
+async def test_ids_are_not_reused_after_file_is_lost(tmp_path: Path, lost: str) -> None:
     home = tmp_path / "state"
     home.mkdir()
     log = await opened(home / "events.jsonl")
@@ -164,19 +166,17 @@ async def test_no_id_is_used_twice_whatever_became_of_the_file(tmp_path: Path, l
         case _:
             shutil.rmtree(home)
             home.mkdir()
-    await asyncio.sleep(0.06)  # a node tells less than a notice a millisecond
+    await asyncio.sleep(0.06)  # IDs are based on the time and assume fewer than one notice per millisecond.
     again = await opened(home / "events.jsonl")
     again.add(notice())
     assert again.newest(1)[0].id > log.last_id
 
 
 @on_loop
-async def test_no_id_is_used_twice_though_the_disk_took_nothing_for_long_or_an_old_copy_was_put_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_ids_are_not_reused_when_file_is_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "events.jsonl"
     with monkeypatch.context() as patch:
-        patch.setattr(module, "_unused_id", lambda: 1)  # as the first release began
+        patch.setattr(module, "_unused_id", lambda: 1)  # The first release started its IDs at 1.
         log = await opened(path)
     log.add(notice())
     await log.flush()
@@ -188,7 +188,7 @@ async def test_no_id_is_used_twice_though_the_disk_took_nothing_for_long_or_an_o
 
 
 @on_loop
-async def test_what_only_a_later_version_has_words_for_is_shown_and_kept(tmp_path: Path) -> None:
+async def test_notice_with_values_of_newer_version_is_shown_and_preserved(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     log = await opened(path)
     log.add(notice("the disk is nearly full", Severity.ALARM))
@@ -207,14 +207,14 @@ async def test_what_only_a_later_version_has_words_for_is_shown_and_kept(tmp_pat
     assert (told.notice.severity, told.notice.action, told.notice.reason) == (Severity.WARNING, None, None)
     again.add(notice())
     assert again.newest(1)[0].id > line["id"]
-    again._complaint = "the disk was full"  # so that the whole file is written anew
+    again._complaint = "the disk was full"  # Force a rewrite of the whole file.
     await again.flush()
     first, _ = map(msgspec.json.decode, path.read_bytes().splitlines())
     assert first["notice"]["kind"] == "disk-nearly-full"
 
 
 @on_loop
-async def test_the_end_of_an_action_that_the_first_versions_told_in_words_is_a_fact(tmp_path: Path) -> None:
+async def test_outcome_is_parsed_from_text_of_legacy_notice(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     said = {"at": 1, "kind": "action-finished", "severity": "warning", "text": "restore: timed-out: 5 s"}
     path.write_bytes(msgspec.json.encode({"id": 1, "time": 1.0, "node": ME, "notice": said}) + b"\n")
@@ -229,21 +229,19 @@ JSON = PLAIN | st.lists(PLAIN, max_size=3) | st.dictionaries(WORD, PLAIN, max_si
 
 @settings(max_examples=100)
 @given(changes=st.dictionaries(st.sampled_from(["kind", "severity", "action", "reason", "text", "at"]), JSON))
-def test_any_word_for_its_kind_is_told_and_written_as_it_was(changes: dict[str, object]) -> None:
+def test_arbitrary_notice_kind_round_trips(changes: dict[str, object]) -> None:
     said = msgspec.to_builtins(notice()) | changes
     line = module._Line(7, 1.0, ME, said)
     try:
         logged = module._understood(line)
-    except msgspec.ValidationError:  # a number in the place of a word: no version writes that
+    except msgspec.ValidationError:  # A field has the wrong type, which no version writes.
         return
     assert logged.kind == said["kind"]
     assert msgspec.json.decode(module.encode_notice(logged))["notice"]["kind"] == said["kind"]
 
 
 @on_loop
-async def test_a_file_that_cannot_be_read_costs_history_only(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unreadable_file_loses_only_history(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "events.jsonl").mkdir()
     log = await opened(tmp_path / "events.jsonl")
     log.add(notice())
@@ -255,7 +253,7 @@ async def test_a_file_that_cannot_be_read_costs_history_only(
 
 
 @on_loop
-async def test_a_full_disk_is_told_once_and_made_up_for(
+async def test_full_disk_is_logged_once_and_notices_are_written_later(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:
@@ -277,13 +275,16 @@ async def test_a_full_disk_is_told_once_and_made_up_for(
 
 
 @on_loop
-async def test_a_hanging_disk_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_disk_does_not_block_adding_or_flushing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "DISK_LIMIT_S", 20.0)
     log, back = await opened(tmp_path / "events.jsonl"), threading.Event()
     write = log._write
     monkeypatch.setattr(log, "_write", lambda *args, **kwargs: (back.wait(30), write(*args, **kwargs)))
     log.add(notice("1"))
-    with monkeypatch.context() as impatient:  # not with a disk that works: it may be a busy one
+    # Use the short timeout only while the disk hangs, because a working disk may be slow.
+    with monkeypatch.context() as impatient:
         impatient.setattr(log._disk._accesses, "_limit_s", 0.05)
         await log.flush()
     log.add(notice("2"))
@@ -296,8 +297,8 @@ async def test_a_hanging_disk_holds_nobody_up(tmp_path: Path, monkeypatch: pytes
 
 
 @on_loop
-async def test_two_flushes_at_once_keep_the_order(tmp_path: Path) -> None:
-    """The last one, at the agent's end, comes while another is under way."""
+async def test_concurrent_flushes_preserve_order(tmp_path: Path) -> None:
+    """The final flush at shutdown can overlap a periodic flush."""
     log = await opened(tmp_path / "events.jsonl")
     flushes = []
     for number in range(20):
@@ -310,7 +311,7 @@ async def test_two_flushes_at_once_keep_the_order(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_it_writes_by_itself_until_it_is_cancelled(
+async def test_run_flushes_periodically_until_cancelled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "WRITE_EVERY_S", 0.01)
@@ -326,7 +327,7 @@ async def test_it_writes_by_itself_until_it_is_cancelled(
     ("severity", "level"),
     [(Severity.INFO, logging.INFO), (Severity.WARNING, logging.WARNING), (Severity.ALARM, logging.ERROR)],
 )
-def test_each_is_said_in_the_services_log(
+def test_notice_is_logged_at_level_of_its_severity(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, severity: Severity, level: int
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -1,4 +1,6 @@
-"""What was saved is there after any crash; what can't be saved is told and harms nothing."""
+"""Tests that saved state survives a crash, and that a failed save raises an error and keeps the previous
+state.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def durable(term: int, failures: int = 1) -> Durable:
 
 @contextmanager
 def files_no_larger_than(limit: int) -> Iterator[None]:
-    """What a full disk is to a file that grows."""
+    """Simulate a full disk by limiting the size of files to `limit` bytes."""
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
     try:
@@ -73,7 +75,7 @@ def modes(directory: Path) -> set[int]:
 
 
 @on_loop
-async def test_a_first_start_knows_nothing(tmp_path: Path) -> None:
+async def test_first_start_loads_empty_state(tmp_path: Path) -> None:
     store = Store(tmp_path / "new" / "state.db", VERSION)
     assert await store.load() == Loaded(Durable(), "")
     await store.close()
@@ -81,7 +83,7 @@ async def test_a_first_start_knows_nothing(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_was_saved_last_is_loaded(tmp_path: Path) -> None:
+async def test_load_returns_last_saved_state(tmp_path: Path) -> None:
     store = Store(tmp_path / "state.db", VERSION)
     await store.load()
     for term in range(50):
@@ -112,7 +114,7 @@ asyncio.run(main())
 """
 
 
-def test_what_was_acknowledged_survives_a_kill(tmp_path: Path) -> None:
+def test_acknowledged_save_survives_sigkill(tmp_path: Path) -> None:
     for round_ in range(5):
         with subprocess.Popen(
             [sys.executable, "-c", WRITER, str(tmp_path / "state.db")], stdout=subprocess.PIPE, text=True
@@ -121,12 +123,12 @@ def test_what_was_acknowledged_survives_a_kill(tmp_path: Path) -> None:
             acknowledged = [int(writer.stdout.readline()) for _ in range(20 + 7 * round_)]
             writer.send_signal(signal.SIGKILL)
             acknowledged += map(int, writer.stdout.read().split())
-        # The last may have been written without having been acknowledged, never the other way round.
+        # The last save may be on disk without an acknowledgement, but an acknowledged save is never lost.
         assert loaded(tmp_path / "state.db") in (durable(acknowledged[-1]), durable(acknowledged[-1] + 1))
 
 
 @on_loop
-async def test_a_full_disk_is_told_keeps_what_was_and_passes(tmp_path: Path) -> None:
+async def test_save_on_full_disk_fails_keeps_old_state_and_recovers(tmp_path: Path) -> None:
     store = Store(tmp_path / "state.db", VERSION)
     await store.load()
     await store.save(durable(1), "boot")
@@ -145,7 +147,7 @@ async def test_a_full_disk_is_told_keeps_what_was_and_passes(tmp_path: Path) -> 
 
 
 @on_loop
-async def test_a_disk_that_is_full_from_the_start_is_told(tmp_path: Path) -> None:
+async def test_first_load_on_full_disk_raises_store_error(tmp_path: Path) -> None:
     store = Store(tmp_path / "state.db", VERSION)
     with files_no_larger_than(1_000), pytest.raises(StoreError, match=r"state.db: "):
         await store.load()
@@ -154,7 +156,7 @@ async def test_a_disk_that_is_full_from_the_start_is_told(tmp_path: Path) -> Non
 
 
 @on_loop
-async def test_a_hanging_disk_is_told_in_time_and_at_once_until_it_is_back(
+async def test_save_on_hung_disk_times_out_then_fails_fast(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, back, begun = Store(tmp_path / "state.db", VERSION, limit_s=20), threading.Event(), list[bytes]()
@@ -168,7 +170,8 @@ async def test_a_hanging_disk_is_told_in_time_and_at_once_until_it_is_back(
         save(content, boot_id)
 
     monkeypatch.setattr(store, "_save", hang)
-    with monkeypatch.context() as impatient:  # not with a disk that works: it may be a busy one
+    # Use the short timeout only while the disk hangs, because a working disk may be slow.
+    with monkeypatch.context() as impatient:
         impatient.setattr(store._disk._accesses, "_limit_s", 0.1)
         with pytest.raises(StoreError, match=r"state.db: the disk didn't answer within 0.1 s"):
             await store.save(durable(2), "boot")
@@ -184,7 +187,7 @@ async def test_a_hanging_disk_is_told_in_time_and_at_once_until_it_is_back(
 
 
 @pytest.mark.parametrize("harm", ["garbage", "cut off", "overwritten page", "content"])
-def test_a_damaged_file_is_told_and_left_as_it_is(tmp_path: Path, harm: str) -> None:
+def test_corrupt_database_is_reported_and_left_unchanged(tmp_path: Path, harm: str) -> None:
     path = tmp_path / "state.db"
 
     @on_loop
@@ -218,7 +221,7 @@ def test_a_damaged_file_is_told_and_left_as_it_is(tmp_path: Path, harm: str) -> 
 
     read()
     assert path.read_bytes() == damaged
-    path.rename(f"{path}.damaged")  # what the message says is enough
+    path.rename(f"{path}.damaged")  # The remedy in the error message must be sufficient.
 
     @on_loop
     async def begin_anew() -> None:
@@ -230,7 +233,7 @@ def test_a_damaged_file_is_told_and_left_as_it_is(tmp_path: Path, harm: str) -> 
 
 
 @on_loop
-async def test_a_later_versions_format_is_refused_and_left_as_it_is(
+async def test_newer_format_is_rejected_and_left_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "state.db"
@@ -252,7 +255,7 @@ async def test_a_later_versions_format_is_refused_and_left_as_it_is(
 
 
 @on_loop
-async def test_what_a_later_version_remembers_besides_is_kept(tmp_path: Path) -> None:
+async def test_save_preserves_fields_and_tables_of_newer_version(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     store = Store(path, VERSION)
     await store.load()
@@ -276,7 +279,7 @@ async def test_what_a_later_version_remembers_besides_is_kept(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_full_disk_can_be_read_from(tmp_path: Path) -> None:
+async def test_existing_state_loads_on_full_disk(tmp_path: Path) -> None:
     before, after = Store(tmp_path / "state.db", VERSION), Store(tmp_path / "state.db", VERSION)
     await before.load()
     await before.save(durable(1), "boot")
@@ -290,7 +293,7 @@ async def test_a_full_disk_can_be_read_from(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+async def test_load_raises_store_error_if_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match=r"state.db: Not a directory"):
         await Store(tmp_path / "file" / "sub" / "state.db", VERSION).load()

@@ -1,4 +1,4 @@
-"""A small file is written whole or not at all."""
+"""Tests that small files are created and replaced atomically."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from agent.system.atomic_file import create_file, replace_file
 
 
-def test_a_file_is_replaced_with_its_mode_and_a_link_to_it_stays_a_link(tmp_path: Path) -> None:
+def test_replace_sets_mode_and_preserves_symlink(tmp_path: Path) -> None:
     link, file = tmp_path / "link", tmp_path / "folder" / "file"
     link.symlink_to(file)
     for content in (b"one", b"two"):
@@ -20,7 +20,7 @@ def test_a_file_is_replaced_with_its_mode_and_a_link_to_it_stays_a_link(tmp_path
     assert [each.name for each in file.parent.iterdir()] == ["file"]
 
 
-def test_a_new_file_takes_nobodys_place(tmp_path: Path) -> None:
+def test_create_does_not_overwrite_existing_file(tmp_path: Path) -> None:
     file = tmp_path / "file"
     create_file(file, b"one", mode=0o400)
     with pytest.raises(FileExistsError):
@@ -28,7 +28,7 @@ def test_a_new_file_takes_nobodys_place(tmp_path: Path) -> None:
     assert (file.read_bytes(), file.stat().st_mode & 0o777) == (b"one", 0o400)
 
 
-def test_what_cant_be_written_leaves_the_file_as_it_was(
+def test_failed_write_leaves_original_and_no_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "file"

@@ -1,4 +1,6 @@
-"""Disk access beside the loop: bounded, in turn, and never in the way."""
+"""Tests that disk I/O runs in worker threads, in order and with a timeout, without blocking the event
+loop.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from tests.support.waiting import on_loop, until
 
 
 @on_loop
-async def test_work_is_done_in_the_order_in_which_it_was_asked_for() -> None:
+async def test_calls_run_in_submission_order() -> None:
     disk, done, first = Disk(10), list[int](), threading.Event()
 
     def work(number: int) -> None:
@@ -31,7 +33,7 @@ async def test_work_is_done_in_the_order_in_which_it_was_asked_for() -> None:
 
 
 @on_loop
-async def test_each_thread_begins_with_what_it_shall_precede_by() -> None:
+async def test_each_worker_thread_runs_setup_callback_first() -> None:
     begun = list[int]()
     disk = Disk(10, precede=lambda: begun.append(threading.get_ident()))
     done = [await disk.do(threading.get_ident) for _ in range(2)]
@@ -40,7 +42,7 @@ async def test_each_thread_begins_with_what_it_shall_precede_by() -> None:
 
 
 @on_loop
-async def test_what_the_work_raises_is_raised() -> None:
+async def test_exception_of_call_propagates_to_caller() -> None:
     disk = Disk(10)
 
     def work() -> None:
@@ -52,11 +54,12 @@ async def test_what_the_work_raises_is_raised() -> None:
 
 
 @on_loop
-async def test_a_hanging_disk_is_told_in_time_and_then_at_once_until_it_is_back(
+async def test_hung_call_times_out_and_later_calls_fail_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk, back = Disk(20), threading.Event()
-    with monkeypatch.context() as impatient:  # not with a disk that works: it may be a busy one
+    # Use the short timeout only while the disk hangs, because a working disk may be slow.
+    with monkeypatch.context() as impatient:
         impatient.setattr(disk._accesses, "_limit_s", 0.05)
         with pytest.raises(OSError, match=r"didn't answer within 0\.05 s"):
             await disk.do(lambda: back.wait(30))
@@ -68,8 +71,8 @@ async def test_a_hanging_disk_is_told_in_time_and_then_at_once_until_it_is_back(
 
 
 @on_loop
-async def test_the_next_waits_for_work_whose_caller_was_cancelled() -> None:
-    """As a close does behind the last save."""
+async def test_next_call_waits_for_call_of_cancelled_caller() -> None:
+    """For example, closing the store must wait for the last save."""
     disk, begun, back, done = Disk(10), threading.Event(), threading.Event(), list[str]()
 
     def work() -> None:
@@ -91,7 +94,7 @@ async def test_the_next_waits_for_work_whose_caller_was_cancelled() -> None:
 
 
 @on_loop
-async def test_a_machine_out_of_threads_is_an_oserror(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_to_start_thread_raises_oserror(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -101,7 +104,7 @@ async def test_a_machine_out_of_threads_is_an_oserror(monkeypatch: pytest.Monkey
             await Disk(10).do(lambda: None)
 
 
-def test_a_process_ends_while_its_disk_hangs() -> None:
+def test_process_exits_while_disk_call_hangs() -> None:
     program = """
 import asyncio, threading
 from agent.system.blocking import Disk

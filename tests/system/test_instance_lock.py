@@ -1,4 +1,4 @@
-"""One agent for one directory, however the one before it ended."""
+"""Tests that only one agent can use a directory, and that the lock is released however that agent exits."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ with only_agent([Path(sys.argv[1])]):
 """
 
 
-def test_what_is_held_is_refused_to_others_and_free_afterwards(tmp_path: Path) -> None:
+def test_locked_directory_is_rejected_until_released(tmp_path: Path) -> None:
     with only_agent([tmp_path / "a" / "state", tmp_path / "a" / "run"]):
         assert (tmp_path / "a" / "state").stat().st_mode & 0o777 == 0o700
         with (
@@ -36,13 +36,13 @@ def test_what_is_held_is_refused_to_others_and_free_afterwards(tmp_path: Path) -
         pass
 
 
-def test_one_directory_for_everything_is_no_conflict_with_itself(tmp_path: Path) -> None:
+def test_same_directory_given_twice_does_not_conflict(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path)
     with only_agent([tmp_path, tmp_path / "link"]):
         pass
 
 
-def test_a_killed_agents_directory_is_free_though_its_children_live(tmp_path: Path) -> None:
+def test_lock_is_released_on_kill_and_not_inherited_by_children(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", HOLD, str(tmp_path)], stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"held\n"
@@ -59,7 +59,7 @@ def test_a_killed_agents_directory_is_free_though_its_children_live(tmp_path: Pa
         child.wait()
 
 
-def test_a_directory_that_cannot_be_made_is_an_oserror(tmp_path: Path) -> None:
+def test_lock_raises_oserror_if_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(OSError, match="file"), only_agent([tmp_path / "file" / "state"]):
         pass

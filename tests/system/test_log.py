@@ -1,4 +1,4 @@
-"""The log is written beside the event loop, which it never holds up."""
+"""Tests that the log is written in a background thread, so that a blocked log never blocks the event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from agent.system.log import Beside
 
-# The pipe behind stderr is never read, as when journald hangs; the program goes on to its end.
+# The test never reads this program's stderr, as when journald hangs. The program must still finish.
 HELD_UP = """
 import logging, sys
 from agent.runtime import logs
@@ -25,7 +25,7 @@ print("went on")
 
 
 class Held(logging.Handler):
-    """Writes nothing until `free` is set."""
+    """A log handler that blocks until `free` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,7 +43,7 @@ def held() -> Iterator[Held]:
     handler.free.set()
 
 
-def test_lines_wait_for_a_log_that_is_held_up_and_what_is_too_much_is_counted(held: Held) -> None:
+def test_blocked_log_queues_lines_and_counts_dropped_ones(held: Held) -> None:
     log, beside = logging.getLogger("held up"), Beside(held, most=3)
     log.propagate = False
     log.setLevel(logging.INFO)
@@ -59,7 +59,7 @@ def test_lines_wait_for_a_log_that_is_held_up_and_what_is_too_much_is_counted(he
     assert lost == f"WARNING {10 - len(kept)} lines of this log are lost: writing it was blocked"
 
 
-def test_a_process_goes_on_and_ends_while_nobody_takes_its_log() -> None:
+def test_process_runs_and_exits_while_stderr_is_blocked() -> None:
     reader, writer = os.pipe()
     try:
         argv = [sys.executable, "-c", HELD_UP]
@@ -70,7 +70,7 @@ def test_a_process_goes_on_and_ends_while_nobody_takes_its_log() -> None:
     assert done.stdout == b"went on\n"
 
 
-def test_the_last_line_before_the_end_is_written() -> None:
+def test_last_line_is_flushed_at_exit() -> None:
     program = "import logging; from agent.runtime import logs; logs.begin(); logging.info('the last line')"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True

@@ -1,4 +1,6 @@
-"""An agent gives back memory that it needs no more."""
+"""Tests that the malloc settings return large freed blocks to the operating system and keep socket reads
+cheap.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ print(resident_mb() - before)
 """
 
 
-def test_what_was_large_is_not_kept_for_what_is_small_and_came_later() -> None:
+def test_freed_large_blocks_are_returned_to_operating_system() -> None:
     done = subprocess.run(
         [sys.executable, "-c", KEPT], capture_output=True, text=True, timeout=60, check=True
     )
@@ -47,7 +49,7 @@ print(asyncio.run(faults()))
 """
 
 
-def test_a_read_from_a_connection_needs_no_new_memory_of_the_system() -> None:
+def test_socket_reads_cause_few_page_faults() -> None:
     done = subprocess.run(
         [sys.executable, "-c", READS], capture_output=True, text=True, timeout=60, check=True
     )

@@ -1,4 +1,4 @@
-"""What the agent takes to keep its heartbeat, where it may; and its clocks."""
+"""Tests of real-time scheduling and memory locking, where they are permitted, and of the boot-time clock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ print("; ".join(refused))
 """
 
 
-def test_each_is_taken_or_named_and_scripts_run_as_anything_else() -> None:
+def test_realtime_settings_are_applied_or_reported_and_not_inherited() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", TAKE], capture_output=True, text=True, timeout=20, check=True
     )
@@ -56,7 +56,7 @@ print("real-time priority" in "; ".join(refused))
 """
 
 
-def test_a_thread_gets_it_where_the_loop_has_it_and_its_children_do_not() -> None:
+def test_thread_gets_realtime_priority_of_loop_but_children_do_not() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", LEND], capture_output=True, text=True, timeout=20, check=True
     )
@@ -66,7 +66,7 @@ def test_a_thread_gets_it_where_the_loop_has_it_and_its_children_do_not() -> Non
     assert after == (plain if refused == "True" else f"{os.SCHED_OTHER} {os.SCHED_RR} True")
 
 
-def test_the_clock_is_the_kernels_and_never_goes_back() -> None:
+def test_boottime_matches_kernel_uptime_and_is_monotonic() -> None:
     uptime_ms = float(Path("/proc/uptime").read_text().split()[0]) * 1_000
     first = boottime_ms()
     assert abs(first - uptime_ms) < 60_000

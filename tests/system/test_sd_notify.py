@@ -1,4 +1,4 @@
-"""What systemd hears from the agent; elsewhere nothing."""
+"""Tests of the sd_notify messages and watchdog keep-alives, which are no-ops outside systemd."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _no_systemd_around(monkeypatch: pytest.MonkeyPatch) -> None:
 def heard(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[socket.socket]:
-    """Systemd's end."""
+    """Yield a datagram socket that plays the role of systemd's notification socket."""
     if request.param == "abstract":
         shown = f"@kagemusha-test-{os.getpid()}"
         bound = "\0" + shown[1:]
@@ -37,23 +37,25 @@ def heard(
         yield sock
 
 
-def test_a_state_is_one_datagram(heard: socket.socket) -> None:
+def test_each_notification_is_one_datagram(heard: socket.socket) -> None:
     sd_notify.notify("READY=1")
     sd_notify.notify("STOPPING=1")
     assert [heard.recv(100), heard.recv(100)] == [b"READY=1", b"STOPPING=1"]
 
 
 @pytest.mark.parametrize("address", ["", "relative", "vsock:2:3"])
-def test_nothing_happens_where_there_is_no_systemd(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_ignores_missing_or_unsupported_socket_address(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sd_notify.notify("READY=1")
     monkeypatch.setenv("NOTIFY_SOCKET", address)
     sd_notify.notify("READY=1")
 
 
-def test_a_systemd_that_is_gone_or_does_not_listen_holds_nobody_up(
+def test_notify_does_not_block_on_full_or_missing_socket(
     heard: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for _ in range(10_000):  # its queue is full long before
+    for _ in range(10_000):  # Far more than the socket's queue holds.
         sd_notify.notify("WATCHDOG=1")
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere/at/all")
     sd_notify.notify("READY=1")
@@ -70,7 +72,7 @@ def test_a_systemd_that_is_gone_or_does_not_listen_holds_nobody_up(
         ("soon", None, None),
     ],
 )
-def test_how_often_the_watchdog_is_fed(
+def test_watchdog_period_is_derived_from_environment(
     limit_us: str | None, pid: str | None, period_s: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (("WATCHDOG_USEC", limit_us), ("WATCHDOG_PID", pid)):
@@ -80,7 +82,7 @@ def test_how_often_the_watchdog_is_fed(
 
 
 @on_loop
-async def test_the_watchdog_is_fed_while_the_agent_works_only(
+async def test_watchdog_is_fed_only_while_agent_is_healthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said, works, looked = list[str](), True, list[bool]()
@@ -106,12 +108,12 @@ async def test_the_watchdog_is_fed_while_the_agent_works_only(
 
 
 @on_loop
-async def test_nobody_is_fed_where_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feed_watchdog_returns_when_watchdog_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sd_notify, "notify", lambda _: pytest.fail("fed"))
     await sd_notify.feed_watchdog(lambda: True)
 
 
-def test_the_journal_takes_the_log_only_where_there_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_under_systemd_is_detected_from_journal_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not sd_notify.under_systemd()
     monkeypatch.setenv("JOURNAL_STREAM", "8:12345")
     assert sd_notify.under_systemd()

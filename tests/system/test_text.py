@@ -1,4 +1,4 @@
-"""What a script printed can't do anything where people read it: not in the log, on a terminal, or in JSON."""
+"""Tests that control characters in a script's output are neutralized in the log, on terminals and in JSON."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def harmless(text: str) -> bool:
 
 
 @pytest.mark.parametrize("line_break", BREAKS)
-def test_no_script_forges_an_entry_of_the_log(line_break: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_script_output_cannot_forge_log_entry(line_break: str, capfd: pytest.CaptureFixture[str]) -> None:
     stderr, error = Stderr(), ValueError(f"bad{line_break}{FORGED}")
     stderr.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
     said = {"levelname": "INFO", "msg": f"app: starting{line_break}{FORGED} {ESCAPES}"}
@@ -37,7 +37,7 @@ def test_no_script_forges_an_entry_of_the_log(line_break: str, capfd: pytest.Cap
     assert all(map(harmless, lines))
 
 
-def test_a_replayed_incident_and_every_json_show_a_scripts_text_as_text(
+def test_replay_neutralizes_control_characters_in_text_and_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = f"  100     alarm: fs-dir1: {ESCAPES}\n  200     warning: forged"
@@ -52,7 +52,7 @@ def test_a_replayed_incident_and_every_json_show_a_scripts_text_as_text(
     assert json.loads(out) == [said]
 
 
-def test_words_stay_what_they_are() -> None:
+def test_sanitizing_preserves_printable_text() -> None:
     text = "日本語, ä, \\, 'x' 🙂"
     assert plain(text) == one_line(text) == one_entry(text) == escaped(text) == text
     assert plain("a\r\n\tb\n") == "a\n\tb\n"

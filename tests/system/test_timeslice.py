@@ -1,4 +1,4 @@
-"""Long work lets everything else in the event loop have its turn."""
+"""Tests that a long computation yields to the other tasks of the event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.waiting import on_loop
 
 
 @on_loop
-async def test_others_have_their_turn_while_it_works_and_it_returns_what_was_made() -> None:
+async def test_sliced_work_yields_to_other_tasks_and_returns_result() -> None:
     turns = 0
 
     async def others() -> None:

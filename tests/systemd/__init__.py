@@ -1,1 +1,1 @@
-"""The units of systemd/ under a real systemd, as the first process of machines made of namespaces."""
+"""Tests of the units in systemd/ under a real systemd, which runs as PID 1 in Linux namespaces."""

@@ -1,7 +1,8 @@
-"""A machine of namespaces whose first process is systemd, over the host's tree.
+"""A container that runs systemd as PID 1 on an overlay of the host's root filesystem.
 
-What it writes is gone when it ends, but for /mnt/disk. The host's own units don't start in it. It ends with
-its machine, and its control groups with `close`. Not shown here: what a kernel does, such as `MemoryMin=`.
+Writes are discarded at shutdown, except those to /mnt/disk. The units that are enabled on the host do not
+start. The container stops with its `Machine`, and `Box.close` removes its control groups. Settings that the
+kernel enforces, such as `MemoryMin=`, are not tested with it.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from tests.machines.machine import PROJECT, Machine, Process, wait_until
 from tests.support.reset_guard import COVER
 
 SYSTEMD = Path("/lib/systemd/systemd")
-WITHIN_S = 240.0  # for what takes seconds on a machine that has nothing else to do
-# $1: the name of its control group; $2: a folder to lay over the tree; $3: what stays though /tmp is new.
+WITHIN_S = 240.0  # Generous, because steps that take seconds are much slower on a busy host.
+# Arguments: $1 is the name of the control group, $2 the directory to overlay on the root filesystem, and $3 a
+# directory that must stay visible even if it is under /tmp, which is replaced.
 _BOOT = f"""
 mkdir -p /mnt/cg /mnt/box
 mount -t cgroup2 cgroup2 /mnt/cg
@@ -51,7 +53,7 @@ exec env -i container=lab PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/system
 
 
 def why_not() -> str:
-    """Why no systemd can run here; "" if one can."""
+    """Return the reason why systemd cannot run in a container on this host, or "" if it can."""
     if os.geteuid() != 0:
         return "systemd in namespaces needs root"
     if not SYSTEMD.exists() or not shutil.which("dbus-daemon"):
@@ -60,7 +62,7 @@ def why_not() -> str:
 
 
 def cgroups() -> Path | None:
-    """Where the host has cgroup v2 mounted."""
+    """Return the host's cgroup v2 mount point, or None if there is none."""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, place, kind, *_ = line.split()
         if kind == "cgroup2":
@@ -69,7 +71,7 @@ def cgroups() -> Path | None:
 
 
 class Box:
-    """One machine; off until `boot`. `tree` is laid over the host's."""
+    """A systemd container on `machine`, which is off until `boot`. `tree` is overlaid on the host's files."""
 
     def __init__(self, machine: Machine, tree: Path) -> None:
         self.machine, self._tree = machine, tree
@@ -78,12 +80,12 @@ class Box:
 
     @property
     def on(self) -> bool:
-        """Whether its systemd lives."""
+        """Return whether the container's systemd is running."""
         return self._process is not None and self._process.running
 
     @property
     def init(self) -> int:
-        """The host's number of its first process."""
+        """Return the host PID of the container's systemd."""
         assert self._process
         pid = self._process.entered_pid
         for _ in ("unshare", "systemd"):
@@ -91,7 +93,7 @@ class Box:
         return pid
 
     def boot(self) -> None:
-        """Return once systemd has started everything, or some of it has failed."""
+        """Start systemd and wait until its state is "running" or "degraded"."""
         assert not self.on, f"{self.machine.name} is on"
         self._forget_groups()
         argv = ("bash", "-euc", _BOOT, "boot", self._group, str(self._tree), str(PROJECT))
@@ -101,7 +103,9 @@ class Box:
     def run(
         self, *argv: str, env: Mapping[str, str] | None = None, within_s: float = WITHIN_S, check: bool = True
     ) -> str:
-        """Run a command in it; its output. Raises subprocess.CalledProcessError."""
+        """Run a command in the container and return its stdout. Raise `CalledProcessError` if `check` is set
+        and the command fails.
+        """
         done = subprocess.run(
             ["nsenter", f"--target={self.init}", "--all", "--wd=/", *argv],
             env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", **(env or {})},
@@ -114,20 +118,20 @@ class Box:
         return done.stdout.strip()
 
     def shown(self, unit: str, name: str) -> str:
-        """One property of a unit."""
+        """Return the value of the property `name` of a systemd unit."""
         return self.run("systemctl", "show", f"--property={name}", "--value", unit)
 
     def path(self, inside: str) -> Path:
-        """Where the host sees a file of it."""
+        """Return the host path of the container's file `inside`."""
         return Path(f"/proc/{self.init}/root{inside}")
 
     def ask_to_end(self, verb: str) -> None:
-        """`systemctl poweroff` or `reboot`; returns when it is off."""
+        """Run `systemctl poweroff` or `systemctl reboot`, and wait until the container has stopped."""
         self.run("systemctl", "--no-block", verb)
         wait_until(lambda: not self.on, WITHIN_S, f"{self.machine.name} is off", 0.1)
 
     def close(self) -> None:
-        """Its machine is off: forget its control groups."""
+        """Remove the container's control groups. Its `Machine` must be powered off first."""
         self._forget_groups()
 
     def _is_up(self) -> bool:
@@ -136,7 +140,7 @@ class Box:
         try:
             return self.run("systemctl", "is-system-running", check=False) in {"running", "degraded"}
         except (IndexError, FileNotFoundError, ProcessLookupError):
-            return False  # not that far yet
+            return False  # The container's processes have not started yet.
 
     def _forget_groups(self) -> None:
         place = cgroups()

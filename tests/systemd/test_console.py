@@ -1,4 +1,4 @@
-"""The console's unit: a user of its own, without privileges, who reaches the agent and serves its page."""
+"""Tests that the console's systemd unit runs as a dedicated unprivileged user and can reach the agent."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 
-# The project and its environment may be below a home or /tmp, which the unit doesn't see.
+# The project and its virtual environment may be under a home directory or /tmp, which the unit cannot see.
 PYTHON = Path(f"/usr/bin/python3.{sys.version_info.minor}")
 KAGE = f"""#!/bin/sh
 PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=/run/project:/run/packages exec {PYTHON} -m agent.cli.main "$@"
@@ -71,7 +71,8 @@ def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Pat
     node.machine.boot()
     try:
         node.boot()
-        node.run("sh", "-ec", ". /common.sh; make_console_user")  # as the packages do
+        # The packages create the user in the same way.
+        node.run("sh", "-ec", ". /common.sh; make_console_user")
         setting = ("--unit=agent", f"--setenv=PYTHONPATH={PROJECT}", f"--working-directory={PROJECT}")
         node.run("systemd-run", *setting, sys.executable, "-c", AGENT)
         answers = "ss --listening --unix --no-header | grep /run/kagemusha-console/agent.sock || true"

@@ -1,4 +1,6 @@
-"""A drill that is scheduled by its timer, as docs/cli.md has it, runs and leaves its report."""
+"""Tests that a drill scheduled by its systemd timer, as described in docs/cli.md, runs and stores its
+report.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from tests.machines.machine import wait_until
 from tests.systemd.box import WITHIN_S, Box
 from tests.systemd.unit_cluster import Cluster, cluster
 
-__all__ = ["cluster"]  # the fixture
+__all__ = ["cluster"]  # Re-export the fixture.
 TIMER, SERVICE = "kagemusha-drill@shop.timer", "kagemusha-drill@shop.service"
 SOON = f"""
 mkdir -p /etc/systemd/system/{TIMER}.d
@@ -28,11 +30,11 @@ def can_take(seen_by: Box, node: str) -> bool:
 
 @pytest.mark.cluster
 @pytest.mark.timeout(1_200)
-def test_a_scheduled_drill_moves_a_service_there_and_back_and_leaves_its_report(cluster: Cluster) -> None:
+def test_scheduled_drill_switches_over_and_back_and_stores_report(cluster: Cluster) -> None:
     node, peer = cluster.boxes["db-01"], cluster.boxes["db-02"]
     assert cluster.wait_agreed() == "db-01"
     wait_until(lambda: can_take(node, "db-02"), WITHIN_S, "db-02's first checks have ended", 0.2)
-    node.run("sh", "-ec", SOON)  # as `systemctl edit` does
+    node.run("sh", "-ec", SOON)  # Install a drop-in, as `systemctl edit` does.
     wait_until(lambda: node.shown(SERVICE, "ExecMainExitTimestamp"), WITHIN_S, "the drill has ended", 0.2)
     assert node.shown(SERVICE, "Result") == "success", node.run("journalctl", "-u", SERVICE, check=False)
     (drill,) = json.loads(peer.run("kage", "drill", "reports", "--json"))["drills"]

@@ -1,4 +1,4 @@
-"""What systemd does to the agent, and what becomes of applications: the table of docs/systemd.md."""
+"""Tests of what happens to applications when systemd restarts or stops the agent (see docs/systemd.md)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 from tests.systemd.unit_cluster import NODES, Cluster, cluster
 
-__all__ = ["cluster"]  # the fixture
+__all__ = ["cluster"]  # Re-export the fixture.
 
 
 def killed(node: Box, number: str) -> None:
-    """Send the agent a signal that ends or stops it, and wait for the next one."""
+    """Send the agent a signal that kills or stops it, and wait until systemd has restarted the agent."""
     was = node.shown("kagemusha", "MainPID")
     node.run("kill", f"-{number}", was)
     wait_until(lambda: node.shown("kagemusha", "MainPID") not in (was, "0"), WITHIN_S, "it is back", 0.1)
@@ -27,7 +27,7 @@ def killed(node: Box, number: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.timeout(1_800)
-def test_applications_and_jobs_outlive_their_agent_and_leave_a_machine_that_stops(cluster: Cluster) -> None:
+def test_applications_survive_agent_restart_and_move_on_host_shutdown(cluster: Cluster) -> None:
     node, peer = cluster.boxes["db-01"], cluster.boxes["db-02"]
     till = cluster.till("db-01")
     group = "/sys/fs/cgroup/kagemusha.slice/kagemusha-apps.service/till.resource"
@@ -55,7 +55,8 @@ def test_applications_and_jobs_outlive_their_agent_and_leave_a_machine_that_stop
     assert cluster.job("db-02")
     peer.run("kage", "is-active", "shop")
 
-    killed(peer, "STOP")  # the watchdog's to find; without a quorum the peer may take the service meanwhile
+    # The systemd watchdog detects the hang. Without quorum, the peer may take over in the meantime.
+    killed(peer, "STOP")
     active = cluster.wait_agreed()
     other = next(each for each in NODES if each != active)
     cluster.boxes[active].ask_to_end("poweroff")
@@ -65,7 +66,7 @@ def test_applications_and_jobs_outlive_their_agent_and_leave_a_machine_that_stop
 
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_the_nodes_role_stays_roots_when_the_network_is_configured_anew(tmp_path: Path) -> None:
+def test_metadata_access_rules_survive_networkd_restart(tmp_path: Path) -> None:
     if why := box.why_not():
         pytest.skip(why)
     tree = tmp_path / "tree"
@@ -95,7 +96,7 @@ def test_the_nodes_role_stays_roots_when_the_network_is_configured_anew(tmp_path
         node.close()
 
 
-def test_the_units_are_as_systemd_wants_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unit_exposure_level_matches_documentation(capsys: pytest.CaptureFixture[str]) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd isn't installed: run requirements/bootstrap.sh")
     unit = str(PROJECT / "systemd/kagemusha.service")

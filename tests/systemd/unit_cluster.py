@@ -1,4 +1,4 @@
-"""A cluster whose agents run under systemd, and its fixture."""
+"""A two-node cluster whose agents run under systemd, and its pytest fixture."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ kit = "systemd"
 depends_on = ["till"]
 unit = "kagemusha-active@shop.target"
 """
-JOB = {  # as docs/operating.md has it
+JOB = {  # The example from docs/operating.md.
     "report.timer": """[Unit]
 PartOf=kagemusha-active@shop.target
 [Timer]
@@ -80,7 +80,7 @@ echo "$KAGE_ACTION" >>/mnt/disk/done
 
 
 class Cluster:
-    """Two boxes with the units installed as packages install them."""
+    """Two systemd containers with the units installed as the packages install them."""
 
     def __init__(self, folder: Path) -> None:
         self.vpc = Machine("vpc", folder / "logs")
@@ -90,7 +90,7 @@ class Cluster:
         self.network: Network
 
     def begin(self) -> None:
-        """Boot both, and start their agents."""
+        """Boot both containers and start their agents."""
         self.vpc.boot()
         self.network = Network(self.vpc, ())
         for number, name in enumerate(NODES, start=1):
@@ -106,15 +106,17 @@ class Cluster:
             self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
 
     def end(self) -> None:
-        """Whatever happened."""
-        for each in self.boxes.values():
-            each.machine.power_off()
+        """Power off and clean up all containers, even after a partial start."""
+        for container in self.boxes.values():
+            container.machine.power_off()
         self.vpc.power_off()
-        for each in self.boxes.values():
-            each.close()
+        for container in self.boxes.values():
+            container.close()
 
     def runs_on(self, seen_by: str) -> str | None:
-        """Where the service is, as that node's agent says; None: it isn't, or nobody says."""
+        """Return the node that runs the hierarchy according to `seen_by`, or None if it is down or
+        unknown.
+        """
         socket = self.boxes[seen_by].path("/run/kagemusha/agent.sock")
         try:
             (shop,) = AgentClient(socket, 5.0).status().hierarchies
@@ -123,11 +125,11 @@ class Cluster:
         return shop.owner if shop.owner and shop.nodes[shop.owner].phase == "running" else None
 
     def wait_runs_on(self, node: str, seen_by: str) -> None:
-        """Return once it does."""
+        """Wait until the agent on `seen_by` reports that the hierarchy runs on `node`."""
         wait_until(lambda: self.runs_on(seen_by) == node, WITHIN_S, f"it runs on {node}", 0.1)
 
     def wait_agreed(self) -> str:
-        """Where the service is, once both nodes say the same."""
+        """Wait until both agents report the same active node, and return that node."""
         agreed = list[str]()
 
         def agree() -> list[str]:
@@ -140,25 +142,25 @@ class Cluster:
         return agreed[0]
 
     def till(self, node: str) -> int:
-        """The application's process, as the node numbers it."""
+        """Return the PID of the test application (`till`) in the PID namespace of `node`."""
         return int(self.boxes[node].run("cat", "/run/till.pid"))
 
     def job(self, node: str) -> int:
-        """The process of a job that runs on the active node only, once it has begun."""
+        """Wait until the job that runs only on the active node has started on `node`, and return its PID."""
         wait_until(
             lambda: self.boxes[node].shown("report.service", "MainPID") != "0", WITHIN_S, "a job runs", 0.1
         )
         return int(self.boxes[node].shown("report.service", "MainPID"))
 
     def done(self, node: str) -> list[str]:
-        """What the application's script was asked to change there."""
+        """Return the restores, removes and job exits that were logged on `node`, in order."""
         return (self.folder / node / "done").read_text().split()
 
     def _tree(self, name: str) -> Path:
         tree = self.folder / f"{name}.tree"
         units = tree / "usr/lib/systemd/system"
-        for each in (units, tree / "usr/bin", tree / "usr/local/lib", tree / "etc/kagemusha"):
-            each.mkdir(parents=True)
+        for directory in (units, tree / "usr/bin", tree / "usr/local/lib", tree / "etc/kagemusha"):
+            directory.mkdir(parents=True)
         for unit in (PROJECT / "systemd").glob("kagemusha*"):
             shutil.copy(unit, units)
         for unit, text in JOB.items():
@@ -175,12 +177,12 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    if why := box.why_not():
-        pytest.skip(why)
-    made = Cluster(tmp_path)
+    if reason := box.why_not():
+        pytest.skip(reason)
+    started = Cluster(tmp_path)
     try:
-        made.begin()
-        made.wait_runs_on("db-01", "db-01")
-        yield made
+        started.begin()
+        started.wait_runs_on("db-01", "db-01")
+        yield started
     finally:
-        made.end()
+        started.end()

@@ -1,4 +1,6 @@
-"""Whoever plans, and the load balancers of a pool: when an instance gets clients, and when it may stop."""
+"""Tests of how the planner updates a pool's load balancers: when an instance gets clients and when it may
+stop.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +34,16 @@ class _RunningEverywhere(ClusterView):
 
 
 class Balanced:
-    """One balancer, on this node, and two workers; it answers with `members` while that isn't None."""
+    """A `Balancers` object with one fake local load balancer and two workers.
+
+    The load balancer reports `members` as its backend states, or rejects the request if `members` is None.
+    `told` records the backends that each request enabled.
+    """
 
     def __init__(self, *, by_rule: bool = False) -> None:
         self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
         self.told, self.now_s, self.is_late = list[str](), 0.0, False
-        self.unknown = ""  # as it was told last
+        self.unknown = ""  # The `unknown` argument of the last request.
         pool = Pool("shop", PoolTable(members=tuple(AT.values())))
         if by_rule:
             pool = Pool("front", PoolTable(members=("10.0.0.9:80",)), others=(pool,))
@@ -62,17 +68,19 @@ class Balanced:
     def look(
         self, *runs: NodeId, state: InstanceState = InstanceState.UP, met: tuple[NodeId, ...] = tuple(AT)
     ) -> None:
-        """A second later, with an instance of that state on each worker."""
+        """Advance the clock by a second and update the load balancer, with each worker's instance in
+        `state`.
+        """
         self.now_s += 1
         workers = {node: Worker(node=node, instances={SHOP: state}) for node in AT}
         asyncio.run(self.all.look({SHOP: PoolState(runs=runs, met=met)}, workers))
 
 
 @pytest.mark.parametrize("by_rule", [False, True])
-def test_an_instance_gets_clients_once_it_is_up_and_found(by_rule: bool) -> None:
+def test_instance_gets_clients_once_up_and_health_checked(by_rule: bool) -> None:
     balanced = Balanced(by_rule=by_rule)
     balanced.look(W1, state=InstanceState.STARTING)
-    balanced.members = {W1: {"state": "drained"}, W2: {"state": "drained"}}  # no check has found it yet
+    balanced.members = {W1: {"state": "drained"}, W2: {"state": "drained"}}  # No health check has passed yet.
     for _ in range(3):
         balanced.look(W1)
     balanced.members = {W1: {"state": "draining"}, W2: {"state": "drained"}}
@@ -81,7 +89,7 @@ def test_an_instance_gets_clients_once_it_is_up_and_found(by_rule: bool) -> None
     assert balanced.told == ["", AT[W1], "", "", "", AT[W1]]
 
 
-def test_one_that_serves_clients_goes_on_while_its_agent_begins_or_has_yet_to_tell_of_it() -> None:
+def test_serving_instance_keeps_clients_while_its_state_is_unknown() -> None:
     balanced = Balanced()
     balanced.look(W1, W2)
     balanced.look(W1, W2, state=InstanceState.UNKNOWN)
@@ -95,13 +103,13 @@ def test_one_that_serves_clients_goes_on_while_its_agent_begins_or_has_yet_to_te
     assert [each for each in balanced.told if each != both] == [AT[W1]]
 
 
-def test_they_are_told_whose_worker_was_never_heard() -> None:
+def test_backend_of_never_seen_worker_is_sent_as_unknown() -> None:
     balanced = Balanced()
     balanced.look(W1, met=(W1,))
     assert (balanced.told, balanced.unknown) == ([" ".join(AT.values())], AT[W2])
 
 
-def test_it_counts_as_up_only_once_it_gets_clients() -> None:
+def test_instance_counts_as_starting_until_it_gets_clients() -> None:
     balanced = Balanced()
     up = Worker(node=W1, instances={SHOP: InstanceState.UP})
     assert balanced.all.as_served(up) == up, "nobody knows better"
@@ -111,7 +119,7 @@ def test_it_counts_as_up_only_once_it_gets_clients() -> None:
         assert balanced.all.as_served(up).instances[SHOP].value == counts
 
 
-def test_an_instance_is_down_only_by_a_check_that_failed_lately() -> None:
+def test_instance_is_unhealthy_only_after_recent_failed_check() -> None:
     balanced = Balanced()
     assert balanced.all.down(SHOP, AT) == []
     balanced.members = {W1: {"state": "draining"}, W2: {"state": "down"}}
@@ -121,7 +129,7 @@ def test_an_instance_is_down_only_by_a_check_that_failed_lately() -> None:
     assert balanced.all.down(SHOP, AT) == []
 
 
-def test_one_that_has_to_go_answers_its_clients_first() -> None:
+def test_stopping_instance_drains_active_requests_first() -> None:
     balanced = Balanced()
     assert balanced.all.still_serves(SHOP, W1), "no balancer was asked yet"
     balanced.members = {W1: {"under_way": 1}}
@@ -132,7 +140,7 @@ def test_one_that_has_to_go_answers_its_clients_first() -> None:
     assert not balanced.all.still_serves(SHOP, W1)
 
 
-def test_it_waits_for_a_balancer_that_doesnt_answer_but_not_for_ever() -> None:
+def test_drain_times_out_when_balancer_does_not_respond() -> None:
     balanced = Balanced()
     balanced.members = None
     balanced.look(W2)
@@ -141,7 +149,7 @@ def test_it_waits_for_a_balancer_that_doesnt_answer_but_not_for_ever() -> None:
     assert not balanced.all.still_serves(SHOP, W1)
 
 
-def test_they_are_asked_now_and_then_while_nothing_changes_and_at_once_when_an_instance_has_to_go() -> None:
+def test_balancers_are_polled_rarely_when_idle_and_often_during_drain() -> None:
     balanced = Balanced()
     for _ in range(11):
         balanced.look(W1, W2)
@@ -153,7 +161,7 @@ def test_they_are_asked_now_and_then_while_nothing_changes_and_at_once_when_an_i
     assert len(balanced.told) == 7
 
 
-def test_it_is_known_of_a_pool_whether_its_requests_are_late() -> None:
+def test_pool_is_late_only_by_recent_balancer_status() -> None:
     balanced = Balanced()
     for is_late in (False, True):
         balanced.is_late = is_late

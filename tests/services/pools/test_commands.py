@@ -1,4 +1,4 @@
-"""What operators' words make of a pool."""
+"""Tests of how operator commands change the state of a pool."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def said(page: PoolState, do: str, at_ms: int = 1_000, **more: object) -> tuple[
     return ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
 
 
-def test_what_was_stopped_stays_stopped_until_it_is_started() -> None:
+def test_stop_marks_pool_stopped_until_start() -> None:
     page, text = said(PoolState(runs=(ONE, TWO)), "stop")
     assert page == PoolState(stopped=True)
     assert text == say("pool-stops", pool="shop")
     assert said(PoolState(stopped=True), "start")[0] == PoolState()
 
 
-def test_what_stops_with_everything_else_is_back_where_it_was_also_in_manual_mode() -> None:
+def test_start_after_stop_all_restores_placement_in_manual_mode() -> None:
     manual = PoolState(runs=(ONE, TWO), mode=Mode.MANUAL)
     stopped, _ = said(manual, "stop", with_all=True)
     assert stopped is not None
@@ -43,7 +43,7 @@ def test_what_stops_with_everything_else_is_back_where_it_was_also_in_manual_mod
     assert again == alone, "an operator had stopped it before"
 
 
-def test_one_instance_is_stopped_and_started_alone() -> None:
+def test_single_instance_can_be_stopped_and_started() -> None:
     page, _ = said(PoolState(runs=(ONE, TWO)), "stop", node=TWO)
     assert page == PoolState(runs=(ONE,), not_on=(TWO,))
     assert said(page, "start", node=TWO)[0] == PoolState(runs=(ONE, TWO))
@@ -53,21 +53,21 @@ def test_one_instance_is_stopped_and_started_alone() -> None:
     )
 
 
-def test_a_node_is_free_again_also_while_the_most_run() -> None:
+def test_start_at_maximum_size_only_clears_node_exclusion() -> None:
     page, text = said(PoolState(runs=(ONE, TWO), not_on=(THREE,)), "start", node=THREE)
     assert page == PoolState(runs=(ONE, TWO))
     assert text == say("pool-may-run", pool="shop", node=THREE, full=say("pool-full", most=2))
     assert list(fields(said(PoolState(not_on=(THREE,)), "start")[1], "pool-runs-but")["nodes"]) == [THREE]
 
 
-def test_an_instance_that_is_lost_does_not_count_as_one_that_runs() -> None:
+def test_lost_instance_does_not_count_toward_maximum() -> None:
     order = Order(pool="shop", do="start", node=THREE)
     page, text = ordered(SPEC, PoolState(runs=(ONE, TWO)), order, 1_000, lost=[TWO])
     assert page == PoolState(runs=(ONE, THREE))
     assert text == say("pool-starts-instead", pool="shop", node=THREE, lost=TWO)
 
 
-def test_a_mode_may_end_by_itself() -> None:
+def test_temporary_mode_expires() -> None:
     page, _ = said(PoolState(), "mode", mode="manual", for_s=60.0)
     assert page is not None
     assert [page.mode_at(SPEC, at_ms) for at_ms in (60_999, 61_000)] == [Mode.MANUAL, Mode.AUTOMATIC]
@@ -75,13 +75,13 @@ def test_a_mode_may_end_by_itself() -> None:
 
 
 @pytest.mark.parametrize("program", ["upgrade", "'/opt/upgrade", "''", " "])
-def test_a_program_that_nobody_could_run_is_refused(program: str) -> None:
+def test_roll_rejects_invalid_program(program: str) -> None:
     page, text = said(PoolState(runs=(ONE,)), "roll", program=program)
     assert page is None
     assert fields(text, "roll-bad-program")
 
 
-def test_one_rolling_change_at_a_time() -> None:
+def test_only_one_rolling_change_runs_at_a_time() -> None:
     page, text = said(PoolState(runs=(ONE, TWO)), "roll", program="/opt/upgrade 2.1", settle_s=5.0)
     assert page is not None
     assert page.roll == Roll(number=1_000, left=NODES, program="/opt/upgrade 2.1", settle_ms=5_000)

@@ -1,4 +1,6 @@
-"""Nodes whose files differ: a mistake in one, or an old one, stops no instance."""
+"""Tests that a wrong or outdated configuration on one node stops no instance, and of the rollout to
+workers.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ A = NodeId("a")
 
 
 def without(farm: Farm, what: str) -> dict[str, Any]:
-    """A file that lacks something."""
+    """Return the fields of an outdated configuration that lacks the pool or the nodes that run its
+    instances.
+    """
     (spec,) = farm.pools
     if what == "the pool":
         return {"pools": (), "digest": "old", "text": "old"}
@@ -31,7 +35,7 @@ def without(farm: Farm, what: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("what", ["the pool", "its nodes"])
-def test_a_file_that_was_edited_on_the_planning_node_alone_stops_nothing(
+def test_configuration_edited_only_on_planner_stops_no_instance(
     what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -51,7 +55,7 @@ def test_a_file_that_was_edited_on_the_planning_node_alone_stops_nothing(
 
 
 @pytest.mark.parametrize("what", ["the pool", "its nodes"])
-def test_a_planning_node_that_returns_with_an_older_file_stops_nothing(
+def test_planner_returning_with_older_configuration_stops_no_instance(
     what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -70,7 +74,7 @@ def test_a_planning_node_that_returns_with_an_older_file_stops_nothing(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_configuration_that_breaks_an_instance_comes_to_no_other_worker(
+def test_rollout_halts_after_configuration_breaks_first_instance(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
@@ -89,7 +93,7 @@ def test_a_configuration_that_breaks_an_instance_comes_to_no_other_worker(
     farm.run(story)
 
 
-def test_a_configuration_reaches_a_free_worker_while_an_instance_is_missing(
+def test_rollout_in_undersized_pool_waits_for_free_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=3)

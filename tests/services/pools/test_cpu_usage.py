@@ -1,4 +1,4 @@
-"""How busy a worker is, over a minute."""
+"""Tests of a worker's CPU utilization, averaged over a minute."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.services.pools import cpu_usage
 Times = namedtuple("Times", "user nice system idle iowait irq softirq steal guest guest_nice")
 
 
-def test_what_a_pool_takes_is_told_as_its_share_of_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_cpu_usage_is_reported_as_share_of_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     now, busy_s = 1_000.0, 0.0
     monkeypatch.setattr(cpu_usage.time, "monotonic", lambda: now)
     monkeypatch.setattr(cpu_usage.os, "cpu_count", lambda: 4)

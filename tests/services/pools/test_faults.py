@@ -1,4 +1,6 @@
-"""Whoever plans is killed, cut off or frozen at any moment: instances go on, and an answer counts once."""
+"""Tests with randomly killed, partitioned or frozen voters: instances keep running, and an approval applies
+once.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,10 @@ from tests.support.virtual_pools import VOTERS, Farm
 
 
 async def trouble(farm: Farm) -> None:
-    """One or two of the nodes that vote are killed, cut off or frozen for a while, and come back."""
+    """Kill, partition or freeze one or two random voters for up to 12 s each, then wait for a random time."""
     for node in farm.random.sample(VOTERS, farm.random.choice((1, 1, 2))):
         if node not in farm.silent:
-            asyncio.create_task(_away(farm, node))  # noqa: RUF006 (it ends long before the farm does)
+            asyncio.create_task(_away(farm, node))  # noqa: RUF006 (the task finishes long before the test)
         await asyncio.sleep(farm.random.uniform(0, 2))
     await asyncio.sleep(farm.random.uniform(0, 15))
 
@@ -36,7 +38,7 @@ async def _away(farm: Farm, node: NodeId) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_instance_is_touched_whatever_becomes_of_those_who_plan(
+def test_voter_faults_never_start_or_stop_instances(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
@@ -53,13 +55,13 @@ def test_no_instance_is_touched_whatever_becomes_of_those_who_plan(
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_an_answer_counts_once_whoever_takes_it_and_is_lost_then(
+def test_approval_applies_once_despite_voter_faults(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.SUPERVISED, seed, monkeypatch)
 
     async def accept_all() -> None:
-        """Two operators, each of whom sees what is open anywhere."""
+        """Approve every pending proposal on every voter twice concurrently, as two operators might."""
         for planner in [*farm.planners.values()]:
             for each in [*planner.open()]:
                 await asyncio.gather(each.take(True), each.take(True))

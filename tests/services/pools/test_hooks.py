@@ -1,4 +1,6 @@
-"""The program of a rolling change runs once on each node, and what became of it is known."""
+"""Tests that the update hook of a rolling change runs at most once per node and that its result is
+persisted.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,11 @@ UPGRADE = Errand(pool="shop", roll=7, program="/opt/upgrade 2.1")
 
 
 class Machine:
-    """A worker with its state directory; each agent that starts there knows only what that has."""
+    """A worker host on which only the state directory survives from one agent run to the next."""
 
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.home, self.boot, self.programs, self.fails = home, "first", list[str](), False
-        self.lasts = False  # longer than the agent
+        self.lasts = False  # Whether the hook outlives the agent.
         monkeypatch.setattr(hooks, "boot_id", lambda: self.boot)
 
     async def _run_program(self, *argv: str, **_: object) -> str:
@@ -34,7 +36,7 @@ class Machine:
         return ""
 
     def agent(self, *asked: Errand) -> dict[str, Ran]:
-        """Start one, and stop it when all is done, or amid a program that lasts."""
+        """Run an agent until all given hooks have finished or one blocks, and return the hook results."""
         made = Errands(make_context("w1", state_dir=self.home), self._run_program)
 
         async def life() -> None:
@@ -52,7 +54,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_what_became_of_it_is_known_to_the_next_agent_too(machine: Machine, fails: bool) -> None:
+def test_hook_result_survives_agent_restart(machine: Machine, fails: bool) -> None:
     machine.fails = fails
     ran = machine.agent(UPGRADE)
     assert ran == {"shop": Ran(roll=7, trouble="/opt/upgrade exited with 1: no space" if fails else "")}
@@ -60,14 +62,14 @@ def test_what_became_of_it_is_known_to_the_next_agent_too(machine: Machine, fail
     assert machine.programs == ["/opt/upgrade 2.1"]
 
 
-def test_one_whose_agent_was_restarted_meanwhile_has_failed(machine: Machine) -> None:
+def test_hook_interrupted_by_agent_restart_counts_as_failed(machine: Machine) -> None:
     machine.lasts = True
     assert machine.agent(UPGRADE) == {}
     assert "see on that node whether it has ended" in machine.agent(UPGRADE)["shop"].trouble
     assert len(machine.programs) == 1
 
 
-def test_one_that_restarts_its_machine_has_done_so(machine: Machine) -> None:
+def test_hook_interrupted_by_reboot_counts_as_successful(machine: Machine) -> None:
     machine.lasts = True
     machine.agent(UPGRADE)
     machine.boot = "second"
@@ -75,7 +77,7 @@ def test_one_that_restarts_its_machine_has_done_so(machine: Machine) -> None:
     assert len(machine.programs) == 1
 
 
-def test_those_of_two_pools_dont_disturb_each_other(machine: Machine) -> None:
+def test_hooks_of_two_pools_are_tracked_independently(machine: Machine) -> None:
     other = Errand(pool="wiki", roll=8, program="/opt/wiki")
     machine.agent(UPGRADE)
     machine.agent(other)
@@ -83,7 +85,7 @@ def test_those_of_two_pools_dont_disturb_each_other(machine: Machine) -> None:
     assert machine.programs == ["/opt/upgrade 2.1", "/opt/wiki"]
 
 
-def test_it_isnt_run_where_that_cant_be_noted(machine: Machine) -> None:
+def test_hook_does_not_run_if_start_cannot_be_recorded(machine: Machine) -> None:
     machine.home = machine.home / "file"
     machine.home.write_text("")
     assert "Not a directory" in machine.agent(UPGRADE)["shop"].trouble

@@ -1,4 +1,6 @@
-"""What people are told of pools and workers, and asked, by real coordinators and workers in virtual time."""
+"""Tests of the notices and approval requests about pools, with real coordinators and workers in virtual
+time.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from tests.support.virtual_pools import SHOP, WORKERS, Farm
 LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
 
 
-def test_people_are_told_once_of_a_lost_worker_and_when_it_is_back_whoever_plans(
+def test_worker_loss_and_return_are_reported_once_after_planner_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -52,7 +54,7 @@ def test_people_are_told_once_of_a_lost_worker_and_when_it_is_back_whoever_plans
 
 
 @pytest.mark.parametrize("away_s", [0, 60])
-def test_a_workers_return_is_told_though_another_node_told_its_loss(
+def test_worker_return_is_reported_when_other_node_reported_loss(
     away_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -72,9 +74,7 @@ def test_a_workers_return_is_told_though_another_node_told_its_loss(
     farm.run(story)
 
 
-def test_a_node_that_doesnt_plan_calls_no_instance_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_non_planner_does_not_show_instances_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def states() -> list[str]:
@@ -94,9 +94,7 @@ def test_a_node_that_doesnt_plan_calls_no_instance_lost(
     farm.run(story)
 
 
-def test_people_are_told_what_a_configuration_waits_for_while_a_dead_worker_cant_be_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rollout_blocked_by_dead_worker_emits_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
     w1, *others = WORKERS
 
@@ -118,7 +116,7 @@ def test_people_are_told_what_a_configuration_waits_for_while_a_dead_worker_cant
 
 
 @pytest.mark.parametrize("mode", Mode)
-def test_people_are_told_when_an_instance_is_lost_and_nothing_replaces_it(
+def test_alarm_is_raised_when_lost_instance_is_not_replaced(
     mode: Mode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
@@ -140,11 +138,9 @@ def test_people_are_told_when_an_instance_is_lost_and_nothing_replaces_it(
     farm.run(story)
 
 
-def test_a_notice_of_a_supervised_pool_says_how_to_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_proposal_notice_explains_how_to_respond(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
-    farm.noise = 0.3  # the least busy worker is another one each moment
+    farm.noise = 0.3  # The least loaded worker changes constantly.
 
     async def story() -> None:
         await asyncio.sleep(60)
@@ -157,14 +153,14 @@ def test_a_notice_of_a_supervised_pool_says_how_to_answer(
     farm.run(story)
 
 
-def test_a_question_that_nobody_answers_is_refused_and_asked_again_as_late(
+def test_unanswered_proposal_expires_and_is_repeated_after_same_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
 
     async def story() -> None:
         is_open = list[bool]()
-        for pause_s in (60, 900, 600, 300):  # 15 minutes are the time for an answer
+        for pause_s in (60, 900, 600, 300):  # A proposal expires after 15 minutes.
             await asyncio.sleep(pause_s)
             is_open.append(bool([*farm.planners[NodeId("a")].open()]))
         assert is_open == [True, False, False, True]
@@ -173,7 +169,9 @@ def test_a_question_that_nobody_answers_is_refused_and_asked_again_as_late(
     farm.run(story)
 
 
-def test_a_question_ends_with_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proposal_is_withdrawn_when_its_reason_disappears(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
@@ -192,7 +190,7 @@ def test_a_question_ends_with_its_reason(tmp_path: Path, monkeypatch: pytest.Mon
     farm.run(story)
 
 
-def test_what_happens_to_a_pool_can_be_read_in_japanese_while_answers_and_the_book_stay_english(
+def test_notices_are_translated_while_responses_and_state_stay_english(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)

@@ -1,4 +1,4 @@
-"""What is told of a change that the nodes don't agree on, or can't write down."""
+"""Tests of the responses and notices for a change of pool state that the voters cannot confirm or persist."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tests.support.virtual_pools import SHOP, Farm
 A, B, C = (NodeId(each) for each in "abc")
 
 
-def test_an_operator_hears_which_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_names_node_that_cannot_persist_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
     full = {"b"}
 
@@ -41,7 +43,7 @@ def test_an_operator_hears_which_disk_is_full(tmp_path: Path, monkeypatch: pytes
     farm.run(story)
 
 
-def test_a_change_that_too_few_answer_is_not_called_another_nodes(
+def test_change_without_majority_is_reported_as_unconfirmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -57,14 +59,14 @@ def test_a_change_that_too_few_answer_is_not_called_another_nodes(
     farm.run(story)
 
 
-def test_people_are_told_once_that_a_rolling_change_halted(
+def test_halted_rolling_change_is_reported_once_after_replication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         await asyncio.sleep(20)
-        first = NodeId(min(farm.touched).split()[1])  # its turn comes first
+        first = NodeId(min(farm.touched).split()[1])  # The rolling change starts with this node.
         farm.start_s = 60.0
         assert (await farm.planners[A].order(Order(pool=SHOP, do="roll"))).accepted
         await asyncio.sleep(80)

@@ -1,18 +1,20 @@
-"""What is known of an instance's requests, from balancers that count by address."""
+"""Tests of an instance's request statistics, which are derived from the load balancers' per-address
+counters.
+"""
 
 from __future__ import annotations
 
 from agent.services.pools.request_stats import LATELY_S, OWN, Counts
 
 
-def test_requests_of_all_balancers_count_from_the_first_look_and_through_their_reloads() -> None:
+def test_requests_are_summed_across_balancers_and_counter_resets() -> None:
     counts = Counts()
     for balancer, total in (("a", 700), ("a", 710), ("b", 5), ("b", 6), ("a", 4)):
         counts.take(balancer, total, 20, at_s=0.0)
     assert counts.requests == 10 + 1 + 4
 
 
-def test_an_instance_that_began_anew_isnt_blamed_for_the_one_before_it() -> None:
+def test_restarted_instance_does_not_inherit_previous_statistics() -> None:
     counts = Counts()
     counts.take("a", 0, 9_000, at_s=0.0)
     counts.aged(60_000)
@@ -26,7 +28,7 @@ def test_an_instance_that_began_anew_isnt_blamed_for_the_one_before_it() -> None
     assert counts.answer_ms(3.0) == 200
 
 
-def test_how_quick_an_instance_is_that_nobody_asks_is_unknown() -> None:
+def test_response_time_of_idle_instance_is_unknown() -> None:
     counts = Counts()
     counts.take("a", 0, 9_000, at_s=0.0)
     counts.take("a", OWN, 9_000, at_s=0.0)

@@ -1,4 +1,4 @@
-"""Workers whose agent was away while their instance ran on."""
+"""Tests of pool instances that kept running while their worker's agent, or every voter, was down."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.pools.reports import Order
 from tests.support.virtual_pools import SHOP, VOTERS, Farm
 
 
-def test_an_instance_goes_on_until_the_one_in_its_place_is_up(
+def test_returning_instance_keeps_running_until_replacement_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
@@ -33,7 +33,7 @@ def test_an_instance_goes_on_until_the_one_in_its_place_is_up(
     farm.run(story)
 
 
-def test_an_operators_word_stops_it_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operator_stop_does_not_wait_for_replacement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
 
     async def story() -> None:
@@ -48,7 +48,9 @@ def test_an_operators_word_stops_it_at_once(tmp_path: Path, monkeypatch: pytest.
     farm.run(story)
 
 
-def test_instances_go_on_where_nobody_remembers_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_instances_keep_running_after_all_voters_lose_pool_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:

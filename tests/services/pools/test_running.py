@@ -1,4 +1,4 @@
-"""Real agents run pools: whatever becomes of whoever plans, instances are left alone."""
+"""Tests of managed pools with real agent processes, including the loss of a worker or of the planner."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.support.workers import WITHIN_S, WORKERS, workers
 pytestmark = pytest.mark.slow
 
 
-def test_a_pool_runs_on_as_many_workers_as_it_must_and_a_dead_one_is_replaced(tmp_path: Path) -> None:
+def test_pool_runs_minimum_instances_and_replaces_dead_worker(tmp_path: Path) -> None:
     with workers(tmp_path) as made:
         made.begin("a", "b", "w1", "w2", "w3")
         stays, dies, free = made.wait_two()
         made.agents[dies].kill()
-        (tmp_path / f"{dies}.shop-app").unlink()  # its machine is off
+        (tmp_path / f"{dies}.shop-app").unlink()  # Simulate that the host is powered off.
         made.wait_up(stays, free)
 
         made.begin(dies)
@@ -35,7 +35,7 @@ def test_a_pool_runs_on_as_many_workers_as_it_must_and_a_dead_one_is_replaced(tm
         assert made.up() == {stays, free}
 
 
-def test_no_instance_is_touched_when_the_planner_is_killed_or_frozen(tmp_path: Path) -> None:
+def test_instances_keep_running_when_planner_is_killed_or_frozen(tmp_path: Path) -> None:
     with workers(tmp_path) as made:
         made.begin("a", "b", "w1", "w2", "w3")
         made.wait_two()
@@ -54,7 +54,7 @@ def test_no_instance_is_touched_when_the_planner_is_killed_or_frozen(tmp_path: P
         assert after == [each for each in before if "shop-app" in each]
 
 
-def test_a_change_goes_through_a_pool_and_runs_its_program_on_each_node(tmp_path: Path) -> None:
+def test_rolling_change_runs_hook_on_every_worker(tmp_path: Path) -> None:
     program = tmp_path / "upgrade"
     program.write_text(f"#!/bin/sh\nls {tmp_path} | grep -c shop-app >> {tmp_path}/upgraded\n")
     program.chmod(0o755)
@@ -69,7 +69,7 @@ def test_a_change_goes_through_a_pool_and_runs_its_program_on_each_node(tmp_path
         assert (tmp_path / "upgraded").read_text().split() == ["2"] * 3, "instances that were up meanwhile"
 
 
-def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Path) -> None:
+def test_supervised_pool_starts_instance_only_after_approval(tmp_path: Path) -> None:
     with workers(tmp_path, mode="supervised") as made:
         made.begin("a", "b", "w1", "w2", "w3")
         wait_until(lambda: made.pool("b") is not None, WITHIN_S)
@@ -91,12 +91,12 @@ def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Pa
         assert wait_asked(1)[0].number != first.number
         assert made.agents["b"].api.order_pool("shop", "stop").accepted
         made.wait_up()
-        said = [each.text for each in made.agents["a"].events("command")]  # on the node that plans, too
+        said = [each.text for each in made.agents["a"].events("command")]  # The planner logs the command too.
         command = english("asked-by", what="pool stop", user=user_here())
         assert any(each.startswith(f"{command}: ") for each in said), said
 
 
-def test_workers_take_up_a_changed_configuration_one_after_the_other(tmp_path: Path) -> None:
+def test_workers_activate_new_configuration_one_at_a_time(tmp_path: Path) -> None:
     with workers(tmp_path) as made:
         made.begin("a", "b", "w1", "w2", "w3")
         first, second, _ = made.wait_two()
@@ -111,11 +111,11 @@ def test_workers_take_up_a_changed_configuration_one_after_the_other(tmp_path: P
         turns = (
             [first, first, second, second],
             [second, second, first, first],
-        )  # one that starts comes first
+        )  # An instance that is starting is reconfigured first.
         assert restarts[-4:] in turns, "each stops and starts before the next does"
 
 
-def test_an_application_that_runs_already_is_not_touched_when_it_becomes_a_pool(tmp_path: Path) -> None:
+def test_pool_adopts_running_applications_without_restart(tmp_path: Path) -> None:
     with workers(tmp_path) as made:
         for node in ("w2", "w3"):
             (tmp_path / f"{node}.shop-app").touch()
@@ -130,5 +130,5 @@ def test_an_application_that_runs_already_is_not_touched_when_it_becomes_a_pool(
                 WITHIN_S,
             )
             made.agents["w2"].kill()
-            made.begin("w2")  # its application runs on meanwhile
+            made.begin("w2")  # The application keeps running during the agent's restart.
         assert not [each for each in made.calls("quick-check") if "shop-app" in each]

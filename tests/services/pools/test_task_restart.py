@@ -1,4 +1,4 @@
-"""A failure of the pools task interrupts no assigned work, and leads to no stale assignment."""
+"""Tests that a failure of the pools task neither interrupts assigned work nor causes a stale assignment."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from tests.support.waiting import on_loop, until
 
 
 class Worker:
-    """A worker that is assigned a configuration and a program, both of which last until `release`."""
+    """A worker that is assigned a configuration and an update hook, both of which block until `release` is
+    set.
+    """
 
     def __init__(self, home: Path) -> None:
         self.started, self.ended, self.release = list[str](), list[str](), asyncio.Event()

@@ -1,4 +1,4 @@
-"""What becomes of a pool, and how soon, by real coordinators and workers in virtual time."""
+"""Tests of how and how quickly pools replace, add and restart instances, in virtual time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OLD = Policy(name="old", of=(SHOP,), older_than_ms=60_000, mode=PolicyMode.AUTOM
 
 @pytest.mark.parametrize("dead_s", [DEAD_S, 10.0])
 @pytest.mark.parametrize("seed", range(8))
-def test_a_dead_workers_instance_starts_elsewhere_two_seconds_after_it_is_lost(
+def test_replacement_starts_within_two_seconds_of_worker_loss(
     seed: int, dead_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch, dead_s=dead_s)
@@ -42,7 +42,7 @@ def test_a_dead_workers_instance_starts_elsewhere_two_seconds_after_it_is_lost(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_as_many_as_must_run_while_there_are_workers_for_them(
+def test_pool_keeps_minimum_size_while_workers_are_available(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
@@ -50,7 +50,7 @@ def test_as_many_as_must_run_while_there_are_workers_for_them(
     async def story() -> None:
         off = farm.random.sample(WORKERS, 2)
         await asyncio.sleep(20)
-        for _ in range(20):  # one of the two that are off comes back, and another one dies
+        for _ in range(20):  # In each round, one of the two dead workers returns and a worker dies.
             for node in off:
                 if node not in farm.silent:
                     farm.kill(node)
@@ -64,7 +64,7 @@ def test_as_many_as_must_run_while_there_are_workers_for_them(
 
 
 @pytest.mark.parametrize("mode", Mode)
-def test_load_that_lasts_adds_an_instance_as_the_mode_says(
+def test_sustained_load_adds_instance_according_to_mode(
     mode: Mode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -87,7 +87,7 @@ def test_load_that_lasts_adds_an_instance_as_the_mode_says(
     farm.run(story)
 
 
-def test_load_adds_the_next_instance_when_twenty_times_a_start_is_over(
+def test_next_scale_out_waits_twenty_times_start_duration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1, most=3)
@@ -102,9 +102,7 @@ def test_load_adds_the_next_instance_when_twenty_times_a_start_is_over(
     farm.run(story)
 
 
-def test_three_instances_of_one_age_begin_anew_one_after_the_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_instances_of_same_age_restart_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=3, health_policies=(HealthSetup(OLD, ()),))
 
     async def story() -> None:
@@ -119,7 +117,7 @@ def test_three_instances_of_one_age_begin_anew_one_after_the_other(
     farm.run(story)
 
 
-def test_what_is_unwell_at_spared_hours_begins_anew_when_they_end(
+def test_health_restart_is_deferred_until_excluded_hours_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begins_s, ends_s = (datetime(2026, 3, 2, *at, tzinfo=UTC).timestamp() for at in ((18, 57), (19, 0)))
@@ -137,9 +135,7 @@ def test_what_is_unwell_at_spared_hours_begins_anew_when_they_end(
     farm.run(story)
 
 
-def test_an_instance_that_operators_want_left_alone_doesnt_begin_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_health_restart_is_suspended_in_manual_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, health_policies=(HealthSetup(OLD, ()),))
 
     async def story() -> None:
@@ -155,7 +151,7 @@ def test_an_instance_that_operators_want_left_alone_doesnt_begin_anew(
 
 
 @pytest.mark.parametrize("mode", [PolicyMode.AUTOMATIC, PolicyMode.SUPERVISED])
-def test_nothing_is_restarted_while_a_rolling_change_is_halted_and_people_are_told_why(
+def test_halted_rolling_change_blocks_health_restarts_with_notice(
     mode: PolicyMode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     policies = (HealthSetup(replace(OLD, mode=mode), ()),)
@@ -182,7 +178,7 @@ def test_nothing_is_restarted_while_a_rolling_change_is_halted_and_people_are_to
     farm.run(story)
 
 
-def test_a_cluster_that_finds_losses_within_300_ms_runs_its_pools_too(
+def test_pool_replaces_instance_with_dead_after_of_300_ms(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, dead_s=0.3)
@@ -197,7 +193,7 @@ def test_a_cluster_that_finds_losses_within_300_ms_runs_its_pools_too(
     farm.run(story)
 
 
-def test_a_refused_change_keeps_no_lost_instance_from_being_replaced(
+def test_denied_proposal_does_not_block_replacement_of_lost_instance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
@@ -230,7 +226,7 @@ def test_a_refused_change_keeps_no_lost_instance_from_being_replaced(
     farm.run(story)
 
 
-def test_a_pool_is_down_for_no_longer_than_a_worker_is_there_for_it(
+def test_instance_restarts_on_previously_failed_worker_as_last_resort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
@@ -251,7 +247,7 @@ def test_a_pool_is_down_for_no_longer_than_a_worker_is_there_for_it(
     farm.run(story)
 
 
-def test_operators_start_an_instance_in_the_place_of_a_lost_one(
+def test_operator_can_replace_lost_instance_in_manual_mode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     farm = Farm(tmp_path, Mode.MANUAL, 1, monkeypatch, least=1, most=1)
