@@ -1,4 +1,4 @@
-"""What an agent reports of the reference cluster; each function takes what differs."""
+"""Builders for the API reports of the two-node reference cluster. Arguments override the defaults."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KITS = ("ip", "route", "generic", "generic", "filesystem")
 def path(
     name: str = "eni-0", state: str = "up", rtt_ms: float | None = 0.82, loss: float | None = 0.0
 ) -> PathView:
-    """A comm path from db-01 to db-02."""
+    """Return a comm path from db-01 to db-02."""
     return PathView(
         name=name,
         priority=int(name[-1]) + 1,
@@ -42,7 +42,7 @@ def path(
 
 
 def peer(standing: str = "alive", comm: str = "up", paths: list[PathView] | None = None) -> NodeView:
-    """db-02 as db-01 sees it."""
+    """Return the node db-02 as seen from db-01."""
     both = [path("eni-0"), path("eni-1", rtt_ms=1.04)]
     return NodeView(
         name="db-02",
@@ -58,7 +58,10 @@ def peer(standing: str = "alive", comm: str = "up", paths: list[PathView] | None
 def resources(
     here: dict[str, ResourceOnNode] | str = "ISP", there: dict[str, ResourceOnNode] | str = "OSU"
 ) -> list[ResourceView]:
-    """The reference hierarchy: one state for all on a node, or one for each tag (others OSU)."""
+    """Return the resources of the reference hierarchy, with the states `here` on db-01 and `there` on db-02.
+
+    Each argument is either one state for all resources, or a mapping by tag in which missing tags are OSU.
+    """
 
     def on(node: dict[str, ResourceOnNode] | str, tag: str) -> ResourceOnNode:
         if isinstance(node, str):
@@ -84,7 +87,9 @@ def hierarchy(
     tree: list[ResourceView] | None = None,
     unattended: bool = False,
 ) -> HierarchyView:
-    """groupware on db-01 and db-02; a node with a `why_not` isn't eligible."""
+    """Return the hierarchy groupware on db-01 and db-02. A node with a non-empty `why_not` is not
+    eligible.
+    """
     nodes = zip(("db-01", "db-02"), phases, why_not, waits, strict=True)
     return HierarchyView(
         name="groupware",
@@ -104,13 +109,13 @@ def hierarchy(
 def status(
     view: HierarchyView | None = None, other: NodeView | None = None, warnings: list[str] | None = None
 ) -> StatusReport:
-    """The reference cluster as db-01 sees it; all is well unless said otherwise."""
-    beyond = other or peer()
-    own = "up" if beyond.comm == "up" else "warning"
-    me = NodeView(
+    """Return the status of the reference cluster as seen from db-01. By default the cluster is healthy."""
+    peer_view = other or peer()
+    local_comm = "up" if peer_view.comm == "up" else "warning"
+    local_view = NodeView(
         name="db-01",
         standing="self",
-        comm=own,
+        comm=local_comm,
         config_digest="0123456789ab",
         version="0.1.0",
         keys=["1a2b3c4d"],
@@ -123,24 +128,24 @@ def status(
         quorum="none",
         time=1_795_000_000.0,
         warnings=warnings or [],
-        nodes=[me, beyond],
+        nodes=[local_view, peer_view],
         hierarchies=[view or hierarchy()],
     )
 
 
 def moved(wanted: PlanWanted) -> PlanReport:
-    """A plan in which all goes to db-02, whatever happens."""
+    """Return a plan that moves groupware from db-01 to db-02, regardless of the requested event."""
     steps = [
         PlanStep(name="remove ip-vip", start_ms=0, length_ms=50, node="db-01", measured=0),
         PlanStep(name="ownership", start_ms=50, length_ms=10, node="db-02"),
         PlanStep(name="restore ip-vip", start_ms=60, length_ms=340, node="db-02", measured=3),
     ]
-    one = PlannedHierarchy(hierarchy="groupware", before="db-01", after="db-02", out_ms=400, steps=steps)
-    return PlanReport(event=wanted.event, name=wanted.name, hierarchies=[one])
+    planned = PlannedHierarchy(hierarchy="groupware", before="db-01", after="db-02", out_ms=400, steps=steps)
+    return PlanReport(event=wanted.event, name=wanted.name, hierarchies=[planned])
 
 
 def event(number: int, severity: str = "info", text: str = "db-02 is alive") -> EventView:
-    """One event of db-01."""
+    """Return an event of db-01 about its peer db-02."""
     return EventView(
         id=number,
         time=1_795_000_000.0 + number,
@@ -154,7 +159,9 @@ def event(number: int, severity: str = "info", text: str = "db-02 is alive") -> 
 
 
 def timeline(cause: str, *steps: tuple[str, int], why: str = "") -> TimelineReport:
-    """How groupware came to db-02: each step's name and milliseconds, one after the other."""
+    """Return a timeline of groupware starting on db-02. Each step is a name and a duration in milliseconds,
+    and the steps run in sequence.
+    """
     ends_ms = list(accumulate(length for _, length in steps))
     return TimelineReport(
         hierarchy="groupware",

@@ -1,4 +1,6 @@
-"""A strict reader of Prometheus' text format 0.0.4: whatever the format doesn't promise is an error."""
+"""A strict parser for the Prometheus text format 0.0.4, which rejects anything that the format does not
+guarantee.
+"""
 
 from __future__ import annotations
 
@@ -17,33 +19,33 @@ Labels = frozenset[tuple[str, str]]
 
 @dataclass
 class Family:
-    """All samples of one name."""
+    """A metric family: the type, help text and samples of one metric name."""
 
     type: str
     help: str
     samples: dict[Labels, float] = field(default_factory=dict)
 
     def value(self, **labels: str) -> float:
-        """The sample of exactly these labels."""
+        """Return the value of the sample that has exactly these labels."""
         return self.samples[frozenset(labels.items())]
 
 
 def read(text: str) -> dict[str, Family]:
-    """Families by name; ValueError for anything out of order."""
+    """Parse `text` and return the metric families by name. Raise ValueError if the text is malformed."""
     if not text.endswith("\n"):
-        raise ValueError("the last line isn't ended")
-    families, current, helped = dict[str, Family](), "", ("", "")
+        raise ValueError("the last line does not end with a newline")
+    families, current, last_help = dict[str, Family](), "", ("", "")
     for line in text[:-1].split("\n"):
         if line.startswith("# HELP "):
-            _, _, name, words = line.split(" ", 3)
-            helped = (name, words)
+            _, _, name, help_text = line.split(" ", 3)
+            last_help = (name, help_text)
         elif line.startswith("# TYPE "):
             _, _, name, kind = line.split(" ")
-            if name != helped[0] or name in families or kind not in {"gauge", "counter"}:
-                raise ValueError(f"a TYPE out of order: {line}")
+            if name != last_help[0] or name in families or kind not in {"gauge", "counter"}:
+                raise ValueError(f"misplaced, duplicate or unsupported TYPE line: {line}")
             if (kind == "counter") != name.endswith("_total"):
-                raise ValueError(f"{name} is a {kind}")
-            current, families[name] = name, Family(kind, helped[1])
+                raise ValueError(f"{name} is a {kind}, but the suffix _total must mark exactly the counters")
+            current, families[name] = name, Family(kind, last_help[1])
         else:
             _add(families, current, line)
     _compare_with_official_parser(text, families)
@@ -66,13 +68,13 @@ def _compare_with_official_parser(text: str, families: dict[str, Family]) -> Non
 def _add(families: dict[str, Family], current: str, line: str) -> None:
     found = SAMPLE.fullmatch(line)
     if found is None or found[1] != current:
-        raise ValueError(f"no sample of {current}: {line!r}")
-    pairs = [each.split("=", 1) for each in re.findall(LABEL, found[2] or "")]
+        raise ValueError(f"expected a sample of {current}: {line!r}")
+    pairs = [pair.split("=", 1) for pair in re.findall(LABEL, found[2] or "")]
     labels = frozenset((name, _unescape(value[1:-1])) for name, value in pairs)
     if len({name for name, _ in labels}) != len(pairs) or labels in families[current].samples:
-        raise ValueError(f"told twice: {line!r}")
+        raise ValueError(f"duplicate label or sample: {line!r}")
     families[current].samples[labels] = float(found[3])
 
 
 def _unescape(value: str) -> str:
-    return re.sub(r'\\[\\"n]', lambda each: UNESCAPED[each[0]], value)
+    return re.sub(r'\\[\\"n]', lambda escape: UNESCAPED[escape[0]], value)

@@ -1,4 +1,6 @@
-"""An agent that only answers: what it says is set by the test, what it is asked is kept."""
+"""A fake agent for API tests, which returns the responses that a test sets and records the calls that it
+receives.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +48,9 @@ TEXT = '[cluster]\nname = "garoon"\n'
 
 
 class FakeAgent:
-    """A fake `Backend` that is its own `reports` and `core`.
+    """A fake `Backend` that also acts as its own `reports` and `core`.
 
-    `then` are statuses to show one after the other, the last one for good.
+    Each call of `status()` returns the next item of `statuses`. The last item is repeated indefinitely.
     """
 
     def __init__(self, *then: StatusReport) -> None:
@@ -58,24 +60,24 @@ class FakeAgent:
         self.timelines_kept: list[TimelineReport] = []
         self.ready_kept: list[ReadyView] = []
         self.tasks_kept: list[TaskView] = []
-        self.others: list[SourceView] = []  # how much is known of other nodes' events
+        self.others: list[SourceView] = []  # The coverage of the event history of each peer.
         self.commands: list[Command] = []
-        self.askers = list[str]()  # of these commands
+        self.askers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
         self.drills = list[PlanWanted]()
         self.drilled = list[DrillReport]()
         self.reloads = list[str]()
         self.orders = list[Order]()
-        self.pools_run: list[list[PoolShown]] = [[]]  # one look after the other, the last one for good
+        self.pools_run: list[list[PoolShown]] = [[]]  # Successive results; the last one is repeated.
         self.together_kept = list[Together]()
-        self.applied = list[str]()  # configurations
+        self.applied = list[str]()  # The configuration texts that were applied.
         self.asked: list[tuple[str, int, int]] = []
         self.answer = AnswerReport(accepted=True, text="begun")
-        self.details: dict[str, AnswerReport | None] = {}  # what the kit on each node tells; None: it hangs
-        self.unknown = ""  # why it can't plan
+        self.details: dict[str, AnswerReport | None] = {}  # The kit's response by node; None hangs.
+        self.unknown = ""  # If set, `plan` raises LookupError with this text.
         self.defect: Exception | None = None
-        self.silent = False  # never answers a coroutine …
-        self.thinking = threading.Event()  # … once this is set
+        self.silent = False  # If true, asynchronous calls never return.
+        self.thinking = threading.Event()  # Set when an asynchronous call has started.
         self.reports = self.core = self
         self.services = Services(
             reloader=_Reloader(self),
@@ -84,7 +86,7 @@ class FakeAgent:
             tasks=_Tasks(self),
             explaining=_Explaining(self),
             drills=_Drills(self),
-            **dict.fromkeys(("announcements", "only_cluster", "health", "planning")),  # no route uses these
+            **dict.fromkeys(("announcements", "only_cluster", "health", "planning")),  # No route uses these.
         )
 
     def status(self) -> StatusReport:
@@ -109,11 +111,11 @@ class FakeAgent:
     async def history(self, after: Mapping[str, int], *, here: bool) -> Story:
         await self._think()
         self.asked.append(("history", len(after), int(here)))
-        told = defaultdict[str, list[EventView]](list)
-        for each in self.events_kept:
-            if each.id > after.get(each.node, 0):
-                told[each.node].append(each)
-        return Story(told, [SourceView(node="db-01"), *([] if here else self.others)])
+        by_node = defaultdict[str, list[EventView]](list)
+        for event in self.events_kept:
+            if event.id > after.get(event.node, 0):
+                by_node[event.node].append(event)
+        return Story(by_node, [SourceView(node="db-01"), *([] if here else self.others)])
 
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
         await self._think()
@@ -181,7 +183,7 @@ class FakeAgent:
 
 
 class _Service:
-    """A service that answers from the attributes of a FakeAgent, and records its calls there."""
+    """A fake service that takes its responses from a `FakeAgent` and records its calls in that agent."""
 
     def __init__(self, agent: FakeAgent) -> None:
         self._agent = agent
@@ -239,9 +241,9 @@ class _Drills(_Service):
         return await self._record(self._agent.drills, wanted)
 
     async def keep(self, report: DrillReport, user: str) -> DrillReport:
-        kept = replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg")
-        await self._record(self._agent.drilled, kept)
-        return kept
+        saved = replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg")
+        await self._record(self._agent.drilled, saved)
+        return saved
 
     async def all(self) -> DrillsReport:
         await self._agent._think()
@@ -251,8 +253,8 @@ class _Drills(_Service):
 class _Pools(_Service):
     async def show(self) -> list[PoolShown]:
         await self._agent._think()
-        looks = self._agent.pools_run
-        return looks.pop(0) if len(looks) > 1 else looks[0]
+        snapshots = self._agent.pools_run
+        return snapshots.pop(0) if len(snapshots) > 1 else snapshots[0]
 
     async def order(self, order: Order) -> Result:
         return await self._record(self._agent.orders, order)
@@ -264,7 +266,7 @@ class _Pools(_Service):
 
 @contextlib.contextmanager
 def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
-    """The agent behind a real Unix socket, in a thread of its own, for as long as the block lasts."""
+    """Serve the API of `agent` on a real Unix socket, in a separate thread, for the duration of the block."""
     with running(serve(agent, socket_path), until_it_listens(socket_path)):
         yield
 
@@ -273,7 +275,9 @@ def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
 def running(
     serves: Coroutine[None, None, None], ready: Coroutine[None, None, None]
 ) -> Generator[None, None, None]:
-    """A server in a thread of its own, from when it is ready until the block ends."""
+    """Run the server coroutine `serves` in a separate thread. Enter the block once `ready` returns, and
+    cancel the server on exit.
+    """
     loop = asyncio.new_event_loop()
     serving = loop.create_task(serves)
     thread = threading.Thread(target=_run, args=(loop, serving))
@@ -294,7 +298,7 @@ def _run(loop: asyncio.AbstractEventLoop, serving: asyncio.Task[None]) -> None:
 
 
 async def until_it_listens(socket_path: Path) -> None:
-    """Return once somebody accepts connections there."""
+    """Wait up to 10 s until the Unix socket accepts connections."""
     async with asyncio.timeout(10):
         while True:
             try:

@@ -10,7 +10,9 @@ from typing import Any
 
 
 def ask(path: Path, method: str, target: str, body: bytes | None = None) -> tuple[int, Any]:
-    """One request over a real socket: the status and the decoded JSON."""
+    """Send one HTTP request to the Unix socket `path`, and return the status code and the decoded JSON
+    body.
+    """
     connection = http.client.HTTPConnection("localhost", timeout=10)
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(10)

@@ -1,4 +1,6 @@
-"""The reference cluster with a mirror under its filesystem, in every state of its copies."""
+"""Example reports of the reference cluster with a mirror below its filesystem, for each state of the
+replicas.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,16 @@ def mirrored(
     other: NodeView | None = None,
     holds: dict[str, CopyView] | None = None,
 ) -> StatusReport:
-    """As db-01 sees it; `in_sync` is what the register says, `holds` what each node's kit has told."""
+    """Return the status of the reference cluster with a mirror, as seen from db-01.
+
+    `in_sync` names the in-sync replicas according to the register (the replicated ownership record). `holds`
+    is the disk content that the kit on each node has reported.
+    """
     states = {
         name: ResourceOnNode(state="ISP" if phase == "running" else "OSU")
         for name, phase in zip(("db-01", "db-02"), phases, strict=True)
     }
-    above = [structs.replace(each, nodes=states) for each in resources()]
+    above = [structs.replace(resource, nodes=states) for resource in resources()]
     above[-1] = structs.replace(above[-1], depends_on=[TAG])
     mirror = ResourceView(tag=TAG, kit="mirror", depends_on=[], nodes=states, replicated=True)
     here, there = (
@@ -42,22 +48,22 @@ def mirrored(
 
 
 def copy(holds: str, as_of_time: float | None = None) -> CopyView:
-    """What a kit found on its disk."""
+    """Return a mirror kit's report of the content of its local disk."""
     return CopyView(holds=holds, as_of_time=as_of_time)
 
 
 def lost() -> NodeView:
-    """db-02, which doesn't answer."""
+    """Return the node db-02 in the lost state."""
     return peer("lost", "dead", [])
 
 
 def told(**details: Any) -> AnswerReport:
-    """What a kit tells."""
+    """Return a kit's successful response to a details query, with `details` encoded as JSON."""
     return AnswerReport(accepted=True, text=msgspec.json.encode(details).decode())
 
 
 def source(*, encrypted: Any = True, **leg: Any) -> AnswerReport:
-    """What the source's kit tells of db-02's copy."""
+    """Return the details of the mirror kit on the source node. `leg` holds the fields of the leg to db-02."""
     legs = [{"node": "db-02", "address": "10.0.6.4", **leg}]
     disk = {"path": DISK, "state": "ok"}
     of_all = {"mode": "sync", "encrypted": encrypted, "size_bytes": 100 * GIB}
@@ -65,7 +71,7 @@ def source(*, encrypted: Any = True, **leg: Any) -> AnswerReport:
 
 
 def target(**disk: Any) -> AnswerReport:
-    """What a target's kit tells."""
+    """Return the details of the mirror kit on a target node. `disk` overrides the fields of its disk."""
     return told(role="target", mode="sync", disk={"path": DISK, "state": "ok", **disk})
 
 
@@ -82,4 +88,4 @@ IN_SYNC = {"state": "in-sync", "last_resync": {"kind": "union", "bytes": 22_020_
 BOTH = mirrored("db-01", "db-02")
 ALONE = mirrored("db-01")
 HELD = mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))
-OLDER = mirrored("db-01", owner=None, phases=("stopped", "stopped"))  # is db-02's copy
+OLDER = mirrored("db-01", owner=None, phases=("stopped", "stopped"))  # db-02 is stale.

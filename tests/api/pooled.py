@@ -1,4 +1,4 @@
-"""A load balancer in the reference cluster, and what its kits tell."""
+"""Example reports of a load balancer and a managed pool in the reference cluster."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ FIRST, SECOND = "10.0.3.21:8080", "10.0.6.21:8080"
 
 
 def balanced(status: StatusReport) -> StatusReport:
-    """The same cluster with one under everything else."""
+    """Return `status` with the load balancer resource lb-web added to its first hierarchy."""
     view = status.hierarchies[0]
     balancer = ResourceView(tag="lb-web", kit="haproxy", depends_on=[], nodes=view.resources[0].nodes)
     return structs.replace(status, hierarchies=[structs.replace(view, resources=[*view.resources, balancer])])
 
 
 def seen(state: str = "up", why: str = "") -> dict[str, Any]:
-    """What a kit tells of a pool whose second member is in that state."""
+    """Return a load balancer kit's details of a pool whose second backend is in `state`."""
     busy = {"name": FIRST, "state": "up", "under_way": 3, "at_once": 50, "total": 1200, "answer_ms": 41}
     members = [busy, {"name": SECOND, "state": state, "why": why, "weight_percent": 50}]
     orders = {"name": "orders", "importance": 1, "goal_ms": 1250, "requests": 100, "lately_percent": 99}
     others = {"requests": 900, "refused": 300, "in_time": 500}
-    told = {"waiting": 2, "rules": {"closed": False}, "classes": [orders, others]}
-    return {"pool": "shop", "members": members, **told}
+    traffic = {"waiting": 2, "rules": {"closed": False}, "classes": [orders, others]}
+    return {"pool": "shop", "members": members, **traffic}
 
 
 def run_pool(why: str = "", **more: Any) -> PoolShown:
-    """A pool that the cluster runs, with an instance of each kind."""
+    """Return a managed pool with one instance in each of the states up, failed, down and lost."""
     instances = [
         InstanceView(node="app-01", belongs=True, state="up", cpu=0.48, memory_free_mib=2210),
         InstanceView(node="app-02", belongs=True, state="failed", why=why, cpu=0.12, memory_free_mib=1930),

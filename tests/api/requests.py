@@ -1,4 +1,4 @@
-"""Any request that somebody may send, right or wrong, made from what the API says of itself."""
+"""Hypothesis strategies that generate valid and invalid requests from the API's OpenAPI document."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ anything = some.recursive(
 
 
 class Asked(NamedTuple):
-    """One request."""
+    """A generated HTTP request."""
 
     method: str
-    path: str  # as the document writes it
+    path: str  # The path template, as in the OpenAPI document.
     target: str
     body: bytes
 
 
 def requests(document: Any) -> some.SearchStrategy[Asked]:
-    """Each route as often as any other; mostly with what it takes."""
+    """Return a strategy for requests that picks all routes equally often. Many requests match the route's
+    schema.
+    """
     routes = [(path, method) for path, methods in document["paths"].items() for method in methods]
     return some.sampled_from(routes).flatmap(lambda route: _asked(document, *route))
 
@@ -36,31 +38,33 @@ def requests(document: Any) -> some.SearchStrategy[Asked]:
 def _asked(draw: some.DrawFn, document: Any, path: str, method: str) -> Asked:
     described = document["paths"][path][method]
     target, query = path, dict[str, object]()
-    for each in described.get("parameters", ()):
+    for parameter in described.get("parameters", ()):
         value = draw(some.sampled_from(NAMES) | some.integers(-1, 10) | some.text(max_size=20))
-        if each["in"] == "path":
-            target = target.replace(f"{{{each['name']}}}", quote(str(value), safe="") or "x")
+        if parameter["in"] == "path":
+            target = target.replace(f"{{{parameter['name']}}}", quote(str(value), safe="") or "x")
         elif draw(some.booleans()):
-            query[each["name"]] = value
+            query[parameter["name"]] = value
     schema = described.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema")
     body = anything if schema is None else some.one_of(values(schema, document), anything)
-    written = body.map(lambda value: json.dumps(value).encode()) | some.binary(max_size=50)
-    other = draw(some.integers(0, 19)) == 0
+    encoded = body.map(lambda value: json.dumps(value).encode()) | some.binary(max_size=50)
+    wrong_method = draw(some.integers(0, 19)) == 0
     return Asked(
-        method="PUT" if other else method.upper(),
+        method="PUT" if wrong_method else method.upper(),
         path=path,
         target=f"{target}?{urlencode(query)}" if query else target,
-        body=draw(written),
+        body=draw(encoded),
     )
 
 
 def values(schema: Any, document: Any, deep: int = 0) -> some.SearchStrategy[Any]:
-    """What fits a schema, as far as the document uses JSON Schema."""
+    """Return a strategy for values that match `schema`. Support only the parts of JSON Schema that the
+    OpenAPI document uses.
+    """
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return values(document["components"]["schemas"][name], document, deep)
     if "anyOf" in schema:
-        return some.one_of(*(values(each, document, deep) for each in schema["anyOf"]))
+        return some.one_of(*(values(option, document, deep) for option in schema["anyOf"]))
     if "enum" in schema:
         return some.sampled_from(schema["enum"])
     match schema.get("type"):
@@ -68,10 +72,10 @@ def values(schema: Any, document: Any, deep: int = 0) -> some.SearchStrategy[Any
             known = schema.get("properties", {})
             needed = {name: values(known[name], document, deep + 1) for name in schema.get("required", ())}
             others = (
-                {} if deep > DEEPEST else {name: each for name, each in known.items() if name not in needed}
+                {} if deep > DEEPEST else {name: field for name, field in known.items() if name not in needed}
             )
             return some.fixed_dictionaries(
-                needed, optional={name: values(each, document, deep + 1) for name, each in others.items()}
+                needed, optional={name: values(field, document, deep + 1) for name, field in others.items()}
             )
         case "array":
             return some.lists(

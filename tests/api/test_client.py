@@ -1,4 +1,6 @@
-"""What the client promises when there is an agent, none, a strange one, or something else altogether."""
+"""Tests for `AgentClient` against a working agent, a missing or overloaded agent, and servers that are not
+agents.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 
 
-def test_reports_come_back_as_they_were_given(agent: FakeAgent, socket_path: Path) -> None:
+def test_client_returns_reports_unchanged(agent: FakeAgent, socket_path: Path) -> None:
     client = AgentClient(socket_path)
     agent.events_kept = [event(1), event(2)]
     assert client.status() == judged(agent.status())
@@ -35,7 +37,7 @@ def test_reports_come_back_as_they_were_given(agent: FakeAgent, socket_path: Pat
     assert client.config() == agent.config()
 
 
-def test_commands_arrive(agent: FakeAgent, socket_path: Path) -> None:
+def test_client_commands_reach_agent(agent: FakeAgent, socket_path: Path) -> None:
     client, groupware = AgentClient(socket_path), HierarchyId("groupware")
     assert client.bring_in_service("groupware", "db-02") == AnswerReport(accepted=True, text="begun")
     client.bring_in_service("groupware")
@@ -51,7 +53,7 @@ def test_commands_arrive(agent: FakeAgent, socket_path: Path) -> None:
     ]
 
 
-def test_the_agent_hears_who_runs_the_client(
+def test_client_sends_invoking_user_to_agent(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SUDO_USER", "m.sato")
@@ -61,12 +63,12 @@ def test_the_agent_hears_who_runs_the_client(
     assert agent.askers == ["m.sato", "root"]
 
 
-def test_a_refusal_is_an_answer(agent: FakeAgent, socket_path: Path) -> None:
+def test_rejection_is_returned_instead_of_raised(agent: FakeAgent, socket_path: Path) -> None:
     agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
     assert AgentClient(socket_path).reload_config() == agent.answer
 
 
-def test_an_error_keeps_the_agents_words(agent: FakeAgent, socket_path: Path) -> None:
+def test_api_error_carries_text_and_hint_from_agent(agent: FakeAgent, socket_path: Path) -> None:
     with pytest.raises(ApiError) as caught:
         AgentClient(socket_path).take_out_of_service("no/such name?")
     assert not isinstance(caught.value, Unreachable)
@@ -74,14 +76,14 @@ def test_an_error_keeps_the_agents_words(agent: FakeAgent, socket_path: Path) ->
     assert caught.value.hint == "`kage status` shows hierarchies and tags"
 
 
-def test_without_an_agent_it_says_how_to_start_one(socket_path: Path) -> None:
+def test_missing_agent_error_explains_how_to_start_it(socket_path: Path) -> None:
     with pytest.raises(Unreachable) as caught:
         AgentClient(socket_path).status()
     assert caught.value.text == f"no agent answers at {socket_path}"
     assert caught.value.hint == "systemctl start kagemusha; if it can't: journalctl -u kagemusha, kage check"
 
 
-def test_an_agent_that_restarts_by_itself_neednt_be_started(socket_path: Path) -> None:
+def test_restarting_agent_error_does_not_suggest_systemctl(socket_path: Path) -> None:
     say_back_soon(socket_path.parent)
     with pytest.raises(Unreachable, match="is restarting to load a new configuration") as caught:
         AgentClient(socket_path).status()
@@ -91,7 +93,7 @@ def test_an_agent_that_restarts_by_itself_neednt_be_started(socket_path: Path) -
         AgentClient(socket_path).status()
 
 
-def test_a_dead_agents_socket_is_no_agent(socket_path: Path) -> None:
+def test_stale_socket_is_reported_as_missing_agent(socket_path: Path) -> None:
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(socket_path))
     dead.close()
@@ -99,12 +101,12 @@ def test_a_dead_agents_socket_is_no_agent(socket_path: Path) -> None:
         AgentClient(socket_path).status()
 
 
-def test_a_path_too_long_for_a_socket_is_told(tmp_path: Path) -> None:
+def test_overlong_socket_path_raises_unreachable(tmp_path: Path) -> None:
     with pytest.raises(Unreachable, match=r"can't reach .*AF_UNIX path too long"):
         AgentClient(tmp_path / ("x" * 120)).status()
 
 
-def test_without_permission_it_says_sudo(agent: FakeAgent, socket_path: Path) -> None:
+def test_permission_error_suggests_sudo(agent: FakeAgent, socket_path: Path) -> None:
     socket_path.chmod(0)
     with as_nobody(), pytest.raises(Unreachable) as caught:
         AgentClient(socket_path).status()
@@ -114,7 +116,7 @@ def test_without_permission_it_says_sudo(agent: FakeAgent, socket_path: Path) ->
 
 @contextlib.contextmanager
 def as_nobody() -> Iterator[None]:
-    """Root may open every socket, so don't be root meanwhile."""
+    """Drop root privileges for the duration of the block, because root can open any socket."""
     before = os.geteuid()
     if before == 0:
         os.seteuid(65534)
@@ -126,7 +128,9 @@ def as_nobody() -> Iterator[None]:
 
 @contextlib.contextmanager
 def answering(path: Path, answer: bytes | None) -> Iterator[None]:
-    """Something that answers one connection with these bytes (None: with silence)."""
+    """Run a server that replies to one connection with the bytes `answer`, or never replies if `answer` is
+    None.
+    """
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
     listener.listen()
@@ -171,14 +175,12 @@ def http(body: bytes, status: str = "200 OK") -> bytes:
         b"HTTP/1.1 200 OK\r\nX: " + b"x" * 100_000 + b"\r\n\r\n",
     ],
 )
-def test_garbage_is_told_as_not_an_agent(socket_path: Path, answer: bytes) -> None:
+def test_malformed_response_is_reported_as_protocol_error(socket_path: Path, answer: bytes) -> None:
     with answering(socket_path, answer), pytest.raises(Unreachable, match="not an agent that this kage"):
         AgentClient(socket_path, timeout_s=10).status()
 
 
-def test_an_agent_with_too_many_requests_is_told_from_a_strange_one(
-    agent: FakeAgent, socket_path: Path
-) -> None:
+def test_overloaded_agent_is_reported_with_retry_hint(agent: FakeAgent, socket_path: Path) -> None:
     with contextlib.ExitStack() as others:
         for _ in range(LARGEST_CROWD):
             other = others.enter_context(socket.socket(socket.AF_UNIX))
@@ -189,24 +191,26 @@ def test_an_agent_with_too_many_requests_is_told_from_a_strange_one(
     assert not agent.commands
 
 
-def test_an_agent_that_hangs_up_may_be_restarting(socket_path: Path) -> None:
+def test_connection_closed_without_response_raises_unreachable(socket_path: Path) -> None:
     with answering(socket_path, b""), pytest.raises(Unreachable, match="broke off"):
         AgentClient(socket_path).status()
 
 
-def test_what_is_refused_before_all_of_it_was_sent_has_its_reason(socket_path: Path) -> None:
+def test_rejection_during_upload_reports_reason(socket_path: Path) -> None:
     refused = http(b'{"error": "may not", "hint": "ask"}', "403 Forbidden")
     with answering(socket_path, refused), pytest.raises(ApiError, match="may not") as caught:
         AgentClient(socket_path).apply_config("x" * 1_000_000, dry_run=True)
     assert not isinstance(caught.value, Unreachable)
 
 
-def test_silence_has_an_end(socket_path: Path) -> None:
+def test_request_times_out_without_response(socket_path: Path) -> None:
     with answering(socket_path, None), pytest.raises(Unreachable, match=r"did not answer within 0\.1 s"):
         AgentClient(socket_path, timeout_s=0.1).status()
 
 
-def test_fields_of_a_newer_agent_are_ignored(agent: FakeAgent, socket_path: Path, tmp_path: Path) -> None:
+def test_client_ignores_unknown_fields_from_newer_agent(
+    agent: FakeAgent, socket_path: Path, tmp_path: Path
+) -> None:
     newer = msgspec.to_builtins(agent.status())
     newer["mirror_lag_bytes"] = 7
     newer["nodes"][0]["zone"] = "a"
@@ -215,7 +219,7 @@ def test_fields_of_a_newer_agent_are_ignored(agent: FakeAgent, socket_path: Path
         assert AgentClient(other).status() == judged(agent.status())
 
 
-def test_an_agent_that_does_not_answer_yet_is_told_from_none(tmp_path: Path) -> None:
+def test_starting_agent_is_distinguished_from_missing_agent(tmp_path: Path) -> None:
     client = AgentClient(tmp_path / "agent.sock")
     with only_agent([tmp_path]), pytest.raises(Unreachable, match="is running, but doesn't answer yet"):
         client.status()

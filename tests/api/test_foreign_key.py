@@ -1,4 +1,4 @@
-"""A node with another cluster key: it is heard by nobody, and must not look like one that is away."""
+"""Tests that a node with a different cluster key is reported as a key mismatch, not just as unreachable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.loopback import AgentProcess, loopback
 from tests.support.waiting import wait_until
 
 
-def test_a_node_with_another_key_is_told_from_one_that_is_away(tmp_path: Path) -> None:
+def test_cluster_key_mismatch_raises_warning_on_both_nodes(tmp_path: Path) -> None:
     def warns(agent: AgentProcess, of: str) -> bool:
         status = agent.status()
         return status is not None and any(of in warning for warning in status.warnings)

@@ -1,4 +1,4 @@
-"""What the agent promises to whoever speaks HTTP on its socket."""
+"""Tests for the agent's HTTP server on its Unix socket: routes, input validation, errors and shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.api.fake_agent import FakeAgent, served, until_it_listens
 from tests.api.http_requests import ask
 
 
-def test_reports_are_served_as_they_are(agent: FakeAgent, socket_path: Path) -> None:
+def test_reports_are_served_unchanged(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(1), event(2)]
     for target, report in (
         ("/v1/status", judged(agent.status())),
@@ -37,7 +37,7 @@ def test_reports_are_served_as_they_are(agent: FakeAgent, socket_path: Path) -> 
         assert ask(socket_path, "GET", target) == (200, msgspec.to_builtins(report))
 
 
-def test_events_are_limited_and_continued(agent: FakeAgent, socket_path: Path) -> None:
+def test_events_route_supports_limit_and_after(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(number) for number in range(1, 11)]
     _, newest = ask(socket_path, "GET", "/v1/events?limit=2")
     _, following = ask(socket_path, "GET", "/v1/events?limit=2&after=3")
@@ -92,7 +92,7 @@ def test_events_are_limited_and_continued(agent: FakeAgent, socket_path: Path) -
         ),
     ],
 )
-def test_commands_reach_the_agent(
+def test_post_request_is_forwarded_as_core_command(
     agent: FakeAgent, socket_path: Path, target: str, body: bytes | None, command: object
 ) -> None:
     assert ask(socket_path, "POST", target, body) == (200, {"accepted": True, "text": "begun"})
@@ -100,7 +100,7 @@ def test_commands_reach_the_agent(
 
 
 @pytest.mark.parametrize("body", [b"null", b"stop it", b"[1]", b"\xff"])
-def test_a_body_that_the_first_release_never_read_stops_a_hierarchy_all_the_same(
+def test_out_of_service_ignores_invalid_body_like_first_release(
     agent: FakeAgent, socket_path: Path, body: bytes
 ) -> None:
     assert ask(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service", body)[0] == 200
@@ -111,7 +111,7 @@ def test_a_body_that_the_first_release_never_read_stops_a_hierarchy_all_the_same
     ("owner", "authority", "later"),
     [("db-01", None, 0), (None, None, 1), (None, AuthorityView(standing="none", left_ms=None, votes={}), 0)],
 )
-def test_what_stops_with_everything_is_noted_with_the_term_in_which_it_is_stopped(
+def test_cluster_wide_stop_records_term_of_stopped_hierarchy(
     agent: FakeAgent, socket_path: Path, owner: str | None, authority: AuthorityView | None, later: int
 ) -> None:
     agent.then = [status(structs.replace(hierarchy(owner), authority=authority))]
@@ -120,7 +120,7 @@ def test_what_stops_with_everything_is_noted_with_the_term_in_which_it_is_stoppe
     assert [each.term for each in agent.orders] == [hierarchy().term + later]
 
 
-def test_a_refusal_is_a_409_that_says_why(agent: FakeAgent, socket_path: Path) -> None:
+def test_rejection_returns_409_with_reason(agent: FakeAgent, socket_path: Path) -> None:
     agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
     for target in ("/v1/hierarchies/groupware/in-service", "/v1/config/reload"):
         assert ask(socket_path, "POST", target) == (409, {"accepted": False, "text": "db-02 is lost"})
@@ -163,7 +163,7 @@ def test_a_refusal_is_a_409_that_says_why(agent: FakeAgent, socket_path: Path) -
         ("POST", "/v1/hierarchies/groupware/in-service", b" " * 5_000, 413, "the body is larger than 4096"),
     ],
 )
-def test_bad_input_never_reaches_the_agent(
+def test_invalid_request_returns_error_without_reaching_core(
     agent: FakeAgent, socket_path: Path, method: str, target: str, body: bytes | None, status: int, error: str
 ) -> None:
     answered, report = ask(socket_path, method, target, body)
@@ -174,7 +174,7 @@ def test_bad_input_never_reaches_the_agent(
     assert not agent.asked
 
 
-def test_a_plan_is_told_or_why_there_is_none(agent: FakeAgent, socket_path: Path) -> None:
+def test_plan_route_returns_plan_or_failure_reason(agent: FakeAgent, socket_path: Path) -> None:
     wanted = b'{"event": "in-service", "name": "ip-vip", "node": "db-02"}'
     status, report = ask(socket_path, "POST", "/v1/plan", wanted)
     assert (status, report["name"], report["hierarchies"][0]["out_ms"]) == (200, "groupware", 400)
@@ -183,7 +183,7 @@ def test_a_plan_is_told_or_why_there_is_none(agent: FakeAgent, socket_path: Path
     assert not agent.commands
 
 
-def test_a_defect_is_a_500_in_json_and_the_agent_goes_on(agent: FakeAgent, socket_path: Path) -> None:
+def test_internal_error_returns_json_500_and_server_continues(agent: FakeAgent, socket_path: Path) -> None:
     agent.defect = ValueError("a secret detail")
     status, report = ask(socket_path, "GET", "/v1/status")
     assert status == 500
@@ -192,9 +192,7 @@ def test_a_defect_is_a_500_in_json_and_the_agent_goes_on(agent: FakeAgent, socke
     assert ask(socket_path, "GET", "/v1/status")[0] == 200
 
 
-def test_an_agent_that_never_answers_is_a_504(
-    agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_agent_returns_504(agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert cluster.ANSWER_WITHIN_S > listener.END_WITHIN_S
     monkeypatch.setattr(cluster, "ANSWER_WITHIN_S", 0.05)
     agent.silent = True
@@ -202,7 +200,7 @@ def test_an_agent_that_never_answers_is_a_504(
     assert (status, report["hint"]) == (504, "`kage status` shows the result")
 
 
-def test_a_body_that_never_ends_is_cut(agent: FakeAgent, socket_path: Path) -> None:
+def test_oversized_chunked_body_returns_413(agent: FakeAgent, socket_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(10)
         connection.connect(str(socket_path))
@@ -214,7 +212,7 @@ def test_a_body_that_never_ends_is_cut(agent: FakeAgent, socket_path: Path) -> N
     assert not agent.commands
 
 
-def test_a_body_that_breaks_off_is_no_defect(
+def test_truncated_body_is_not_logged_as_error(
     agent: FakeAgent, socket_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
@@ -227,7 +225,7 @@ def test_a_body_that_breaks_off_is_no_defect(
     assert not agent.commands
 
 
-def test_garbage_on_the_socket_harms_nobody(agent: FakeAgent, socket_path: Path) -> None:
+def test_non_http_input_returns_400_and_server_continues(agent: FakeAgent, socket_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(10)
         connection.connect(str(socket_path))
@@ -236,11 +234,11 @@ def test_garbage_on_the_socket_harms_nobody(agent: FakeAgent, socket_path: Path)
     assert ask(socket_path, "GET", "/v1/status")[0] == 200
 
 
-def test_only_the_owner_may_open_the_socket(agent: FakeAgent, socket_path: Path) -> None:
+def test_socket_is_accessible_only_to_its_owner(agent: FakeAgent, socket_path: Path) -> None:
     assert stat.filemode(socket_path.stat().st_mode) == "srw-------"
 
 
-def test_a_stale_socket_is_replaced_and_ours_removed_at_the_end(socket_path: Path) -> None:
+def test_server_replaces_stale_socket_and_removes_own_on_exit(socket_path: Path) -> None:
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(socket_path))
     dead.close()
@@ -249,20 +247,20 @@ def test_a_stale_socket_is_replaced_and_ours_removed_at_the_end(socket_path: Pat
     assert not socket_path.exists()
 
 
-def test_a_living_agents_socket_is_left_alone(agent: FakeAgent, socket_path: Path) -> None:
+def test_server_does_not_replace_socket_of_running_agent(agent: FakeAgent, socket_path: Path) -> None:
     with pytest.raises(OSError, match="another agent answers there"):
         asyncio.run(server.serve(FakeAgent(), socket_path))
     assert ask(socket_path, "GET", "/v1/status")[0] == 200
 
 
-def test_a_file_that_is_no_socket_is_left_alone(socket_path: Path) -> None:
+def test_server_does_not_replace_regular_file(socket_path: Path) -> None:
     socket_path.write_text("precious")
     with pytest.raises(FileExistsError):
         asyncio.run(server.serve(FakeAgent(), socket_path))
     assert socket_path.read_text() == "precious"
 
 
-def test_the_end_answers_a_request_that_hangs(socket_path: Path) -> None:
+def test_shutdown_returns_504_to_pending_request(socket_path: Path) -> None:
     agent, answers = FakeAgent(), list[int]()
     agent.silent = True
     waiting = threading.Thread(
@@ -275,8 +273,10 @@ def test_the_end_answers_a_request_that_hangs(socket_path: Path) -> None:
     assert answers == [504]
 
 
-def test_signals_stay_the_agents_own(socket_path: Path) -> None:
-    """uvicorn takes SIGTERM in the main thread, so this one serves there."""
+def test_server_does_not_replace_signal_handlers(socket_path: Path) -> None:
+    """The server runs in the main thread, because uvicorn installs its SIGTERM handler only in that
+    thread.
+    """
     before = signal.getsignal(signal.SIGTERM)
     during: list[object] = []
 

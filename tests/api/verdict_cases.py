@@ -1,4 +1,4 @@
-"""What nodes report, and what people read of it: the table for `test_verdict`."""
+"""Status reports and their expected verdicts, shared by the verdict tests and the console's page tests."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ STOPPED = resources("OSU", "OSU")
 MIRRORED = [structs.replace(each, replicated=not each.depends_on) for each in STOPPED]
 UNMADE = hierarchy(None, ("stopped", "stopped"), why_not=("no copy", "no copy"), tree=MIRRORED)
 NIGHT = 1_795_000_090.0
-NIGHT_VALUE = "1795000090"  # as a message holds it
+NIGHT_VALUE = "1795000090"  # `END_TIME` in the form of a message value.
 UPKEEP = MaintenanceView(until_time=NIGHT, since_time=NIGHT - 60, why="new disks")
 
 
 class Case(NamedTuple):
-    """What a node reports, and what that means."""
+    """A status report and the verdict that is expected for its hierarchy."""
 
     report: StatusReport
     tone: str
-    messages: list[Saying]  # the headline, then the reasons
-    commands: tuple[str, ...] = ()  # of the advice
+    messages: list[Saying]  # The headline, followed by the reasons.
+    commands: tuple[str, ...] = ()  # The commands that the advice recommends.
 
 
 def saying(id_: str, /, **values: str | list[str]) -> Saying:
@@ -48,20 +48,20 @@ def saying(id_: str, /, **values: str | list[str]) -> Saying:
 
 
 def waits(reason: str, **more: object) -> StatusReport:
-    """db-02 owns it and is lost; it is db-01's turn."""
-    wait = WaitView(reason=reason, lost=["db-02"], **more)  # type: ignore[arg-type]  # its fields
+    """Return a status in which the owner db-02 is lost and db-01 waits to take over because of `reason`."""
+    wait = WaitView(reason=reason, lost=["db-02"], **more)  # type: ignore[arg-type]  # WaitView fields
     phases, whys = ("stopped", "unknown"), ("", "it is lost")
     view = hierarchy("db-02", phases, why_not=whys, waits=(wait, None), tree=resources("OSU", "unknown"))
     return status(view, LOST)
 
 
 def in_sync(view: HierarchyView, *nodes: str) -> HierarchyView:
-    """The same with a mirror whose copies count on these nodes."""
+    """Return `view` with `nodes` as its in-sync replicas."""
     return structs.replace(view, in_sync=list(nodes))
 
 
 def reaching(*reached: int) -> HierarchyView:
-    """So many of three targets, by node."""
+    """Return a hierarchy in which each node reaches the given number of its three reachability targets."""
     view = hierarchy()
     nodes = {
         name: structs.replace(on, reach=ReachView(reached=count, asked=3))
@@ -71,7 +71,9 @@ def reaching(*reached: int) -> HierarchyView:
 
 
 def batch(state: str, action: str | None = None, why: str = "") -> list[ResourceView]:
-    """A tree with a resource on top that nothing else needs."""
+    """Return the reference resources with the additional resource `batch`, on which no other resource
+    depends.
+    """
     nodes = {
         "db-01": ResourceOnNode(state=state, action=action, why=why),
         "db-02": ResourceOnNode(state="OSU"),
@@ -80,11 +82,12 @@ def batch(state: str, action: str | None = None, why: str = "") -> list[Resource
 
 
 def drained(view: HierarchyView) -> StatusReport:
-    """Its node is to be emptied."""
+    """Return a status in which db-01 is in maintenance and its hierarchies must move to other nodes."""
     report = status(view)
-    upkeep = structs.replace(UPKEEP, moves=True)
+    maintenance = structs.replace(UPKEEP, moves=True)
     nodes = [
-        structs.replace(each, maintenance=upkeep if each.name == "db-01" else None) for each in report.nodes
+        structs.replace(node, maintenance=maintenance if node.name == "db-01" else None)
+        for node in report.nodes
     ]
     return structs.replace(report, nodes=nodes)
 

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 
 __all__ = ["agent", "socket_path"]
 
-Kage = Callable[..., int]  # kage("status", "--json"): the exit code
+Kage = Callable[..., int]  # Runs a command, as in kage("status", "--json"), and returns its exit code.
 NOBODY = 65_534
 
 
@@ -41,9 +41,11 @@ def kage(socket_path: Path) -> Kage:
 
 @pytest.fixture
 def taken(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
-    """A port that an ordinary user has, where the console and db-01's comm path would listen."""
+    """Yield a port that an unprivileged user holds on the addresses of the console and of db-01's comm
+    path.
+    """
     if os.geteuid() != 0:
-        pytest.skip("it needs a socket of another user: run as root")
+        pytest.skip("opening a socket as another user requires root")
     port = free_port()
     os.seteuid(NOBODY)
     try:

@@ -1,4 +1,6 @@
-"""Pages as people see them, kept in golden/ and read as a diff. KAGE_GOLDEN=write keeps what is drawn now."""
+"""Golden-file comparison for CLI output. Set KAGE_GOLDEN=write to update the files in golden/ with the
+current output.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,21 @@ GOLDEN = Path(__file__).parent / "golden"
 
 
 def drawn(page: Page, *, terminal: bool, colour: bool = False, width: int = 80) -> str:
-    """The page as it would be printed."""
+    """Render `page` and return the text, without trailing spaces."""
     out = io.StringIO()
     Screen(out, terminal=terminal, colour=colour, width=width).show(page)
     return "".join(line.rstrip() + "\n" for line in out.getvalue().splitlines())
 
 
 def hold_against(name: str, page: Callable[[bool], Page]) -> None:
-    """Compare both drawings of a page, given whether it is for a terminal, with golden/`name`.txt."""
+    """Compare the terminal and piped renderings of a page with the file golden/`name`.txt.
+
+    `page` builds the page. Its argument is True for the terminal rendering.
+    """
     on_terminal, piped = drawn(page(True), terminal=True), drawn(page(False), terminal=False)
-    now = f"on a terminal of 80 columns\n---------------------------\n{on_terminal}\npiped\n-----\n{piped}"
-    kept = GOLDEN / f"{name}.txt"
+    actual = f"on a terminal of 80 columns\n---------------------------\n{on_terminal}\npiped\n-----\n{piped}"
+    golden_file = GOLDEN / f"{name}.txt"
     if os.environ.get("KAGE_GOLDEN") == "write":
-        kept.write_text(now)
-    assert now == kept.read_text()
+        golden_file.write_text(actual)
+    assert actual == golden_file.read_text()
     assert max(map(len, on_terminal.splitlines())) <= 80

@@ -1,4 +1,6 @@
-"""`kage agent` as a process: how it starts, refuses to start, and ends."""
+"""Tests for the `kage agent` process: startup, startup errors, signals, systemd notifications and
+shutdown.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ def cluster(tmp_path: Path) -> Iterator[Loopback]:
 
 
 def told(agent: AgentProcess) -> str:
-    """What a process that can't start says, when it has ended; fails on a traceback."""
+    """Wait for an agent that cannot start to exit, and return its log. Fail if the log contains a
+    traceback.
+    """
     agent.process.wait(LIMIT_S)
     text = agent.log.read_text()
     assert "Traceback" not in text, text
@@ -49,7 +53,10 @@ def told(agent: AgentProcess) -> str:
 
 
 def refused(agent: AgentProcess) -> str:
-    """The one line that it says, beside what this machine doesn't permit: precedence, for example."""
+    """Return the single error line of an agent that exits with code 2.
+
+    Ignore warnings about features that the test host does not permit, such as scheduling priority.
+    """
     text = told(agent)
     assert agent.process.returncode == 2, text
     lines = [line for line in text.splitlines() if not re.search("running without |at its next check", line)]
@@ -58,7 +65,7 @@ def refused(agent: AgentProcess) -> str:
 
 
 def drain(heard: socket.socket) -> None:
-    """Take what came in so far."""
+    """Discard all datagrams that the socket has received so far."""
     heard.setblocking(False)
     with contextlib.suppress(BlockingIOError):
         while True:
@@ -72,7 +79,7 @@ def running(cluster: Loopback, node: str = "a", **environment: str) -> AgentProc
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_in_good_order_and_applications_go_on(
+def test_signal_stops_agent_cleanly_and_leaves_applications_running(
     cluster: Loopback, number: signal.Signals
 ) -> None:
     agent = running(cluster)
@@ -87,7 +94,7 @@ def test_a_signal_ends_it_in_good_order_and_applications_go_on(
     assert cluster.daemon("a") == daemon
 
 
-def test_it_ends_in_time_while_a_script_hangs(cluster: Loopback) -> None:
+def test_agent_exits_promptly_while_script_hangs(cluster: Loopback) -> None:
     (cluster.home / "a.web.restore.hangs").touch()
     agent = cluster.start("a")
     wait_until(lambda: agent.status() is not None and "a restore web" in cluster.calls("quick-check"))
@@ -112,14 +119,14 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_it_ends_in_time_whatever_a_kit_does(cluster: Loopback) -> None:
+def test_agent_exits_promptly_when_kit_ignores_cancellation(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", STUBBORN))
     wait_until(lambda: "ownership-taken" in agent.log.read_text())
     agent.process.terminate()
     assert agent.process.wait(12) in {0, 1}
 
 
-def test_a_signal_while_it_starts_ends_it_too(cluster: Loopback) -> None:
+def test_signal_during_startup_stops_agent(cluster: Loopback) -> None:
     agent = cluster.start("a")
     wait_until(lambda: (agent.state / "state.db").exists() or agent.process.poll() is not None)
     assert agent.end() in {0, -signal.SIGTERM}
@@ -139,7 +146,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_it_ends_cleanly_while_a_busy_machine_still_loads_its_api(cluster: Loopback) -> None:
+def test_agent_exits_cleanly_while_api_is_still_loading(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", SLOW_TO_LOAD))
     wait_until(lambda: "it loads" in agent.log.read_text())
     assert agent.end() == 0, agent.log.read_text()
@@ -159,7 +166,7 @@ def test_it_ends_cleanly_while_a_busy_machine_still_loads_its_api(cluster: Loopb
         ("port in use", " (pid {pid}) of the user "),
     ],
 )  # fmt: skip
-def test_what_keeps_it_from_starting_is_one_clear_line(cluster: Loopback, harm: str, why: str) -> None:
+def test_startup_error_is_reported_in_one_line(cluster: Loopback, harm: str, why: str) -> None:
     home, node = cluster.home, "a"
     (home / "a").mkdir()
     port = int(str(cluster.settings["port"]))
@@ -191,7 +198,7 @@ def test_what_keeps_it_from_starting_is_one_clear_line(cluster: Loopback, harm: 
     assert "secret" not in line
 
 
-def test_all_that_is_wrong_with_a_configuration_is_told_at_once(cluster: Loopback) -> None:
+def test_startup_reports_all_config_errors_together(cluster: Loopback) -> None:
     cluster.configure(
         {'name = "loopback"': 'nane = "loopback"', 'depends_on = ["db"]': 'depends_on = ["dc"]'}
     )
@@ -202,29 +209,29 @@ def test_all_that_is_wrong_with_a_configuration_is_told_at_once(cluster: Loopbac
     assert all(line.startswith(f"{cluster.home}/cluster.toml:") for line in lines)
 
 
-def test_a_second_agent_is_refused_and_the_first_goes_on(cluster: Loopback) -> None:
+def test_second_agent_is_rejected_and_first_keeps_running(cluster: Loopback) -> None:
     first = running(cluster)
     line = refused(cluster.start("a"))
     assert f"{first.state} is in use by another agent" in line
     assert first.sees("a", "ISP", "ISP")
 
 
-def test_a_second_agent_with_its_own_state_does_not_take_the_socket(cluster: Loopback) -> None:
-    """Not even while the first has made its socket and doesn't listen yet."""
+def test_second_agent_with_own_state_dir_cannot_take_socket(cluster: Loopback) -> None:
+    """The lock on the runtime directory also protects a socket that is bound but not yet listening."""
     first = running(cluster)
     line = refused(cluster.start("a", "--state-dir", f"{cluster.home}/other"))
     assert f"{first.runtime} is in use by another agent" in line
     assert first.sees("a", "ISP", "ISP")
 
 
-def test_a_killed_agents_directories_are_free_at_once(cluster: Loopback) -> None:
+def test_agent_restarts_immediately_after_being_killed(cluster: Loopback) -> None:
     first = running(cluster)
     first.kill()
     assert (first.runtime / "agent.sock").exists()
     running(cluster)
 
 
-def test_sighup_takes_a_change_over_and_refuses_a_wrong_one(cluster: Loopback) -> None:
+def test_sighup_reloads_valid_config_and_rejects_invalid_one(cluster: Loopback) -> None:
     agent = running(cluster)
     before = agent.api.config()
     cluster.configure({'name = "loopback"': 'name = ""'})
@@ -238,7 +245,7 @@ def test_sighup_takes_a_change_over_and_refuses_a_wrong_one(cluster: Loopback) -
     assert agent.api.config().digest != before.digest
 
 
-def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> None:
+def test_agent_sends_ready_watchdog_and_stopping_to_systemd(cluster: Loopback) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(cluster.home / "notify"))
         heard.settimeout(LIMIT_S)
@@ -249,7 +256,7 @@ def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> N
         agent.process.send_signal(signal.SIGSTOP)
         wait_until(lambda: psutil.Process(agent.process.pid).status() == psutil.STATUS_STOPPED)
         drain(heard)
-        heard.settimeout(0.5)  # more than a limit and a half
+        heard.settimeout(0.5)  # This is more than 1.5 times the watchdog timeout.
         with pytest.raises(TimeoutError):
             heard.recv(100)
         agent.process.send_signal(signal.SIGCONT)
@@ -263,7 +270,7 @@ def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> N
 
 
 @on_loop
-async def test_it_is_ready_once_it_can_do_without_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ready_notification_waits_for_arbiter_client(monkeypatch: pytest.MonkeyPatch) -> None:
     said, running, warm = list[str](), asyncio.Event(), asyncio.Event()
     monkeypatch.setattr(daemon.sd_notify, "notify", said.append)
     agent = SimpleNamespace(running=running, outside=SimpleNamespace(warm=warm), works=True)
@@ -276,7 +283,7 @@ async def test_it_is_ready_once_it_can_do_without_its_peer(monkeypatch: pytest.M
     assert said == ["READY=1"]
 
 
-def test_an_agent_that_cannot_start_is_never_ready(cluster: Loopback) -> None:
+def test_failed_startup_sends_no_ready_notification(cluster: Loopback) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard, socket.socket() as other:
         heard.bind(str(cluster.home / "notify"))
         heard.setblocking(False)
@@ -306,7 +313,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_a_defect_ends_it_with_1_and_its_traceback_and_applications_go_on(cluster: Loopback) -> None:
+def test_internal_error_exits_1_and_leaves_applications_running(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", BROKEN))
     assert agent.process.wait(LIMIT_S) == 1
     log = agent.log.read_text()
@@ -320,7 +327,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become nob
 
 
 @as_root
-def test_it_runs_as_a_user_of_its_own(cluster: Loopback) -> None:
+def test_agent_runs_as_unprivileged_user(cluster: Loopback) -> None:
     give_to_nobody(cluster.home)
     agent = cluster.start("a", program=(*AS_NOBODY, *KAGE))
     wait_until(lambda: agent.sees("a", "ISP", "ISP"))
@@ -330,7 +337,7 @@ def test_it_runs_as_a_user_of_its_own(cluster: Loopback) -> None:
 
 @as_root
 @pytest.mark.parametrize("which", ["state", "run"])
-def test_a_directory_that_it_may_not_write_is_told(cluster: Loopback, which: str) -> None:
+def test_unwritable_directory_is_reported_at_startup(cluster: Loopback, which: str) -> None:
     give_to_nobody(cluster.home)
     (cluster.home / "a").mkdir(mode=0o755)
     for name in {"state", "run"} - {which}:

@@ -1,4 +1,4 @@
-"""The command line itself, and the verbs that need no agent."""
+"""Tests for argument parsing and for the subcommands that need no running agent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ISSUE_VERBS = {
 
 
 def parsers(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser]]:
-    """Every verb's and every action's parser."""
+    """Yield the name and parser of every subcommand, including nested ones."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, inner in action.choices.items():
@@ -37,7 +37,7 @@ def parsers(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.Arg
                 yield from parsers(inner)
 
 
-def test_every_verb_has_something_that_runs_it() -> None:
+def test_every_subcommand_has_importable_handler() -> None:
     found = dict(parsers(build_parser()))
     assert set(found) >= ISSUE_VERBS
     for name, parser in found.items():
@@ -64,20 +64,20 @@ def test_every_verb_has_something_that_runs_it() -> None:
         (["status", "--colour"], "unrecognized arguments: --colour"),
     ],
 )
-def test_a_wrong_command_line_is_2(argv: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_exits_2(argv: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(argv)
     assert ended.value.code == 2
     assert said in capsys.readouterr().err
 
 
-def test_every_help_tells_the_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_of_every_subcommand_lists_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
     for _, parser in parsers(build_parser()):
         if "run" in parser._defaults:
             assert "exit codes" in " ".join(parser.format_help().split())
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed_as_text_and_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["version"]) == 0
     assert main(["version", "--json"]) == 0
     text, _, report = capsys.readouterr().out.partition("\n")
@@ -89,7 +89,9 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"kage {version()}\n"
 
 
-def test_keygen_makes_a_key_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keygen_creates_key_and_does_not_overwrite_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     key = tmp_path / "cluster.key"
     assert main(["keygen", str(key)]) == 0
     assert stat.S_IMODE(key.stat().st_mode) == 0o400
@@ -104,14 +106,16 @@ def test_keygen_makes_a_key_once(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert key.read_text().strip() == secret
 
 
-def test_keygen_writes_where_the_configuration_says(tmp_path: Path) -> None:
+def test_keygen_defaults_to_configured_key_file(tmp_path: Path) -> None:
     config, key = tmp_path / "cluster.toml", tmp_path / "elsewhere.key"
     config.write_text(f'[cluster]\nkey_file = "{key}"\n')
     assert main(["--config", str(config), "keygen"]) == 0
     assert keys.load(key)
 
 
-def test_keygen_rotates_a_key_and_shows_ids_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keygen_rotates_key_and_prints_only_key_ids(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     key = tmp_path / "cluster.key"
     assert main(["keygen", str(key)]) == 0
     old = keys.load(key).newest.hex()
@@ -129,7 +133,7 @@ def test_keygen_rotates_a_key_and_shows_ids_alone(tmp_path: Path, capsys: pytest
     assert "holds one key" in capsys.readouterr().err
 
 
-def test_keygen_names_the_key_that_it_deletes_for_who_forgot_to_promote(
+def test_keygen_drop_old_without_promote_names_deleted_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     key = tmp_path / "cluster.key"
@@ -139,7 +143,9 @@ def test_keygen_names_the_key_that_it_deletes_for_who_forgot_to_promote(
     assert capsys.readouterr().out == f"{key}: deleted key {fresh}\nseals with {leaked}\n"
 
 
-def test_replay_of_something_else_is_1(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_of_invalid_or_missing_journal_exits_1(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     other = tmp_path / "notes.txt"
     other.write_text("not a journal\n")
     assert main(["replay", str(other)]) == 1
@@ -184,7 +190,7 @@ def good(tmp_path: Path) -> Path:
     return file
 
 
-def test_check_of_a_good_file_is_0(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_of_valid_file_exits_0(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "--offline", str(good)]) == 0
     assert main(["check", "--offline", "--config", str(good), "--json"]) == 0
     said = capsys.readouterr().out
@@ -198,7 +204,7 @@ def test_check_of_a_good_file_is_0(good: Path, capsys: pytest.CaptureFixture[str
     assert json.loads("{" + report)["valid"] is True
 
 
-def test_check_counts_pools_too(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_summary_counts_pools_and_workers(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = good.read_text().replace("[cluster]", '[cluster]\nworkers = ["app-01"]')
     text = text.replace("priority = 1\n", 'priority = 1\napp-01 = "127.0.9.1"\n')
     text = text.replace("priority = 2\n", 'priority = 2\napp-01 = "127.0.9.2"\n')
@@ -208,7 +214,7 @@ def test_check_counts_pools_too(good: Path, capsys: pytest.CaptureFixture[str]) 
     assert "db-01, db-02, 1 hierarchy, 1 pool on 1 worker, 2 resources, digest" in capsys.readouterr().out
 
 
-def test_check_tells_every_problem_with_its_line(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_reports_every_problem_with_line_number(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     good.write_text(good.read_text().replace("priority = 1", 'priority = "1"').replace("generic", "generics"))
     assert main(["check", str(good)]) == 2
     lines = capsys.readouterr().out.splitlines()
@@ -219,7 +225,7 @@ def test_check_tells_every_problem_with_its_line(good: Path, capsys: pytest.Capt
     assert (report["valid"], [each["line"] for each in report["problems"]]) == (False, [7, 15])
 
 
-def test_what_is_new_as_an_error_is_a_note_where_the_agent_runs_with_the_file(
+def test_check_reports_grandfathered_violation_as_note(
     good: Path,
     kage: Kage,
     agent: FakeAgent,
@@ -236,12 +242,12 @@ def test_what_is_new_as_an_error_is_a_note_where_the_agent_runs_with_the_file(
     assert "note: hierarchy.app.resource.again: /bin/true with id app belongs to" in capsys.readouterr().out
 
 
-def test_check_of_a_missing_file_is_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_of_missing_file_exits_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(tmp_path / "none.toml")]) == 2
     assert "doesn't exist: create it, or name another file" in capsys.readouterr().out
 
 
-def test_check_finds_what_this_node_would_stumble_over(
+def test_check_finds_missing_key_address_and_script_on_host(
     good: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (good.parent / "key").unlink()
@@ -262,7 +268,7 @@ def test_check_finds_what_this_node_would_stumble_over(
     ]
 
 
-def test_check_knows_its_node_by_the_hosts_name(
+def test_check_infers_node_from_host_name(
     good: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "db-02.example.com")
@@ -276,7 +282,7 @@ def test_check_knows_its_node_by_the_hosts_name(
     assert second.startswith(f"{good}: valid")
 
 
-def test_check_for_a_node_that_is_none_is_2(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_for_unknown_node_exits_2(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(good), "--node", "db-03"]) == 2
     assert capsys.readouterr().err == (
         'kage: no node is called "db-03"\n  hint: the nodes are db-01, db-02\n'

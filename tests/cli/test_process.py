@@ -1,4 +1,4 @@
-"""`kage` as a process: on a terminal, in a pipe, interrupted, with the other end gone."""
+"""Tests for `kage` as a process: terminal output, pipes, Ctrl-C and output errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 class Terminal:
-    """A process on a pseudo-terminal; what it prints is kept in `text`."""
+    """A `kage` process on a pseudo-terminal. Its output accumulates in `text`."""
 
     def __init__(self, *argv: str, **more: str) -> None:
         ours, theirs = pty.openpty()
@@ -50,7 +50,7 @@ class Terminal:
             assert time.monotonic() < until, self.text
 
     def end(self) -> int:
-        """Read until the process lets go of the terminal; its exit code."""
+        """Read until the process closes the terminal, and return its exit code."""
         try:
             until = time.monotonic() + LIMIT_S
             while self._read():
@@ -64,7 +64,7 @@ class Terminal:
             return True
         try:
             self.text += os.read(self._ours, 65_536).decode(errors="replace")
-        except OSError:  # EIO: nobody has the other end open
+        except OSError:  # EIO means that the other end of the terminal is closed.
             return False
         return True
 
@@ -77,7 +77,7 @@ class Terminal:
             self.process.wait(LIMIT_S)
 
 
-def test_a_terminal_gets_colours_icons_and_the_tree(agent: FakeAgent, socket_path: Path) -> None:
+def test_status_on_terminal_has_colours_icons_and_tree(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--socket", str(socket_path))
     assert terminal.end() == 0
     assert "\x1b[32mISP" in terminal.text
@@ -95,13 +95,13 @@ def test_no_color_and_dumb_terminals_get_no_escapes(
     assert "\x1b" not in terminal.text
 
 
-def test_a_terminal_without_unicode_is_no_reason_to_fail(agent: FakeAgent, socket_path: Path) -> None:
+def test_status_works_on_ascii_terminal(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--socket", str(socket_path), PYTHONIOENCODING="ascii")
     assert terminal.end() == 0
     assert "route-vip" in terminal.text
 
 
-def test_watch_follows_and_ends_on_ctrl_c(agent: FakeAgent, socket_path: Path) -> None:
+def test_watch_shows_updates_and_exits_cleanly_on_ctrl_c(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--watch", "--socket", str(socket_path))
     try:
         terminal.read_until(lambda text: english("headline.in-service", node="db-01") in text)
@@ -114,10 +114,11 @@ def test_watch_follows_and_ends_on_ctrl_c(agent: FakeAgent, socket_path: Path) -
     finally:
         terminal.close()
     assert "Traceback" not in terminal.text
-    assert terminal.text.rstrip().endswith(("\x1b[?25h", "\x1b[?1049l"))  # cursor and screen are given back
+    # The cursor and the screen are restored.
+    assert terminal.text.rstrip().endswith(("\x1b[?25h", "\x1b[?1049l"))
 
 
-def test_waiting_shows_what_is_in_progress_and_wipes_it(agent: FakeAgent, socket_path: Path) -> None:
+def test_progress_line_is_shown_while_waiting_and_then_cleared(agent: FakeAgent, socket_path: Path) -> None:
     agent.then = [status(hierarchy("db-02", ("stopped", "starting")))]
     terminal = Terminal("in-service", "groupware", "--node", "db-02", "--socket", str(socket_path))
     try:
@@ -130,7 +131,7 @@ def test_waiting_shows_what_is_in_progress_and_wipes_it(agent: FakeAgent, socket
     assert last.startswith(f"groupware is {english('headline.in-service', node='db-02')}, after ")
 
 
-def test_ctrl_c_while_waiting_is_130_and_says_that_the_agents_go_on(
+def test_ctrl_c_while_waiting_exits_130_and_reports_that_agents_continue(
     agent: FakeAgent, socket_path: Path
 ) -> None:
     agent.then = [status(hierarchy("db-02", ("stopped", "starting")))]
@@ -145,7 +146,7 @@ def test_ctrl_c_while_waiting_is_130_and_says_that_the_agents_go_on(
     assert "Traceback" not in terminal.text
 
 
-def test_following_goes_through_a_pipe_line_by_line(agent: FakeAgent, socket_path: Path) -> None:
+def test_events_follow_flushes_each_line_to_pipe(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(1)]
     follow = command("events", "--follow", "--json", "--socket", str(socket_path))
     with subprocess.Popen(
@@ -161,7 +162,7 @@ def test_following_goes_through_a_pipe_line_by_line(agent: FakeAgent, socket_pat
         assert process.stderr.read() == b""
 
 
-def test_a_reader_that_goes_away_is_no_traceback(agent: FakeAgent, socket_path: Path) -> None:
+def test_broken_pipe_exits_141_without_traceback(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(number, text="x" * 1_000) for number in range(1, 1_000)]
     events = command("events", "--limit", "999", "--socket", str(socket_path))
     with subprocess.Popen(
@@ -175,7 +176,7 @@ def test_a_reader_that_goes_away_is_no_traceback(agent: FakeAgent, socket_path: 
         assert process.wait(LIMIT_S) == 141
 
 
-def test_a_full_disk_behind_stdout_is_told(agent: FakeAgent, socket_path: Path) -> None:
+def test_full_disk_on_stdout_is_reported(agent: FakeAgent, socket_path: Path) -> None:
     with Path("/dev/full").open("w") as full:
         ended = subprocess.run(
             command("status", "--socket", str(socket_path)),
@@ -189,7 +190,7 @@ def test_a_full_disk_behind_stdout_is_told(agent: FakeAgent, socket_path: Path) 
     assert ended.stderr == b"kage: No space left on device\n"
 
 
-def test_it_starts_without_what_it_does_not_need() -> None:
+def test_simple_commands_do_not_import_heavy_modules() -> None:
     looking = (
         "import sys; from agent.cli.main import main; main(sys.argv[1:]);"
         "heavy = ('rich', 'boto3', 'botocore', 'starlette', 'uvicorn', 'asyncio', 'agent.config');"

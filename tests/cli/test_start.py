@@ -1,4 +1,4 @@
-"""What the agent's process does first."""
+"""Tests that the agent defers slow imports, so that they do not delay its first heartbeats."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def test_heartbeats_do_not_wait_until_the_web_server_and_the_file_watch_are_loaded() -> None:
+def test_daemon_import_defers_web_server_file_watcher_and_botocore() -> None:
     late = ("agent.api.server", "uvicorn", "starlette", "watchdog", "botocore")
     looking = f"import sys, agent.daemon; print([each for each in {late} if each in sys.modules])"
     seen = subprocess.run(

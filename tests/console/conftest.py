@@ -24,11 +24,11 @@ from tests.api.fake_agent import FakeAgent, running, until_it_listens
 from tests.notify.servers import make_certificate
 from tests.support.ports import free_port
 
-SECRET, RIGHTS = bytes.fromhex("5a" * 32), bytes.fromhex("6b" * 32)  # FakeAgent's
+SECRET, RIGHTS = bytes.fromhex("5a" * 32), bytes.fromhex("6b" * 32)  # The keys of `FakeAgent.console`.
 
 
 class Node:
-    """One node's agent, which only answers, and its console."""
+    """A node for console tests: a fake agent and a real console server."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.name, self.agent = name, FakeAgent()
@@ -40,25 +40,25 @@ class Node:
         self._agent, self._console = ExitStack(), ExitStack()
 
     def start(self) -> None:
-        """Both."""
+        """Start the agent's console socket and the console server."""
         path = self.directory / "agent.sock"
         self._agent.enter_context(running(serve_console(self.agent, self.directory), until_it_listens(path)))
         self._console.enter_context(running(server.serve(path), _until_open(self.port)))
 
     def end_agent(self) -> None:
-        """As when it dies; the console goes on."""
+        """Stop only the agent, as if it had crashed. The console keeps running."""
         self._agent.close()
 
     def end(self) -> None:
-        """Both."""
+        """Stop the console and the agent."""
         self._console.close()
         self._agent.close()
 
     def link(self, role: tokens.Role = "operator") -> str:
-        """What `kage console` prints."""
-        proof = tokens.make("right", "m.sato", "administrator")
-        right = tokens.write(proof, RIGHTS) if role == "administrator" else ""
-        return tokens.write(tokens.make("link", "m.sato", role, node=self.name, right=right), SECRET)
+        """Return the token of a sign-in link for `role`, like the one that `kage console` prints."""
+        claims = tokens.make("right", "m.sato", "administrator")
+        admin_token = tokens.write(claims, RIGHTS) if role == "administrator" else ""
+        return tokens.write(tokens.make("link", "m.sato", role, node=self.name, right=admin_token), SECRET)
 
 
 async def _until_open(port: int) -> None:
@@ -72,14 +72,14 @@ async def _until_open(port: int) -> None:
 
 @pytest.fixture
 def ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For two nodes' consoles, and for no other test."""
+    """Reserve two consecutive ports for the consoles of two nodes."""
     monkeypatch.setattr(places, "FIRST_PORT", free_port(in_a_row=2))
 
 
 @pytest.fixture(autouse=True)
 def _told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "LOOK_EVERY_S", 0.05)
-    monkeypatch.setattr(server, "process_began", time.time)  # each stands for a process of its own
+    monkeypatch.setattr(server, "process_began", time.time)  # Each console acts as a new process.
 
 
 @pytest.fixture(scope="module")
@@ -92,10 +92,10 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def node(tmp_path: Path, ports: None) -> Iterator[Node]:
-    one = Node(tmp_path, "db-01")
-    one.start()
-    yield one
-    one.end()
+    instance = Node(tmp_path, "db-01")
+    instance.start()
+    yield instance
+    instance.end()
 
 
 PASSWORD = "correct horse battery"
@@ -105,7 +105,9 @@ ADMINISTRATOR = structs.replace(GUEST, name="a.abe", role="administrator")
 
 
 class Secured(Node):
-    """A node whose console is reached by TLS; here on 127.0.0.1 all the same."""
+    """A node whose console uses TLS and password login. Unlike in production, it listens only on
+    127.0.0.1.
+    """
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(directory, "db-01")
@@ -125,6 +127,7 @@ class Secured(Node):
         monkeypatch.setattr(server, "SETTINGS_EVERY_S", 0.05)
 
     def ask(self, target: str, body: object, token: str = "") -> tuple[int, Any]:
+        """POST `body` as JSON over TLS, and return the status code and the decoded response."""
         trusted = ssl.create_default_context(cafile=self.certificate)
         connection = http.client.HTTPSConnection(places.HOST, self.port, timeout=20, context=trusted)
         try:
@@ -138,7 +141,7 @@ class Secured(Node):
 
 @pytest.fixture
 def secured(tmp_path: Path, ports: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Secured]:
-    one = Secured(tmp_path, monkeypatch)
-    one.start()
-    yield one
-    one.end()
+    instance = Secured(tmp_path, monkeypatch)
+    instance.start()
+    yield instance
+    instance.end()

@@ -12,7 +12,7 @@ from tests.console.conftest import SECRET, Node
 
 
 class Answer:
-    """What the console said."""
+    """An HTTP response from the console, with its body already read."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self.status, self.headers, self.body = response.status, response.headers, response.read()

@@ -1,4 +1,7 @@
-"""Makes docs/console.png, a cluster that failed over in the night: `python -m tests.console.picture`."""
+"""Generates docs/console.png, a screenshot of a cluster after a failover.
+
+Run it with `python -m tests.console.screenshot`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.console.conftest import Node
 
 PICTURE = Path(__file__).parents[2] / "docs/console.png"
 NOW = status().time
-LOST = NOW - 5 * 3_600  # db-01, for three hours
+LOST = NOW - 5 * 3_600  # The time at which db-01 was lost; the switchback is three hours later.
 BACK = NOW - 2 * 3_600
 STEPS = (
     ("silence of db-01", 0, 2_000),
@@ -30,7 +33,7 @@ STEPS = (
 def told(
     number: int, at: float, node: str, kind: str, text: str, severity: str = "info", **more: str
 ) -> EventView:
-    """One event of the night."""
+    """Return an event of the hierarchy groupware for the screenshot."""
     about = {"hierarchy": "groupware", **more}
     return EventView(id=number, time=at, at_ms=0, node=node, kind=kind, severity=severity, text=text, **about)
 
@@ -58,7 +61,7 @@ FAILOVER = TimelineReport(
 
 
 def main() -> None:
-    """Open it, and keep what is seen."""
+    """Open the console of a fake node in Chromium and save the screenshot."""
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as running:
         node = Node(Path(folder), "db-01")
         node.agent.then = [structs.replace(status(), quorum="majority", arbiter=ArbiterView(kind="dynamodb"))]

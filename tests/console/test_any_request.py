@@ -1,6 +1,7 @@
-"""Whatever is asked, at whichever route: an answer as the API names it, and nothing done without a right.
+"""Fuzz tests for all API routes. Every response must match the OpenAPI document, and no role may exceed its
+permissions.
 
-KAGE_REQUESTS_S has it go on for so many seconds.
+Set KAGE_REQUESTS_S to keep fuzzing for that many seconds.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from agent.core.messages import AskKit, TakeOutOfService, TrustReplica
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.api.requests import Asked, requests
-from tests.api.routes.schema_checks import ask as ask_socket
+from tests.api.routes.schema_checks import ask as socket_request
 from tests.api.routes.schema_checks import fits
 from tests.console.conftest import RIGHTS, SECRET, Node
 from tests.console.http_requests import ask, session
@@ -32,11 +33,13 @@ REFUSALS = {400, 401, 403, 404, 405, 409, 413, 504}
 
 
 def for_a_while(document: object, check: Callable[[Asked], None]) -> None:
-    """Give it many requests, at least once."""
+    """Call `check` with batches of generated requests for KAGE_REQUESTS_S seconds. Always run at least one
+    batch.
+    """
 
     @settings(
         max_examples=EXAMPLES,
-        derandomize=not SECONDS,  # else each time others
+        derandomize=not SECONDS,  # A timed run needs different requests in each batch.
         phases=(Phase.generate, Phase.shrink),
         suppress_health_check=list(HealthCheck),
     )
@@ -50,14 +53,14 @@ def for_a_while(document: object, check: Callable[[Asked], None]) -> None:
         checked()
 
 
-def test_the_agent_answers_any_request_as_its_document_says(tmp_path: Path) -> None:
+def test_response_to_any_request_matches_openapi_document(tmp_path: Path) -> None:
     agent, path = FakeAgent(), tmp_path / "agent.sock"
     with served(agent, path):
-        _, document = ask_socket(path, "GET", "/v1/openapi.json")
-        del document["paths"]["/v1/stream"], document["paths"]["/v1/metrics"]  # an endless one, and text
+        _, document = socket_request(path, "GET", "/v1/openapi.json")
+        del document["paths"]["/v1/stream"], document["paths"]["/v1/metrics"]  # Neither returns JSON.
 
         def check(asked: Asked) -> None:
-            status, answer = ask_socket(path, asked.method, asked.target, asked.body)
+            status, answer = socket_request(path, asked.method, asked.target, asked.body)
             if status in {200, 409}:
                 content = document["paths"][asked.path][asked.method.lower()]["responses"]["200"]["content"]
                 assert fits(answer, content["application/json"]["schema"], document)
@@ -79,9 +82,9 @@ WHO = {
 
 
 @pytest.mark.parametrize("who", WHO)
-def test_nobody_does_by_any_request_what_his_role_may_not(node: Node, who: str) -> None:
-    node.agent.then = [status(hierarchy("db-02", ("stopped", "running")))]  # where drills want it
-    _, document = ask_socket(node.directory / "agent.sock", "GET", "/v1/openapi.json")
+def test_no_request_exceeds_permissions_of_role(node: Node, who: str) -> None:
+    node.agent.then = [status(hierarchy("db-02", ("stopped", "running")))]  # Drills need db-02 as owner.
+    _, document = socket_request(node.directory / "agent.sock", "GET", "/v1/openapi.json")
     del document["paths"]["/v1/stream"]
     token = WHO[who]
 

@@ -1,4 +1,4 @@
-"""Over the network a console speaks TLS alone, and lets in whom the configuration names."""
+"""Tests for password login to a console that is exposed over TLS, and for the limit on failed logins."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.console.windows import opened
 pytestmark = pytest.mark.slow
 
 
-def test_a_name_and_a_password_let_one_in_as_what_the_configuration_says(secured: Secured) -> None:
+def test_password_login_grants_configured_role_until_user_is_removed(secured: Secured) -> None:
     move = "/v1/hierarchies/groupware/in-service"
     assert secured.ask("/v1/session", {"user": "m.sato", "password": "guessed"})[0] == 401
     _, guest = secured.ask("/v1/session", {"user": "m.sato", "password": PASSWORD})
@@ -33,13 +33,13 @@ def test_a_name_and_a_password_let_one_in_as_what_the_configuration_says(secured
     assert secured.ask(apply, text, operator["token"])[0] == 403
     assert secured.ask(apply, text, administrator["token"])[0] == 200
 
-    secured.users = [GUEST]  # a new configuration
+    secured.users = [GUEST]  # A configuration change removes the other users.
     until = time.monotonic() + 20
     while secured.ask(move, {"node": "db-02"}, operator["token"])[0] != 401:
         assert time.monotonic() < until, "who is gone from the configuration is out"
 
 
-def test_after_some_failures_an_address_waits_whichever_names_it_tries(
+def test_failed_logins_are_rate_limited_per_client_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def tries() -> list[int]:
@@ -60,7 +60,7 @@ def test_after_some_failures_an_address_waits_whichever_names_it_tries(
     assert sorted(asyncio.run(tries())) == [401] * MOST_FAILURES + [429] * MOST_FAILURES
 
 
-def test_over_the_network_one_signs_in_by_name_and_password(secured: Secured, browser: Any) -> None:
+def test_login_form_accepts_only_correct_password(secured: Secured, browser: Any) -> None:
     page = opened(browser, secured.url, ignore_https_errors=True)
     page.get_by_label("User").fill("m.sato")
     page.get_by_label("Password").fill("guessed")
@@ -72,7 +72,7 @@ def test_over_the_network_one_signs_in_by_name_and_password(secured: Secured, br
     page.close()
 
 
-def test_who_isnt_signed_in_is_told_how(node: Node, browser: Any) -> None:
+def test_page_without_session_explains_how_to_sign_in(node: Node, browser: Any) -> None:
     page = opened(browser, node.url)
     page.get_by_text("kage console").wait_for()
     page.close()

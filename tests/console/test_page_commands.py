@@ -1,4 +1,4 @@
-"""What people order in a browser: after a question, within their role, and only where it still fits."""
+"""Browser tests for the console's commands: confirmation dialogs, role restrictions and stale requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.messages import english
 pytestmark = pytest.mark.slow
 
 
-def test_a_switchover_is_planned_left_and_moved_by_keyboard_alone(node: Node, browser: Any) -> None:
+def test_switchover_can_be_cancelled_and_confirmed_by_keyboard(node: Node, browser: Any) -> None:
     window = Page(browser, node)
     keys = window.page.keyboard
 
@@ -27,7 +27,7 @@ def test_a_switchover_is_planned_left_and_moved_by_keyboard_alone(node: Node, br
         return str(window.page.evaluate("document.activeElement.innerText"))
 
     def go_to(text: str) -> None:
-        window.page.locator("button:enabled", has_text=text).wait_for()  # else no key reaches it
+        window.page.locator("button:enabled", has_text=text).wait_for()  # A disabled button cannot get focus.
         for _ in range(40):
             if focused() == text:
                 return
@@ -51,13 +51,13 @@ def test_a_switchover_is_planned_left_and_moved_by_keyboard_alone(node: Node, br
     assert window.complaints == []
 
 
-def test_a_move_that_somebody_else_made_first_is_refused(node: Node, browser: Any) -> None:
+def test_switchover_is_rejected_after_concurrent_move(node: Node, browser: Any) -> None:
     window = Page(browser, node)
     window.page.get_by_text("Move to db-02…").click()
     window.wait_for(english("page.steps"))
 
     def move(request: Any) -> None:
-        """While the request is on its way, so that the page can't have heard of it."""
+        """Change the term while the request is in flight, so that the page cannot have seen the change."""
         node.agent.then = [status(structs.replace(hierarchy(), term=9))]
         request.continue_()
 
@@ -68,7 +68,7 @@ def test_a_move_that_somebody_else_made_first_is_refused(node: Node, browser: An
     assert not node.agent.commands
 
 
-def test_copies_are_paused_after_a_question_and_resumed(node: Node, browser: Any) -> None:
+def test_replication_is_paused_after_confirmation_and_resumed(node: Node, browser: Any) -> None:
     node.agent.then = [mirrored("db-01", "db-02")]
     node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
     window = Page(browser, node)
@@ -85,7 +85,7 @@ def test_copies_are_paused_after_a_question_and_resumed(node: Node, browser: Any
     assert window.complaints == []
 
 
-def test_an_operator_starts_an_instance_and_answers_what_the_cluster_asks(node: Node, browser: Any) -> None:
+def test_operator_can_accept_task_and_start_instance(node: Node, browser: Any) -> None:
     question = "shop: starts on app-03: fewer than the least number run. Do that?"
     node.agent.tasks_kept = [
         TaskView(number=4711, node="db-01", question=question, default=False, default_time=1_795_000_000.0)
@@ -108,7 +108,7 @@ def test_an_operator_starts_an_instance_and_answers_what_the_cluster_asks(node: 
     assert window.complaints == []
 
 
-def test_an_administrator_stops_a_service_after_a_question(node: Node, browser: Any) -> None:
+def test_administrator_stops_service_after_confirmation(node: Node, browser: Any) -> None:
     page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text(english("page.stop-it")).click()
     page.get_by_text("no node starts it automatically").wait_for()
@@ -118,9 +118,7 @@ def test_an_administrator_stops_a_service_after_a_question(node: Node, browser: 
     assert [type(each) for each in node.agent.commands] == [TakeOutOfService]
 
 
-def test_an_administrator_types_whose_data_is_lost_and_sees_what_a_configuration_would_do(
-    node: Node, browser: Any
-) -> None:
+def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, browser: Any) -> None:
     node.agent.then = [mirrored("db-01", "db-02", holds={"db-01": copy("whole"), "db-02": copy("whole")})]
     node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
     page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
@@ -146,7 +144,7 @@ def test_an_administrator_types_whose_data_is_lost_and_sees_what_a_configuration
     page.close()
 
 
-def test_an_administrator_has_a_machine_reset_once_he_has_typed_its_name(node: Node, browser: Any) -> None:
+def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> None:
     node.agent.then = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
     page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text("live from db-01").wait_for()
@@ -162,7 +160,7 @@ def test_an_administrator_has_a_machine_reset_once_he_has_typed_its_name(node: N
     assert [(each.event, each.name) for each in node.agent.drills] == [("node-lost", "db-02")]
 
 
-def test_a_guest_gets_no_buttons_that_change_anything(node: Node, browser: Any) -> None:
+def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
     page = opened(browser, f"{node.url}/#token={node.link('guest')}")
     page.get_by_text("live from db-01").wait_for()
     names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")

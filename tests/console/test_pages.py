@@ -1,4 +1,6 @@
-"""What people see in a browser: every state fits every screen, and the page outlives its node."""
+"""Browser tests for the console's pages: layout, accessibility, translation, and reconnection to another
+node.
+"""
 
 from __future__ import annotations
 
@@ -26,19 +28,21 @@ QUESTIONS = {
     "overview": ".verdict .btn",
     "data": ".body .btn:enabled",
     "nodes": ".body .btn",
-}  # their buttons
+}  # The selector of the buttons that open a dialog, by screen.
 SCREENS = ("history", "data", "nodes", "overview")
 LONG = "restore exited with 3: /mnt/DIR1/cyde/" + "x" * 80 + ": No space left on device"
 
 
 def numbered(report: StatusReport, term: int) -> StatusReport:
-    """The same report with a term that the page shows."""
+    """Return `report` with the given term. The page displays the term, so a test can wait until the report is
+    rendered.
+    """
     return structs.replace(
         report, hierarchies=[structs.replace(each, term=term) for each in report.hierarchies]
     )
 
 
-def test_an_event_is_shown_in_the_readers_language_or_as_it_was_stored(node: Node, browser: Any) -> None:
+def test_event_is_translated_or_falls_back_to_stored_text(node: Node, browser: Any) -> None:
     both = say("clauses", clauses=[say("dropped", node="b"), say("released", to=say("any-node"))])
     node.agent.events_kept = [
         structs.replace(event(1, "alarm", "in English"), phrase=both),
@@ -56,12 +60,16 @@ def test_an_event_is_shown_in_the_readers_language_or_as_it_was_stored(node: Nod
 
 
 def story() -> list[EventView]:
-    """One event of each severity, with a text that has no place to break."""
+    """Return one event of each severity. The alarm's text contains a long word that cannot be wrapped at a
+    space.
+    """
     return [event(1), event(2, "warning", "eni-0 is down"), event(3, "alarm", LONG)]
 
 
 @pytest.mark.parametrize(("theme", "language"), LOOKS)
-def test_every_state_fits_every_screen(node: Node, browser: Any, theme: str, language: str) -> None:
+def test_every_verdict_and_screen_fits_viewport_and_is_accessible(
+    node: Node, browser: Any, theme: str, language: str
+) -> None:
     node.agent.events_kept, node.agent.drilled = story(), [drilled()]
     window = Page(browser, node, "administrator", color_scheme=theme, locale=language)
     problems = list[str]()
@@ -82,9 +90,7 @@ def test_every_state_fits_every_screen(node: Node, browser: Any, theme: str, lan
 
 
 @pytest.mark.parametrize(("theme", "language"), LOOKS[: None if ALL else 1])
-def test_every_question_before_an_action_keeps_nobody_out(
-    node: Node, browser: Any, theme: str, language: str
-) -> None:
+def test_every_confirmation_dialog_is_accessible(node: Node, browser: Any, theme: str, language: str) -> None:
     node.agent.then = [mirrored("db-01", "db-02")]
     node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
     window = Page(browser, node, "administrator", color_scheme=theme, locale=language)
@@ -92,7 +98,7 @@ def test_every_question_before_an_action_keeps_nobody_out(
     page.set_viewport_size({"width": WIDTHS[0], "height": 800})
     for screen, buttons in QUESTIONS.items():
         window.go_to(screen)
-        page.wait_for_selector(f"body:not(.stale) {buttons}")  # a page that hears nothing has fewer
+        page.wait_for_selector(f"body:not(.stale) {buttons}")  # A stale page shows fewer buttons.
         for number in range(page.locator(buttons).count()):
             page.locator(buttons).nth(number).click()
             page.wait_for_selector("dialog :is(.cmd, textarea)")
@@ -106,7 +112,7 @@ def test_every_question_before_an_action_keeps_nobody_out(
 
 
 @pytest.mark.parametrize(("theme", "language"), LOOKS)
-def test_servers_behind_a_balancer_fit_every_screen_and_are_drained_after_a_question(
+def test_balancer_page_fits_viewport_and_sends_drain_and_rule_commands(
     node: Node, browser: Any, theme: str, language: str
 ) -> None:
     node.agent.then = [balanced(status())]
@@ -134,7 +140,7 @@ def test_servers_behind_a_balancer_fit_every_screen_and_are_drained_after_a_ques
 
 
 @pytest.mark.parametrize(("theme", "language"), LOOKS)
-def test_pools_fit_every_screen_and_every_order_is_explained_first(
+def test_pools_page_fits_viewport_and_confirms_every_command(
     node: Node, browser: Any, theme: str, language: str
 ) -> None:
     node.agent.pools_run = [[run_pool(LONG, load=0.61, rolling="settle on app-01, 2 left", left=2)]]
@@ -147,7 +153,7 @@ def test_pools_fit_every_screen_and_every_order_is_explained_first(
     buttons = page.locator(".body .btn:enabled")
     for number in range(buttons.count()):
         buttons.nth(number).click()
-        page.wait_for_selector("dialog[open]")  # before that it hears no key
+        page.wait_for_selector("dialog[open]")  # The dialog ignores keys until it is open.
         asked.append(page.inner_text("dialog h2"))
         problems += window.barriers if ALL or not number else []
         page.keyboard.press("Escape")
@@ -162,9 +168,7 @@ def test_pools_fit_every_screen_and_every_order_is_explained_first(
     assert not node.agent.orders
 
 
-def test_clients_are_without_service_once_it_begins_to_stop_or_its_machine_resets(
-    node: Node, browser: Any
-) -> None:
+def test_downtime_starts_at_stop_or_self_fence(node: Node, browser: Any) -> None:
     def told(
         number: int,
         on: str,
@@ -191,19 +195,20 @@ def test_clients_are_without_service_once_it_begins_to_stop_or_its_machine_reset
 
 
 @pytest.mark.parametrize(("began_on", "unbroken"), [("db-01", True), ("db-02", False)])
-def test_a_service_that_has_moved_isnt_called_uninterrupted_before_its_events_are_there(
+def test_moved_service_is_not_shown_as_uninterrupted_before_events_arrive(
     node: Node, browser: Any, began_on: str, unbroken: bool
 ) -> None:
     began = {"kind": "in-service", "time": 1_794_999_000.0, "hierarchy": "groupware", "peer": None}
     node.agent.events_kept = [structs.replace(event(1), node=began_on, **began)]
-    window = Page(browser, node)  # it runs on db-01
+    window = Page(browser, node)  # The status shows groupware on db-01.
     window.page.locator(".ran .lane i.on").nth(0 if unbroken else 1).wait_for(state="attached")
     assert window.page.get_by_text("without interruption").count() == unbroken
     window.page.close()
 
 
-@pytest.mark.parametrize("owner", ["db-02", "db-01"])  # it moved; it didn't start there, and came back
-def test_a_move_isnt_said_to_go_on_once_it_is_over(node: Node, browser: Any, owner: str) -> None:
+# With db-02 the move succeeded. With db-01 the start on db-02 failed and the hierarchy returned.
+@pytest.mark.parametrize("owner", ["db-02", "db-01"])
+def test_progress_message_is_cleared_when_move_ends(node: Node, browser: Any, owner: str) -> None:
     window = Page(browser, node)
     window.page.get_by_text("Move to db-02…").click()
     window.page.get_by_text("Move to db-02 now").click()
@@ -215,9 +220,7 @@ def test_a_move_isnt_said_to_go_on_once_it_is_over(node: Node, browser: Any, own
     window.page.close()
 
 
-def test_the_page_goes_on_with_the_next_node_when_its_own_dies(
-    tmp_path: Path, ports: None, browser: Any
-) -> None:
+def test_page_reconnects_to_next_node_when_its_node_stops(tmp_path: Path, ports: None, browser: Any) -> None:
     first, second = Node(tmp_path, "db-01"), Node(tmp_path, "db-02")
     for each in (first, second):
         each.start()

@@ -1,4 +1,6 @@
-"""The console lets in whom an operator lets in, and passes on only what that role may ask."""
+"""Tests for the console server, which authenticates users and proxies only the requests that their role
+permits.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ MOVE = "/v1/hierarchies/groupware/in-service"
         ("POST", "/v1/resources/ip-vip/recover"),
     ],
 )
-def test_without_a_token_nothing_is_told_or_done(node: Node, method: str, target: str) -> None:
+def test_request_without_valid_token_returns_401(node: Node, method: str, target: str) -> None:
     for token in ("", "x", node.link() if target != "/v1/session" else session("operator")):
         assert ask(node, method, target, token).status == 401
     assert not node.agent.commands
@@ -62,10 +64,10 @@ def test_without_a_token_nothing_is_told_or_done(node: Node, method: str, target
         ("operator", {"do": "stop", "node": "app-01"}, 200),
         ("operator", {"do": "stop"}, 403),
         ("administrator", {"do": "stop"}, 200),
-        ("administrator", {"do": "roll", "program": "/bin/true"}, 403),  # the console runs nothing
+        ("administrator", {"do": "roll", "program": "/bin/true"}, 403),  # The console may not run programs.
     ],
 )
-def test_each_role_orders_of_pools_what_it_may(
+def test_pool_commands_are_authorized_by_role(
     node: Node, role: tokens.Role, order: dict[str, str], status: int
 ) -> None:
     answer = ask(node, "POST", "/v1/instances/shop", session(role), json.dumps(order).encode())
@@ -73,7 +75,7 @@ def test_each_role_orders_of_pools_what_it_may(
     assert [(each.pool, each.do) for each in node.agent.orders] == [("shop", order["do"])] * (status == 200)
 
 
-def test_an_address_lets_one_in_and_only_once(node: Node) -> None:
+def test_sign_in_link_works_only_once(node: Node) -> None:
     link = node.link("guest")
     first = ask(node, "POST", "/v1/session", link)
     assert (first.status, first.json["role"], first.json["node"]) == (200, "guest", "db-01")
@@ -82,10 +84,10 @@ def test_an_address_lets_one_in_and_only_once(node: Node) -> None:
     assert ask(node, "POST", "/v1/session", link).status == 401
 
 
-def test_an_address_is_good_at_no_other_node_and_at_no_later_console(
+def test_sign_in_link_is_rejected_on_other_node_or_after_restart(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They don't know whether it was used."""
+    """Another node's console or a restarted console cannot know whether the link was already used."""
     others = tokens.write(tokens.make("link", "m.sato", "operator", node="db-02"), SECRET)
     now = time.time()
     with monkeypatch.context() as patched:
@@ -97,12 +99,14 @@ def test_an_address_is_good_at_no_other_node_and_at_no_later_console(
         assert why in answer.json["error"]
 
 
-def test_an_address_that_is_asked_for_while_the_console_starts_is_good() -> None:
-    """It counts from the process's first moment, long before it listens."""
+def test_process_start_time_precedes_module_import() -> None:
+    """Links are valid from the start of the process, so a link issued before the console listens is
+    accepted.
+    """
     assert LOADED - 3_600 < process_began() < LOADED
 
 
-def test_only_an_administrator_stops_a_service(node: Node) -> None:
+def test_out_of_service_requires_administrator_role(node: Node) -> None:
     stop = "/v1/hierarchies/groupware/out-of-service"
     for role in ("guest", "operator"):
         assert ask(node, "POST", stop, session(role)).status == 403
@@ -111,13 +115,14 @@ def test_only_an_administrator_stops_a_service(node: Node) -> None:
     assert node.agent.commands == [TakeOutOfService(hierarchy=HierarchyId("groupware"))]
 
 
-def test_an_administrator_whom_a_node_let_in_may_lose_data_and_change_the_configuration(node: Node) -> None:
+def test_wipe_and_config_access_require_admin_token(node: Node) -> None:
     node.agent.then = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
     wipe, word = "/v1/mirrors/mirror-dir1/wipe", b'{"node": "db-02"}'
     right = tokens.write(tokens.make("right", "m.sato", "administrator"), RIGHTS)
     link = tokens.make("link", "m.sato", "administrator", node="db-01", right=right)
     admitted = ask(node, "POST", "/v1/session", tokens.write(link, SECRET)).json["token"]
-    for token in (session("operator"), session("administrator")):  # the latter by the console's word alone
+    # The administrator session has no admin token from the agent.
+    for token in (session("operator"), session("administrator")):
         assert ask(node, "POST", wipe, token, word).status == 403
         assert ask(node, "GET", "/v1/config", token).status == 403
     assert ask(node, "POST", wipe, admitted, word).status in {200, 409}
@@ -127,13 +132,13 @@ def test_an_administrator_whom_a_node_let_in_may_lose_data_and_change_the_config
 
 
 @pytest.mark.parametrize("name", ["m.sato", "佐藤 美咲"])
-def test_the_agent_is_told_who_asks(node: Node, name: str) -> None:
+def test_console_forwards_user_name_to_agent(node: Node, name: str) -> None:
     token = tokens.write(tokens.make("session", name, "operator"), SECRET)
     assert ask(node, "POST", MOVE, token, b"{}").status == 200
     assert node.agent.askers == [name]
 
 
-def test_a_machine_is_reset_by_an_administrators_right_alone_and_its_report_is_kept(node: Node) -> None:
+def test_drill_requires_admin_token_and_saves_report(node: Node) -> None:
     node.agent.then = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
     right = tokens.write(tokens.make("right", "m.sato", "administrator"), RIGHTS)
     admitted = tokens.write(tokens.make("session", "m.sato", "administrator", right=right), SECRET)
@@ -150,7 +155,7 @@ def test_a_machine_is_reset_by_an_administrators_right_alone_and_its_report_is_k
     assert len(node.agent.drills) == 1
 
 
-def test_a_guest_moves_nothing_and_an_operator_does(node: Node) -> None:
+def test_switchover_is_denied_to_guest_and_allowed_for_operator(node: Node) -> None:
     body = b'{"node": "db-02"}'
     assert ask(node, "POST", MOVE, session("guest"), body).status == 403
     assert not node.agent.commands
@@ -162,7 +167,7 @@ def test_a_guest_moves_nothing_and_an_operator_does(node: Node) -> None:
 @pytest.mark.parametrize(
     ("method", "target"),
     [
-        ("GET", "/v1/console"),  # the secrets
+        ("GET", "/v1/console"),  # This route returns the signing keys.
         ("GET", "/v1/hierarchies/x/in-service"),
         ("POST", "/v1/depart"),
         ("POST", "/v1/mirrors/mirror-dir1/create"),
@@ -171,18 +176,18 @@ def test_a_guest_moves_nothing_and_an_operator_does(node: Node) -> None:
         ("GET", "/words/__init__.py"),
     ],
 )
-def test_nothing_else_is_passed_on(node: Node, method: str, target: str) -> None:
+def test_unlisted_routes_and_files_are_not_served(node: Node, method: str, target: str) -> None:
     assert ask(node, method, target, session("operator"), b"").status in {404, 405}
 
 
-def test_a_strange_name_reaches_the_agent_as_a_name(node: Node) -> None:
+def test_special_characters_in_name_cannot_alter_proxied_request(node: Node) -> None:
     answer = ask(node, "POST", "/v1/hierarchies/x%20HTTP%2f1.1%3fy/in-service", session("operator"), b"{}")
     assert (answer.status, answer.json["error"]) == (404, 'nothing is called "x HTTP/1.1?y"')
     broken = ask(node, "POST", "/v1/hierarchies/x%0d%0aHost:%20y/in-service", session("operator"), b"{}")
     assert broken.status == 404
 
 
-def test_the_agent_is_asked_for_nothing_until_somebody_looks(node: Node) -> None:
+def test_console_opens_agent_stream_only_when_browser_connects(node: Node) -> None:
     assert not node.agent.asked
     connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
     connection.request("GET", "/v1/stream", headers={"Authorization": f"Bearer {session('guest')}"})
@@ -191,8 +196,8 @@ def test_the_agent_is_asked_for_nothing_until_somebody_looks(node: Node) -> None
     assert node.agent.asked
 
 
-def test_those_who_only_look_keep_no_command_waiting(node: Node) -> None:
-    node.agent.details = {"db-01": None, "db-02": None}  # who asks for mirrors waits for seconds
+def test_slow_read_requests_do_not_delay_commands(node: Node) -> None:
+    node.agent.details = {"db-01": None, "db-02": None}  # Each mirror query blocks for seconds.
     node.agent.then = [mirrored("db-01", "db-02")]
     crowd = [http.client.HTTPConnection(ports.HOST, node.port, timeout=20) for _ in range(20)]
     for each in crowd:
@@ -205,12 +210,12 @@ def test_those_who_only_look_keep_no_command_waiting(node: Node) -> None:
         each.close()
 
 
-def test_without_its_agent_it_says_so(node: Node) -> None:
+def test_console_returns_502_without_agent(node: Node) -> None:
     node.end_agent()
     assert ask(node, "GET", "/v1/mirrors", session("guest")).status == 502
 
 
-def test_browsers_run_only_what_comes_from_here(node: Node) -> None:
+def test_content_security_policy_allows_only_own_scripts_and_styles(node: Node) -> None:
     page = ask(node, "GET", "/")
     policy = page.headers["content-security-policy"]
     assert "default-src 'none'; script-src 'self'; style-src 'self'; " in policy
@@ -218,7 +223,7 @@ def test_browsers_run_only_what_comes_from_here(node: Node) -> None:
     assert b" style=" not in page.body
 
 
-def test_only_the_clusters_own_consoles_may_ask_from_another_address(node: Node) -> None:
+def test_cors_allows_only_consoles_of_same_cluster(node: Node) -> None:
     asked = {"Access-Control-Request-Method": "GET", "Access-Control-Request-Headers": "authorization"}
     second = f"http://{ports.HOST}:{node.port + 1}"
     for origin, allowed in ((second, second), ("http://example.com", None)):
@@ -229,13 +234,13 @@ def test_only_the_clusters_own_consoles_may_ask_from_another_address(node: Node)
 @pytest.mark.parametrize(
     ("port", "origin"), [(443, "https://db-01.example.com"), (4443, "https://db-01.example.com:4443")]
 )
-def test_an_address_is_written_as_browsers_name_their_origin(port: int, origin: str) -> None:
+def test_console_url_is_normalized_like_browser_origin(port: int, origin: str) -> None:
     web = ConsoleWeb(certificate="", certificate_key="", domain="Example.com", port=port, users=[])
     settings = ConsoleReport(cluster="shop", node="DB-01", nodes=["DB-01"], secrets=[], web=web)
     assert server.address_of(settings, "DB-01") == origin
 
 
-def test_the_library_is_the_one_that_was_published() -> None:
+def test_vendored_library_matches_published_checksum() -> None:
     (library,) = (STATIC / "vendor").glob("*.js")
     known = "72284e8e9079c87817145df1110f74e8a2aa040b2fc384922e18dfcb46fc1fd7"
     assert hashlib.sha256(library.read_bytes()).hexdigest() == known

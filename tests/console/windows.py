@@ -1,6 +1,7 @@
-"""Windows of a browser, which the pages' tests look into.
+"""Playwright helpers that open and inspect the console's pages in a browser.
 
-KAGE_PAGES=all looks at each state in each width, theme and language, with axe-core.
+Set KAGE_PAGES=all to check every state in every width, theme and language, including axe-core's accessibility
+checks.
 """
 
 from __future__ import annotations
@@ -26,10 +27,14 @@ LOOKS = list(product(("light", "dark"), LANGUAGES)) if ALL else [("light", "en-G
 
 @contextmanager
 def launched() -> Iterator[Any]:
-    """Debian's Chromium. Its sandbox needs what a container may lack; nothing but the consoles is opened."""
+    """Launch the system's Chromium, or skip the test if it is not installed.
+
+    The sandbox is disabled because a container may lack the privileges for it. The tests open only the
+    consoles.
+    """
     program = shutil.which("chromium")
     if program is None:
-        pytest.skip("Debian's chromium isn't installed")
+        pytest.skip("Debian's chromium is not installed")
     playwright = pytest.importorskip("playwright.sync_api")
     with playwright.sync_playwright() as running:
         browser = running.chromium.launch(executable_path=program, args=["--no-sandbox"])
@@ -38,7 +43,7 @@ def launched() -> Iterator[Any]:
 
 
 def opened(browser: Any, url: str, **options: Any) -> Any:
-    """A window; a busy machine takes its time."""
+    """Open `url` in a new page, with a timeout that is long enough for a busy host."""
     page = browser.new_page(**options)
     page.set_default_timeout(WITHIN_S * 1_000)
     page.goto(url)
@@ -46,7 +51,9 @@ def opened(browser: Any, url: str, **options: Any) -> Any:
 
 
 class Page:
-    """A browser's window, signed in to one node's console."""
+    """A browser page that is signed in to one node's console. `errors` collects the page's errors and
+    warnings.
+    """
 
     def __init__(self, browser: Any, node: Node, role: Role = "operator", **options: Any) -> None:
         self.complaints = list[str]()
@@ -57,38 +64,44 @@ class Page:
         self.page.wait_for_selector("#headline")
 
     def _complained(self, message: Any) -> None:
-        """Browsers also say which agents didn't answer: no fault of the page's."""
-        silent = any(each in message.text for each in ("net::ERR_", "502 (Bad Gateway)"))
-        if message.type in {"error", "warning"} and not silent:
+        """Record an error or warning from the browser's log. Ignore failed connections to nodes, which are
+        not faults of the page.
+        """
+        is_network_error = any(marker in message.text for marker in ("net::ERR_", "502 (Bad Gateway)"))
+        if message.type in {"error", "warning"} and not is_network_error:
             self.complaints.append(message.text)
 
     @property
     def barriers(self) -> list[str]:
-        """What axe-core finds that keeps people with disabilities out."""
+        """Return the accessibility violations that axe-core finds on the page."""
         axe = pytest.importorskip("axe_playwright_python.sync_playwright")
         found = axe.Axe().run(self.page).response["violations"]
-        return [f"{each['id']}: {each['nodes'][0]['html']}" for each in found]
+        return [f"{violation['id']}: {violation['nodes'][0]['html']}" for violation in found]
 
     def go_to(self, screen: str) -> None:
-        """Return once it is drawn: until then selectors find what the one before has."""
+        """Navigate to `screen` and wait until it is rendered. Until then, selectors would match the previous
+        screen.
+        """
         self.page.evaluate(f"location.hash = '#/{screen}'")
         self.page.wait_for_selector(f"nav a[href='#/{screen}'][aria-current]", state="attached")
 
     def wait_for(self, text: str) -> None:
-        """Until the page says it."""
+        """Wait until the page shows `text`."""
         self.page.get_by_text(text).first.wait_for()
 
     @property
     def too_wide(self) -> bool:
-        """Whether something can only be seen by scrolling sideways."""
+        """Return whether the page overflows the viewport horizontally."""
         return bool(self.page.evaluate("document.documentElement.scrollWidth > innerWidth"))
 
 
 def faults(window: Page, what: str, *, barriers: bool) -> Iterator[str]:
-    """What doesn't fit a width, or keeps somebody out."""
+    """Yield the horizontal overflows at each viewport width and, if requested, the accessibility
+    violations.
+    """
     for width in WIDTHS:
         window.page.set_viewport_size({"width": width, "height": 800})
         if window.too_wide:
             yield f"{what} at {width}"
         if barriers and (ALL or width == WIDTHS[0]):
-            yield from (f"{what} at {width}: {each}" for each in window.barriers)
+            yield from (f"{what} at {width}: {violation}" for violation in window.barriers)

@@ -1,4 +1,6 @@
-"""The reference cluster's account, where all is well, as the doctor sees it; and its configuration."""
+"""Builders for the reference cluster's configuration and for a healthy AWS account in the form that `kage
+doctor` collects.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ ALL = SecurityGroupRule(
 
 
 def config(resource: str = ROUTE, settings: str = 'quorum = "none"', tables: str = "") -> Config:
-    """The configuration with one resource."""
+    """Return a configuration of the reference cluster with one resource."""
     text = cluster_tables(settings=settings) + TEXT.format(resource=resource, tables=tables)
     return parse(text, Path("cluster.toml"), kits())
 
@@ -43,7 +45,7 @@ def config(resource: str = ROUTE, settings: str = 'quorum = "none"', tables: str
 def rule(
     protocol: str, first: int | None, last: int | None, *networks: str, **more: Any
 ) -> SecurityGroupRule:
-    """One rule of a security group."""
+    """Return a security group rule."""
     ranges = tuple(map(ip_network, networks))
     return SecurityGroupRule(
         protocol=protocol, first=first, last=last, networks=ranges, **{"groups": (), "lists": ()} | more
@@ -53,12 +55,12 @@ def rule(
 def group(
     id_: str, incoming: Iterable[SecurityGroupRule] = (ALL,), outgoing: Iterable[SecurityGroupRule] = (ALL,)
 ) -> dict[str, SecurityGroup]:
-    """One security group."""
+    """Return a mapping with one security group, keyed by its ID."""
     return {id_: SecurityGroup(id=id_, incoming=tuple(incoming), outgoing=tuple(outgoing))}
 
 
 def interface(number: int, address: str) -> PathInterface:
-    """eth0 of a node."""
+    """Return the primary ENI (eth0) of the node with this number."""
     return PathInterface(
         id=f"eni-{number}",
         addresses=frozenset({address}),
@@ -71,7 +73,7 @@ def interface(number: int, address: str) -> PathInterface:
 
 
 def instance(number: int, zone: str) -> Instance:
-    """A node."""
+    """Return the running EC2 instance of the node with this number."""
     return Instance(
         id=f"i-{number}",
         state="running",
@@ -83,9 +85,9 @@ def instance(number: int, zone: str) -> Instance:
 
 
 def table(letter: str, *subnets: str, **more: Any) -> SubnetsTable:
-    """A route table of clients."""
-    usual: dict[str, Any] = {"main": False, "tags": {}, "destinations": frozenset()}
-    return SubnetsTable(id=f"rtb-0000000000000000{letter}", vpc="vpc-1", subnets=subnets, **usual | more)
+    """Return a route table that is associated with the given client subnets."""
+    defaults: dict[str, Any] = {"main": False, "tags": {}, "destinations": frozenset()}
+    return SubnetsTable(id=f"rtb-0000000000000000{letter}", vpc="vpc-1", subnets=subnets, **defaults | more)
 
 
 GOOD = Cloud(
@@ -101,22 +103,22 @@ GOOD = Cloud(
 
 
 def with_interface(node: int, **changes: Any) -> Cloud:
-    """The same, but for one ENI."""
+    """Return the healthy account with `changes` applied to the ENI of one node."""
     assert isinstance(GOOD.interfaces, dict)
     interfaces = {
-        address: replace(each, **changes) if each.id == f"eni-{node}" else each
-        for address, each in GOOD.interfaces.items()
+        address: replace(eni, **changes) if eni.id == f"eni-{node}" else eni
+        for address, eni in GOOD.interfaces.items()
     }
     return replace(GOOD, interfaces=interfaces)
 
 
 def with_instance(node: int, **changes: Any) -> Cloud:
-    """The same, but for one machine."""
+    """Return the healthy account with `changes` applied to the EC2 instance of one node."""
     assert isinstance(GOOD.instances, dict)
     name = f"i-{node}"
     return replace(GOOD, instances=GOOD.instances | {name: replace(GOOD.instances[name], **changes)})
 
 
 def problems(verdicts: Iterable[DoctorVerdict]) -> list[DoctorVerdict]:
-    """Those that aren't OK."""
-    return [each for each in verdicts if each.outcome is not DoctorOutcome.OK]
+    """Return the verdicts whose outcome is not OK."""
+    return [verdict for verdict in verdicts if verdict.outcome is not DoctorOutcome.OK]

@@ -1,4 +1,6 @@
-"""For every kit that calls AWS: something it may act on, and something of the same kind that it may not."""
+"""Scenarios for the IAM policy tests. For each kit that calls AWS, a scenario creates one object that the
+policy covers and a similar object that it does not.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +33,19 @@ kit = "{kit}"
 
 @dataclass(frozen=True)
 class Scene:
-    """Parameters of one kit, twice, as TOML: of what is configured, and of what isn't."""
+    """Two sets of TOML parameters for one kit: `own` refers to the object that the IAM policy covers, and
+    `other` to one that it does not.
+    """
 
     own: str
     other: str
-    mac: str = ""  # of the device that the kit wants to find on this machine
+    mac: str = ""  # The MAC address of the network device that the kit expects on this host.
 
 
 class Machine:
-    """In the place of this machine: commands do nothing, and one device has a MAC address."""
+    """A fake host with one network device, eth2, that has the given MAC address. Commands are not
+    executed.
+    """
 
     def __init__(self, root: Path, mac: str) -> None:
         self.root, self._device = root, root / "sys/class/net/eth2"
@@ -50,26 +56,28 @@ class Machine:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """Only `ip link set dev eth2 up` (or down) shows."""
+        """Simulate a command. Only `ip link set` has an effect: it updates the flags of eth2."""
         if argv[:3] == ("ip", "link", "set"):
             (self._device / "flags").write_text("0x1" if argv[-1] == "up" else "0x0")
         return ""
 
 
 def cluster(tables: str, settings: str = 'quorum = "none"') -> str:
-    """A configuration file."""
+    """Return the text of a two-node configuration with the additional `tables`."""
     return cluster_tables(settings=settings, addresses=("10.0.3.4", "10.0.3.5")) + TABLES.format(
         region=REGION, tables=tables
     )
 
 
 def resource(kit: str, parameters: str) -> str:
-    """The only hierarchy of one, with one resource."""
+    """Return the TOML of a hierarchy with one resource of the given kit."""
     return HIERARCHY.format(kit=kit, parameters=parameters)
 
 
 def beside(client: Any, world: World) -> str:
-    """db-02 of this file: an instance in db-01's subnet, for what can't leave its zone."""
+    """Launch an instance for db-02 in the subnet of db-01 and return its ID. EBS volumes and ENIs cannot move
+    to another availability zone.
+    """
     made = client.run_instances(
         ImageId=IMAGE,
         InstanceType="t3.medium",
@@ -82,7 +90,7 @@ def beside(client: Any, world: World) -> str:
 
 
 def _route(server: AwsServer, world: World) -> Scene:
-    interface = world.node("db-02").interfaces[0].id  # the route leads to db-01's so far
+    interface = world.node("db-02").interfaces[0].id  # The route currently points to the ENI of db-01.
     with closing(server.ec2()) as client:
         other = client.create_route_table(VpcId=world.vpc_id)["RouteTable"]["RouteTableId"]
     text = 'destination = "10.1.0.10/32"\nroute_tables = ["{}"]\ninterface = "{}"\n'.format

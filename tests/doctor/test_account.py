@@ -1,4 +1,4 @@
-"""What is decided from what the account tells."""
+"""Tests for the checks of `kage doctor` that evaluate the collected description of the AWS account."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ EVERY: tuple[Decide, ...] = (
 
 
 @pytest.mark.parametrize("decide", EVERY)
-def test_where_all_is_well_each_says_what_is_so(decide: Decide) -> None:
+def test_every_check_reports_ok_for_healthy_account(decide: Decide) -> None:
     verdicts = list(decide(config(), GOOD))
     assert verdicts
     assert problems(verdicts) == []
@@ -113,21 +113,21 @@ BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_is_amiss_is_named_with_what_mends_it(name: str) -> None:
+def test_account_problem_is_reported_with_remedy(name: str) -> None:
     decide, cloud, text, remedy = BAD[name]
     (bad,) = problems(decide(config(), cloud))
     assert (bad.outcome, bad.text) == (DoctorOutcome.PROBLEM, text)
     assert remedy in bad.remedy
 
 
-def test_a_container_is_one_hop_further_from_imds() -> None:
+def test_container_requires_imds_hop_limit_of_two() -> None:
     first, second = account.metadata(config(), with_instance(2, hop_limit=2), in_container=True)
     assert first.outcome is DoctorOutcome.PROBLEM
     assert first.remedy.endswith(" --instance-id i-1 --http-endpoint enabled --http-put-response-hop-limit 2")
     assert second.outcome is DoctorOutcome.OK
 
 
-def test_what_no_answer_tells_is_unknown() -> None:
+def test_check_outcome_is_unknown_when_facts_are_unavailable() -> None:
     (bad,) = problems(metadata(config(), with_instance(1, hop_limit=None)))
     assert bad.outcome is DoctorOutcome.UNKNOWN
     (other,) = problems(account.source_checks(config(), with_interface(2, index=1)))
@@ -143,8 +143,8 @@ def test_what_no_answer_tells_is_unknown() -> None:
         assert {each.outcome for each in verdicts} == {DoctorOutcome.UNKNOWN}
 
 
-def test_the_interface_behind_a_device_is_the_one_that_this_machine_says() -> None:
-    """Its eth0 may be EC2's number 1; of another machine only the numbers are known."""
+def test_source_dest_check_uses_local_device_to_eni_mapping() -> None:
+    """The local eth0 may have EC2 device index 1. For other hosts, only the device indexes are known."""
     swapped = interface(9, "10.0.4.4")
     path = '[comm_path.eni-1]\npriority = 2\ndb-01 = "10.0.4.4"\ndb-02 = "10.0.7.4"\n'
     assert isinstance(GOOD.interfaces, dict)
@@ -161,14 +161,14 @@ def test_the_interface_behind_a_device_is_the_one_that_this_machine_says() -> No
     assert other.text == "it on db-02, if eni-2 is its eth0: the source/dest check of eni-2 is off"
 
 
-def test_the_main_table_serves_subnets_that_have_no_table_of_their_own() -> None:
+def test_main_route_table_covers_subnets_without_association() -> None:
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", main=True))})
     (good,) = account.client_routes(config(), cloud)
     assert good.text == "clients in subnet-1, subnet-2, subnet-a, subnet-c reach it; those in no subnet don't"
 
 
 @pytest.mark.parametrize("by", ["vip", "tag:cluster=lab"])
-def test_tables_that_the_kit_will_find_are_looked_at(by: str) -> None:
+def test_route_tables_discovered_by_vip_or_tag_are_checked(by: str) -> None:
     found = {"destinations": frozenset({"10.1.0.10/32"}), "tags": {"cluster": "lab"}}
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", **found))})
     resource = f'{ROUTE.partition("route_tables")[0]}route_tables_by = "{by}"\n'
@@ -176,7 +176,7 @@ def test_tables_that_the_kit_will_find_are_looked_at(by: str) -> None:
     assert bad.text.startswith("no subnet is associated with rtb-0000000000000000c")
 
 
-def test_a_route_that_a_gateway_tells_of_is_none_of_ours() -> None:
+def test_propagated_routes_are_excluded_from_route_table() -> None:
     made, told = (
         {"DestinationCidrBlock": destination, "GatewayId": "vgw-1", "Origin": origin}
         for destination, origin in (

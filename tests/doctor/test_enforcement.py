@@ -1,6 +1,7 @@
-"""Everything that calls AWS works with the policy that `kage iam-policy` prints, and with nothing more.
+"""Tests that the policy from `kage iam-policy` permits every AWS call that a node needs, and denies access to
+other objects.
 
-moto enforces it: actions and the ARNs they are on. It doesn't decide about conditions.
+moto enforces the policy's actions and resource ARNs, but does not evaluate its conditions.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ DENIED = "AccessDenied"
 
 @dataclass
 class Enforced:
-    """AWS, which lets a node do what the policy of its configuration allows."""
+    """A fake AWS account that can restrict this process to the IAM policy generated for a configuration."""
 
     server: AwsServer
     folder: Path
@@ -46,20 +47,20 @@ class Enforced:
     capsys: pytest.CaptureFixture[str]
 
     def config(self, text: str, name: str = "own") -> Config:
-        """The configuration of that text."""
+        """Write `text` to the file `name`.toml and return the loaded configuration."""
         file = self.folder / f"{name}.toml"
         file.write_text(text)
         return load(file, kits())
 
     def policy(self, text: str, *options: str) -> str:
-        """What `kage iam-policy` prints for it."""
+        """Return the output of `kage iam-policy` for the configuration `text`."""
         self.config(text)
         where = ("--config", str(self.folder / "own.toml"), "--account", ACCOUNT, "--region", REGION)
         assert main(["iam-policy", *where, *options]) == 0
         return self.capsys.readouterr().out
 
     def begin(self, policy: str) -> None:
-        """From now on this process is a node that has this policy and no other."""
+        """Switch this process to an IAM user that has only `policy`, and turn on IAM enforcement."""
         with closing(self.server._client("iam")) as users:
             users.create_user(UserName="node")
             users.put_user_policy(UserName="node", PolicyName="kagemusha", PolicyDocument=policy)
@@ -77,7 +78,9 @@ def enforced(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> Iterator[Enforced]:
-    """The reference cluster, seen from db-01; nothing is enforced before `begin` or after the test."""
+    """Yield the account of the reference cluster as seen from db-01. IAM is enforced from `enforce` until the
+    test ends.
+    """
     monkeypatch.setattr(move, "PAUSE_S", 0.01)
     monkeypatch.setenv(ENDPOINT_VARIABLE, aws_server.add_metadata(world.profile("db-01")).url)
     yield Enforced(aws_server, tmp_path, monkeypatch, capsys)
@@ -93,7 +96,7 @@ def kit_of(box: KitFactory, config: Config, machine: Machine) -> Kit[Any]:
 
 
 async def use(kit: Kit[Any]) -> None:
-    """Everything that the agent asks of it."""
+    """Call each kit operation that the agent uses, and assert that none reports denied access."""
     found = await kit.validate()
     assert not [each for each in found if DENIED in each.problem], found
     await kit.restore()
@@ -104,12 +107,12 @@ async def use(kit: Kit[Any]) -> None:
     await kit.remove()
 
 
-def test_every_kit_that_calls_aws_has_a_scene() -> None:
+def test_every_kit_that_calls_aws_has_scenario() -> None:
     assert sorted(SCENES) == [kind for kind in kits() if kits()[kind].aws_services]
 
 
 @pytest.mark.parametrize("kind", SCENES)
-def test_a_kit_works_with_the_policy_and_can_touch_nothing_else(
+def test_policy_permits_kit_actions_only_on_configured_objects(
     enforced: Enforced, world: World, kind: str, tmp_path: Path
 ) -> None:
     scene = SCENES[kind](enforced.server, world)
@@ -122,7 +125,7 @@ def test_a_kit_works_with_the_policy_and_can_touch_nothing_else(
     async def act() -> None:
         with closing(KitFactory(DB_01, own, tmp_path)) as box:
             await use(kit_of(box, own, machine))
-            assert iam.denied == []  # not even what a kit takes in its stride
+            assert iam.denied == []  # This includes denials that the kit tolerates.
             with pytest.raises(KitError, match=DENIED):
                 await kit_of(box, other, machine).restore()
 
@@ -152,7 +155,9 @@ def make_bucket(server: AwsServer) -> None:
 
 
 async def tried(config: Config) -> list[str]:
-    """What the arbiter's own trial finds, which reads and writes as votes do."""
+    """Return the problems that the arbiter's validation finds. The validation reads and writes in the same
+    way as a vote.
+    """
     assert config.arbiter is not None
     with closing(
         open_arbiter(config.arbiter, config.cluster.name, region=REGION, dead_after_ms=30_000)
@@ -163,7 +168,7 @@ async def tried(config: Config) -> list[str]:
 @pytest.mark.parametrize(
     ("table", "own", "other"), [(TABLE, "kagemusha", "elsewhere"), (BUCKET, "own/", "other/")]
 )
-def test_an_arbiter_works_with_the_policy_and_can_write_nowhere_else(
+def test_policy_permits_only_configured_arbiter_location(
     enforced: Enforced, table: Callable[[str], str], own: str, other: str
 ) -> None:
     if table is TABLE:
@@ -185,7 +190,7 @@ FENCING = '[fencing.level.stop]\npriority = 1\nkind = "ec2"\naction = "{}"\n'.fo
 
 
 @pytest.mark.parametrize("action", ["stop", "reboot"])
-def test_fencing_works_with_the_policy_and_reaches_no_other_instance(
+def test_policy_permits_fencing_only_of_configured_instances(
     enforced: Enforced, world: World, action: str
 ) -> None:
     mine, peer = (world.node(name).instance_id for name in ("db-01", "db-02"))
@@ -227,7 +232,7 @@ def notices(topic: str, sender: str) -> str:
     return cluster(NOTIFY.format(region=REGION, account=ACCOUNT, topic=topic, sender=sender) + SCRIPT)
 
 
-def test_notices_get_out_with_the_policy_and_nowhere_else(enforced: Enforced) -> None:
+def test_policy_permits_notifications_only_to_configured_destinations(enforced: Enforced) -> None:
     with closing(enforced.server._client("sns")) as sns, closing(enforced.server._client("ses")) as ses:
         for name in ("own", "other"):
             sns.create_topic(Name=name)
@@ -243,7 +248,7 @@ def test_notices_get_out_with_the_policy_and_nowhere_else(enforced: Enforced) ->
             assert name == "own" or DENIED in sent[each]["why"]
 
 
-def test_with_doctor_adds_what_the_doctor_asks(enforced: Enforced) -> None:
+def test_with_doctor_option_adds_describe_permissions(enforced: Enforced) -> None:
     text = cluster(SCRIPT)
     assert json.loads(enforced.policy(text))["Statement"] == []
     (statement,) = json.loads(enforced.policy(text, "--with-doctor"))["Statement"]

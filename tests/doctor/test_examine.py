@@ -1,4 +1,7 @@
-"""The whole look, at the test's AWS: good, broken, refused, away. It changes nothing, and never raises."""
+"""Tests for a full run of the doctor's checks against a fake AWS that is healthy, misconfigured or failing.
+
+The run must not modify the account or raise an exception.
+"""
 
 from __future__ import annotations
 
@@ -57,12 +60,12 @@ def route(world: World, read_timeout: str = "2s") -> Config:
 
 
 def account(config: Config) -> Said:
-    """What the checks of the account say."""
-    said: Said = {}
+    """Run all checks and return the outcomes and texts of the account checks, by check name."""
+    results: Said = {}
     for check, verdict in asyncio.run(examine(config, DB_01)):
         if check.group == ACCOUNT:
-            said.setdefault(check.name, []).append((verdict.outcome, verdict.text))
-    return said
+            results.setdefault(check.name, []).append((verdict.outcome, verdict.text))
+    return results
 
 
 @pytest.fixture(autouse=True)
@@ -74,7 +77,7 @@ def on_db_01(aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatc
 
 @pytest.fixture
 def opened(aws_server: AwsServer, world: World) -> None:
-    """All of the nodes' ENIs are in a group whose members may send each other everything."""
+    """Put all ENIs of the nodes in a security group that allows all traffic between its members."""
     with closing(aws_server.ec2()) as client:
         group = client.create_security_group(GroupName="nodes", Description="-", VpcId=world.vpc_id)[
             "GroupId"
@@ -86,7 +89,7 @@ def opened(aws_server: AwsServer, world: World) -> None:
     aws_server.forget_calls()
 
 
-def test_the_account_is_described_once_and_nothing_is_changed(
+def test_doctor_describes_account_once_and_modifies_nothing(
     aws_server: AwsServer, world: World, opened: None
 ) -> None:
     said = account(route(world))
@@ -103,13 +106,13 @@ def test_the_account_is_described_once_and_nothing_is_changed(
         "client-routes",
     ):
         assert {outcome for outcome, _ in said[name]} == {DoctorOutcome.OK}, said[name]
-    assert {outcome for outcome, _ in said["profiles"]} == {
-        DoctorOutcome.PROBLEM
-    }  # the reference has no role
+    # The instances of the reference cluster have no instance profile.
+    assert {outcome for outcome, _ in said["profiles"]} == {DoctorOutcome.PROBLEM}
     operations = sorted(call.operation for call in aws_server.control.journal())
     assert operations == [
         "ec2:DescribeInstances",
-        *["ec2:DescribeNetworkInterfaces"] * 2,  # this machine's, and in its VPC those with the addresses
+        # One call finds this host's ENIs, and one finds the ENIs in its VPC that have the nodes' addresses.
+        *["ec2:DescribeNetworkInterfaces"] * 2,
         "ec2:DescribeRouteTables",
         "ec2:DescribeSecurityGroups",
         "ec2:DescribeSubnets",
@@ -117,7 +120,9 @@ def test_the_account_is_described_once_and_nothing_is_changed(
     ]
 
 
-def test_groups_that_let_nothing_in_are_found(aws_server: AwsServer, world: World, opened: None) -> None:
+def test_doctor_finds_security_group_that_blocks_comm_path(
+    aws_server: AwsServer, world: World, opened: None
+) -> None:
     with closing(aws_server.ec2()) as client:
         made = client.create_security_group(GroupName="shut", Description="-", VpcId=world.vpc_id)
         shut = world.node("db-02").interfaces[0].id
@@ -129,7 +134,7 @@ def test_groups_that_let_nothing_in_are_found(aws_server: AwsServer, world: Worl
         f"messages (TCP 7400) from db-01 to db-02 on eni-0: no security group allows them into {shut}"
         in texts
     )
-    assert all(" on eni-0: " in text for text in texts)  # the other comm path has the usual groups
+    assert all(" on eni-0: " in text for text in texts)  # The other comm path keeps its open group.
 
 
 @pytest.mark.parametrize(
@@ -143,14 +148,16 @@ def test_groups_that_let_nothing_in_are_found(aws_server: AwsServer, world: Worl
     ],
     ids=["throttled", "not permitted", "broken", "cut off", "silent"],
 )
-def test_an_account_that_does_not_tell_is_unknown(aws_server: AwsServer, world: World, rule: Rule) -> None:
+def test_aws_failure_makes_all_account_checks_unknown(
+    aws_server: AwsServer, world: World, rule: Rule
+) -> None:
     aws_server.control.set_faults(rule)
     said = account(route(world, read_timeout="200ms"))
     assert {outcome for rows in said.values() for outcome, _ in rows} == {DoctorOutcome.UNKNOWN}
     assert len(said) == len([check for check in CHECKS if check.group == ACCOUNT])
 
 
-def test_one_permission_that_is_missing_costs_one_answer(aws_server: AwsServer, world: World) -> None:
+def test_missing_permission_makes_only_dependent_check_unknown(aws_server: AwsServer, world: World) -> None:
     denied = Rule(
         operation="ec2:DescribeSecurityGroups", fault="error", status=403, code="UnauthorizedOperation"
     )
@@ -160,19 +167,19 @@ def test_one_permission_that_is_missing_costs_one_answer(aws_server: AwsServer, 
     assert {outcome for outcome, _ in said["addresses"]} == {DoctorOutcome.OK}
 
 
-def test_an_imds_that_is_away_leaves_open_only_who_this_is(aws_server: AwsServer, world: World) -> None:
+def test_unreachable_imds_makes_only_local_identity_unknown(aws_server: AwsServer, world: World) -> None:
     aws_server.control.metadata_down(world.node("db-01").instance_id, down=True)
     said = account(route(world))
     assert [outcome for outcome, _ in said["addresses"]] == [DoctorOutcome.UNKNOWN]
     assert {outcome for outcome, _ in said["zones"]} == {DoctorOutcome.OK}
 
 
-def test_without_aws_in_the_configuration_the_account_is_left_alone(aws_server: AwsServer) -> None:
+def test_config_without_aws_makes_no_aws_calls(aws_server: AwsServer) -> None:
     assert account(configured("generic", SCRIPT)) == {}
     assert aws_server.control.journal() == []
 
 
-def test_a_host_that_hangs_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_checks_are_unknown_when_collection_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     async def never(*_: object) -> None:
         await asyncio.Event().wait()
 

@@ -1,4 +1,6 @@
-"""What is decided from what this machine tells, and from the configuration's time limits alone."""
+"""Tests for the checks of `kage doctor` that evaluate the local host and the timeouts in the
+configuration.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +46,9 @@ def found(changed: Host) -> list[tuple[DoctorOutcome, str]]:
     return [(each.outcome, each.text) for each in problems(verdicts)]
 
 
-def test_a_machine_where_all_is_well() -> None:
+def test_healthy_host_has_no_problems() -> None:
     assert found(GOOD) == []
-    assert list(host.watchdog(config(), replace(GOOD, watchdogs={}))) == []  # none is wanted
+    assert list(host.watchdog(config(), replace(GOOD, watchdogs={}))) == []  # No watchdog is configured.
 
 
 @pytest.mark.parametrize(
@@ -77,11 +79,11 @@ def test_a_machine_where_all_is_well() -> None:
         (replace(GOOD, systemd_watchdog="30s"), "systemd uses watchdog0: RuntimeWatchdogSec=30s"),
     ],
 )
-def test_what_is_amiss_is_named(changed: Host, text: str) -> None:
+def test_each_host_problem_is_reported(changed: Host, text: str) -> None:
     assert found(changed) == [(DoctorOutcome.PROBLEM, text)]
 
 
-def test_what_cannot_be_told_is_unknown() -> None:
+def test_undeterminable_host_fact_is_unknown() -> None:
     ((outcome, text),) = found(replace(GOOD, watchdogs={}))
     assert (outcome, text) == (DoctorOutcome.UNKNOWN, "/sys/class/watchdog doesn't list watchdog0")
     ((outcome, text),) = found(replace(GOOD, reach=ResetScope.UNKNOWN))
@@ -103,15 +105,16 @@ ADDRESS = 'kit = "ip"\naddress = "10.1.0.10/32"\ndevice = "eth0"\n'
         (replace(GOOD, network_manager="no"), "NetworkManager removes virtual addresses"),
     ],
 )
-def test_who_configures_the_network_must_leave_virtual_addresses_alone(changed: Host, text: str) -> None:
+def test_network_manager_that_removes_virtual_addresses_is_problem(changed: Host, text: str) -> None:
     configured = config(ADDRESS)
     (verdict,) = host.kept_addresses(configured, configured.cluster.nodes[0], changed)
     assert (verdict.outcome is DoctorOutcome.PROBLEM) is bool(text)
     assert text in verdict.text
-    assert list(host.kept_addresses(config(), configured.cluster.nodes[0], changed)) == []  # no address here
+    # This configuration has no `ip` resource.
+    assert list(host.kept_addresses(config(), configured.cluster.nodes[0], changed)) == []
 
 
-def test_networkd_is_read_as_it_applies(tmp_path: Path) -> None:
+def test_networkd_settings_honour_drop_ins_sections_and_link_state(tmp_path: Path) -> None:
     links, places = tmp_path / "links", [tmp_path / "usr", tmp_path / "etc"]
     for folder in (links, places[0], places[1] / "20-all.network.d"):
         folder.mkdir(parents=True)
@@ -119,7 +122,8 @@ def test_networkd_is_read_as_it_applies(tmp_path: Path) -> None:
     file.write_text("[Network]\nDHCP=yes\nKeepConfiguration=no\n")
     loopback = links / str(socket.if_nametoindex("lo"))
     loopback.write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")
-    (links / "4711").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")  # it has gone
+    # This interface no longer exists.
+    (links / "4711").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")
     assert host._networkd(links, places) == {"lo": "no"}
     drop_in = places[1] / "20-all.network.d/kagemusha.conf"
     for ignored in ("KeepConfiguration=static\n", "[Network]\n[DHCPv4]\nKeepConfiguration=static\n"):
@@ -131,7 +135,7 @@ def test_networkd_is_read_as_it_applies(tmp_path: Path) -> None:
     assert host._networkd(links, places) == {}
 
 
-def test_a_module_on_a_deny_list_is_not_there_at_the_next_boot(tmp_path: Path) -> None:
+def test_blacklisted_module_loads_at_boot_only_through_unit(tmp_path: Path) -> None:
     loads, denies, units = (tmp_path / each for each in ("modules-load.d", "modprobe.d", "system"))
     for folder in (loads, denies, units):
         folder.mkdir()
@@ -141,19 +145,20 @@ def test_a_module_on_a_deny_list_is_not_there_at_the_next_boot(tmp_path: Path) -
 
     (loads / "kagemusha.conf").write_text("softdog\nnbd\n")
     assert at_boot() == {"softdog", "nbd"}
-    (denies / "blacklist_linux.conf").write_text("# watchdogs\nblacklist softdog\n")  # as Ubuntu has it
+    # Ubuntu ships this entry.
+    (denies / "blacklist_linux.conf").write_text("# watchdogs\nblacklist softdog\n")
     assert at_boot() == {"nbd"}
     (units / "multi-user.target.wants").mkdir()
     (units / "multi-user.target.wants/kagemusha-softdog.service").touch()
     assert at_boot() == {"softdog", "nbd"}
 
 
-def test_a_sticky_folder_lets_nobody_replace_what_is_anothers() -> None:
+def test_world_writable_directory_is_safe_only_with_sticky_bit() -> None:
     assert File(owner=0, mode=0o41777).safe
     assert not File(owner=0, mode=0o40777).safe
 
 
-def test_this_machine_is_read_without_a_trace(tmp_path: Path) -> None:
+def test_read_host_collects_file_permissions_and_handles_missing_config(tmp_path: Path) -> None:
     source = tmp_path / "cluster.toml"
     source.touch(mode=0o600)
     read = read_host(replace(config(), source=source))
@@ -164,7 +169,7 @@ def test_this_machine_is_read_without_a_trace(tmp_path: Path) -> None:
     assert isinstance(gone.configuration, Untold)
 
 
-def test_a_program_of_fencing_or_notices_that_others_can_change_is_found(tmp_path: Path) -> None:
+def test_world_writable_fencing_or_notification_program_is_problem(tmp_path: Path) -> None:
     source, fence, tell = (tmp_path / name for name in ("cluster.toml", "fence_own", "tell"))
     for path in (source, fence, tell):
         path.touch()
@@ -189,7 +194,7 @@ command = ["{tell}", "ops"]
     assert f"{source} can be changed by users other than root" not in texts
 
 
-def test_the_consoles_secrets_are_not_for_every_user(tmp_path: Path) -> None:
+def test_world_readable_console_secrets_are_problem(tmp_path: Path) -> None:
     source, key = tmp_path / "cluster.toml", tmp_path / "key.pem"
     for path in (source, key):
         path.touch()
@@ -211,10 +216,10 @@ password = "{written("swordfish")}"
         ]
 
     assert exposed((0o644, 0o644)) == [str(source), str(key)]
-    assert exposed((0o600, 0o640)) == []  # the console's group reads its key
+    assert exposed((0o600, 0o640)) == []  # The console's group must read the key.
 
 
-def test_limits_that_add_up() -> None:
+def test_default_timeouts_pass_all_checks() -> None:
     verdicts = [
         *limits.aws_limits(config()),
         *limits.recovery_windows(config()),
@@ -223,7 +228,7 @@ def test_limits_that_add_up() -> None:
     assert [each.outcome for each in verdicts] == [DoctorOutcome.OK] * 3
 
 
-def test_a_check_must_have_time_for_an_answer_of_aws() -> None:
+def test_quick_check_timeout_shorter_than_aws_call_is_problem() -> None:
     (bad,) = limits.aws_limits(config(ROUTE + 'limits.quick_check = "3s"\n'))
     assert bad.text == (
         "it: quick_check may take 3s, and its calls to AWS 3500ms: while AWS doesn't answer, it fails "
@@ -231,7 +236,7 @@ def test_a_check_must_have_time_for_an_answer_of_aws() -> None:
     )
 
 
-def test_a_restore_must_have_time_for_its_tries_and_for_what_it_waits_for() -> None:
+def test_restore_timeout_must_cover_aws_retries_and_attach_timeout() -> None:
     (bad,) = limits.aws_limits(config(ROUTE + 'limits.restore = "20s"\n'))
     assert bad.text.startswith("it: restore may take 20s, and its calls to AWS 21s")
     volume = 'kit = "ebs"\nvolume = "vol-0123456789abcdef0"\nwait = "1min"\n'
@@ -240,7 +245,7 @@ def test_a_restore_must_have_time_for_its_tries_and_for_what_it_waits_for() -> N
     assert problems(limits.aws_limits(config(volume + 'limits.restore = "82s"\n'))) == []
 
 
-def test_failures_that_never_add_up_to_a_failover_are_found() -> None:
+def test_recovery_window_too_short_to_trigger_failover_is_problem() -> None:
     resource = ROUTE + 'check_interval = "30s"\nmax_recoveries = 3\nrecovery_window = "1min"\n'
     (bad,) = limits.recovery_windows(config(resource))
     assert bad.outcome is DoctorOutcome.PROBLEM
@@ -248,7 +253,7 @@ def test_failures_that_never_add_up_to_a_failover_are_found() -> None:
     assert problems(limits.recovery_windows(config(resource + "local_recovery = false\n"))) == []
 
 
-def test_without_a_quorum_a_start_waits_for_the_others() -> None:
+def test_short_startup_grace_without_quorum_is_problem() -> None:
     (bad,) = limits.cold_starts(config(settings='quorum = "none"\nstartup_grace = "1s"'))
     assert bad.outcome is DoctorOutcome.PROBLEM
     assert bad.remedy.startswith('write startup_grace = "2s"')

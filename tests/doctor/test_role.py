@@ -1,6 +1,8 @@
-"""Who on a machine can get the node's role: `kage doctor`, and the program of kagemusha-metadata.service.
+"""Tests for restricting access to the node's IAM role: the `kage doctor` check and the script of
+kagemusha-metadata.service.
 
-In machines of namespaces, at an address that is no metadata service's.
+The tests run on hosts made of namespaces, with a fake instance metadata service (IMDS) at a documentation
+address.
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ print(json.dumps(found if isinstance(found, bool) else found.why))
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Machine]:
-    """A node; what stands for the metadata service is beyond its network."""
+    """Yield a booted node that reaches a fake instance metadata service outside its own network."""
     if os.geteuid() != 0:
-        pytest.skip("it connects as another user: run as root")
+        pytest.skip("connecting as another user requires root")
     outside = Machine("vpc", tmp_path)
     node = Machine("db-01", tmp_path, inside=outside)
     outside.boot()
@@ -56,39 +58,41 @@ def open_to_all(node: Machine) -> object:
 
 
 def let(node: Machine, users: str, before: str = "") -> None:
-    """What the unit runs, for the test's address; `before` is a line of shell."""
+    """Run the metadata-users script for `users` against the fake IMDS address. `before` is a shell line to
+    run first.
+    """
     program = (PROJECT / "systemd/metadata-users").read_text()
     assert "169.254.169.254" in program
     program = program.replace("169.254.169.254", ADDRESS)
     node.run("sh", "-c", f"{before}\n{program}", "metadata-users", users)
 
 
-def test_the_nodes_role_is_for_root_and_for_those_who_are_named(node: Machine) -> None:
+def test_imds_is_reachable_only_for_root_and_listed_users(node: Machine) -> None:
     for users, everybody in (("", False), ("daemon,nobody", True), ("daemon", False), ("--all", True)):
         let(node, users)
         assert open_to_all(node) is everybody, users
 
 
-def test_nobody_is_locked_out_who_comes_by_ec2_instance_connect(node: Machine) -> None:
+def test_ec2_instance_connect_user_is_always_allowed(node: Machine) -> None:
     let(node, "", before='id() { [ "$2" = ec2-instance-connect ] && echo 65534; }')
-    assert open_to_all(node) is True  # it tries as 65534
+    assert open_to_all(node) is True  # The probe connects as UID 65534.
 
 
-def test_a_user_who_is_not_there_or_is_named_twice_costs_the_others_nothing(node: Machine) -> None:
+def test_unknown_or_duplicate_user_does_not_affect_other_users(node: Machine) -> None:
     let(node, "nosuch,daemon,daemon,1,nobody")
     rules = node.run("ip", "rule")
     assert rules.count("uidrange 1-1 lookup main") == 1
-    assert open_to_all(node) is True  # it tries as nobody
+    assert open_to_all(node) is True  # The probe connects as the user nobody.
     let(node, "nosuch")
     assert open_to_all(node) is False
 
 
-def test_a_user_of_a_container_is_named_by_number(node: Machine) -> None:
+def test_user_can_be_allowed_by_numeric_uid(node: Machine) -> None:
     let(node, "65534")
     assert open_to_all(node) is True
 
 
-def test_rules_of_others_stay_and_stand_in_for_none(node: Machine) -> None:
+def test_unrelated_ip_rules_are_preserved_and_do_not_replace_own_rules(node: Machine) -> None:
     for number in ("77", "78"):
         node.run("ip", "rule", "add", "preference", number, "to", "198.51.100.7", "prohibit")
     before = node.run("ip", "rule")
@@ -98,12 +102,12 @@ def test_rules_of_others_stay_and_stand_in_for_none(node: Machine) -> None:
     assert node.run("ip", "rule") == before
 
 
-def test_a_metadata_service_that_does_not_answer_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_result_is_unavailable_when_imds_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENDPOINT_VARIABLE, "http://127.0.0.1:9")
     assert isinstance(others_reach_it(1.0), Untold)
 
 
-def test_a_role_that_every_user_can_get_is_a_problem_with_its_remedy() -> None:
+def test_role_open_to_all_users_is_problem_with_remedy() -> None:
     (open_, shut) = (next(iter(metadata_users(each))) for each in (True, False))
     assert (open_.outcome, shut.outcome) == (DoctorOutcome.PROBLEM, DoctorOutcome.OK)
     assert "kagemusha-metadata.service" in open_.remedy

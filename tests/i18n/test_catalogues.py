@@ -1,4 +1,6 @@
-"""Each language says the same: the same texts under the same ids, with the same values in them."""
+"""Tests that all message catalogues have the same message IDs and placeholders, and that they match their use
+in the code.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from agent.services.scheduled_events import DOES
 
 
 def leaves(value: object, path: str = "") -> Iterator[tuple[str, str]]:
-    """Every text with where it stands."""
+    """Yield the path and text of every string in a nested dictionary."""
     if isinstance(value, dict):
         for key, each in value.items():
             yield from leaves(each, f"{path}/{key}")
@@ -35,7 +37,7 @@ def said(language: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_every_language_has_every_text_with_the_same_values(language: str) -> None:
+def test_every_language_has_same_messages_and_placeholders(language: str) -> None:
     english, other = said("en"), said(language)
     assert list(other) == list(english)
     for path, text in other.items():
@@ -44,26 +46,32 @@ def test_every_language_has_every_text_with_the_same_values(language: str) -> No
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_every_kind_of_notice_is_explained(language: str) -> None:
+def test_every_notice_kind_has_explanation(language: str) -> None:
     assert set(texts(language).notice) == {kind.value for kind in Kind}
 
 
-def test_every_text_that_a_page_of_the_console_names_is_there() -> None:
-    """Without it the screen isn't drawn, and a browser's test sees only the rows that its reports have."""
+def test_every_message_id_in_console_scripts_exists() -> None:
+    """A missing message keeps the screen from rendering, and the browser tests cover only the rows in their
+    example reports.
+    """
     scripts = (Path(__file__).parents[2] / "agent/console/static").glob("*.js")
     named = {id_ for each in scripts for id_ in re.findall(r'\bt\("([^"]+)"[,)]', each.read_text())}
     assert "nodes" in named
     assert named - texts().page.keys() == set()
 
 
-def test_several_things_are_listed_as_people_list_them() -> None:
+def test_lists_are_joined_according_to_language() -> None:
     assert texts().fill("{a}", {"a": ["db-01"]}) == "db-01"
     assert texts().fill("{a}", {"a": ["db-01", "db-02", "db-03"]}) == "db-01, db-02 and db-03"
     assert texts("ja").fill("{a}", {"a": ["db-01", "db-02"]}) == "db-01、db-02"
 
 
 def phrases_said() -> Iterator[tuple[str, set[str], str]]:
-    """Of each call of `say` in the product: an id that it may have, its facts, and where it stands."""
+    """Yield the message ID, the placeholder names and the source location for each call of `message()` in the
+    product.
+
+    A call whose ID is computed yields one item for each possible ID.
+    """
     for path in sorted((Path(__file__).parents[2] / "agent").rglob("*.py")):
         source = path.read_text()
         for call in ast.walk(ast.parse(source)) if "from agent.core.phrases import" in source else ():
@@ -95,7 +103,7 @@ FAMILIES = {
 }
 
 
-def test_each_phrase_has_a_text_that_names_just_its_facts_and_no_text_is_unused() -> None:
+def test_message_calls_match_catalogue_ids_and_placeholders_exactly() -> None:
     calls, known = list(phrases_said()), texts().phrase
     assert {id_ for id_, _, _ in calls} == set(known)
     for id_, facts, where in calls:
@@ -103,16 +111,16 @@ def test_each_phrase_has_a_text_that_names_just_its_facts_and_no_text_is_unused(
         assert "id" not in facts, where
 
 
-def test_a_reason_to_take_a_hierarchy_reads_the_same_in_events_and_in_explanations() -> None:
+def test_takeover_reasons_have_same_text_in_events_and_explanations() -> None:
     explained = {reason.word: text for reason, text in REASONS.items()}
     assert [texts().phrase[f"reason-{each}"] for each in TAKING] == [explained[each] for each in TAKING]
 
 
-def test_a_destination_can_have_each_language() -> None:
+def test_notification_destination_accepts_every_language() -> None:
     assert get_args(get_type_hints(NotifyTable)["language"]) == LANGUAGES
 
 
-def test_phrases_in_a_phrase_are_translated_and_the_words_of_others_are_not() -> None:
+def test_nested_phrases_are_translated_and_plain_values_are_not() -> None:
     ended = say(
         "about", what=say("action-ended", action="restore", outcome=say("outcome-failed")), why="{no}"
     )
@@ -126,5 +134,5 @@ def test_phrases_in_a_phrase_are_translated_and_the_words_of_others_are_not() ->
     "phrase",
     [None, {}, {"id": "of-a-later-version"}, {"id": "silent"}, {"id": "taking", "why": {"id": [None]}}],
 )
-def test_an_event_of_another_version_shows_its_english_text(phrase: Any, language: str) -> None:
+def test_event_with_unknown_phrase_falls_back_to_stored_text(phrase: Any, language: str) -> None:
     assert texts(language).event(phrase, "as it was stored") == "as it was stored"

@@ -1,4 +1,4 @@
-"""When a hierarchy was in service: from the events of both nodes, and never by a guess."""
+"""Tests for the availability report, which derives a hierarchy's outages from the events of both nodes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from agent.api.reports import AvailabilityView, EventView
 
 A, B = "db-01", "db-02"
 DAY_S = 86_400.0
-UPTIME_S = 50_000.0  # of a machine at the beginning
+UPTIME_S = 50_000.0  # The uptime of each host at the start of the reported period.
 
 
 def told(node: str, at: float, kind: str, text: str = "", **more: object) -> EventView:
-    """An event at that second; of the hierarchy unless it is about an agent."""
+    """Return an event at `at` seconds. The event belongs to the hierarchy `app` unless it concerns an agent
+    or a peer.
+    """
     severity = "alarm" if kind == "resource-failed" else "info"
     facts: dict[str, object] = {"at_ms": int((UPTIME_S + at) * 1_000), "severity": severity}
     if not kind.startswith(("agent", "peer")):
@@ -43,17 +45,18 @@ def spans(view: AvailabilityView) -> list[tuple[float, float, str]]:
 RUNNING = (started(A, 0), started(B, 0), told(A, 0, "in-service"))
 
 
-def test_a_day_without_events_is_a_day_in_service() -> None:
+def test_day_without_events_is_fully_available() -> None:
     view = judged(*RUNNING)
     assert (view.percent, view.in_service_s, view.spans) == (100.0, DAY_S, [])
 
 
-def test_a_failover_is_an_outage_from_the_silence_on() -> None:
+def test_failover_outage_starts_at_last_heartbeat_of_owner() -> None:
     view = judged(
         *RUNNING,
         told(B, 1_002, "peer-lost", "silent on every comm path for 2000 ms", peer=A, took_ms=2_000),
         told(B, 1_002.3, "in-service"),
-        started(A, 1_500, 495, booted=True),  # its disk knows nothing of its last 5 s
+        # The events of the last 5 s before the crash did not reach the disk.
+        started(A, 1_500, 495, booted=True),
         told(B, 1_500, "peer-alive", peer=A),
     )
     assert spans(view) == [(1_000, 2.3, "failure")]
@@ -61,7 +64,7 @@ def test_a_failover_is_an_outage_from_the_silence_on() -> None:
     assert view.percent == pytest.approx(100 * (1 - 2.3 / DAY_S))
 
 
-def test_a_dead_owner_that_nobody_replaces_is_an_outage_until_now() -> None:
+def test_lost_owner_without_takeover_is_ongoing_outage() -> None:
     view = judged(
         *RUNNING,
         told(B, 1_002, "peer-lost", peer=A, took_ms=2_000),
@@ -71,7 +74,7 @@ def test_a_dead_owner_that_nobody_replaces_is_an_outage_until_now() -> None:
     assert view.spans[0].until_time is None
 
 
-def test_a_switchover_is_planned() -> None:
+def test_switchover_counts_as_planned_downtime() -> None:
     view = judged(
         *RUNNING,
         told(A, 100, "move-begun", "moving it to db-02: an operator wants it"),
@@ -82,7 +85,7 @@ def test_a_switchover_is_planned() -> None:
     assert view.failure_s == 0
 
 
-def test_a_resource_that_is_repaired_in_place_is_an_outage_with_its_reason() -> None:
+def test_local_recovery_is_outage_with_failure_reason() -> None:
     view = judged(
         *RUNNING,
         told(A, 100, "resource-failed", "quick-check exited with 1", tag="db"),
@@ -94,19 +97,19 @@ def test_a_resource_that_is_repaired_in_place_is_an_outage_with_its_reason() -> 
     assert view.spans[0].why == "db: quick-check exited with 1"
 
 
-def test_an_outage_that_ends_after_the_time_of_the_report_does_not_go_on() -> None:
+def test_outage_ending_after_report_period_is_clipped_and_has_end_time() -> None:
     failed = told(A, DAY_S - 60, "resource-failed", "gone", tag="db")
     (span,) = judged(*RUNNING, failed, told(A, DAY_S + 100, "resource-recovered", tag="db")).spans
     assert (span.length_s, span.until_time) == (60, DAY_S + 100)
 
 
-def test_what_is_stopped_in_maintenance_is_planned() -> None:
+def test_resource_failure_during_maintenance_counts_as_planned() -> None:
     stopped = told(A, 100, "resource-failed", "quick-check exited with 1", tag="db", severity="info")
     view = judged(*RUNNING, stopped, told(A, 104, "resource-recovered", tag="db"))
     assert spans(view) == [(100, 4, "planned")]
 
 
-def test_a_failure_that_ends_on_the_other_node_is_one_outage() -> None:
+def test_resource_failure_and_its_failover_are_one_outage() -> None:
     view = judged(
         *RUNNING,
         told(A, 100, "resource-failed", "it is gone", tag="db"),
@@ -118,7 +121,7 @@ def test_a_failure_that_ends_on_the_other_node_is_one_outage() -> None:
     assert [(*each, view.spans[0].why) for each in spans(view)] == [(100, 6, "failure", "db: it is gone")]
 
 
-def test_while_no_agent_ran_nothing_is_known() -> None:
+def test_period_without_any_running_agent_is_unknown() -> None:
     view = judged(
         *RUNNING,
         started(A, 7_000, 3_000, booted=True),
@@ -129,19 +132,19 @@ def test_while_no_agent_ran_nothing_is_known() -> None:
     assert view.percent == pytest.approx(100 * (1 - 10 / (DAY_S - 3_000)))
 
 
-def test_an_agent_that_is_restarted_leaves_only_its_own_absence_unknown() -> None:
+def test_agent_restart_is_unknown_only_until_adoption() -> None:
     view = judged(*RUNNING, started(A, 101, 1), told(A, 102, "adopted"), told(A, 102, "in-service"))
     assert spans(view) == [(100, 2, "unknown")]
 
 
-def test_a_service_whose_agent_was_stopped_goes_on_unwatched() -> None:
+def test_period_after_owner_agent_stops_cleanly_is_unknown() -> None:
     left = told(B, 100, "peer-left", "its agent was stopped cleanly; what runs there continues", peer=A)
     assert spans(judged(*RUNNING, left, silent=A)) == [(100, DAY_S - 100, "unknown")]
     view = judged(*RUNNING, left, started(A, 200, 100), told(A, 201, "adopted"))
     assert spans(view) == [(100, 101, "unknown")]
 
 
-def test_a_standby_that_comes_and_goes_is_no_outage() -> None:
+def test_standby_loss_and_restart_are_not_outages() -> None:
     view = judged(
         *RUNNING,
         told(A, 100, "peer-lost", peer=B, took_ms=2_000),
@@ -153,7 +156,7 @@ def test_a_standby_that_comes_and_goes_is_no_outage() -> None:
     assert spans(view) == [(500, 1, "failure")]
 
 
-def test_two_nodes_that_lost_sight_of_each_other_are_no_outage() -> None:
+def test_network_partition_without_failover_is_not_outage() -> None:
     view = judged(
         *RUNNING,
         told(B, 102, "peer-lost", peer=A, took_ms=2_000),
@@ -162,14 +165,14 @@ def test_two_nodes_that_lost_sight_of_each_other_are_no_outage() -> None:
     assert view.spans == []
 
 
-def test_what_was_before_the_first_event_is_unknown() -> None:
+def test_period_before_first_event_is_unknown() -> None:
     events = (told(A, 500, "in-service"), started(B, 100))
     assert spans(judged(*events)) == [(0, 500, "unknown")]
     assert spans(judged()) == [(0, DAY_S, "unknown")]
     assert judged().percent is None
 
 
-def test_an_operators_pause_after_a_failure_is_planned_from_then_on() -> None:
+def test_operator_stop_turns_failure_outage_into_planned_downtime() -> None:
     view = judged(
         *RUNNING,
         told(A, 100, "resource-failed", "gone", tag="db"),
@@ -180,7 +183,7 @@ def test_an_operators_pause_after_a_failure_is_planned_from_then_on() -> None:
     assert spans(view) == [(100, 60, "failure"), (160, 140, "planned")]
 
 
-def test_only_the_asked_time_counts() -> None:
+def test_outage_is_clipped_to_requested_period() -> None:
     events: Sequence[EventView] = (
         *RUNNING,
         told(A, 100, "move-begun"),

@@ -1,4 +1,4 @@
-"""The whole cluster's events over HTTP: which, and in which order."""
+"""Tests for filtering, ordering and paging the events of the whole cluster over HTTP."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def told(node: str, number: int, at: float, **more: str) -> EventView:
     return replace(event(number), node=node, time=at, **more)
 
 
-def test_events_stand_by_time_and_each_nodes_own_in_its_order_though_its_clock_was_set_back() -> None:
+def test_merge_sorts_by_time_but_keeps_node_order_after_clock_step() -> None:
     a = [told("db-01", 1, 10.0), told("db-01", 2, 5.0), told("db-01", 3, 20.0)]
     b = [told("db-02", 1, 7.0), told("db-02", 2, 15.0)]
     order = [(each.node, each.id) for each in merged({"db-01": a, "db-02": b})]
@@ -35,12 +35,12 @@ def test_events_stand_by_time_and_each_nodes_own_in_its_order_though_its_clock_w
         (Wanted(severity="warning"), [2, 3]),
         (Wanted(severity="alarm"), [3]),
         (Wanted(of="db-02"), [2, 4]),
-        (Wanted(of="groupware"), [1, 3]),  # its resources, too
+        (Wanted(of="groupware"), [1, 3]),  # A hierarchy also matches the events of its resources.
         (Wanted(of="ip-vip"), [1, 3]),
         (Wanted(limit=2), [3, 4]),
     ],
 )
-def test_only_what_is_wanted_is_told(
+def test_history_returns_only_events_matching_query(
     agent: FakeAgent, socket_path: Path, wanted: Wanted, ids: list[int]
 ) -> None:
     plain = {"peer": "db-01"}
@@ -55,9 +55,7 @@ def test_only_what_is_wanted_is_told(
     assert report.left_out == (2 if wanted.limit == 2 else 0)
 
 
-def test_who_asks_again_is_told_each_event_once_also_of_a_node_that_comes_late(
-    agent: FakeAgent, socket_path: Path
-) -> None:
+def test_cursor_returns_each_event_once_including_late_node(agent: FakeAgent, socket_path: Path) -> None:
     client = AgentClient(socket_path)
     agent.events_kept = [told("db-01", number, number) for number in (1, 2, 3)]
     report = client.history(Wanted(limit=1))
@@ -70,21 +68,19 @@ def test_who_asks_again_is_told_each_event_once_also_of_a_node_that_comes_late(
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "severity=bad", "since=now", "after=x", "mood=good"])
-def test_a_query_that_cannot_be_read_is_refused_with_its_part(
-    agent: FakeAgent, socket_path: Path, query: str
-) -> None:
+def test_invalid_query_returns_400_naming_parameter(agent: FakeAgent, socket_path: Path, query: str) -> None:
     for kind in ("events", "timelines"):
         status, answer = AgentClient(socket_path)._exchange("GET", f"/v1/history/{kind}?{query}", None)
         assert (status, query.partition("=")[0] in answer.decode()) == (400, True)
     assert agent.asked == []
 
 
-def test_names_may_hold_any_character(agent: FakeAgent, socket_path: Path) -> None:
+def test_name_filter_accepts_special_characters(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [told("db-01", 1, 1.0, tag="a b&c=影")]
     assert len(AgentClient(socket_path).history(Wanted(of="a b&c=影")).events) == 1
 
 
-def test_a_name_that_does_not_exist_is_not_taken_for_an_older_agent(
+def test_client_distinguishes_unknown_name_from_unsupported_route(
     agent: FakeAgent, socket_path: Path
 ) -> None:
     with pytest.raises(ApiError) as raised:

@@ -1,4 +1,4 @@
-"""Figures that Prometheus can read, each of them documented."""
+"""Tests for the Prometheus metrics: their format, their values and their documentation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.api.example_reports import path, peer
 from tests.api.exposition import Family, read
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import COPYING, GIB, IN_SYNC, TAG, copy, lost, mirrored, source, target
-from tests.api.mirrored import told as told_by_kit
+from tests.api.mirrored import told as response_from_kit
 from tests.api.pooled import balanced
 
 DOCS = Path(__file__).parents[3] / "docs" / "metrics.md"
@@ -49,7 +49,7 @@ WATCHED = Watched(
 
 
 def full() -> StatusReport:
-    """A cluster of which there is something to tell in every family."""
+    """Return a status that produces samples in every metric family."""
     paths = [path("eni-0"), path("eni-1", "down", None, 100.0)]
     seen = mirrored("db-01", other=peer(paths=paths, comm="warning"))
     counters = Counters(heartbeats_sent=12, heartbeats_heard=11, dropped={"key": 3})
@@ -61,17 +61,17 @@ def full() -> StatusReport:
 def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
     agent.then = [full()]
     both = msgspec.json.decode(source(**COPYING).text) | pooled.seen("down")
-    agent.details = {"db-01": told_by_kit(**both), "db-02": target()}
+    agent.details = {"db-01": response_from_kit(**both), "db-02": target()}
     agent.watches = WATCHED
     return AgentClient(socket_path)
 
 
 def families(client: AgentClient) -> dict[str, Family]:
-    """What is told, without the prefix."""
+    """Return the agent's metric families by name, without the common prefix."""
     return {name.removeprefix(PREFIX): each for name, each in read(client.metrics()).items()}
 
 
-def test_every_family_is_told_with_its_help_and_documented_with_its_type_and_labels(
+def test_every_metric_is_exported_and_documented_with_type_and_labels(
     client: AgentClient,
 ) -> None:
     told = families(client)
@@ -86,7 +86,7 @@ def test_every_family_is_told_with_its_help_and_documented_with_its_type_and_lab
     }
 
 
-def test_what_the_figures_say(client: AgentClient) -> None:
+def test_cluster_metrics_match_status(client: AgentClient) -> None:
     told = families(client)
     about = {"cluster": "garoon", "node": "db-01", "quorum": "none"}
     assert told["agent_info"].value(**about, version="0.1.0", config_digest="0123456789ab") == 1
@@ -94,7 +94,8 @@ def test_what_the_figures_say(client: AgentClient) -> None:
     assert sum(told["peer_standing"].samples.values()) == 1
     assert told["path_up"].value(peer="db-02", path="eni-1") == 0
     assert told["path_rtt_seconds"].samples == {
-        frozenset({("peer", "db-02"), ("path", "eni-0")}): 0.00082  # unknown of the one that is down
+        # The path that is down has no round-trip time.
+        frozenset({("peer", "db-02"), ("path", "eni-0")}): 0.00082
     }
     assert told["path_loss_ratio"].value(peer="db-02", path="eni-1") == 1
     assert told["dropped_total"].value(reason="key") == 3
@@ -108,7 +109,7 @@ def test_what_the_figures_say(client: AgentClient) -> None:
     assert told["resource_state"].value(**on, state="ISP") == 0
 
 
-def test_what_this_nodes_balancer_sees(client: AgentClient) -> None:
+def test_balancer_metrics_report_local_backend_state(client: AgentClient) -> None:
     told, of = families(client), {"hierarchy": "groupware", "resource": "lb-web", "pool": "shop"}
     assert told["pool_waiting"].samples == {frozenset(of.items()): 2}
     states = told["pool_member_state"]
@@ -117,7 +118,7 @@ def test_what_this_nodes_balancer_sees(client: AgentClient) -> None:
     assert told["pool_member_answer_seconds"].value(**of, member=pooled.FIRST) == 0.041
 
 
-def test_what_a_node_that_plans_pools_knows(client: AgentClient) -> None:
+def test_pool_and_health_policy_metrics_report_instance_state(client: AgentClient) -> None:
     told = families(client)
     states = told["instance_state"]
     assert states.value(pool="shop", node="app-01", state="up") == 1
@@ -129,7 +130,7 @@ def test_what_a_node_that_plans_pools_knows(client: AgentClient) -> None:
     assert (told["health_breached"].value(**of), told["health_restarts_total"].value(**of)) == (1, 2)
 
 
-def test_how_a_copy_gets_on(client: AgentClient) -> None:
+def test_mirror_metrics_report_resync_progress(client: AgentClient) -> None:
     told = families(client)
     assert told["mirror_in_sync"].value(**MIRROR, node="db-01") == 1
     assert told["mirror_in_sync"].value(**MIRROR, node="db-02") == 0
@@ -143,27 +144,25 @@ def test_how_a_copy_gets_on(client: AgentClient) -> None:
     assert told["mirror_leg_lag_seconds"].value(**LEG) == 394
 
 
-def test_a_whole_copy_lags_by_nothing(agent: FakeAgent, client: AgentClient) -> None:
+def test_in_sync_replica_reports_zero_lag(agent: FakeAgent, client: AgentClient) -> None:
     agent.details["db-01"] = source(**IN_SYNC)
     told = families(client)
     assert told["mirror_leg_lag_bytes"].value(**LEG) == told["mirror_leg_lag_seconds"].value(**LEG) == 0
     assert "mirror_leg_copied_ratio" not in told
 
 
-def test_a_copy_whose_disk_was_replaced_is_not_in_sync(agent: FakeAgent, client: AgentClient) -> None:
+def test_replica_on_blank_disk_is_not_reported_in_sync(agent: FakeAgent, client: AgentClient) -> None:
     agent.then = [mirrored("db-01", "db-02", holds={"db-02": copy("blank")})]
     told = families(client)
     assert [told["mirror_in_sync"].value(**MIRROR, node=node) for node in ("db-01", "db-02")] == [1, 0]
 
 
-def test_no_other_node_is_asked(agent: FakeAgent, client: AgentClient) -> None:
-    agent.details["db-02"] = None  # it would hang
+def test_metrics_do_not_query_peers(agent: FakeAgent, client: AgentClient) -> None:
+    agent.details["db-02"] = None  # A query to db-02 would hang.
     assert "mirror_leg_state" in families(client)
 
 
-def test_a_target_tells_nothing_of_legs_and_an_unknown_peer_nothing_of_its_configuration(
-    agent: FakeAgent, client: AgentClient
-) -> None:
+def test_metrics_omit_legs_on_target_and_unknown_peer_config(agent: FakeAgent, client: AgentClient) -> None:
     agent.then = [mirrored("db-01", other=structs.replace(lost(), config_digest=""))]
     agent.details["db-01"] = target()
     told = families(client)
@@ -172,14 +171,14 @@ def test_a_target_tells_nothing_of_legs_and_an_unknown_peer_nothing_of_its_confi
     assert told["peer_standing"].value(peer="db-02", standing="lost") == 1
 
 
-def test_whatever_a_label_holds_is_read_back(agent: FakeAgent, client: AgentClient) -> None:
+def test_label_with_special_characters_round_trips(agent: FakeAgent, client: AgentClient) -> None:
     odd = 'a "quoted" \\path\\\nand {more}, ü'
     agent.then = [structs.replace(full(), cluster=odd)]
     (labels,) = families(client)["agent_info"].samples
     assert ("cluster", odd) in labels
 
 
-def test_it_is_served_as_text(client: AgentClient, socket_path: Path) -> None:
+def test_metrics_are_served_with_prometheus_content_type(client: AgentClient, socket_path: Path) -> None:
     connection = http.client.HTTPConnection("localhost", timeout=10)
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(10)
@@ -194,7 +193,7 @@ def test_it_is_served_as_text(client: AgentClient, socket_path: Path) -> None:
         connection.close()
 
 
-def test_a_defect_is_an_error_as_everywhere(agent: FakeAgent, client: AgentClient) -> None:
+def test_internal_error_in_metrics_raises_api_error(agent: FakeAgent, client: AgentClient) -> None:
     agent.defect = ValueError("a detail")
     with pytest.raises(ApiError, match="the agent failed to answer; this is a defect of Kagemusha"):
         client.metrics()
@@ -213,6 +212,6 @@ def test_a_defect_is_an_error_as_everywhere(agent: FakeAgent, client: AgentClien
         "# HELP a words\n# TYPE a gauge\na True\n",
     ],
 )
-def test_the_reader_is_strict(text: str) -> None:
+def test_exposition_parser_rejects_malformed_text(text: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         read(text)

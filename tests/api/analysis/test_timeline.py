@@ -1,4 +1,4 @@
-"""What a timeline says of a failover, a switchover, a start, and of one that didn't get there."""
+"""Tests for the timelines of failovers, switchovers and starts, both complete and incomplete."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.api import example_reports
 
 
 class Story:
-    """Events as one node tells them, in milliseconds since it booted."""
+    """A builder for the event log of node b. Times are in milliseconds since the host booted."""
 
     def __init__(self, boot_time: float = 1_000_000.0) -> None:
         self.events: list[EventView] = []
@@ -31,7 +31,7 @@ class Story:
                 severity="info",
                 text=text,
                 hierarchy=hierarchy,
-                **more,  # type: ignore[arg-type]  # the rest of its fields
+                **more,  # type: ignore[arg-type]  # These are the remaining fields of EventView.
             )
         )
 
@@ -46,7 +46,7 @@ class Story:
         self.tell(at_ms, "peer-lost", "silent", hierarchy=None, peer=peer, took_ms=took_ms)
 
     def start(self, at_ms: int = 0, until: str = "in-service") -> None:
-        """Owned after 5 ms, db up after 30 more, web after 15."""
+        """Add a successful start: ownership takes 5 ms, restoring db 30 ms and restoring web 15 ms."""
         self.tell(at_ms + 5, "ownership-taken")
         self.finished(at_ms + 35, 30, "restore", "db")
         self.finished(at_ms + 50, 15, "restore", "web")
@@ -60,14 +60,14 @@ def lengths(report: TimelineReport) -> dict[str, int]:
     return {step.name: step.length_ms for step in report.steps}
 
 
-def test_nothing_happened() -> None:
+def test_no_timeline_without_ownership_events() -> None:
     assert timelines([], 5) == []
     story = Story()
     story.lost(100, 50)
     assert timelines(story.events, 5) == []
 
 
-def test_a_failover_counts_from_the_last_that_was_heard_of_the_owner() -> None:
+def test_failover_timeline_starts_at_last_heartbeat_of_owner() -> None:
     story = Story()
     story.lost(12_000, 2_010)
     story.sought(12_000, "owner-lost")
@@ -85,7 +85,7 @@ def test_a_failover_counts_from_the_last_that_was_heard_of_the_owner() -> None:
     assert report.start_time == story.boot_time + 9.990
 
 
-def test_a_node_that_waited_for_its_turn_shows_the_gap() -> None:
+def test_delay_before_seeking_ownership_appears_as_gap() -> None:
     story = Story()
     story.lost(12_000, 2_000)
     story.sought(14_000, "owner-lost")
@@ -98,7 +98,7 @@ def test_a_node_that_waited_for_its_turn_shows_the_gap() -> None:
     assert report.start_time == story.boot_time + 10
 
 
-def test_of_several_that_were_lost_the_owner_is_shown() -> None:
+def test_silence_step_names_owner_among_several_lost_peers() -> None:
     story = Story()
     story.lost(10_000, 2_000, peer="a")
     story.lost(11_000, 2_500, peer="c")
@@ -109,8 +109,9 @@ def test_of_several_that_were_lost_the_owner_is_shown() -> None:
     assert report.total_ms == 4_050
 
 
-def test_a_loss_that_is_over_is_no_part_of_it() -> None:
-    for kind, at_ms in (("peer-alive", 6_000), ("peer-lost", 90_000)):  # it returned; an earlier boot
+def test_timeline_ignores_resolved_or_previous_boot_peer_loss() -> None:
+    # In the first case the peer has returned. In the second, the loss is from an earlier boot.
+    for kind, at_ms in (("peer-alive", 6_000), ("peer-lost", 90_000)):
         story = Story()
         story.lost(5_000 if kind == "peer-alive" else at_ms, 2_000)
         if kind == "peer-alive":
@@ -122,7 +123,7 @@ def test_a_loss_that_is_over_is_no_part_of_it() -> None:
         assert report.total_ms == 50
 
 
-def test_the_wait_for_an_operators_word_is_shown() -> None:
+def test_timeline_includes_wait_for_operator_confirmation() -> None:
     story = Story()
     story.lost(12_000, 2_000)
     story.tell(12_000, "confirmation", "a is lost. Shall b take it over?")
@@ -136,11 +137,11 @@ def test_the_wait_for_an_operators_word_is_shown() -> None:
     assert report.total_ms == 5_050
 
 
-def test_fencing_is_shown_whether_it_comes_before_or_after_ownership() -> None:
+def test_timeline_includes_fencing_before_or_after_ownership() -> None:
     for fenced_first in (True, False):
         story = Story()
         story.lost(12_000, 2_000)
-        if fenced_first:  # quorum = "none"
+        if fenced_first:  # This is the order with quorum = "none".
             story.tell(12_000, "fencing-peer", "fencing a", peer="a")
             story.tell(14_000, "peer-fenced", "stopped", hierarchy=None, peer="a")
             story.sought(14_000, "owner-lost")
@@ -160,7 +161,7 @@ def test_fencing_is_shown_whether_it_comes_before_or_after_ownership() -> None:
         assert report.total_ms == 4_050
 
 
-def test_fencing_that_fails_is_one_bar_that_goes_on() -> None:
+def test_retried_fencing_is_one_failed_step() -> None:
     story = Story()
     story.lost(12_000, 2_000)
     story.sought(12_000, "owner-lost")
@@ -176,7 +177,7 @@ def test_fencing_that_fails_is_one_bar_that_goes_on() -> None:
     )
 
 
-def test_ownership_that_no_majority_granted_is_shown_as_denied() -> None:
+def test_ownership_step_is_denied_without_majority() -> None:
     story = Story()
     story.sought(1_000, "owner-lost")
     story.tell(1_300, "ownership-denied", "no majority answered")
@@ -184,7 +185,7 @@ def test_ownership_that_no_majority_granted_is_shown_as_denied() -> None:
     assert report.steps == [TimelineStep(name="ownership", start_ms=0, length_ms=300, outcome="denied")]
 
 
-def test_a_switchover_and_a_start_have_no_silence() -> None:
+def test_switchover_and_start_have_no_silence_step() -> None:
     for reason, cause in (("handed-over", "switchover"), ("first-start", "start"), ("asked", "start")):
         story = Story()
         story.lost(100, 50, peer="c")
@@ -197,7 +198,7 @@ def test_a_switchover_and_a_start_have_no_silence() -> None:
         assert report.start_time == story.boot_time + 5
 
 
-def test_branches_that_run_beside_each_other_overlap() -> None:
+def test_parallel_restores_have_overlapping_steps() -> None:
     story = Story()
     story.sought(0, "first-start")
     story.tell(5, "ownership-taken")
@@ -209,7 +210,7 @@ def test_branches_that_run_beside_each_other_overlap() -> None:
     assert report.total_ms == 125
 
 
-def test_one_that_did_not_get_there_is_incomplete_and_shows_what_failed() -> None:
+def test_failed_takeover_is_incomplete_and_shows_failed_step() -> None:
     story = Story()
     story.sought(1_000, "owner-lost")
     story.tell(1_005, "ownership-taken")
@@ -228,13 +229,13 @@ def test_one_that_did_not_get_there_is_incomplete_and_shows_what_failed() -> Non
     assert report.total_ms == 400
 
 
-def test_a_start_that_was_left_to_another_node_is_none() -> None:
+def test_first_start_without_ownership_has_no_timeline() -> None:
     story = Story()
     story.sought(1_000, "first-start")
     assert timelines(story.events, 5) == []
 
 
-def test_one_that_never_got_the_ownership_is_incomplete() -> None:
+def test_failover_attempt_without_ownership_is_incomplete() -> None:
     story = Story()
     story.sought(1_000, "owner-lost")
     story.sought(2_000, "owner-lost")
@@ -244,7 +245,7 @@ def test_one_that_never_got_the_ownership_is_incomplete() -> None:
     assert second.complete
 
 
-def test_another_boot_of_the_machine_is_another_story() -> None:
+def test_timeline_excludes_events_after_reboot() -> None:
     story = Story()
     story.sought(900_000, "owner-lost")
     story.tell(900_005, "ownership-taken")
@@ -255,7 +256,7 @@ def test_another_boot_of_the_machine_is_another_story() -> None:
     assert list(lengths(report)) == ["ownership"]
 
 
-def test_other_hierarchies_and_their_ends_are_no_part_of_it() -> None:
+def test_timeline_ignores_events_of_other_hierarchies() -> None:
     story = Story()
     story.sought(0, "first-start")
     story.tell(1, "in-service", hierarchy="other")
@@ -266,7 +267,7 @@ def test_other_hierarchies_and_their_ends_are_no_part_of_it() -> None:
     assert story.newest().total_ms == 50
 
 
-def test_the_newest_come_first_and_no_more_than_asked_for() -> None:
+def test_timelines_are_newest_first_and_limited() -> None:
     story = Story()
     for number in range(5):
         story.sought(number * 1_000, "first-start")
@@ -280,7 +281,7 @@ def test_the_newest_come_first_and_no_more_than_asked_for() -> None:
     assert timelines(story.events, 0) == []
 
 
-def test_what_only_another_version_has_words_for_is_no_defect() -> None:
+def test_timeline_tolerates_events_without_reason_or_outcome() -> None:
     story = Story()
     story.tell(0, "ownership-sought", "taking it: the moon is full")
     story.tell(5, "action-finished", tag="db", action="restore")
@@ -289,7 +290,7 @@ def test_what_only_another_version_has_words_for_is_no_defect() -> None:
     assert report.steps == [TimelineStep(name="restore db", start_ms=5, length_ms=0, outcome="unknown")]
 
 
-def test_a_drill_also_shows_how_the_node_before_stopped_it() -> None:
+def test_drill_timeline_includes_stop_steps_of_previous_owner() -> None:
     story = Story()
     story.sought(1_000, "handed-over")
     story.start(1_000)
@@ -302,13 +303,13 @@ def test_a_drill_also_shows_how_the_node_before_stopped_it() -> None:
 
 def stopped() -> list[EventView]:
     story = Story()
-    story.finished(100, 50, "remove", "db")  # of an earlier move
+    story.finished(100, 50, "remove", "db")  # This step belongs to an earlier move.
     story.finished(920, 20, "remove", "web")
     story.finished(990, 70, "remove", "db")
     return story.events
 
 
-def test_each_event_of_a_long_history_is_read_a_few_times_and_others_have_their_turn() -> None:
+def test_long_history_is_processed_incrementally_in_linear_time() -> None:
     class Counted(list[EventView]):
         read = 0
 

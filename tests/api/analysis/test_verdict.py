@@ -1,4 +1,4 @@
-"""Is it up, where, why, and what to do: the sentences that people read, in each language."""
+"""Tests for verdicts, which state whether and where a hierarchy is in service, why, and what to do next."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.messages import english
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_report_says_whether_it_is_up_and_what_to_do(name: str) -> None:
+def test_verdict_has_expected_headline_reasons_tone_and_commands(name: str) -> None:
     case = CASES[name]
     (hierarchy,) = judged(case.report).hierarchies
     assert hierarchy.verdict is not None
@@ -33,19 +33,19 @@ def test_a_report_says_whether_it_is_up_and_what_to_do(name: str) -> None:
     assert tuple(each.command for each in hierarchy.verdict.advice if each.command) == case.commands
 
 
-def test_only_what_is_well_or_needs_time_leaves_nothing_to_do() -> None:
+def test_verdict_has_advice_unless_tone_is_ok() -> None:
     for name, case in CASES.items():
         verdict = judge(case.report, case.report.hierarchies[0])
         assert bool(verdict.advice) != (verdict.tone == "ok"), name
 
 
-def test_a_newer_agents_answer_is_replaced_by_one_that_has_words_here() -> None:
+def test_unknown_verdict_from_newer_agent_is_recomputed_locally() -> None:
     newer = structs.replace(status().hierarchies[0], verdict=Verdict(id="sleeping", tone="calm"))
     (view,) = judged(status(newer)).hierarchies
     assert view.verdict == judged(CASES["all is well"].report).hierarchies[0].verdict
 
 
-def test_every_text_is_used_and_has_its_values_in_each_language() -> None:
+def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
     verdicts = [judge(case.report, case.report.hierarchies[0]) for case in CASES.values()]
     said: dict[str, list[Saying]] = {
         "headline": list(verdicts),
@@ -60,7 +60,8 @@ def test_every_text_is_used_and_has_its_values_in_each_language() -> None:
                 assert set(re.findall(r"{(\w+)}", known[each.id])) <= set(each.values), (language, each)
 
 
-NO_WAITS = {  # why a node takes a hierarchy, is taking it, or rightly leaves it to another
+# The reasons that are not waits: the node takes the hierarchy, is taking it, or leaves it to another node.
+NO_WAITS = {
     *(Reason.ASKED, Reason.OWNER_LOST, Reason.HANDED_OVER, Reason.RELEASED, Reason.LAST_OWNER),
     *(Reason.FIRST_START, Reason.CAMPAIGNING, Reason.HELD, Reason.OWNER_RUNS_IT, Reason.OWNER_LEFT),
     *(Reason.NOT_FIT, Reason.WAITING, Reason.NOT_FIRST),
@@ -68,12 +69,13 @@ NO_WAITS = {  # why a node takes a hierarchy, is taking it, or rightly leaves it
 
 
 @pytest.mark.parametrize("reason", [each for each in Reason if each not in NO_WAITS], ids=lambda r: r.word)
-def test_whatever_a_node_waits_for_is_reported_with_an_answer_of_its_own(reason: Reason) -> None:
+def test_every_wait_reason_has_specific_verdict(reason: Reason) -> None:
     assert reason in WAITS, "add it to takeover.WAITS, or to NO_WAITS here"
     name = reason.name.lower()
     report = waits("votes", lack=name) if name in LACKS else waits(name)
     is_explained = judge(report, report.hierarchies[0]).id != "waiting"
-    assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"  # over in a moment
+    # A wait for a promised vote is brief, so it needs no headline of its own.
+    assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"
 
 
 PAGE = Path(__file__).parents[3] / "docs/failures.md"
@@ -87,10 +89,10 @@ BESIDE = {
     "answer-yes",
     "answer-no",
     "to-move",
-}  # no reason by itself
+}  # These messages only accompany another reason.
 
 
-def test_the_page_on_failures_explains_each_reason_in_the_words_of_status() -> None:
+def test_failures_doc_quotes_every_status_reason() -> None:
     table = PAGE.read_text().partition("## Why didn't it fail over?")[2].partition("\n## ")[0]
     rows = [line.split(" | ")[0] for line in table.splitlines() if line.startswith("| `")]
     quoted = [each for row in rows for each in re.findall(r"`([^`]+)`", row) if not each.startswith("kage")]
@@ -101,7 +103,7 @@ def test_the_page_on_failures_explains_each_reason_in_the_words_of_status() -> N
     assert explained >= texts().why.keys() - BESIDE
 
 
-def test_nobody_is_told_to_keep_a_node_running_that_is_lost() -> None:
+def test_advice_for_lost_owner_omits_keeping_it_running() -> None:
     report = CASES["its owner is lost, and nobody can take over"].report
     assert [each.id for each in judge(report, report.hierarchies[0]).advice] == [
         "look",

@@ -10,6 +10,9 @@ from typing import Any
 
 
 def ask(path: Path, method: str, target: str, body: bytes | None = None, right: str = "") -> tuple[int, Any]:
+    """Send one HTTP request to the Unix socket `path`, optionally with an admin token. Return the status code
+    and the decoded JSON body.
+    """
     connection = http.client.HTTPConnection("agent", timeout=10)
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(10)
@@ -23,21 +26,23 @@ def ask(path: Path, method: str, target: str, body: bytes | None = None, right: 
 
 
 def fits(value: Any, schema: Any, document: Any) -> bool:
-    """Whether a JSON value has that schema, as far as the document uses JSON Schema."""
+    """Return whether a JSON value matches `schema`. Support only the parts of JSON Schema that the OpenAPI
+    document uses.
+    """
     if "$ref" in schema:
         return fits(value, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document)
     if "anyOf" in schema:
-        return any(fits(value, each, document) for each in schema["anyOf"])
+        return any(fits(value, item, document) for item in schema["anyOf"])
     match schema.get("type"):
         case "object":
             known, other = schema.get("properties", {}), schema.get("additionalProperties", {})
             return (
                 isinstance(value, dict)
                 and set(schema.get("required", ())) <= set(value)
-                and all(fits(each, known.get(key, other), document) for key, each in value.items())
+                and all(fits(item, known.get(key, other), document) for key, item in value.items())
             )
         case "array":
-            return isinstance(value, list) and all(fits(each, schema["items"], document) for each in value)
+            return isinstance(value, list) and all(fits(item, schema["items"], document) for item in value)
         case "string":
             return isinstance(value, str)
         case "integer":

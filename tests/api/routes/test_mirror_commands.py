@@ -1,4 +1,6 @@
-"""What is asked of mirrors over HTTP is checked first: what would harm never reaches an agent."""
+"""Tests for the mirror command routes, which must reject invalid or unsafe requests before they reach the
+core.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
 
 
 def kit(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
-    """What the core is asked."""
+    """Return the `AskKit` command that the core should receive."""
     node, pairs = None if on is None else NodeId(on), tuple(arguments.items())
     return AskKit(hierarchy=GROUPWARE, tag=Tag(TAG), node=node, verb=verb, arguments=pairs)
 
@@ -78,7 +80,7 @@ def kit(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
         ),
     ],
 )
-def test_what_is_asked_reaches_the_agent(
+def test_mirror_request_is_forwarded_as_core_command(
     agent: FakeAgent,
     client: AgentClient,
     seen: StatusReport,
@@ -91,7 +93,7 @@ def test_what_is_asked_reaches_the_agent(
     assert agent.commands == [command]
 
 
-def test_the_source_is_asked_last_to_encrypt_and_nobody_else_once_a_node_has_refused(
+def test_encrypt_calls_source_last_and_stops_at_first_rejection(
     agent: FakeAgent, client: AgentClient
 ) -> None:
     agent.details = {"db-01": source(**IN_SYNC, encrypted=False), "db-02": told(encrypted=False)}
@@ -103,10 +105,12 @@ def test_the_source_is_asked_last_to_encrypt_and_nobody_else_once_a_node_has_ref
 
 
 @pytest.mark.parametrize("other", [told(role="target"), None])
-def test_nothing_is_encrypted_while_a_node_can_not(
+def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch, other: AnswerReport | None
 ) -> None:
-    """One of an older version would be refused, and one that is away may be of one."""
+    """The encrypted source would reject a node of an older version, and an unreachable node may run such a
+    version.
+    """
     monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
     agent.details = {"db-01": source(**IN_SYNC, encrypted=False), "db-02": other}
     answer = client.ask_mirror(TAG, "encrypt", {})
@@ -126,7 +130,7 @@ def test_nothing_is_encrypted_while_a_node_can_not(
         (OLDER, "force", {"node": "db-02", "lose_writes_of": []}, "db-01 may have writes that db-02 lacks"),
     ],
 )
-def test_what_would_harm_is_refused_before_the_agent_is_asked(
+def test_unsafe_mirror_command_is_rejected_before_reaching_core(
     agent: FakeAgent, client: AgentClient, seen: StatusReport, verb: str, body: dict[str, Any], why: str
 ) -> None:
     agent.then = [seen]
@@ -158,7 +162,7 @@ def test_what_would_harm_is_refused_before_the_agent_is_asked(
         ("POST", f"/v1/mirrors/{TAG}/pause", b" " * 5_000, 413, "the body is larger than 4096"),
     ],
 )
-def test_bad_input_never_reaches_the_agent(
+def test_invalid_mirror_request_returns_error_without_reaching_core(
     agent: FakeAgent, socket_path: Path, method: str, target: str, body: bytes | None, status: int, error: str
 ) -> None:
     agent.then = [BOTH]

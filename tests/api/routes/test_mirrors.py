@@ -1,4 +1,6 @@
-"""Mirrors over HTTP: every node's word beside each other, and what to do about it."""
+"""Tests for the mirror status routes, which combine the details from every node and add warnings with
+remedies.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
     return AgentClient(socket_path)
 
 
-def test_every_nodes_word_is_there(client: AgentClient) -> None:
+def test_mirror_report_includes_details_from_every_node(client: AgentClient) -> None:
     (mirror,) = client.mirrors()
     assert mirror == client.mirror(TAG)
     assert (mirror.hierarchy, mirror.owner, mirror.in_service) == ("groupware", "db-01", True)
@@ -59,7 +61,7 @@ def test_every_nodes_word_is_there(client: AgentClient) -> None:
     }
 
 
-def test_a_node_that_hangs_hides_nothing_of_the_others(
+def test_hung_node_does_not_hide_details_of_other_nodes(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
@@ -84,7 +86,7 @@ def test_a_node_that_hangs_hides_nothing_of_the_others(
         ),
     ],
 )
-def test_what_a_kit_tells_wrongly_is_said(
+def test_malformed_kit_details_are_reported_as_node_error(
     agent: FakeAgent, client: AgentClient, text: str, trouble: str
 ) -> None:
     agent.details["db-01"] = AnswerReport(accepted=True, text=text)
@@ -93,9 +95,7 @@ def test_what_a_kit_tells_wrongly_is_said(
     assert mirror.nodes["db-02"].details is not None
 
 
-def test_a_newer_or_a_terse_kit_is_shown_as_far_as_it_is_understood(
-    agent: FakeAgent, client: AgentClient
-) -> None:
+def test_kit_details_tolerate_unknown_and_missing_fields(agent: FakeAgent, client: AgentClient) -> None:
     agent.details["db-01"] = told(role="source", colour="blue", legs=[{"node": "db-02", "state": "dozing"}])
     leg = client.mirror(TAG).leg("db-02")
     assert leg is not None
@@ -244,56 +244,54 @@ ALONE_HAS = "; until then only db-01 has everything"
         ),
     ],
 )
-def test_what_is_not_fine_comes_with_what_to_do(
+def test_each_mirror_problem_has_remark_with_remedy(
     agent: FakeAgent, client: AgentClient, seen: StatusReport, details: dict[str, Any], remark: str
 ) -> None:
     assert remarks_of(agent, client, seen, **details) == ([remark] if remark else [])
 
 
-def test_a_copy_that_never_counted_may_be_what_an_interrupted_creation_left(
-    agent: FakeAgent, client: AgentClient
-) -> None:
+def test_replica_never_in_sync_warns_about_interrupted_create(agent: FakeAgent, client: AgentClient) -> None:
     holds = {"db-01": copy("whole"), "db-02": copy("blank")}
     use, interrupted = remarks_of(agent, client, mirrored(owner=None, phases=("stopped",) * 2, holds=holds))
     assert use.startswith(f"no copy is in sync yet; use a complete copy: kage mirror force {TAG} db-01")
     assert interrupted == "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
 
 
-def test_with_every_node_away_a_witness_says_which_to_start(agent: FakeAgent, client: AgentClient) -> None:
+def test_witness_names_node_to_start_when_all_replicas_are_lost(
+    agent: FakeAgent, client: AgentClient
+) -> None:
     seen = mirrored("db-02", owner="db-02", phases=("unknown", "unknown"), other=lost())
     away = [structs.replace(each, standing="lost") for each in seen.nodes]
     seen = structs.replace(seen, node="db-03", nodes=[*away, structs.replace(peer(), name="db-03")])
     assert remarks_of(agent, client, seen) == ["none of its nodes answers: start db-02"]
 
 
-def test_an_unknown_tag_comes_with_those_there_are(client: AgentClient) -> None:
+def test_unknown_mirror_tag_error_lists_existing_tags(client: AgentClient) -> None:
     with pytest.raises(ApiError) as caught:
         client.mirror("mirror-dir2")
     assert caught.value.hint == f"there is {TAG}"
 
 
-def test_lag_is_what_is_left_unless_the_kit_knows_better() -> None:
+def test_leg_lag_falls_back_to_remaining_bytes() -> None:
     assert LegDetails(node="db-02", state="copying", bytes_left=7 * GIB).lacks_bytes == 7 * GIB
     assert LegDetails(node="db-02", state="copying", bytes_left=7 * GIB, lag_bytes=1).lacks_bytes == 1
     assert LegDetails(node="db-02", state="dropped").lacks_bytes is None
 
 
-def test_a_copy_is_in_sync_once_voters_know_it_and_not_a_moment_before(
-    agent: FakeAgent, client: AgentClient
-) -> None:
+def test_leg_shows_copying_until_voters_record_it_in_sync(agent: FakeAgent, client: AgentClient) -> None:
     agent.then = [ALONE]
     mirror = client.mirror(TAG)
     assert (leg := mirror.leg("db-02")) is not None
     assert (leg.state, leg.lacks_bytes, mirror.nodes["db-02"].in_sync) == ("copying", 0, False)
 
 
-def test_what_voters_know_is_of_the_moment_when_kits_have_answered(
+def test_in_sync_set_is_read_after_kits_respond(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tell = agent._tell
 
     async def answer(node: str) -> AnswerReport:
-        agent.then = [BOTH]  # meanwhile it is agreed
+        agent.then = [BOTH]  # The voters record db-02 as in sync during the query.
         return await tell(node)
 
     agent.then = [ALONE]
@@ -303,7 +301,7 @@ def test_what_voters_know_is_of_the_moment_when_kits_have_answered(
     assert (leg.state, mirror.nodes["db-02"].in_sync) == ("in-sync", True)
 
 
-def test_without_its_source_no_leg_is_known() -> None:
+def test_leg_is_none_without_source_details() -> None:
     report = MirrorReport(
         tag=TAG, kit="mirror", hierarchy="g", owner=None, in_service=False, in_sync=[], nodes={}
     )

@@ -1,4 +1,6 @@
-"""Mirrors of a real agent: through its socket and the command line, with a kit that only pretends."""
+"""Tests for mirror commands against a real agent with a fake mirror kit, through the API socket and the
+CLI.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ LABELS = {"hierarchy": "app", "resource": "db"}
 
 
 class Pretended:
-    """What the kit of `db` does instead of mirroring."""
+    """A fake mirror kit, which replaces the methods of `GenericKit` for the resource `db`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.up, self.whole, self.asked = False, {"a"}, list[tuple[str, dict[str, str]]]()
@@ -40,14 +42,14 @@ class Pretended:
             monkeypatch.setattr(GenericKit, method, self._on_kit(method))
 
     def say(self, *whole: str) -> None:
-        """Have it agreed that these nodes' copies are whole."""
+        """Make the kit ask the voters to record exactly these nodes as in-sync replicas."""
         self.whole = set(whole)
         self.changed.set()
 
     def _on_kit(self, method: str) -> Any:
         instead = getattr(self, f"_{method}")
 
-        def run(kit: GenericKit, *given: Any) -> Any:  # a function, so that it gets the kit
+        def run(kit: GenericKit, *given: Any) -> Any:  # A plain function binds to the kit instance.
             return instead(kit, *given)
 
         return run
@@ -85,7 +87,7 @@ class Pretended:
 
 @contextlib.asynccontextmanager
 async def serving(agent: Agent, socket_path: Path) -> AsyncIterator[None]:
-    """The agent and its API, until the end of the block."""
+    """Run the agent and serve its API for the duration of the block."""
     async with running(agent):
         task = asyncio.create_task(serve(make_backend(agent), socket_path))
         try:
@@ -98,7 +100,7 @@ async def serving(agent: Agent, socket_path: Path) -> AsyncIterator[None]:
 
 
 class Kage:
-    """The command line, beside the agent's loop."""
+    """A runner for CLI commands, which uses a worker thread so that the agent's event loop keeps running."""
 
     def __init__(self, socket_path: Path) -> None:
         self._socket = socket_path
@@ -107,12 +109,12 @@ class Kage:
         return await asyncio.to_thread(main, [*argv, "--socket", str(self._socket)])
 
     async def mirror(self) -> MirrorReport:
-        """As the API tells it."""
+        """Fetch the report of the mirror `db` from the API."""
         return await asyncio.to_thread(AgentClient(self._socket).mirror, "db")
 
 
 @on_loop
-async def test_from_the_first_copy_to_a_forced_one(
+async def test_mirror_create_pause_and_force_work_against_real_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pretended, socket_path = Pretended(monkeypatch), tmp_path / "agent.sock"
@@ -151,7 +153,7 @@ async def test_from_the_first_copy_to_a_forced_one(
         assert "kage: refused: it can't do that" in capsys.readouterr().err
         assert pretended.asked[1:] == [("pause", {"node": "b"}), ("resume", {"node": "b"})]
 
-        pretended.say("b")  # as after a failure of this node's own disk
+        pretended.say("b")  # This simulates a failure of the local disk.
         await until(lambda: told(agent, "replicas-changed"))
         assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 1
         assert "a runs it; first: kage out-of-service app" in capsys.readouterr().err
@@ -164,7 +166,7 @@ async def test_from_the_first_copy_to_a_forced_one(
 
 
 @on_loop
-async def test_a_copy_is_waited_for_on_a_node_that_is_too_busy_to_tell(
+async def test_create_keeps_waiting_when_details_query_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Pretended(monkeypatch)
@@ -174,7 +176,7 @@ async def test_a_copy_is_waited_for_on_a_node_that_is_too_busy_to_tell(
     def busy(client: AgentClient, tag: str) -> MirrorReport:
         asked.append(report := mirror(client, tag))
         nodes = dict(report.nodes)
-        if len(asked) == 2:  # just after the command
+        if len(asked) == 2:  # This is the first poll after the command.
             nodes["a"] = replace(nodes["a"], details=None, trouble="no answer within 6 s")
         return replace(report, nodes=nodes)
 
@@ -186,7 +188,7 @@ async def test_a_copy_is_waited_for_on_a_node_that_is_too_busy_to_tell(
 
 
 @on_loop
-async def test_the_other_node_is_asked_through_this_one(
+async def test_peer_details_are_fetched_through_local_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Pretended(monkeypatch)
@@ -213,7 +215,7 @@ async def test_the_other_node_is_asked_through_this_one(
 
 
 @on_loop
-async def test_the_figures_of_a_real_agent_can_be_read(
+async def test_metrics_of_real_agent_parse_and_include_mirror(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Pretended(monkeypatch)

@@ -1,4 +1,6 @@
-"""The API's document of itself says what it takes and answers, and the console may ask less."""
+"""Tests that the OpenAPI document matches the API, and that the console's socket offers only a subset of the
+routes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.api.routes.schema_checks import ask, fits
 DOCS = Path(__file__).parents[3] / "docs/api.md"
 
 
-def test_every_report_is_what_the_document_says(agent: FakeAgent, socket_path: Path) -> None:
+def test_get_responses_match_openapi_schema(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(1)]
     _, document = ask(socket_path, "GET", "/v1/openapi.json")
     looked_at = 0
@@ -32,7 +34,7 @@ def test_every_report_is_what_the_document_says(agent: FakeAgent, socket_path: P
     assert looked_at >= 5
 
 
-def test_the_page_on_the_api_lists_every_request(agent: FakeAgent, socket_path: Path) -> None:
+def test_api_doc_lists_every_route(agent: FakeAgent, socket_path: Path) -> None:
     _, document = ask(socket_path, "GET", "/v1/openapi.json")
     page = DOCS.read_text()
     for path, methods in document["paths"].items():
@@ -47,7 +49,7 @@ def console(tmp_path: Path) -> Path:
     return tmp_path / "console"
 
 
-def test_the_console_may_ask_less(console: Path) -> None:
+def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> None:
     agent = FakeAgent()
     with running(serve_console(agent, console), until_it_listens(console / "agent.sock")):
         socket_path = console / "agent.sock"
@@ -79,13 +81,13 @@ def test_the_console_may_ask_less(console: Path) -> None:
         assert not agent.departed
 
 
-def test_an_agent_goes_on_without_a_console(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_console_socket_failure_only_logs_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "console").write_text("not a folder")
     asyncio.run(serve_console(FakeAgent(), tmp_path / "console"))
     assert "no console can reach this agent" in caplog.text
 
 
-def test_a_move_that_was_planned_on_an_older_view_is_refused(agent: FakeAgent, socket_path: Path) -> None:
+def test_in_service_rejects_stale_term(agent: FakeAgent, socket_path: Path) -> None:
     target = "/v1/hierarchies/groupware/in-service"
     status, answer = ask(socket_path, "POST", target, b'{"node": "db-02", "term": 2}')
     assert (status, answer["text"]) == (409, "groupware has moved since you looked: term 3, not 2")

@@ -1,4 +1,6 @@
-"""What changes is told at once, in the form that browsers read, and a reader that lags costs nothing."""
+"""Tests for the server-sent event stream: change delivery, keep-alive beats, resumption and stalled
+clients.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,12 @@ from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.support.waiting import wait_until
 
-Told = tuple[str, int | None, Any]  # its kind, its id, its data
+Told = tuple[str, int | None, Any]  # The event type, ID and data.
 THERE = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))
 
 
 def ask(path: Path, headers: str = "") -> socket.socket:
-    """A reader; HTTP/1.0 gets the events without chunks."""
+    """Request the stream and return the connected socket. HTTP/1.0 avoids chunked transfer encoding."""
     reader = socket.socket(socket.AF_UNIX)
     reader.settimeout(10)
     reader.connect(str(path))
@@ -33,7 +35,7 @@ def ask(path: Path, headers: str = "") -> socket.socket:
 
 
 def told(reader: socket.socket) -> Iterator[Told]:
-    """What the reader gets, one after the other, until it ends."""
+    """Yield the server-sent events from `reader` until the stream ends."""
     with reader, reader.makefile("rb") as lines:
         assert b" 200 " in lines.readline()
         head = list(iter(lines.readline, b"\r\n"))
@@ -49,7 +51,7 @@ def told(reader: socket.socket) -> Iterator[Told]:
                 fields.clear()
 
 
-def test_a_reader_gets_the_status_and_then_every_change(agent: FakeAgent, socket_path: Path) -> None:
+def test_stream_sends_status_and_then_every_change(agent: FakeAgent, socket_path: Path) -> None:
     story = told(ask(socket_path))
     assert next(story) == ("status", None, msgspec.to_builtins(judged(status())))
     agent.events_kept.append(event(7))
@@ -59,7 +61,7 @@ def test_a_reader_gets_the_status_and_then_every_change(agent: FakeAgent, socket
     assert ("event", 7, msgspec.to_builtins(event(7))) in changes
 
 
-def test_while_nothing_changes_no_status_is_made(agent: FakeAgent, socket_path: Path) -> None:
+def test_stream_does_not_rebuild_unchanged_status(agent: FakeAgent, socket_path: Path) -> None:
     made, make = list[float](), agent.status
 
     def counted() -> StatusReport:
@@ -72,27 +74,27 @@ def test_while_nothing_changes_no_status_is_made(agent: FakeAgent, socket_path: 
     assert len(made) == 1
 
 
-def test_nothing_new_is_a_beat_each_second(agent: FakeAgent, socket_path: Path) -> None:
+def test_idle_stream_sends_beat_every_second(agent: FakeAgent, socket_path: Path) -> None:
     began = time.monotonic()
     story = told(ask(socket_path))
     kinds = [next(story)[0] for _ in range(4)]
     assert kinds == ["status", "beat", "beat", "beat"]
-    assert 1.9 <= time.monotonic() - began <= 8  # the first comes at once
+    assert 1.9 <= time.monotonic() - began <= 8  # The first beat is sent immediately.
 
 
-def test_who_comes_back_misses_no_event(agent: FakeAgent, socket_path: Path) -> None:
+def test_stream_resumes_after_last_event_id(agent: FakeAgent, socket_path: Path) -> None:
     agent.events_kept = [event(number) for number in range(1, 6)]
     story = told(ask(socket_path, "Last-Event-ID: 3\r\n"))
     assert [next(story)[1] for _ in range(3)] == [None, 4, 5]
 
 
 @pytest.mark.parametrize("last", ["x", "-1", "9" * 30, "\u0663"])
-def test_an_id_that_is_none_is_refused(agent: FakeAgent, socket_path: Path, last: str) -> None:
+def test_invalid_last_event_id_returns_400(agent: FakeAgent, socket_path: Path, last: str) -> None:
     with ask(socket_path, f"Last-Event-ID: {last}\r\n") as reader:
         assert b" 400 " in reader.recv(100)
 
 
-def test_a_reader_that_takes_nothing_is_cut_off(
+def test_stalled_stream_client_is_disconnected(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(stream, "STALLED_S", 0.2)
@@ -101,10 +103,10 @@ def test_a_reader_that_takes_nothing_is_cut_off(
     reader = ask(socket_path)
     reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     wait_until(lambda: "was cut off" in caplog.text)
-    assert len(list(told(reader))) > 1  # what was under way, and then its end
+    assert len(list(told(reader))) > 1  # The buffered events arrive, and then the stream ends.
 
 
-def test_the_agents_end_ends_the_stream(socket_path: Path) -> None:
+def test_stream_ends_when_agent_stops(socket_path: Path) -> None:
     with served(FakeAgent(), socket_path):
         story = told(ask(socket_path))
         next(story)

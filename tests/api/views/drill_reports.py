@@ -7,9 +7,9 @@ from tests.api.example_reports import moved, timeline
 
 
 def drilled() -> DrillReport:
-    """A move to db-02 that took longer than was planned."""
+    """Return the report of a switchover drill to db-02 that took longer than planned."""
     (planned,) = moved(PlanWanted(event="in-service", name="groupware")).hierarchies
-    one = DrilledHierarchy(
+    result = DrilledHierarchy(
         planned=planned,
         reached=True,
         text="groupware is in service on db-02",
@@ -20,7 +20,7 @@ def drilled() -> DrillReport:
         event="in-service",
         name="groupware",
         start_time=1_795_000_000.0,
-        hierarchies=[one],
+        hierarchies=[result],
         client_out_ms=630,
         node="db-01",
         user="m.sato",

@@ -1,4 +1,4 @@
-"""A drill's picture shows what was planned beside what was measured, whatever a report says."""
+"""Tests for the SVG chart of a drill, which compares planned and measured durations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def words(picture: str) -> list[str]:
     return [each.text or "" for each in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]
 
 
-def test_each_step_has_its_planned_and_its_measured_length() -> None:
+def test_chart_shows_planned_and_measured_duration_of_each_step() -> None:
     said = words(drill_picture(drilled()))
     at = said.index("restore ip-vip")
     assert said[at + 1 : at + 3] == ["340 ms", "510 ms"]
@@ -29,7 +29,7 @@ def test_each_step_has_its_planned_and_its_measured_length() -> None:
 
 @settings(max_examples=100)
 @given(values({"$ref": "#/components/schemas/DrillReport"}, {"components": {"schemas": SCHEMAS}}))
-def test_any_report_has_a_picture(report: object) -> None:
+def test_chart_is_valid_svg_for_any_report(report: object) -> None:
     try:
         told = msgspec.convert(report, DrillReport)
     except msgspec.ValidationError:

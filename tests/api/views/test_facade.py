@@ -1,4 +1,6 @@
-"""The cluster as its agents show it: real ones, on loopback."""
+"""Tests for the status, timelines and plans that real agents report, using a cluster on the loopback
+interface.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def standing(agent: AgentProcess, name: str) -> str:
     return node(agent, name).standing
 
 
-def test_a_healthy_pair(cluster: Loopback) -> None:
+def test_status_of_healthy_pair_reports_nodes_paths_and_hierarchy(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     wait_until(lambda: all(path.rtt_ms is not None for path in node(a, "b").paths))
@@ -94,7 +96,7 @@ def test_a_healthy_pair(cluster: Loopback) -> None:
     wait_until(lambda: status(b).hierarchies == status(a).hierarchies)
 
 
-def test_an_action_in_progress_and_a_failure_are_shown_on_both_sides(cluster: Loopback) -> None:
+def test_running_action_and_failure_are_reported_on_both_nodes(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     hanging, failing = cluster.home / "a.web.restore.hangs", cluster.home / "b.web.restore.fails"
     hanging.touch()
@@ -121,7 +123,7 @@ def test_an_action_in_progress_and_a_failure_are_shown_on_both_sides(cluster: Lo
         assert on_b.why_not.startswith("web failed there: restore: ")
 
 
-def test_a_peer_that_is_gone_is_dead_and_nothing_is_claimed_of_it(cluster: Loopback) -> None:
+def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopback) -> None:
     began = time.time()
     a, b = cluster.start_both()
     assert node(a, "b").heard_time is None
@@ -145,7 +147,7 @@ def test_a_peer_that_is_gone_is_dead_and_nothing_is_claimed_of_it(cluster: Loopb
     assert status(a).hierarchies[0].nodes["b"].why_not == "its agent was stopped"
 
 
-def test_a_peer_that_was_never_heard(cluster: Loopback) -> None:
+def test_never_heard_peer_has_no_version_or_rtt(cluster: Loopback) -> None:
     a = cluster.start("a")
     wait_until(a.status)
     assert (standing(a, "b"), node(a, "b").comm) == ("never-heard", "dead")
@@ -153,7 +155,7 @@ def test_a_peer_that_was_never_heard(cluster: Loopback) -> None:
     assert [path.rtt_ms for path in node(a, "b").paths] == [None, None]
 
 
-def test_a_single_comm_path_is_a_warning_for_good(cluster: Loopback) -> None:
+def test_single_comm_path_is_permanent_warning(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES | {LO2.format(port=cluster.settings["port"]): ""})
     a, _ = cluster.start_both()
     assert (standing(a, "b"), node(a, "b").comm) == ("alive", "warning")
@@ -161,8 +163,8 @@ def test_a_single_comm_path_is_a_warning_for_good(cluster: Loopback) -> None:
     assert warns(a, "comm path")
 
 
-def test_a_path_that_is_cut_is_a_warning(cluster: Loopback) -> None:
-    """B listens elsewhere on lo2, so that path is dead from the start."""
+def test_down_comm_path_and_config_drift_are_warnings(cluster: Loopback) -> None:
+    """Node b listens on a different address for lo2, so that comm path is down from the start."""
     a = cluster.start("a")
     wait_until(a.status)
     text = (cluster.home / "cluster.toml").read_text()
@@ -180,7 +182,7 @@ def test_a_path_that_is_cut_is_a_warning(cluster: Loopback) -> None:
     assert not warns(a, "another configuration"), "it doesn't run"
 
 
-def test_timelines_of_a_start_a_switchover_and_a_failover(cluster: Loopback) -> None:
+def test_start_switchover_and_failover_produce_complete_timelines(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     (start,) = a.api.timelines(9)
     assert (start.cause, start.node, start.complete) == ("start", "a", True)
@@ -206,7 +208,7 @@ def test_timelines_of_a_start_a_switchover_and_a_failover(cluster: Loopback) -> 
     assert failover.steps[0].length_ms >= 2_000, "dead_after"
     for report in (start, switchover, failover):
         assert all(each.outcome == "ok" for each in report.steps)
-        # One after the other; what lies between them depends on how busy this machine is.
+        # The steps run in sequence. The gaps between them depend on the load of the test host.
         at = 0
         for each in report.steps:
             assert at <= each.start_ms
@@ -220,7 +222,7 @@ confirm_failover = { within = "1h", default = "no" }
 """
 
 
-def test_an_operator_is_asked_and_answers_on_any_node(cluster: Loopback) -> None:
+def test_failover_waits_for_operator_confirmation(cluster: Loopback) -> None:
     cluster.configure({"\n[hierarchy.app]\n": CONFIRM})
     a, b = cluster.start_both()
     a.kill()
@@ -243,7 +245,7 @@ def test_an_operator_is_asked_and_answers_on_any_node(cluster: Loopback) -> None
     assert names == ["silence of a", "confirmation", "ownership", "restore db", "restore web"]
 
 
-def test_an_owner_whose_agent_was_stopped_is_told_from_one_that_is_lost(cluster: Loopback) -> None:
+def test_hierarchy_is_unattended_after_owner_agent_stops(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     assert not status(b).hierarchies[0].unattended
@@ -253,7 +255,7 @@ def test_an_owner_whose_agent_was_stopped_is_told_from_one_that_is_lost(cluster:
 
 
 @on_loop
-async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
+async def test_plan_predicts_upgrade_and_config_change_without_applying(tmp_path: Path) -> None:
     text = write_config(tmp_path, dead_after=DEAD_AFTER).read_text()
     async with both(tmp_path, text) as (a, _):
         facade = build_backend(a.agent, a.services).reports
@@ -276,7 +278,7 @@ async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_the_agent_has_is_what_is_shown(tmp_path: Path) -> None:
+async def test_facade_reflects_agent_config_events_and_state(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     backend = make_backend(agent)
     facade = backend.reports

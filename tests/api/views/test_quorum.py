@@ -1,4 +1,6 @@
-"""What reports say of authority: votes, grants, the arbiter, and what a node waits for."""
+"""Tests for the quorum parts of the status: votes, grants, the arbiter, and the reasons why a takeover
+waits.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ def waits(world: World, seen_from: NodeId, waiter: NodeId) -> WaitView | None:
     return wait_view(node, spec, waiter, report=reports[0], at=world.machines[seen_from].clock(world.now))
 
 
-def test_an_owner_counts_the_grants_of_the_others() -> None:
+def test_authority_view_shows_grants_only_on_owner() -> None:
     world = running(groupware(nodes=(A, B)), **THREE)
     dead_after_ms = world.cluster.heartbeat.dead_after_ms
     view = held(world, A)
@@ -68,12 +70,12 @@ def test_an_owner_counts_the_grants_of_the_others() -> None:
     assert all(vote.left_ms is None for vote in standby.votes.values())
 
 
-def test_without_quorum_there_is_no_claim_to_tell_of() -> None:
+def test_authority_view_is_none_without_quorum() -> None:
     world = running()
     assert authority_view(world.node(A), GROUPWARE, world.machines[A].clock(world.now)) is None
 
 
-def test_votes_out_of_reach_are_told_once_the_next_loss_would_stop_everything() -> None:
+def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
     world = running(groupware(nodes=(A, B)), **THREE)
     assert missing_votes(world.node(A), None) == ""
     world.power_off(B)
@@ -96,7 +98,7 @@ def test_votes_out_of_reach_are_told_once_the_next_loss_would_stop_everything() 
     assert missing_votes(running().node(A), None) == "", "nobody votes"
 
 
-def test_a_failed_fencing_is_told_where_it_is_tried_and_its_victim_everywhere() -> None:
+def test_fencing_error_is_shown_locally_and_target_on_all_nodes() -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
     assert waits(world, A, A) is None
     world.script.fence_works = False
@@ -109,7 +111,7 @@ def test_a_failed_fencing_is_told_where_it_is_tried_and_its_victim_everywhere() 
     assert there == WaitView(reason="fencing", lost=[A])
 
 
-def test_without_quorum_the_owner_is_whom_fencing_is_about() -> None:
+def test_fencing_wait_names_owner_without_quorum() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
     world.power_off(A)
@@ -119,7 +121,7 @@ def test_without_quorum_the_owner_is_whom_fencing_is_about() -> None:
     assert (found.reason, found.lost) == ("fencing", [A])
 
 
-def test_at_a_cold_start_all_that_are_absent_are_to_be_fenced() -> None:
+def test_fencing_wait_lists_all_unfenced_absent_nodes_at_cold_start() -> None:
     world = World(cluster(fencing=Fencing.REQUIRED, startup_grace_ms=5_000, nodes=(A, B, C)))
     world.script.fence_works = False
     world.start(B)
@@ -133,7 +135,7 @@ def test_at_a_cold_start_all_that_are_absent_are_to_be_fenced() -> None:
     assert found.lost == [C]
 
 
-def test_a_question_to_an_operator_is_told_with_its_end_and_its_answer() -> None:
+def test_confirmation_wait_shows_deadline_and_operator_response() -> None:
     world = running(replace(groupware(nodes=(A, B)), confirm=ASKED), **THREE)
     world.power_off(A)
     world.run(10_000)
@@ -150,7 +152,7 @@ def test_a_question_to_an_operator_is_told_with_its_end_and_its_answer() -> None
     assert here.answered is False
 
 
-def test_a_node_that_is_cut_off_says_so() -> None:
+def test_isolated_node_reports_isolation_as_wait_reason() -> None:
     world = running(groupware(nodes=(A, B)), isolation_check=True, **THREE)
     world.reached[B] = 1
     world.power_off(A)
@@ -158,7 +160,7 @@ def test_a_node_that_is_cut_off_says_so() -> None:
     assert waits(world, B, B) == WaitView(reason="isolated")
 
 
-# Of an agent that has an arbiter; it doesn't run, so that nobody asks AWS anything
+# The following tests use an agent that has an arbiter. The agent is not started, so it makes no AWS calls.
 
 
 @pytest.fixture
@@ -169,7 +171,7 @@ def agent(tmp_path: Path) -> Agent:
     return asyncio.run(make_agent(tmp_path, read_config(path)))
 
 
-def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
+def test_arbiter_error_is_reported_with_start_time(agent: Agent) -> None:
     facade, seat = make_backend(agent).reports, agent.node.state.quorum.seats[NAME]
     assert facade.status().arbiter == ArbiterView(kind="dynamodb", needed=True)
     assert not any("arbiter" in each for each in facade.status().warnings)
@@ -190,15 +192,17 @@ def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
     assert any(each.startswith("the arbiter is unavailable (since ") for each in found.warnings)
 
 
-def test_a_standby_that_needs_the_arbiter_isnt_ready_without_it_and_has_no_second_alarm(agent: Agent) -> None:
+def test_standby_without_arbiter_is_not_ready_and_raises_no_extra_alarm(agent: Agent) -> None:
     agent.node.state.quorum.seats[NAME].arbiter.trouble = "AccessDenied"
     (look,) = asyncio.run(agent.readiness.look())
     assert NO_ARBITER in look.shortfalls
     assert not [each for each in agent.notices.all() if "arbiter" in each.notice.text]
 
 
-def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_votes(agent: Agent) -> None:
-    """As on a node that was removed, or whose configuration is from an old backup."""
+def test_arbiter_with_newer_voter_list_counts_as_missing_vote(agent: Agent) -> None:
+    """This happens on a node that was removed from the cluster, or whose configuration comes from an old
+    backup.
+    """
     newer = VoterList(number=2, mark="0123456789ab")
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
     agent.node.state.quorum.seats[NAME].arbiter.record = record
@@ -207,7 +211,7 @@ def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_v
     assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)
 
 
-def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
+def test_authority_view_includes_arbiter_vote(agent: Agent) -> None:
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=NodeId("b"))
     agent.node.state.quorum.seats[NAME].arbiter.record = record
     view = authority_view(agent.node, HierarchyId(NAME), boottime_ms())
@@ -215,13 +219,13 @@ def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
     assert view.votes[ARBITER] == VoteView(candidate="b", term=4)
 
 
-def test_what_does_not_guard_this_node_is_a_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_self_fence_timer_is_status_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SelfFenceTimers, "troubles", ["watchdog: no such device"])
     warnings = make_backend(agent).reports.status().warnings
     assert "a protection of this node is missing: watchdog: no such device" in warnings
 
 
-def test_another_cluster_of_the_same_name_is_the_first_warning(agent: Agent) -> None:
+def test_cluster_name_collision_is_first_warning(agent: Agent) -> None:
     services = build_services(agent, build_reloader(agent))
     facade, mine = build_backend(agent, services).reports, mark_of(agent.config, agent.keyring.ids)
     its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})

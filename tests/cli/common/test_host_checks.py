@@ -1,4 +1,6 @@
-"""`kage check` on a node: what protects the cluster is tried before it is needed."""
+"""Tests for the host checks of `kage check`, which exercise the arbiter, fencing and watchdog before they are
+needed.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +31,16 @@ ARBITER = '[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
 
 
 class Checked:
-    """What `kage check --node db-01` says of a cluster."""
+    """A runner for `kage check --node db-01`. `text` holds the output of the last run."""
 
     def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self._directory, self._capsys, self.text = directory, capsys, ""
         keys.generate(directory / "key")
 
     def findings(self, tables: str = "", settings: str = "") -> list[str]:
-        """Its findings, each as `tag: problem`."""
+        """Check a configuration with the extra `tables` and `settings`, and return each finding as `tag:
+        problem`.
+        """
         file, key = self._directory / "cluster.toml", self._directory / "key"
         text = cluster_toml(key=key, settings=settings)
         file.write_text(f'{text}\n[aws]\nregion = "{REGION}"\n{tables}')
@@ -52,7 +56,7 @@ def checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Checked:
     return Checked(tmp_path, capsys)
 
 
-def test_an_arbiter_without_a_table_is_found_and_one_that_another_cluster_of_this_name_uses(
+def test_check_finds_missing_arbiter_table_and_cluster_name_collision(
     checked: Checked, aws_server: AwsServer
 ) -> None:
     (found,) = checked.findings(ARBITER)
@@ -67,7 +71,7 @@ def test_an_arbiter_without_a_table_is_found_and_one_that_another_cluster_of_thi
     assert checked.findings(ARBITER) == []
 
     async def come() -> None:
-        """Another cluster of this one's name does."""
+        """Register another cluster with the same name at the arbiter."""
         with closing(open_arbiter(table, "lab", region=REGION, dead_after_ms=30_000)) as arbiter:
             marks, version = await arbiter.marks()
             its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
@@ -80,7 +84,7 @@ def test_an_arbiter_without_a_table_is_found_and_one_that_another_cluster_of_thi
     assert "app-1 (10.9.0.1)" in found
 
 
-def test_what_is_only_worth_knowing_is_a_note_and_no_finding(
+def test_informational_kit_finding_is_printed_as_note(
     checked: Checked, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def tell(_kit: GenericKit) -> list[Finding]:
@@ -91,7 +95,7 @@ def test_what_is_only_worth_knowing_is_a_note_and_no_finding(
     assert "note: script: it is old: get a new one" in checked.text
 
 
-def test_what_a_resource_below_brings_is_missing_only_until_then(checked: Checked, tmp_path: Path) -> None:
+def test_missing_device_is_no_finding_if_dependency_provides_it(checked: Checked, tmp_path: Path) -> None:
     volume = f"""
 [hierarchy.app.resource.data]
 kit = "filesystem"
@@ -108,10 +112,10 @@ group = "nowhere"
     assert "group brings it" in checked.text
 
 
-def test_programs_are_looked_for_where_the_agent_finds_them_whatever_path_the_user_has(
+def test_check_finds_programs_regardless_of_user_path(
     checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PATH", "/usr/bin:/bin")  # findfs is in sbin
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")  # This PATH excludes sbin, which contains findfs.
     volume = f"""
 [hierarchy.app.resource.data]
 kit = "filesystem"
@@ -121,7 +125,7 @@ mount_point = "{tmp_path}"
     assert any("/no/disk" in each for each in checked.findings(volume, ALONE))
 
 
-def test_each_fencing_level_is_tried_against_the_other_nodes(
+def test_check_validates_each_fencing_level_against_peers(
     checked: Checked, world: World, tmp_path: Path
 ) -> None:
     own, other = (world.node(node).instance_id for node in ("db-01", "db-02"))
@@ -138,14 +142,14 @@ def test_each_fencing_level_is_tried_against_the_other_nodes(
     assert gone == f"fencing power: db-02: there is no {tmp_path}/fence_gone"
 
 
-def test_a_watchdog_that_is_not_there_is_found(checked: Checked, tmp_path: Path) -> None:
+def test_check_finds_missing_watchdog_device(checked: Checked, tmp_path: Path) -> None:
     table = '[watchdog]\ndevice = "{}"\n'.format
     assert checked.findings(table("/dev/null"), ALONE) == []
     (found,) = checked.findings(table(tmp_path / "watchdog"), ALONE)
     assert found == f"watchdog: there is no device {tmp_path / 'watchdog'}"
 
 
-def test_a_port_of_ours_that_another_user_took_is_found(checked: Checked, taken: int) -> None:
+def test_check_finds_ports_held_by_another_user(checked: Checked, taken: int) -> None:
     path, console = checked.findings(settings=f"{ALONE}\nport = {taken}")
     assert path.startswith(f"comm_path.eni-0.db-01: 127.0.3.4 port {taken} belongs to ")
     assert console.startswith(f"console: port {taken}, where people sign in, belongs to ")
@@ -153,20 +157,22 @@ def test_a_port_of_ours_that_another_user_took_is_found(checked: Checked, taken:
 
 @pytest.fixture
 def listening() -> Iterator[int]:
-    """A port of 127.0.0.1 that takes connections."""
+    """Yield a port on 127.0.0.1 that accepts connections."""
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         yield server.getsockname()[1]
 
 
 @pytest.fixture
 def refusing() -> Iterator[int]:
-    """A port of 127.0.0.1 that nobody listens on, and nobody else can get."""
+    """Yield a port on 127.0.0.1 that refuses connections. The port stays bound so that no other process can
+    take it.
+    """
     with closing(socket.socket()) as bound:
         bound.bind(("127.0.0.1", 0))
         yield bound.getsockname()[1]
 
 
-def test_each_address_of_the_isolation_check_is_tried(
+def test_check_connects_to_each_isolation_check_address(
     checked: Checked, listening: int, refusing: int, only_loopback: None
 ) -> None:
     both = f'{ALONE}\nisolation_check = ["127.0.0.1:{listening}", "127.0.0.1:{refusing}"]'
@@ -174,7 +180,9 @@ def test_each_address_of_the_isolation_check_is_tried(
     assert found == f"isolation_check: can't connect to 127.0.0.1:{refusing} within 2 s"
 
 
-def test_what_hangs_is_given_up(checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_check_is_reported_after_timeout(
+    checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(host_checks, "WITHIN_S", 0.5)
     hangs = tmp_path / "fence_hangs"
     hangs.write_text("#!/bin/sh\nexec sleep 600\n")
@@ -183,5 +191,5 @@ def test_what_hangs_is_given_up(checked: Checked, tmp_path: Path, monkeypatch: p
         f'[fencing.level.power]\npriority = 1\nkind = "agent"\nagent = "{hangs}"\n'
         'node.db-01.options = ["plug=1"]\nnode.db-02.options = ["plug=2"]\n'
     )
-    # A busy machine may need longer for others, too.
+    # On a busy host, other checks may time out as well.
     assert "fencing power: could not be checked within 0.5 s" in checked.findings(power, ALONE)

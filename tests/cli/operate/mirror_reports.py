@@ -19,23 +19,29 @@ FORCE = dataclasses.replace(BEGIN, first=False, lose_writes_of=(NodeId("db-02"),
 
 
 class Typed(io.StringIO):
-    """A terminal at which somebody types."""
+    """A standard input with prepared text that identifies itself as a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
 def seen(*in_sync: str, away: bool = False, **holds: CopyView) -> StatusReport:
-    """Not in service; what kits have told of their disks."""
-    told_by = {name.replace("_", "-"): each for name, each in holds.items()}
+    """Return the status of a mirror that is out of service.
+
+    `in_sync` names the in-sync replicas, and `holds` gives the disk content that each node's kit reported. If
+    `away` is true, db-02 is lost.
+    """
+    by_node = {name.replace("_", "-"): replica for name, replica in holds.items()}
     other = lost() if away else None
-    return mirrored(*in_sync, owner=None, phases=("stopped", "stopped"), other=other, holds=told_by)
+    return mirrored(*in_sync, owner=None, phases=("stopped", "stopped"), other=other, holds=by_node)
 
 
 def with_second(status: StatusReport, **holds: CopyView) -> StatusReport:
-    """The same with another mirror in its hierarchy, mirror-dir2."""
+    """Return `status` with a second mirror, mirror-dir2, added to its hierarchy."""
     (view,) = status.hierarchies
-    second = structs.replace(next(each for each in view.resources if each.tag == TAG), tag="mirror-dir2")
+    second = structs.replace(
+        next(resource for resource in view.resources if resource.tag == TAG), tag="mirror-dir2"
+    )
     nodes = {
         name: structs.replace(on, copies={**on.copies, "mirror-dir2": holds[name.replace("-", "_")]})
         for name, on in view.nodes.items()

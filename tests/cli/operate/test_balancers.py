@@ -1,4 +1,6 @@
-"""`kage pools` and `kage drain`: what each node's balancer sees, and what all of them are asked."""
+"""Tests for the commands on load balancers and pools (`kage pools`, `classes`, `drain`, `rule`), and for
+pools in `kage status`.
+"""
 
 from __future__ import annotations
 
@@ -44,19 +46,21 @@ shop  served by db-01
 
 @pytest.fixture
 def agent(agent: FakeAgent) -> FakeAgent:
-    """One whose balancer on db-01 can't reach the second member."""
+    """Return an agent whose load balancer on db-01 cannot reach the second backend."""
     agent.then = [balanced(status())]
     agent.details = {"db-01": told(**seen("down", "Connection refused")), "db-02": told(**seen())}
     return agent
 
 
 def drains(agent: FakeAgent) -> list[tuple[str | None, str, dict[str, str]]]:
-    """What kits were asked to do."""
+    """Return the node, subcommand and arguments of each command that was sent to a kit, except details
+    queries.
+    """
     asked = [each for each in agent.commands if isinstance(each, AskKit) and each.verb != "details"]
     return [(each.node, each.verb, dict(each.arguments)) for each in asked]
 
 
-def test_it_shows_what_the_owner_sees_and_who_sees_it_otherwise(
+def test_pools_shows_backend_states_from_owner_and_peer_differences(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("pools") == 0
@@ -66,7 +70,7 @@ def test_it_shows_what_the_owner_sees_and_who_sees_it_otherwise(
     assert "db-01: db-01 didn't answer" in capsys.readouterr().out
 
 
-def test_instances_are_shown_with_what_the_balancer_makes_of_them(
+def test_pools_shows_instances_with_their_backend_state(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pool = run_pool("exited with 1", load=0.61)
@@ -77,12 +81,14 @@ def test_instances_are_shown_with_what_the_balancer_makes_of_them(
     assert capsys.readouterr().out == RUN + PAGE
 
 
-def test_it_shows_how_classes_fare(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_classes_shows_statistics_of_each_request_class(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert kage("classes") == 0
     assert capsys.readouterr().out == CLASSES
 
 
-def test_a_member_is_drained_on_every_node(agent: FakeAgent, kage: Kage) -> None:
+def test_drain_is_sent_to_every_node(agent: FakeAgent, kage: Kage) -> None:
     assert kage("drain", "10.0.6.21", "--for", "2h") == 0
     wanted = {"name": SECOND, "now": "no", "for_s": "7200.0"}
     assert drains(agent) == [("db-01", "drain", wanted), ("db-02", "drain", wanted)]
@@ -93,7 +99,7 @@ def test_a_member_is_drained_on_every_node(agent: FakeAgent, kage: Kage) -> None
     ]
 
 
-def test_a_pool_that_a_rule_names_is_shown_and_drained_as_the_balancers_own(
+def test_pool_selected_by_rule_is_shown_and_can_be_drained(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     members = [{"name": each, "state": "up"} for each in (FIRST, "10.0.3.30:80")]
@@ -111,15 +117,13 @@ def test_a_pool_that_a_rule_names_is_shown_and_drained_as_the_balancers_own(
 
 
 @pytest.mark.usefixtures("agent")
-def test_who_drains_the_last_member_that_is_up_is_warned(
-    kage: Kage, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_draining_last_healthy_backend_prints_warning(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     for arguments, warns in (((FIRST,), True), ((SECOND,), False), ((FIRST, "--end"), False)):
         assert kage("drain", *arguments) == 0
         assert ("no other member of shop is up" in capsys.readouterr().out) is warns
 
 
-def test_a_rule_is_switched_on_every_node(
+def test_rule_switch_is_sent_to_every_node(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("rule", "closed", "on", "--for", "2h") == 0
@@ -129,7 +133,7 @@ def test_a_rule_is_switched_on_every_node(
     assert "hint: there is closed" in capsys.readouterr().err
 
 
-def test_a_node_that_could_not_be_told_is_named(
+def test_drain_reports_failed_node_and_unknown_backend(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.answer = AnswerReport(accepted=False, text="it is away")
@@ -150,7 +154,7 @@ def test_a_node_that_could_not_be_told_is_named(
         ("plan", "node-lost", "app-01"),
     ],
 )
-def test_who_takes_a_pool_or_a_worker_for_something_else_is_told_what_it_is(
+def test_hierarchy_and_node_commands_reject_pool_or_worker_name(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
     agent.then = [structs.replace(status(), pools=["shop"], workers=["app-01"])]
@@ -168,7 +172,7 @@ def test_status_names_pools_and_workers(
     assert "pools: shop; workers: app-01, app-02 (kage pools)" in capsys.readouterr().out
 
 
-def test_status_begins_with_pools_and_workers_in_trouble_and_with_open_questions(
+def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lost = InstanceView(node="app-02", belongs=True, state="lost")
@@ -198,7 +202,7 @@ def test_status_begins_with_pools_and_workers_in_trouble_and_with_open_questions
     assert (report.instances, report.tasks) == ([ill], agent.tasks_kept)
 
 
-def test_status_says_that_members_are_down_or_that_none_takes_clients(
+def test_status_reports_down_backends_and_unavailable_pool(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def said(first: str, second: str) -> list[str]:
@@ -212,7 +216,7 @@ def test_status_says_that_members_are_down_or_that_none_takes_clients(
     assert said("draining", "down") == ["shop: no member takes new clients (kage pools)"]
 
 
-def test_a_worker_doesnt_say_what_can_take_over_from_its_instance(
+def test_status_on_worker_omits_standby_for_pool_instance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [structs.replace(status(), pools=["groupware"])]
@@ -223,7 +227,7 @@ def test_a_worker_doesnt_say_what_can_take_over_from_its_instance(
     )
 
 
-def test_a_worker_leaves_its_instance_to_whoever_plans(
+def test_worker_rejects_in_service_for_pool_instance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     held = structs.replace(status().hierarchies[0], owner=None, held=True)
@@ -237,7 +241,7 @@ def test_a_worker_leaves_its_instance_to_whoever_plans(
     assert not agent.commands
 
 
-def test_a_rolling_change_that_halts_at_once_is_a_failure(
+def test_pool_roll_fails_if_it_halts_immediately(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     waits = structs.replace(run_pool(), rolling="2 left", left=2)
@@ -247,7 +251,7 @@ def test_a_rolling_change_that_halts_at_once_is_a_failure(
     assert "shop: the rolling change halted: no other node is free" in capsys.readouterr().err
 
 
-def test_nobody_waits_for_more_than_the_first_step_of_a_rolling_change(agent: FakeAgent, kage: Kage) -> None:
+def test_pool_roll_returns_once_first_step_starts(agent: FakeAgent, kage: Kage) -> None:
     first, *others = run_pool().instances
     begun = structs.replace(run_pool(), instances=[structs.replace(first, belongs=False), *others], left=2)
     agent.pools_run = [[run_pool()], [begun], [structs.replace(begun, halted=True)]]

@@ -1,4 +1,6 @@
-"""A drill is done for real, so nothing begins that nobody agreed to or that is planned to end badly."""
+"""Tests for `kage drill`. A drill causes a real outage, so it must not start without confirmation or if its
+plan predicts a failure.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from tests.support.ports import free_port
 THERE = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
 
 
-def test_a_machine_is_reset_after_a_word_and_the_outage_is_measured_by_a_client(
+def test_confirmed_node_lost_drill_measures_client_outage(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as service:
@@ -35,7 +37,7 @@ def test_a_machine_is_reset_after_a_word_and_the_outage_is_measured_by_a_client(
     assert report["hierarchies"][0]["reached"]
 
 
-def test_a_move_is_compared_with_its_plan(
+def test_switchover_drill_prints_planned_outage(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(), status(), status(), status(THERE)]
@@ -44,7 +46,7 @@ def test_a_move_is_compared_with_its_plan(
     assert [(each.event, each.node) for each in agent.drills] == [("in-service", "db-02")]
 
 
-def test_what_isnt_in_service_is_neither_started_nor_waited_for(
+def test_drill_rejects_hierarchy_that_is_out_of_service(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def starts(wanted: PlanWanted) -> PlanReport:
@@ -60,7 +62,7 @@ def test_what_isnt_in_service_is_neither_started_nor_waited_for(
 @pytest.mark.parametrize(
     "why", ["db-01 is this node", "would stay out of service", "no terminal", "doesn't answer"]
 )
-def test_nothing_is_done_that_isnt_agreed_to_or_would_end_badly(
+def test_unconfirmed_or_unsafe_drill_is_rejected(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -82,7 +84,7 @@ def test_nothing_is_done_that_isnt_agreed_to_or_would_end_badly(
     assert not agent.drills
 
 
-def test_a_path_is_tried_out_only_where_nothing_would_move(
+def test_path_lost_drill_is_rejected_if_hierarchy_would_move(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("drill", "path-lost", "eni-0", "--yes") == 1
@@ -90,7 +92,7 @@ def test_a_path_is_tried_out_only_where_nothing_would_move(
     assert not agent.drills
 
 
-def test_what_moved_goes_back_if_that_is_wanted(
+def test_drill_with_back_returns_hierarchy_to_original_owner(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [*([status()] * 4), *([status(THERE)] * 3), status()]

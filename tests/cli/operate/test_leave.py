@@ -1,4 +1,6 @@
-"""`kage leave`: said once, then watched until the machine may stop."""
+"""Tests for `kage leave`, which hands over this node's hierarchies and waits until the host can safely shut
+down.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ WAITING = hierarchy("db-01", ("stopped", "stopped"), tree=resources("OSU", "OSU"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Look often and give up at once."""
+    """Shorten the poll interval and remove the grace period for a blocked handover."""
     monkeypatch.setattr(leave, "POLL_S", 0.001)
     monkeypatch.setattr(leave, "HOPELESS_AFTER_S", 0.0)
 
@@ -33,7 +35,7 @@ def shows(agent: FakeAgent, *views: object) -> None:
     agent.then = [status(view) for view in views]  # type: ignore[arg-type]
 
 
-def test_it_waits_until_another_node_runs_what_ran_here(
+def test_leave_waits_until_peer_runs_hierarchy(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shows(agent, HERE, STOPPING, STARTING, THERE)
@@ -42,13 +44,13 @@ def test_it_waits_until_another_node_runs_what_ran_here(
     assert f"groupware is {english('headline.in-service', node='db-02')}, after" in capsys.readouterr().out
 
 
-def test_what_stays_with_this_node_is_waited_for_until_it_is_stopped(agent: FakeAgent, kage: Kage) -> None:
+def test_leave_waits_until_retained_hierarchy_is_stopped(agent: FakeAgent, kage: Kage) -> None:
     shows(agent, HERE, STOPPING, WAITING)
     assert kage("leave") == 0
     assert len(agent.then) == 1
 
 
-def test_what_nobody_takes_is_left_stopped(
+def test_leave_succeeds_when_no_peer_takes_over(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shows(agent, HERE, STOPPING, FREE)
@@ -56,7 +58,7 @@ def test_what_nobody_takes_is_left_stopped(
     assert english("headline.not-in-service") in capsys.readouterr().out
 
 
-def test_what_nobody_takes_for_its_maintenance_is_told_with_the_way_out(
+def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     known = MaintenanceView(until_time=1.0, since_time=0.0)
@@ -68,12 +70,12 @@ def test_what_nobody_takes_for_its_maintenance_is_told_with_the_way_out(
     ) in capsys.readouterr().out
 
 
-def test_what_another_node_runs_badly_is_not_this_nodes_to_wait_for(agent: FakeAgent, kage: Kage) -> None:
+def test_leave_does_not_wait_for_hierarchy_owned_by_peer(agent: FakeAgent, kage: Kage) -> None:
     shows(agent, STARTING)
     assert kage("leave") == 0
 
 
-def test_it_ends_in_time_and_says_what_is_still_in_progress(
+def test_leave_timeout_exits_4_and_names_pending_hierarchies(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shows(agent, HERE, STOPPING)
@@ -81,7 +83,7 @@ def test_it_ends_in_time_and_says_what_is_still_in_progress(
     assert "not everything was handed over in time: groupware" in capsys.readouterr().err
 
 
-def test_the_report_says_whether_it_was_reached(
+def test_leave_json_reports_completed_handover(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shows(agent, HERE, THERE)

@@ -1,4 +1,6 @@
-"""`kage maintenance`: what the agent is told, and when the command is done."""
+"""Tests for `kage maintenance`: the record that it sends to the agent, and the condition that it waits
+for.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ def upkeep(view: HierarchyView, *unheard: str) -> StatusReport:
     return status(structs.replace(view, maintenance=known))
 
 
-def test_a_resource_names_its_hierarchy_and_every_node_hears_of_it(
+def test_maintenance_on_resource_covers_hierarchy_and_waits_for_all_nodes(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(), upkeep(hierarchy(), "db-02"), upkeep(hierarchy())]
@@ -37,14 +39,14 @@ def test_a_resource_names_its_hierarchy_and_every_node_hears_of_it(
     assert capsys.readouterr().out == "begun\n"
 
 
-def test_it_waits_until_what_is_to_be_stopped_is(kage: Kage, agent: FakeAgent) -> None:
+def test_maintenance_with_stop_waits_until_hierarchy_is_stopped(kage: Kage, agent: FakeAgent) -> None:
     agent.then = [status(), upkeep(hierarchy()), upkeep(STOPPED)]
     assert kage("maintenance", "on", "--all", "--stop") == 0
     assert told(agent).stops
     assert len(agent.then) == 1
 
 
-def test_what_a_second_word_leaves_out_stays_as_it_is(kage: Kage, agent: FakeAgent) -> None:
+def test_repeated_maintenance_on_keeps_omitted_options(kage: Kage, agent: FakeAgent) -> None:
     backup = MaintenanceView(until_time=50.0, since_time=0.0, why="cold backup", stops=True)
     agent.then = [status(structs.replace(STOPPED, maintenance=backup))] * 2
     assert kage("maintenance", "on", "groupware", "--for", "2d") == 0
@@ -60,14 +62,14 @@ def test_what_a_second_word_leaves_out_stays_as_it_is(kage: Kage, agent: FakeAge
     assert (told(agent).stops, told(agent).until_ms) == (False, 0)
 
 
-def test_all_that_is_in_maintenance_ends_with_all(kage: Kage, agent: FakeAgent) -> None:
+def test_maintenance_off_all_also_ends_node_maintenance(kage: Kage, agent: FakeAgent) -> None:
     known = MaintenanceView(until_time=50.0, since_time=0.0)
     agent.then = [status(other=structs.replace(peer(), maintenance=known)), status()]
     assert kage("maintenance", "off", "--all") == 0
     assert (told(agent).node, told(agent).hierarchy, told(agent).until_ms) == ("db-02", None, 0)
 
 
-def test_what_no_other_node_can_take_is_named(
+def test_maintenance_move_names_hierarchy_without_eligible_peer(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(hierarchy(why_not=("", "its disk is full")))]
@@ -78,7 +80,7 @@ def test_what_no_other_node_can_take_is_named(
     assert told(agent).node == "db-01"
 
 
-def test_the_end_is_told_and_a_node_that_is_off_is_named(
+def test_maintenance_off_succeeds_and_names_unreachable_node(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(None, peer("lost", "dead", []))]
@@ -98,7 +100,7 @@ def test_the_end_is_told_and_a_node_that_is_off_is_named(
         (("on", "groupware", "--for", "9000h"), 1, "a year at most"),
     ],
 )
-def test_what_makes_no_sense_changes_nothing(
+def test_invalid_maintenance_arguments_send_no_command(
     kage: Kage,
     agent: FakeAgent,
     capsys: pytest.CaptureFixture[str],

@@ -1,4 +1,6 @@
-"""`kage mirror` and `kage metrics`: what they show, and what they ask of the source."""
+"""Tests for the output of `kage mirror status` and `kage metrics`, and for the mirror commands that go to the
+source node.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ BOTH, ALONE = mirrored("db-01", "db-02"), mirrored("db-01")
 UNBORN = mirrored(owner=None, phases=("stopped", "stopped"))
 BEHIND = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost())
 AT = 1_795_000_320.0
-BACK_ALONE = mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost())  # after both were off
+# db-01 has returned alone after both nodes were down.
+BACK_ALONE = mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost())
 BLANK = mirrored(
     "db-01",
     owner=None,
@@ -35,13 +38,17 @@ CREATING = told(job={"verb": "create", "state": "running", "percent": 12.0})
 
 
 def older(holds: CopyView) -> StatusReport:
-    """db-01 is back alone, and db-02 had gone on without it."""
+    """Return a status in which db-01 has returned alone with a stale replica, because db-02 continued without
+    it.
+    """
     phases = ("stopped", "unknown")
     return mirrored("db-02", owner="db-02", phases=phases, other=lost(), holds={"db-01": holds})
 
 
 def report(seen: StatusReport, **told_by: AnswerReport) -> MirrorReport:
-    """The mirror as all nodes see it."""
+    """Build a mirror report from a status and each node's kit details. A node without details counts as
+    lost.
+    """
     (known,) = mirrors_known(seen)
     nodes = dict[str, MirrorOnNode]()
     for name, on in known.nodes.items():
@@ -95,11 +102,13 @@ VERIFIED = {"verb": "verify", "state": "done", "text": "no difference"}
         ("mirror-none", []),
     ],
 )
-def test_mirrors_read_so(name: str, mirrors: list[MirrorReport]) -> None:
+def test_mirror_status_matches_golden_file(name: str, mirrors: list[MirrorReport]) -> None:
     hold_against(name, lambda _terminal: mirrors_page(mirrors))
 
 
-def test_status_is_of_all_or_of_one(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_mirror_status_shows_all_mirrors_or_named_one(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     agent.then, agent.details = [ALONE], {"db-01": source(**COPYING), "db-02": target()}
     for argv in (("mirror", "status"), ("mirror", "status", TAG)):
         assert kage(*argv) == 0
@@ -113,7 +122,9 @@ def test_status_is_of_all_or_of_one(agent: FakeAgent, kage: Kage, capsys: pytest
     assert capsys.readouterr().err == (f'kage: no mirror has the tag "fs-dir1"\n  hint: there is {TAG}\n')
 
 
-def test_kage_status_points_to_it(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_resync_progress_and_suggests_mirror_status(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     agent.then = [ALONE]
     assert kage("status") == 0
     assert "until the copy on db-02 is complete: kage mirror status\n" in capsys.readouterr().out
@@ -141,7 +152,7 @@ def test_kage_status_points_to_it(agent: FakeAgent, kage: Kage, capsys: pytest.C
         (("throttle", TAG, "0"), "throttle", {"bytes_per_s": "0"}),
     ],
 )
-def test_what_is_asked_of_the_source(
+def test_mirror_subcommand_is_sent_to_source_and_prints_response(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -164,7 +175,7 @@ def test_what_is_asked_of_the_source(
     )
 
 
-def test_metrics_are_printed_as_they_are(
+def test_metrics_are_printed_unchanged(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("metrics") == 0
@@ -186,25 +197,27 @@ def test_metrics_are_printed_as_they_are(
         ("2Ti", 2 << 40),
     ],
 )
-def test_rates_are_understood(text: str, rate: int) -> None:
+def test_parse_rate_accepts_decimal_and_binary_units(text: str, rate: int) -> None:
     assert parse_rate(text) == rate
 
 
 @pytest.mark.parametrize("text", ["", "fast", "-1", "5i", "5 XB", "1e9", "٣MB", "50MBps", "9" * 13])
-def test_what_is_no_rate_is_2(text: str, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_throttle_with_invalid_rate_exits_2(
+    text: str, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         kage("mirror", "throttle", TAG, "--", text)
     assert ended.value.code == 2
     assert "is not an amount such as 50MB, 1.5GiB or 0" in capsys.readouterr().err
 
 
-def test_amounts_are_short() -> None:
+def test_sizes_and_durations_are_formatted_compactly() -> None:
     shown = [show_bytes(each) for each in (0, 999, 1_000, 5 << 20, 300 << 20, 57 << 30, 5 << 50)]
     assert shown == ["0 B", "999 B", "1.0 KiB", "5.0 MiB", "300 MiB", "57.0 GiB", "5120 TiB"]
     assert [show_seconds(each) for each in (0.84, 62, 518, 90_000)] == ["0.8 s", "62 s", "9 min", "25 h"]
 
 
-def test_status_shows_unrecognised_content_apart_from_a_known_signature() -> None:
+def test_status_distinguishes_unrecognised_content_from_known_signature() -> None:
     seen = mirrored(owner=None, phases=("stopped", "stopped"), holds={"db-02": copy("foreign")})
     for state, shown in (("unrecognised", "unrecognised"), ("foreign", "something else")):
         page = mirrors_page([report(seen, db_01=target(), db_02=target(state=state))])

@@ -18,12 +18,15 @@ from tests.cli.operate.mirror_reports import ALONE, BEGIN, UNBORN
 
 
 class Nodes:
-    """An agent whose kits end each job as `results` says, and by default successfully."""
+    """Fake mirror kits for a `FakeAgent`. Each job ends in the state given in `results`, by default
+    `done`.
+    """
 
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
         self._agent = agent
         self.status: StatusReport = UNBORN
-        self.results: dict[str, str | None] = {}  # the job's state by its verb; None: the job is forgotten
+        # The job state by subcommand; None if the kit has lost the job.
+        self.results: dict[str, str | None] = {}
         self.peer_disk = "blank"
         monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else self.status)
         monkeypatch.setattr(agent, "_tell", self._details)
@@ -32,7 +35,7 @@ class Nodes:
         monkeypatch.setattr("sys.stdin", io.StringIO())
 
     def jobs(self, node: str | None = None) -> list[str]:
-        """Return the verbs of the jobs that were started, on one node or on all."""
+        """Return the subcommands of the jobs that were started, on `node` or on all nodes."""
         sent = [command for command in self._agent.commands if isinstance(command, AskKit)]
         return [
             command.verb + ("-dry-run" if ("dry_run", "yes") in command.arguments else "")
@@ -118,7 +121,7 @@ def test_unfinished_conversion_is_not_brought_in_service(
         ("convert", "db-9", 'no copy on a node called "db-9"'),
     ],
 )
-def test_mirror_in_service_is_refused_before_a_kit_is_asked(
+def test_conversion_of_mirror_in_service_is_rejected_before_kit_call(
     nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str], verb: str, node: str, message: str
 ) -> None:
     nodes.status = ALONE
@@ -139,7 +142,7 @@ def test_unconvert_reports_the_result_of_its_job(
 STOPPED = ("stopped", "stopped")
 
 
-def test_unconvert_beside_an_absent_node_needs_its_name(nodes: Nodes, kage: Kage) -> None:
+def test_unconvert_with_lost_peer_requires_lose_writes_of(nodes: Nodes, kage: Kage) -> None:
     nodes.status = mirrored("db-01", "db-02", owner=None, phases=STOPPED, other=lost())
     assert kage("mirror", "unconvert", TAG, "db-01") == 1
     assert nodes.jobs() == []
@@ -153,7 +156,7 @@ def test_unconvert_beside_an_absent_node_needs_its_name(nodes: Nodes, kage: Kage
         ("foreign", {"filesystem": "xfs"}, "to keep its files: kage mirror convert"),
     ],
 )
-def test_status_names_convert_and_not_overwrite(
+def test_status_recommends_convert_instead_of_overwrite(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -170,7 +173,7 @@ def test_status_names_convert_and_not_overwrite(
 
 
 @pytest.mark.parametrize(("filesystem", "code"), [("ext4", 0), ("", 1)])
-def test_wipe_of_an_in_sync_copy_needs_a_filesystem_on_the_peer(
+def test_wipe_of_in_sync_replica_requires_filesystem_on_peer(
     agent: FakeAgent, kage: Kage, filesystem: str, code: int
 ) -> None:
     holds = {"db-01": copy("foreign"), "db-02": copy("whole")}

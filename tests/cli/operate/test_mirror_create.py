@@ -1,4 +1,6 @@
-"""`kage mirror create`: a first copy is trusted only once it is made, and replaces no newer one."""
+"""Tests for `kage mirror create`, which trusts the first replica only once it is complete and never replaces
+a newer one.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,11 @@ CREATE = AskKit(hierarchy=HierarchyId("groupware"), tag=Tag(TAG), node=NodeId("d
 
 
 class Birth:
-    """An agent whose kit on db-01 goes through `jobs`, and that serves the mirror once it is told to."""
+    """A fake mirror creation for a `FakeAgent`.
+
+    The kit on db-01 returns the details in `jobs` one by one and repeats the last. The mirror is in service
+    once the first replica has been trusted.
+    """
 
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch, *jobs: AnswerReport) -> None:
         self._agent, self._jobs = agent, list(jobs)
@@ -48,13 +54,13 @@ class Birth:
     ("jobs", "asked"),
     [
         ((told(), CREATING, CREATING, CREATED), [CREATE, BEGIN]),
-        ((told(), told()), [CREATE, BEGIN]),  # a kit that is done when it answers
-        ((FAILED, CREATED), [CREATE, BEGIN]),  # asked anew
-        ((CREATING, CREATED), [BEGIN]),  # asked again: it goes on where it was
+        ((told(), told()), [CREATE, BEGIN]),  # The kit has already finished when it responds.
+        ((FAILED, CREATED), [CREATE, BEGIN]),  # A failed job is started again.
+        ((CREATING, CREATED), [BEGIN]),  # A repeated command waits for the running job.
         ((CREATED,), [BEGIN]),
     ],
 )
-def test_create_waits_for_the_kit_has_the_copy_trusted_and_watches_it_start(
+def test_create_waits_for_job_trusts_replica_and_awaits_start(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -70,7 +76,7 @@ def test_create_waits_for_the_kit_has_the_copy_trusted_and_watches_it_start(
     assert last.startswith(f"groupware is {english('headline.in-service', node='db-01')}, after ")
 
 
-def test_create_hands_its_options_on_and_tells_one_report(
+def test_create_forwards_options_and_prints_one_json_report(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Birth(agent, monkeypatch, told())
@@ -81,7 +87,7 @@ def test_create_hands_its_options_on_and_tells_one_report(
     assert (report["accepted"], report["reached"]) == (True, True)
 
 
-def test_a_copy_that_was_made_is_made_anew_only_over_it(
+def test_create_with_overwrite_repeats_finished_job(
     agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Birth(agent, monkeypatch, CREATED)
@@ -89,7 +95,7 @@ def test_a_copy_that_was_made_is_made_anew_only_over_it(
     assert agent.commands == [dataclasses.replace(CREATE, arguments=(("overwrite", "yes"),)), BEGIN]
 
 
-def test_a_copy_that_could_not_be_made_is_not_trusted(
+def test_create_does_not_trust_replica_after_failed_job(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Birth(agent, monkeypatch, told(), CREATING, FAILED)
@@ -98,7 +104,7 @@ def test_a_copy_that_could_not_be_made_is_not_trusted(
     assert "kage: refused: mkfs.xfs exited with 1" in capsys.readouterr().err
 
 
-def test_a_copy_that_is_not_made_in_time_is_not_trusted_yet(
+def test_create_does_not_trust_replica_after_timeout(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Birth(agent, monkeypatch, told(), CREATING)
@@ -111,7 +117,9 @@ def test_a_copy_that_is_not_made_in_time_is_not_trusted_yet(
     assert agent.commands == [CREATE]
 
 
-def test_a_refused_creation_is_told(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_create_prints_rejection_and_exits_1(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     agent.then, agent.answer = [UNBORN], AnswerReport(accepted=False, text="it holds an ext4 filesystem")
     assert kage("mirror", "create", TAG, "db-01") == 1
     assert "kage: refused: it holds an ext4 filesystem" in capsys.readouterr().err
@@ -126,7 +134,7 @@ def test_a_refused_creation_is_told(agent: FakeAgent, kage: Kage, capsys: pytest
         ("db-02", FORCE),
     ],
 )
-def test_where_all_disks_are_blank_a_new_copy_takes_the_place_of_what_counted(
+def test_create_replaces_in_sync_replica_when_all_disks_are_blank(
     agent: FakeAgent,
     kage: Kage,
     monkeypatch: pytest.MonkeyPatch,
@@ -149,7 +157,7 @@ def test_where_all_disks_are_blank_a_new_copy_takes_the_place_of_what_counted(
         (False, ("--lose-writes-of", "db-02"), "the copy of db-02 is in sync already"),
     ],
 )
-def test_a_copy_that_was_made_long_ago_takes_the_place_of_no_newer_one(
+def test_create_does_not_replace_newer_replica_with_stale_one(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -166,7 +174,7 @@ def test_a_copy_that_was_made_long_ago_takes_the_place_of_no_newer_one(
     assert f"kage: refused: {TAG}: {why}" in capsys.readouterr().err
 
 
-def test_a_new_copy_costs_the_other_mirrors_of_its_hierarchy_nothing(
+def test_create_is_rejected_if_sibling_mirror_would_lose_writes(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Birth(agent, monkeypatch, CREATED)
@@ -179,7 +187,7 @@ def test_a_new_copy_costs_the_other_mirrors_of_its_hierarchy_nothing(
 
 
 @pytest.mark.parametrize(("kind", "code"), [("ext4", 1), ("xfs", 0), ("auto", 0)])
-def test_no_filesystem_is_made_that_the_configuration_could_not_mount(
+def test_create_rejects_mkfs_type_that_conflicts_with_config(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],

@@ -1,4 +1,6 @@
-"""What of `kage mirror` can lose data: nothing is lost without somebody's word."""
+"""Tests that the `kage mirror` subcommands that can lose data (`force`, `wipe`) require explicit
+confirmation.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ GRAVE = [
 
 
 @pytest.mark.parametrize(("argv", "seen", "word", "command", "option"), GRAVE)
-def test_what_loses_data_takes_the_typed_word_or_the_option_and_nothing_less(
+def test_destructive_command_requires_typed_confirmation_or_exact_option(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -57,7 +59,7 @@ def test_what_loses_data_takes_the_typed_word_or_the_option_and_nothing_less(
     assert agent.commands == [command] * 2
 
 
-def test_force_says_what_may_be_lost_and_what_loses_nothing(
+def test_force_explains_data_loss_and_lossless_alternative(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [mirrored("db-02", owner=None, phases=("stopped", "stopped"))]
@@ -102,7 +104,7 @@ def test_force_says_what_may_be_lost_and_what_loses_nothing(
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anybody_is_asked_to_type(
+def test_inapplicable_force_or_wipe_is_rejected_before_prompt(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -117,7 +119,7 @@ def test_what_makes_no_sense_is_refused_before_anybody_is_asked_to_type(
     assert not agent.commands
 
 
-def test_force_names_the_date_that_the_copy_goes_back_to(
+def test_force_shows_date_that_data_reverts_to(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     at = 1_795_000_320
@@ -127,7 +129,7 @@ def test_force_names_the_date_that_the_copy_goes_back_to(
     assert f"\n  it goes back to its state as of {date}\n" in capsys.readouterr().err
 
 
-def test_where_no_copy_counts_the_option_that_is_named_works(
+def test_suggested_force_option_works_without_in_sync_replica(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [seen(db_01=copy("whole", 1_795_000_320), db_02=copy("whole", 1_795_000_000))]
@@ -137,7 +139,7 @@ def test_where_no_copy_counts_the_option_that_is_named_works(
     assert agent.commands == [FORCE]
 
 
-def test_force_calls_no_copy_whole_whose_disk_was_replaced(
+def test_force_does_not_describe_blank_disk_as_complete_replica(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [seen("db-02", db_01=copy("whole", 1_795_000_320), db_02=copy("blank"))]
@@ -163,7 +165,7 @@ def test_force_calls_no_copy_whole_whose_disk_was_replaced(
         ),
     ],
 )
-def test_the_wrong_copy_is_refused_before_anybody_is_asked_to_type(
+def test_forcing_partial_or_wiping_last_replica_is_rejected_before_prompt(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -177,7 +179,7 @@ def test_the_wrong_copy_is_refused_before_anybody_is_asked_to_type(
     assert agent.commands == []
 
 
-def test_where_nobody_can_tell_what_a_disk_holds_the_typed_word_says_so(
+def test_wipe_warns_when_disk_content_is_unknown(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [seen("db-02", away=True)]
@@ -185,7 +187,7 @@ def test_where_nobody_can_tell_what_a_disk_holds_the_typed_word_says_so(
     assert "what it holds is unknown: it may be the last complete copy" in capsys.readouterr().err
 
 
-def test_force_names_the_other_mirrors_that_go_back(
+def test_force_lists_sibling_mirrors_that_also_revert(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = seen("db-02", away=True, db_01=copy("whole", 1_795_000_320))

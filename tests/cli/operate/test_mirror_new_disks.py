@@ -18,7 +18,9 @@ BOTH_ERASED = [("wipe", "db-01"), ("wipe", "db-02"), ("create", "db-01")]
 
 
 class NewDisks:
-    """An agent whose nodes' disks are in the given states until they are wiped."""
+    """Fake disks for a `FakeAgent`. The disks of db-01 and db-02 are in the states `first` and `second` until
+    they are wiped.
+    """
 
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch, first: str, second: str) -> None:
         self._agent, self._states = agent, {"db-01": first, "db-02": second}
@@ -30,7 +32,7 @@ class NewDisks:
 
     @property
     def requests(self) -> list[tuple[str, str | None]]:
-        """The verb and node of each request to a kit."""
+        """Return the subcommand and node of each request to a kit."""
         return [(sent.verb, sent.node) for sent in self._agent.commands if isinstance(sent, AskKit)]
 
     async def _details(self, node: str) -> AnswerReport:

@@ -1,4 +1,6 @@
-"""`kage mirror snapshot` against moto: which copy is kept, when it counts, and which older ones go."""
+"""Tests for `kage mirror snapshot` against moto: replica selection, marking a snapshot as complete, and
+retention.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ BOTH, ALONE = mirrored("db-01", "db-02"), mirrored("db-01")
 
 
 class Volumes:
-    """The nodes' disks, and the file that names them."""
+    """The EBS volumes of the two nodes, and a configuration file that refers to them."""
 
     def __init__(self, server: AwsServer, folder: Path) -> None:
         self.ec2 = server.ec2()
@@ -36,13 +38,13 @@ class Volumes:
         self.write(*(f"{LINK}{each.replace('-', '')}" for each in self.ids))
 
     def write(self, first: str, second: str) -> None:
-        """The file with these disks."""
+        """Write the configuration file with the disk `first` for db-01 and `second` for db-02."""
         self.file.write_text(CONFIG.format(region=REGION, first=first, second=second))
 
     def kept(self) -> dict[str, str]:
-        """The cluster's snapshots, and of which volume each is."""
-        told = self.ec2.describe_snapshots(Filters=[{"Name": "tag:kagemusha:whole", "Values": ["yes"]}])
-        return {each["SnapshotId"]: each["VolumeId"] for each in told["Snapshots"]}
+        """Map the ID of each snapshot that is marked as complete to the ID of its volume."""
+        response = self.ec2.describe_snapshots(Filters=[{"Name": "tag:kagemusha:whole", "Values": ["yes"]}])
+        return {snapshot["SnapshotId"]: snapshot["VolumeId"] for snapshot in response["Snapshots"]}
 
     def recorded(self) -> dict[str, set[str]]:
         """Map each volume that has a snapshot to the volumes that the snapshot's tag names."""
@@ -61,7 +63,7 @@ def volumes(aws_server: AwsServer, tmp_path: Path, agent: FakeAgent) -> Volumes:
 
 
 @pytest.mark.parametrize(("seen", "whose"), [(BOTH, 1), (ALONE, 0)])
-def test_the_copy_of_a_standby_is_kept_or_the_owners_where_no_other_counts(
+def test_snapshot_uses_in_sync_standby_or_falls_back_to_owner(
     volumes: Volumes, agent: FakeAgent, kage: Kage, seen: StatusReport, whose: int
 ) -> None:
     agent.then = [seen]
@@ -70,7 +72,7 @@ def test_the_copy_of_a_standby_is_kept_or_the_owners_where_no_other_counts(
 
 
 @pytest.mark.parametrize(("times", "kept"), [(2, 1), (None, 0)])
-def test_a_snapshot_that_ec2_does_not_know_yet_is_marked_when_it_does(
+def test_tagging_retries_until_ec2_finds_new_snapshot(
     volumes: Volumes,
     agent: FakeAgent,
     kage: Kage,
@@ -88,7 +90,7 @@ def test_a_snapshot_that_ec2_does_not_know_yet_is_marked_when_it_does(
     assert len(volumes.kept()) == kept
 
 
-def test_older_ones_are_deleted_once_there_are_enough(
+def test_keep_deletes_snapshots_beyond_count(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [BOTH]
@@ -136,7 +138,7 @@ def test_keep_deletes_older_backups_of_a_standby_that_is_down(
 
 
 @pytest.mark.parametrize(("holds", "count"), [("whole", 2), ("partial", 2), ("blank", 1), ("unreadable", 1)])
-def test_volume_of_a_standby_that_is_not_in_sync_is_recorded_only_if_it_holds_a_copy(
+def test_volume_of_stale_standby_is_recorded_only_if_it_holds_replica(
     volumes: Volumes, agent: FakeAgent, kage: Kage, holds: str, count: int
 ) -> None:
     agent.then = [mirrored("db-01", holds={"db-02": copy(holds)})]
@@ -167,7 +169,7 @@ def test_keep_deletes_snapshots_of_a_replaced_volume_and_of_an_earlier_release(
     assert list(volumes.kept().values()) == [new]
 
 
-def test_a_copy_that_was_being_filled_meanwhile_is_no_backup(
+def test_snapshot_is_deleted_if_replica_falls_out_of_sync(
     volumes: Volumes,
     agent: FakeAgent,
     kage: Kage,
@@ -187,7 +189,7 @@ def test_a_copy_that_was_being_filled_meanwhile_is_no_backup(
     assert volumes.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"] == []
 
 
-def test_what_is_in_service_nowhere_has_no_copy_that_certainly_counts(
+def test_snapshot_is_rejected_while_mirror_is_out_of_service(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
@@ -195,7 +197,7 @@ def test_what_is_in_service_nowhere_has_no_copy_that_certainly_counts(
     assert "hint: kage mirror status" in capsys.readouterr().err
 
 
-def test_a_disk_that_does_not_say_its_volume_is_refused(
+def test_snapshot_rejects_disk_path_without_volume_id(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [BOTH]
@@ -206,7 +208,7 @@ def test_a_disk_that_does_not_say_its_volume_is_refused(
     assert "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol" in said
 
 
-def test_the_role_may_snapshot_these_volumes_alone(
+def test_iam_policy_allows_snapshots_of_mirror_volumes_only(
     volumes: Volumes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     place = ("--account", "111122223333", "--region", REGION)

@@ -1,4 +1,6 @@
-"""The verbs that change something: asked once, watched until it is so, or told why it won't be."""
+"""Tests for the commands that start, stop, move or recover a service, and for their wait until the target
+state is reached.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ HELD = hierarchy(None, ("stopped", "stopped"), held=True, tree=resources("OSU", 
 NOWHERE = hierarchy(
     None, ("stopped", "stopped"), why_not=("cyde_5_0 failed", "in maintenance"), tree=resources(OSF, "OSU")
 )
-BROKEN = hierarchy(phases=("starting", "stopped"), tree=resources(OSF))  # and nowhere to go
+BROKEN = hierarchy(phases=("starting", "stopped"), tree=resources(OSF))  # There is no failover.
 LOST = hierarchy("db-01", ("unknown", "stopped"), why_not=("it is lost", ""))
 FENCING = hierarchy(
     "db-01",
@@ -42,7 +44,9 @@ STUCK = hierarchy("db-01", ("stuck", "stopped"))
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Look often and give up at once, so that tests of failures don't take seconds."""
+    """Shorten the poll interval and remove the grace period for a blocked command, so that failure tests are
+    fast.
+    """
     monkeypatch.setattr(polling, "POLL_S", 0.001)
     monkeypatch.setattr(polling, "HOPELESS_AFTER_S", 0.0)
 
@@ -98,7 +102,9 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, look: Observation) -> None:
+def test_goal_distinguishes_reached_pending_and_blocked(
+    goal: Goal, view: HierarchyView, look: Observation
+) -> None:
     assert goal(view) == look
 
 
@@ -149,7 +155,7 @@ def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, loo
         ),
     ],
 )
-def test_it_waits_until_it_is_so(
+def test_command_waits_until_target_state_is_reached(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -164,7 +170,7 @@ def test_it_waits_until_it_is_so(
     assert re.fullmatch(r"begun\n" + re.escape(said) + r", after \d+\.\d s\n", capsys.readouterr().out)
 
 
-def test_without_waiting_it_says_what_has_begun(
+def test_no_wait_prints_response_and_returns(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("in-service", "groupware", "--node", "db-02", "--no-wait") == 0
@@ -174,7 +180,7 @@ def test_without_waiting_it_says_what_has_begun(
     assert json.loads(report) == {"accepted": True, "reached": None, "text": "begun", "took_ms": 0}
 
 
-def test_after_a_no_there_is_nothing_to_wait_for(
+def test_confirm_no_returns_without_waiting(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(LOST)]
@@ -189,7 +195,7 @@ def test_after_a_no_there_is_nothing_to_wait_for(
     assert "refused: no node waits for an answer" in capsys.readouterr().err
 
 
-def test_out_of_time_it_says_what_is_waited_for(
+def test_timeout_message_states_what_hierarchy_waits_for(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(FENCING)]
@@ -203,7 +209,7 @@ def test_out_of_time_it_says_what_is_waited_for(
 @pytest.mark.parametrize(
     ("on", "goes_on"), [({"why": "AWS is silent"}, False), ({"progress": "3 of 5 GB"}, True)]
 )
-def test_without_a_limit_it_waits_for_what_goes_on_and_not_for_tries_that_fail(
+def test_default_wait_continues_on_progress_but_not_on_failing_retries(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -218,7 +224,7 @@ def test_without_a_limit_it_waits_for_what_goes_on_and_not_for_tries_that_fail(
     assert ("not reached in time" in capsys.readouterr().err) is not goes_on
 
 
-def test_a_refusal_is_1_and_not_waited_for(
+def test_rejected_command_exits_1_without_waiting(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
@@ -228,7 +234,7 @@ def test_a_refusal_is_1_and_not_waited_for(
     assert said.err == "kage: refused: db-02 is lost\n  hint: `kage status` shows the current state\n"
 
 
-def test_an_unknown_name_is_1_and_a_hint(
+def test_unknown_tag_exits_1_with_hint(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("recover", "cyde_6") == 1
@@ -239,7 +245,7 @@ def test_an_unknown_name_is_1_and_a_hint(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_failure_is_told_without_waiting_for_the_end(
+def test_failure_is_reported_before_timeout(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(MOVING), status(hierarchy(why_not=("", "cyde_5_0 failed: exited with 1")))]
@@ -249,7 +255,9 @@ def test_a_failure_is_told_without_waiting_for_the_end(
     )
 
 
-def test_running_out_of_time_is_4(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_timeout_exits_4_with_json_report(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     agent.then = [status(MOVING)]
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "50ms", "--json") == 4
     report = json.loads(capsys.readouterr().out)
@@ -261,7 +269,7 @@ def test_running_out_of_time_is_4(agent: FakeAgent, kage: Kage, capsys: pytest.C
     }
 
 
-def test_what_takes_long_is_waited_for_as_long_as_an_action_runs(
+def test_default_wait_continues_while_action_runs(
     agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(polling, "IDLE_S", 0.05)
@@ -273,7 +281,7 @@ def test_what_takes_long_is_waited_for_as_long_as_an_action_runs(
     assert kage("in-service", "groupware", "--node", "db-02") == 4
 
 
-def test_a_hierarchy_that_is_no_longer_configured_ends_the_wait(
+def test_wait_fails_when_hierarchy_is_removed_from_config(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
 

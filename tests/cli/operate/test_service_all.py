@@ -1,4 +1,6 @@
-"""`--all` of `kage out-of-service` and `kage in-service`."""
+"""Tests for `kage out-of-service --all` and `kage in-service --all`, which stop and start everything in
+dependency order.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ def shop(state: str, *, stopped: bool = False) -> list[PoolShown]:
     return [PoolShown(name="shop", mode="automatic", least=1, most=1, instances=[instance], stopped=stopped)]
 
 
-def test_it_says_what_stops_and_what_waits_for_that(
+def test_stop_all_follows_dependency_order_and_prints_progress(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.together_kept = THINGS
@@ -49,7 +51,7 @@ def test_it_says_what_stops_and_what_waits_for_that(
     assert agent.commands == [TakeOutOfService(hierarchy="groupware")]
 
 
-def test_what_needs_something_that_does_not_stop_goes_on(
+def test_stop_all_leaves_hierarchy_running_if_dependent_pool_does_not_stop(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.together_kept, agent.pools_run = THINGS, [shop("up"), shop("failed", stopped=True)]
@@ -61,7 +63,7 @@ def test_what_needs_something_that_does_not_stop_goes_on(
     assert not agent.commands
 
 
-def test_what_waits_for_something_stopped_alone_does_not_start(
+def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.together_kept = [THINGS[0], structs.replace(THINGS[1], stopped_with_all=True)]
@@ -75,7 +77,7 @@ def test_what_waits_for_something_stopped_alone_does_not_start(
     assert not agent.orders
 
 
-def test_a_refusal_is_told_with_its_reason(
+def test_stop_all_prints_rejection_reason(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.together_kept = [Together(name="groupware")]
@@ -93,7 +95,7 @@ def test_a_refusal_is_told_with_its_reason(
         (["out-of-service", "--all", "--no-wait"], "no other option"),
     ],
 )
-def test_all_goes_with_nothing_that_is_about_one(
+def test_all_option_excludes_name_and_single_hierarchy_options(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str], words: list[str], why: str
 ) -> None:
     assert kage(*words) == 2

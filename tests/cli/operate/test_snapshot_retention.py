@@ -1,4 +1,4 @@
-"""Retention deletes only this cluster's backups, and only complete sets count."""
+"""Tests for snapshot retention, which deletes only this cluster's snapshots and counts only complete sets."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def reasons(retention: Retention) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("keep", "expired"), [(1, [4, 3, 1]), (2, [3, 1]), (4, [])])
-def test_only_whole_and_completed_snapshots_count(keep: int, expired: list[int]) -> None:
+def test_retention_counts_only_consistent_and_completed_snapshots(keep: int, expired: list[int]) -> None:
     newest = [snapshot(7, state="pending"), snapshot(6, whole=""), snapshot(5)]
     older = [snapshot(1), snapshot(3, whole=""), snapshot(4)]
     found = plan_retention([*older, *newest], ["data"], ["a", "b"], keep)
@@ -89,7 +89,7 @@ def test_clusters_that_replace_volumes_each_keep_exactly_their_newest_backups(se
     account = list[Snapshot]()
     for day in range(60):
         name = rng.choice(list(volumes))
-        rng.shuffle(volumes[name])  # a failover
+        rng.shuffle(volumes[name])  # This simulates a failover.
         if rng.random() < 0.5:
             volumes[name][rng.randrange(2)] = f"{name}-{day}"
         account.append(snapshot(day, " ".join(volumes[name])))

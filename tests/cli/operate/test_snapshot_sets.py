@@ -147,7 +147,7 @@ def test_set_is_refused_if_no_node_has_all_mirrors_in_sync(scene: Scene) -> None
     assert scene.snapshots() == {}
 
 
-def test_whole_set_is_deleted_if_one_mirror_falls_out_of_sync(
+def test_entire_set_is_deleted_if_one_mirror_falls_out_of_sync(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     later = {DATA: report(DATA), LOG: report(LOG, leg="dropped")}

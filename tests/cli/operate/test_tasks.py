@@ -1,4 +1,4 @@
-"""`kage tasks`, `accept` and `deny`."""
+"""Tests for `kage tasks`, `kage accept` and `kage deny`, which list and decide pending operator approvals."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 
 
-def test_tasks_are_listed_with_what_becomes_of_them(
+def test_tasks_are_listed_with_default_decision_and_deadline(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("tasks") == 0
@@ -25,7 +25,7 @@ def test_tasks_are_listed_with_what_becomes_of_them(
     ]
 
 
-def test_an_answer_goes_to_the_agent_and_its_refusal_comes_back(
+def test_accept_and_deny_reach_agent_and_report_rejection(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("accept", "4711") == 0

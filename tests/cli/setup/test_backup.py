@@ -1,4 +1,6 @@
-"""`kage backup`: configuration and key come back, and never against a cluster that runs."""
+"""Tests for `kage backup`, which restores the configuration and the cluster key unless they conflict with a
+running cluster.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +37,14 @@ def backup(cluster: Loopback) -> Path:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that runs is listened for until it is heard: a busy machine may stop its agent for a while."""
+    """Lengthen the time that a restore listens for a running peer, because a busy host may stall the peer's
+    agent.
+    """
     monkeypatch.setattr("agent.cli.setup.backup.OVERHEAR_INTERVALS", 300)
 
 
 def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
-    """On that node, whose agent may run."""
+    """Run `kage backup` with the paths of `node`, whose agent may be running, and return the exit code."""
     home = cluster.home
     places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/{node}/run/agent.sock")
     here = ("--state-dir", f"{home}/{node}/state", *(("--node", node) if argv[0] == "restore" else ()))
@@ -48,14 +52,14 @@ def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
 
 
 def edit(cluster: Loopback) -> str:
-    """Another configuration in the place of the one before, which is returned."""
+    """Change the cluster name in the configuration file and return the previous text."""
     file = cluster.home / "cluster.toml"
     before = file.read_text()
     file.write_text(before.replace('name = "loopback"', 'name = "edited"'))
     return before
 
 
-def test_what_was_lost_comes_back_and_nobody_else_can_read_it(
+def test_restore_recreates_config_and_key_with_private_modes(
     cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file, key = cluster.home / "cluster.toml", cluster.home / "key"
@@ -72,7 +76,7 @@ def test_what_was_lost_comes_back_and_nobody_else_can_read_it(
     assert capsys.readouterr().out.endswith("both files are in place already\n")
 
 
-def test_it_holds_configuration_history_and_key_and_no_other_state(cluster: Loopback) -> None:
+def test_backup_contains_only_config_history_and_key(cluster: Loopback) -> None:
     state, file = cluster.home / "a/state", cluster.home / "with-history.tar.gz"
     agent = cluster.start("a")
     wait_until(lambda: agent.status() is not None and (state / HISTORY).exists())
@@ -88,7 +92,7 @@ def test_it_holds_configuration_history_and_key_and_no_other_state(cluster: Loop
     assert (state / HISTORY).read_bytes() == history
 
 
-def test_files_are_replaced_only_when_somebody_said_yes_to_the_difference(
+def test_restore_shows_diff_and_replaces_files_only_after_confirmation(
     cluster: Loopback, backup: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = cluster.home / "cluster.toml"
@@ -110,7 +114,7 @@ def test_files_are_replaced_only_when_somebody_said_yes_to_the_difference(
     assert file.read_text() == text
 
 
-def test_without_a_terminal_nothing_is_replaced_unless_told(
+def test_restore_without_terminal_requires_yes_option(
     cluster: Loopback, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = edit(cluster)
@@ -121,7 +125,7 @@ def test_without_a_terminal_nothing_is_replaced_unless_told(
     assert (cluster.home / "cluster.toml").read_text() == text
 
 
-def test_a_running_agent_keeps_its_files_and_the_way_to_change_them_is_told(
+def test_restore_under_running_agent_is_rejected_with_instructions(
     cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent = cluster.start("a")
@@ -140,14 +144,14 @@ def test_a_running_agent_keeps_its_files_and_the_way_to_change_them_is_told(
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("what", ["configuration", "key"])
-def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_ones(
+def test_restore_rejects_backup_that_differs_from_running_peer(
     cluster: Loopback,
     backup: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     what: str,
 ) -> None:
-    """The backup is older than what the other node runs with."""
+    """The backup is older than the configuration or key that the running peer uses."""
     if what == "key":
         (cluster.home / "key").unlink()
         keys.generate(cluster.home / "key")
@@ -158,7 +162,7 @@ def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_one
     shutil.copy(cluster.home / "cluster.toml", cluster.home / "of-b.toml")
     (cluster.home / "cluster.toml").unlink()
     (cluster.home / "key").unlink()
-    if what == "key":  # nobody is heard by that key, however long one listens
+    if what == "key":  # No heartbeat can be decrypted with the old key, so a long wait is useless.
         monkeypatch.setattr("agent.cli.setup.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
     assert kage(cluster, "restore", str(backup), "--yes") == 1
     assert f"b runs with another {what}: copy " in capsys.readouterr().err
@@ -166,7 +170,7 @@ def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_one
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_node_whose_cluster_runs_with_the_same_files_gets_them(cluster: Loopback, backup: Path) -> None:
+def test_restore_accepts_backup_that_matches_running_peer(cluster: Loopback, backup: Path) -> None:
     other = cluster.start("b")
     wait_until(lambda: other.status() is not None)
     (cluster.home / "cluster.toml").unlink()
@@ -174,7 +178,7 @@ def test_a_node_whose_cluster_runs_with_the_same_files_gets_them(cluster: Loopba
 
 
 @pytest.mark.parametrize("content", [b"", b"no archive", b"\x1f\x8b\x08\x00cut off"])
-def test_what_is_no_backup_is_said_to_be_none(
+def test_restore_rejects_file_that_is_not_archive(
     cluster: Loopback, capsys: pytest.CaptureFixture[str], content: bytes
 ) -> None:
     file = cluster.home / "strange"
@@ -183,7 +187,9 @@ def test_what_is_no_backup_is_said_to_be_none(
     assert "strange is not an archive" in capsys.readouterr().err
 
 
-def test_another_archive_is_no_backup(cluster: Loopback, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restore_rejects_archive_without_config_and_key(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = cluster.home / "other.tar.gz"
     with tarfile.open(file, "w:gz") as archive:
         archive.add(cluster.home / "script", "etc/passwd")
@@ -191,7 +197,7 @@ def test_another_archive_is_no_backup(cluster: Loopback, capsys: pytest.CaptureF
     assert "cluster.key, cluster.toml isn't in it" in capsys.readouterr().err
 
 
-def test_a_backup_is_never_overwritten(
+def test_create_does_not_overwrite_existing_backup(
     cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = backup.read_bytes()

@@ -1,4 +1,4 @@
-"""`kage doctor` and `kage iam-policy` as people meet them: reports, exit codes, complaints, the page."""
+"""Tests for the output, exit codes and error messages of `kage doctor` and `kage iam-policy`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ARN = "arn:{}:ec2:{}:{}:route-table/rtb-0000000000000000{}".format
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A configuration file without AWS."""
+    """Return a configuration file that does not use AWS."""
     keys.generate(tmp_path / "key")
     path = tmp_path / "cluster.toml"
     path.write_text(cluster_toml(tag="it", key=tmp_path / "key"))
@@ -40,31 +40,32 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def routed(file: Path) -> Path:
-    """One with routes."""
+    """Return a configuration file with a `route` resource."""
     file.write_text(file.read_text().replace(SCRIPT, ROUTE))
     return file
 
 
 @pytest.fixture
 def no_imds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An IMDS where nobody listens."""
+    """Point the instance metadata service (IMDS) endpoint at a closed local port."""
     monkeypatch.setenv(ENDPOINT_VARIABLE, "http://127.0.0.1:9")
 
 
 def tables(text: str) -> list[str]:
-    """The route tables that a policy allows to change."""
+    """Return the ARNs of the route tables that the IAM policy `text` allows a node to change."""
     (found,) = [each for each in json.loads(text)["Statement"] if each["Sid"] == "MoveRoutes"]
     resources: list[str] = found["Resource"]
     return resources
 
 
-def test_the_report_has_a_row_for_every_check_and_is_the_same_as_json(
+def test_doctor_reports_every_check_in_both_text_and_json(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code = main(["--config", str(file), "doctor", "--node", "db-01", "--json"])
     report = json.loads(capsys.readouterr().out)
     told = {row["check"] for row in report["rows"]}
-    silent = {"watchdog", "aws-limits", "kept-addresses", "metadata-users"}  # nothing to look at here
+    # These checks do not apply to this configuration.
+    silent = {"watchdog", "aws-limits", "kept-addresses", "metadata-users"}
     assert told == {doctor.KAGE_CHECK} | {each.name for each in CHECKS if each.group != "account"} - silent
     assert "nothing in this configuration uses AWS: the account wasn't checked." in report["notes"]
     good = all(row["outcome"] == "ok" for row in report["rows"])
@@ -84,14 +85,14 @@ def test_the_report_has_a_row_for_every_check_and_is_the_same_as_json(
     assert text.endswith(f"\n\n{counts}\n")
 
 
-def test_what_check_finds_is_in_the_report(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_includes_findings_of_kage_check(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file.write_text(file.read_text().replace("/bin/true", "/bin/gone"))
     assert main(["--config", str(file), "doctor", "--node", "db-01"]) == exits.REFUSED
     text = capsys.readouterr().out
     assert "  problem  check: it: /bin/gone: No such file or directory\n             remedy: correct" in text
 
 
-def test_an_aws_that_is_away_is_unknown_not_a_problem(
+def test_doctor_reports_unreachable_aws_as_unknown(
     routed: Path, no_imds: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["--config", str(routed), "doctor", "--node", "db-01", "--json"]) == exits.REFUSED
@@ -101,16 +102,14 @@ def test_an_aws_that_is_away_is_unknown_not_a_problem(
     assert {row["check"] for row in away} > {"addresses", "check"}
 
 
-def test_whose_side_it_is_must_be_known(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_requires_valid_node_name(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--config", str(file), "doctor"]) == exits.USAGE
     assert "give --node, one of db-01, db-02" in capsys.readouterr().err
     assert main(["--config", str(file), "doctor", "--node", "db-03"]) == exits.USAGE
     assert 'no node is called "db-03"' in capsys.readouterr().err
 
 
-def test_a_file_that_cannot_be_used_is_told_with_what_to_do(
-    file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_or_missing_config_exits_2_with_hint(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file.write_text("[cluster]")
     for verb, another in (("doctor", "kage doctor FILE"), ("iam-policy", "kage --config FILE iam-policy")):
         for path, hint in ((file, f"kage check {file}"), (Path("/gone.toml"), another)):
@@ -118,12 +117,12 @@ def test_a_file_that_cannot_be_used_is_told_with_what_to_do(
             assert f"hint: {hint}\n" in capsys.readouterr().err
 
 
-def test_doctor_takes_a_file_as_check_does(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_accepts_config_file_as_argument(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--config", "/gone.toml", "doctor", str(file), "--node", "db-01"])
     assert capsys.readouterr().out.startswith(f"{file}: digest ")
 
 
-def test_the_policy_is_the_same_each_time_and_as_json(
+def test_iam_policy_output_is_identical_with_json_option(
     routed: Path, no_imds: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["--config", str(routed), "iam-policy", "--account", "123456789012", "--region", "eu-west-1"]
@@ -135,7 +134,7 @@ def test_the_policy_is_the_same_each_time_and_as_json(
     assert capsys.readouterr().out == policy
 
 
-def test_a_region_has_the_form_of_one(routed: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_iam_policy_validates_region_format(routed: Path, capsys: pytest.CaptureFixture[str]) -> None:
     policy = ["--config", str(routed), "iam-policy", "--account", "123456789012", "--region"]
     with pytest.raises(SystemExit):
         main([*policy, "tokyo"])
@@ -143,13 +142,13 @@ def test_a_region_has_the_form_of_one(routed: Path, capsys: pytest.CaptureFixtur
     assert main([*policy, "ap-northeast-17"]) == exits.OK, "one that is newer than this version"
 
 
-def test_an_account_is_twelve_digits(routed: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_iam_policy_requires_twelve_digit_account(routed: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--config", str(routed), "iam-policy", "--account", "1111-2222-3333"])
     assert '"1111-2222-3333" is not an account: those are 12 digits' in capsys.readouterr().err
 
 
-def test_the_policy_of_one_node_has_nothing_of_the_others(
+def test_iam_policy_for_one_node_excludes_resources_of_peers(
     routed: Path, no_imds: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = [
@@ -167,7 +166,7 @@ def test_the_policy_of_one_node_has_nothing_of_the_others(
     assert "the nodes are db-01, db-02" in capsys.readouterr().err
 
 
-def test_account_and_region_are_this_machines_unless_given(
+def test_iam_policy_defaults_to_account_and_region_from_imds(
     routed: Path,
     aws_server: AwsServer,
     world: World,
@@ -181,7 +180,7 @@ def test_account_and_region_are_this_machines_unless_given(
     assert (tables(policy)[0], complaints) == (ARN("aws", world.region, "123456789012", "a"), "")
 
 
-def test_where_nobody_tells_them_any_will_do_and_that_is_said(
+def test_iam_policy_uses_wildcard_and_warns_when_account_is_unknown(
     routed: Path, no_imds: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["--config", str(routed), "iam-policy", "--region", "eu-west-1"]) == exits.OK

@@ -1,4 +1,6 @@
-"""What `lcdstatus` prints becomes a configuration in which only the marked values are missing."""
+"""Tests for `kage import-lifekeeper`, which translates `lcdstatus` output into a configuration that lacks
+only the marked values.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
 from recovery_kits.registry import kits
 
-# In the layout of LifeKeeper's documentation, with the names of our reference cluster.
+# These samples follow the layout in LifeKeeper's documentation and use the names of the reference cluster.
 SHORT = """\
 BACKUP   TAG                  ID              STATE     PRIO  PRIMARY
 db-02    ec2-10.1.0.10        ec2-10.1.0.10   ISP          1  db-01
@@ -67,7 +69,9 @@ The shutdown strategy is set to: do_not_switchover.
 
 
 def missing(text: str) -> list[str]:
-    """The keys of the values that are to be filled in; anything else that is wrong with it fails the test."""
+    """Return the keys whose values must be filled in. Fail the test if the configuration has any other
+    problem.
+    """
     marked = [number for number, line in enumerate(text.splitlines(), 1) if FILL_IN in line]
     try:
         parse(text, Path("cluster.toml"), kits())
@@ -80,14 +84,14 @@ def missing(text: str) -> list[str]:
 
 
 def filled(text: str, *values: str) -> Config:
-    """The configuration, once the marked values are filled in, in their order."""
+    """Replace the placeholders in `text` with `values`, in order, and return the parsed configuration."""
     head, *rest = text.split(FILL_IN)
     assert len(rest) == len(values), text
     written = [f'"{value}"  # {part}' for value, part in zip(values, rest, strict=True)]
     return parse("".join([head, *written]), Path("cluster.toml"), kits())
 
 
-def test_the_short_display_becomes_the_same_hierarchy_on_the_same_networks() -> None:
+def test_short_format_translates_hierarchy_and_comm_paths() -> None:
     text = translate(read(SHORT))
     assert "# Left out: the comm path by /dev/ttyS0 to db-02" in text
     missing(text)
@@ -100,7 +104,7 @@ def test_the_short_display_becomes_the_same_hierarchy_on_the_same_networks() -> 
     assert [path.addresses[NodeId("db-02")].compressed for path in config.paths] == ["10.0.6.4", "10.0.14.4"]
 
 
-def test_the_detailed_display_tells_types_priorities_and_the_shutdown_strategy() -> None:
+def test_detailed_format_translates_types_priorities_and_shutdown_strategy() -> None:
     text = translate(read(DETAILED))
     assert [key.rpartition(".")[2] for key in missing(text)] == ["restore", "remove", "device", "device"]
     config = filled(text, "/opt/restore", "/opt/remove", "eth0", "/dev/sdb")
@@ -122,7 +126,7 @@ def test_the_detailed_display_tells_types_priorities_and_the_shutdown_strategy()
 
 @dataclass(frozen=True)
 class Tree:
-    """A resource with those below it, as LifeKeeper could have it."""
+    """A generated LifeKeeper resource and the resources that it depends on."""
 
     kind: int
     below: Sequence[Tree]
@@ -136,7 +140,7 @@ trees = st.recursive(
 
 
 def display(roots: Sequence[Tree], width: int, *, primary: bool) -> str:
-    """What `lcdstatus -e` prints on db-01 of these."""
+    """Return the output of `lcdstatus -e` on db-01 for these resource trees."""
     lines, number = ["BACKUP   TAG   ID   STATE   PRIO  PRIMARY"], iter(range(1, 250))
 
     def show(tree: Tree, depth: int) -> None:
@@ -165,7 +169,7 @@ def display(roots: Sequence[Tree], width: int, *, primary: bool) -> str:
 
 @settings(max_examples=100)
 @given(st.lists(trees, min_size=1, max_size=3), st.integers(1, 4), st.booleans())
-def test_whatever_it_protects_only_marked_values_are_missing(
+def test_any_resource_tree_translates_with_only_placeholders_missing(
     roots: Sequence[Tree], width: int, primary: bool
 ) -> None:
     printed = read(display(roots, width, primary=primary), "" if primary else "db-01")
@@ -176,7 +180,7 @@ def test_whatever_it_protects_only_marked_values_are_missing(
     assert text.count(f"nodes = [{order}]") == text.count("\nnodes = ")
 
 
-def test_a_display_that_does_not_say_whose_it_is_asks_for_the_name() -> None:
+def test_output_without_local_host_name_requires_node_option() -> None:
     text = (
         SHORT.replace("db-02    ", "------   ")
         .replace("db-01\n", "db-02\n")
@@ -208,7 +212,7 @@ words = st.sampled_from(
 
 @settings(max_examples=300)
 @given(st.lists(words, max_size=60))
-def test_any_text_is_understood_or_refused(found: Sequence[str]) -> None:
+def test_arbitrary_input_is_translated_or_raises_parse_error(found: Sequence[str]) -> None:
     text = " ".join(found)
     try:
         translated = translate(read(text))
@@ -217,7 +221,7 @@ def test_any_text_is_understood_or_refused(found: Sequence[str]) -> None:
     assert "\x1b" not in translated
 
 
-def test_it_reads_a_file_or_standard_input_and_names_what_it_does_not_understand(
+def test_import_reads_file_or_stdin_and_rejects_other_formats(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "status").write_text(SHORT)
@@ -232,7 +236,7 @@ def test_it_reads_a_file_or_standard_input_and_names_what_it_does_not_understand
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_what_was_saved_on_windows_is_the_same(
+def test_import_accepts_windows_encodings_and_line_endings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], encoding: str
 ) -> None:
     (tmp_path / "status").write_bytes(SHORT.replace("\n", "\r\n").encode(encoding))

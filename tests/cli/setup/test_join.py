@@ -1,4 +1,6 @@
-"""`kage node invite` and `kage join`: a new machine gets configuration and key, and nobody else does."""
+"""Tests for `kage node invite` and `kage join`, which give the configuration and the cluster key only to the
+invited host.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def cluster(tmp_path: Path) -> Iterator[Loopback]:
 
 
 class Inviting:
-    """`kage node invite b` on a, as a process."""
+    """A `kage node invite b` process on node a. `text` is the invitation that the process printed."""
 
     def __init__(self, cluster: Loopback, *more: str) -> None:
         home = cluster.home
@@ -50,9 +52,9 @@ class Inviting:
         self.text: str = json.loads(self.process.stdout.readline())["invitation"]
 
     def end(self) -> tuple[int, str]:
-        """Its exit code, and what it printed last."""
-        said, _ = self.process.communicate(timeout=LIMIT_S)
-        return self.process.returncode, said
+        """Wait for the process to exit, and return its exit code and its remaining output."""
+        output, _ = self.process.communicate(timeout=LIMIT_S)
+        return self.process.returncode, output
 
 
 @pytest.fixture
@@ -64,14 +66,14 @@ def inviting(cluster: Loopback) -> Iterator[Inviting]:
 
 
 class New:
-    """A machine that has nothing yet."""
+    """A new host that has no configuration yet."""
 
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.home, self._monkeypatch = home, monkeypatch
         self.file = home / "etc/cluster.toml"
 
     def join(self, invitation: str, *more: str, node: str = "b") -> int:
-        """Typed there."""
+        """Run `kage join` on this host with `invitation` as standard input, and return the exit code."""
         self._monkeypatch.setattr(sys, "stdin", io.StringIO(f"{invitation}\n"))
         places = ("--config", str(self.file), "--socket", f"{self.home}/run/agent.sock")
         return main(["join", *places, "--state-dir", f"{self.home}/state", "--node", node, *more])
@@ -82,7 +84,7 @@ def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> New:
     return New(tmp_path / "new", monkeypatch)
 
 
-def test_a_new_machine_gets_the_configuration_and_the_key_by_one_command(
+def test_join_installs_config_and_key_on_new_host(
     cluster: Loopback, inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
 ) -> None:
     key, text = cluster.home / "key", (cluster.home / "cluster.toml").read_text()
@@ -97,7 +99,7 @@ def test_a_new_machine_gets_the_configuration_and_the_key_by_one_command(
     assert json.loads(said)["accepted"]
 
 
-def test_a_machine_of_another_name_gets_nothing(
+def test_join_rejects_host_with_other_name(
     inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert new.join(inviting.text, node="c") == 1
@@ -106,7 +108,7 @@ def test_a_machine_of_another_name_gets_nothing(
     assert inviting.end()[0] == 1
 
 
-def test_what_is_there_already_is_replaced_only_by_a_yes(inviting: Inviting, new: New) -> None:
+def test_join_keeps_existing_config_without_confirmation(inviting: Inviting, new: New) -> None:
     new.file.parent.mkdir(parents=True)
     new.file.write_text("# another cluster's\n")
     assert new.join(inviting.text) == 1
@@ -114,7 +116,7 @@ def test_what_is_there_already_is_replaced_only_by_a_yes(inviting: Inviting, new
     assert inviting.end()[0] == 1
 
 
-def test_nobody_gets_anything_by_another_invitation(
+def test_join_with_wrong_invitation_receives_nothing(
     inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met = list[socket.socket]()
@@ -123,7 +125,7 @@ def test_nobody_gets_anything_by_another_invitation(
         met.append(sock)
         return secure(invitation, sock, serves=serves)
 
-    # Its time is over once somebody was refused twice, however late a busy machine lets him come.
+    # The fake clock passes the timeout after two rejected connections, however slow the test host is.
     secure, clock = Invitation.secure, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
     monkeypatch.setattr(Invitation, "secure", counted)
     monkeypatch.setattr(join, "time", clock)
@@ -137,7 +139,7 @@ def test_nobody_gets_anything_by_another_invitation(
     assert inviting.process.poll() is None, "it goes on waiting"
 
 
-def test_nothing_is_taken_from_who_has_no_invitation() -> None:
+def test_tls_handshake_fails_with_mismatched_invitation() -> None:
     mine, his = Invitation(7400), Invitation(7400)
     ours, theirs = socket.socketpair()
     for each in (ours, theirs):
@@ -155,9 +157,7 @@ def test_nothing_is_taken_from_who_has_no_invitation() -> None:
     os.waitpid(pid, 0)
 
 
-def test_no_configuration_is_replaced_under_a_running_agent(
-    new: New, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_join_is_rejected_while_agent_runs(new: New, capsys: pytest.CaptureFixture[str]) -> None:
     with only_agent((new.home / "state",)):
         assert new.join(str(Invitation(7400))) == 1
     assert "an agent runs here" in capsys.readouterr().err
@@ -172,7 +172,7 @@ def test_no_configuration_is_replaced_under_a_running_agent(
         "run there: kage join\nthe invitation: {head}\n{tail}",
     ],
 )
-def test_an_invitation_may_be_pasted_over_lines_and_with_its_label(
+def test_prompt_accepts_invitation_with_line_breaks_and_label(
     pasted: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invitation = Invitation(7400)
@@ -182,17 +182,17 @@ def test_an_invitation_may_be_pasted_over_lines_and_with_its_label(
     assert sys.stdin.read() == "yes\n", "the answer to a later question is left"
 
 
-def test_an_empty_line_ends_an_invitation_that_is_too_short(new: New) -> None:
+def test_empty_line_ends_input_of_incomplete_invitation(new: New) -> None:
     text = str(Invitation(7400))
     assert new.join(f"{text[:20]}\n\n{text[20:]}") == 2
 
 
 @pytest.mark.parametrize("verb", [("join",), ("node", "invite", "b")])
-def test_who_isnt_root_is_told_to_use_sudo(verb: tuple[str, ...], tmp_path: Path) -> None:
+def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...], tmp_path: Path) -> None:
     (closed := tmp_path / "closed").mkdir(mode=0)
     places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
     argv = [*verb, *places, "--state-dir", f"{closed}/state"]
-    program = (  # what it needs is imported first: another user may not be able to read it
+    program = (  # Import everything first, because the other user may be unable to read the modules.
         "import os, sys, agent.cli.setup.invite, agent.cli.setup.join; from agent.cli import main; "
         "main.build_parser(); agent.cli.common.config_file.kits(); "
         "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
@@ -210,12 +210,12 @@ def test_who_isnt_root_is_told_to_use_sudo(verb: tuple[str, ...], tmp_path: Path
     assert done.stderr.endswith("Permission denied\n  hint: use sudo\n")
 
 
-def test_an_invitation_ends(cluster: Loopback) -> None:
+def test_invite_exits_4_after_timeout(cluster: Loopback) -> None:
     code, _ = Inviting(cluster, "--timeout", "1s").end()
     assert code == 4
 
 
-def test_an_invitation_says_first_which_machine_it_waits_for(
+def test_invite_names_expected_host_and_rejects_local_host(
     cluster: Loopback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = cluster.home
@@ -230,7 +230,7 @@ def test_an_invitation_says_first_which_machine_it_waits_for(
     assert (said.out, said.err.splitlines()[0]) == ("", "kage: this machine is b")
 
 
-def test_who_isnt_in_the_configuration_is_added_first(
+def test_invite_of_unconfigured_node_suggests_node_add(
     cluster: Loopback, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["node", "invite", "z", "--config", f"{cluster.home}/cluster.toml"]) == 1
@@ -238,7 +238,7 @@ def test_who_isnt_in_the_configuration_is_added_first(
 
 
 @given(port=st.integers(1, 65_535), secret=st.binary(min_size=20, max_size=20))
-def test_an_invitation_is_read_as_it_is_written(port: int, secret: bytes) -> None:
+def test_invitation_round_trips_through_text(port: int, secret: bytes) -> None:
     invitation = Invitation(port, secret)
     assert Invitation.read(str(invitation)) == invitation
     assert Invitation.read(str(invitation).replace("O", "0").replace("I", "1")) == invitation
@@ -246,13 +246,13 @@ def test_an_invitation_is_read_as_it_is_written(port: int, secret: bytes) -> Non
 
 
 @given(st.text(max_size=60))
-def test_anything_else_is_none(text: str) -> None:
+def test_arbitrary_text_is_rejected_as_invitation(text: str) -> None:
     with pytest.raises(BadInvitation, match="type all 40"):
         Invitation.read(text)
 
 
 @given(st.integers(0, 39), st.sampled_from("ABCDEFGH234567"))
-def test_a_slip_is_noticed(at: int, letter: str) -> None:
+def test_single_character_typo_in_invitation_is_detected(at: int, letter: str) -> None:
     letters = str(Invitation(7400, b"x" * 20)).replace("-", "")
     if letters[at] != letter:
         with pytest.raises(BadInvitation):

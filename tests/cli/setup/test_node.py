@@ -1,4 +1,4 @@
-"""`kage node` names a mistake in the words of the command, before any node is asked."""
+"""Tests that `kage node` validates its arguments before it changes the configuration."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ nodes = ["db-01", "db-03"]
 
 @pytest.fixture
 def three(agent, monkeypatch):
-    """Seen from db-01."""
+    """Make the agent on db-01 report a cluster of three nodes."""
     config, status = replace(agent.config(), text=TEXT), agent.status()
     status = replace(status, node="db-01", nodes=[*status.nodes, replace(status.nodes[1], name="db-03")])
     monkeypatch.setattr(agent, "config", lambda: config)
@@ -31,12 +31,12 @@ def three(agent, monkeypatch):
         ("remove db-01", "run this on another node"),
     ],
 )
-def test_a_mistake_is_refused(three, kage, capsys, words, said):
+def test_invalid_node_arguments_are_rejected_with_reason(three, kage, capsys, words, said):
     assert kage("node", *words.split()) == 1
     assert said in capsys.readouterr().err
 
 
-def test_two_nodes_stay(agent, kage, capsys, monkeypatch):
+def test_remove_is_rejected_in_two_node_cluster(agent, kage, capsys, monkeypatch):
     config = replace(agent.config(), text=TEXT)
     monkeypatch.setattr(agent, "config", lambda: config)
     assert kage("node", "remove", "db-02") == 1
@@ -44,6 +44,6 @@ def test_two_nodes_stay(agent, kage, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize(("node", "is_alone"), [("db-02", False), ("db-03", True)])
-def test_who_removes_the_only_standby_is_told(three, kage, capsys, node, is_alone):
+def test_removing_only_standby_prints_warning(three, kage, capsys, node, is_alone):
     assert kage("node", "remove", node) == 0
     assert ("groupware has no standby" in capsys.readouterr().out) is is_alone

@@ -1,4 +1,6 @@
-"""`kage upgrade --plan`: standbys first, and nobody twice."""
+"""Tests for `kage upgrade --plan`, which upgrades standbys first and skips nodes that already have the
+version.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ DEB, RPM = "kagemusha_0.2.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.2.0-1+py
 
 
 @pytest.mark.parametrize(("owner", "order"), [("db-01", ["db-02", "db-01"]), ("db-02", ["db-01", "db-02"])])
-def test_who_runs_nothing_comes_first(
+def test_upgrade_plan_lists_standby_before_owner(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str], owner: str, order: list[str]
 ) -> None:
     agent.then = [status(hierarchy(owner))]
@@ -23,7 +25,7 @@ def test_who_runs_nothing_comes_first(
     assert [step["node"] for step in json.loads(capsys.readouterr().out)] == order
 
 
-def test_the_commands_are_those_of_the_package(
+def test_upgrade_plan_uses_package_manager_matching_file(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("upgrade", "--plan", DEB) == 0
@@ -35,7 +37,7 @@ def test_the_commands_are_those_of_the_package(
     assert f"dnf install {RPM}" in capsys.readouterr().out.splitlines()
 
 
-def test_a_node_that_has_it_or_does_not_answer_is_left_out_with_the_reason(
+def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = status()
@@ -50,7 +52,7 @@ def test_a_node_that_has_it_or_does_not_answer_is_left_out_with_the_reason(
         assert [(step["why_not"], bool(step["commands"])) for step in steps] == [(why, False), ("", True)]
 
 
-def test_only_what_can_end_is_to_be_settled_first(
+def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [status(warnings=[*agent.config().notes, "the arbiter is unavailable"])]
@@ -61,7 +63,7 @@ def test_only_what_can_end_is_to_be_settled_first(
     ]
 
 
-def test_without_plan_nothing_is_promised(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         kage("upgrade")
     assert ended.value.code == 2

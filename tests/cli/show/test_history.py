@@ -1,4 +1,6 @@
-"""`kage events` and `kage timeline`: the whole cluster's, from any node."""
+"""Tests for `kage events`, `kage timeline` and `kage report`, which show the history of the whole cluster
+from any node.
+"""
 
 from __future__ import annotations
 
@@ -41,17 +43,17 @@ def _it_is_half_past_nine(monkeypatch: pytest.MonkeyPatch) -> None:
         ("2026-12-01T14:30:05", "2026-12-01 14:30:05"),
     ],
 )
-def test_moments_are_read_as_people_write_them(text: str, meant: str) -> None:
+def test_parse_moment_accepts_durations_times_and_dates(text: str, meant: str) -> None:
     assert parse_moment(text).time == at(meant)
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "25:00", "2026-13-01", "2 weeks", "-2h", "12"])
-def test_what_is_no_moment_is_refused(text: str) -> None:
+def test_parse_moment_rejects_invalid_time(text: str) -> None:
     with pytest.raises(ArgumentTypeError, match="is not a time such as"):
         parse_moment(text)
 
 
-def test_a_night_ends_on_the_next_morning() -> None:
+def test_time_range_can_span_midnight() -> None:
     assert span(parse_moment("22:00"), parse_moment("02:00")) == (
         at("2026-12-23 22:00"),
         at("2026-12-24 02:00"),
@@ -63,7 +65,7 @@ def test_a_night_ends_on_the_next_morning() -> None:
     assert span(Moment(5.0), None) == (5.0, None)
 
 
-def test_an_order_that_nobody_can_tell_is_marked(
+def test_events_within_clock_skew_are_marked_as_uncertain_order(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = event(1)
@@ -78,7 +80,7 @@ def test_an_order_that_nobody_can_tell_is_marked(
     assert marks == ["000  ", "050~ ", "250  ", "500  "]
 
 
-def test_whose_events_may_be_missing_is_said_and_the_others_are_shown(
+def test_history_warns_about_unreachable_nodes_and_clock_offset(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.events_kept = [event(1)]
@@ -102,7 +104,7 @@ def test_whose_events_may_be_missing_is_said_and_the_others_are_shown(
         assert capsys.readouterr().err == ""
 
 
-def test_a_time_asks_for_all_that_happened_since(
+def test_since_raises_default_event_limit_to_1000(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.events_kept = [event(number) for number in range(1, 1_051)]
@@ -116,7 +118,9 @@ def test_a_time_asks_for_all_that_happened_since(
     assert len(capsys.readouterr().out.splitlines()) == 20
 
 
-def test_that_no_event_fits_is_said(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_events_reports_when_no_event_matches(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     agent.events_kept = [event(1)]
     assert kage("events", "--of", "nobody") == 0
     said = capsys.readouterr()
@@ -124,7 +128,7 @@ def test_that_no_event_fits_is_said(agent: FakeAgent, kage: Kage, capsys: pytest
     assert said.err == "kage: no event matches\n  hint: `kage status` shows the names that --of knows\n"
 
 
-def test_a_months_report_reads_so() -> None:
+def test_availability_report_matches_golden_file() -> None:
     spans = [
         SpanView(
             since_time=1_795_000_000.0,
@@ -176,7 +180,7 @@ def test_a_months_report_reads_so() -> None:
     hold_against("report", lambda _terminal: report_page(report))
 
 
-def test_a_report_is_of_this_month_or_of_the_one_that_is_named(
+def test_report_covers_current_or_named_month(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.then = [replace(agent.status(), time=at("2026-12-24 09:30"))]
@@ -204,5 +208,5 @@ def test_a_report_is_of_this_month_or_of_the_one_that_is_named(
         (86_405, "1 d"),
     ],
 )
-def test_lengths_are_told_by_their_two_largest_units(length_s: float, text: str) -> None:
+def test_duration_is_formatted_with_two_largest_units(length_s: float, text: str) -> None:
     assert duration(length_s) == text

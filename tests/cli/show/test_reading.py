@@ -1,4 +1,6 @@
-"""The verbs that show: text for people, `--json` the very report, errors with what to do next."""
+"""Tests for the text output, `--json` output and errors of the status, history, plan and configuration
+subcommands.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ FAILED = replace(
 )
 
 
-def test_timelines_read_so() -> None:
+def test_timelines_match_golden_file() -> None:
     hold_against(
         "timelines",
         lambda terminal: timelines_page([FAILOVER, FAILED], width=80, bar="█" if terminal else "#"),
@@ -50,7 +52,7 @@ def test_timelines_read_so() -> None:
 
 @pytest.mark.parametrize("width", [40, 80, 200])
 @pytest.mark.parametrize("start_ms", [0, 10**9])
-def test_bars_fit_whatever_was_measured(width: int, start_ms: int) -> None:
+def test_timeline_bars_fit_terminal_width_for_extreme_values(width: int, start_ms: int) -> None:
     step = TimelineStep(name="n" * 60, start_ms=start_ms, length_ms=10**9, outcome="cancelled")
     odd = replace(FAILED, total_ms=0, steps=[step])
     text = drawn(timelines_page([odd], width=width, bar="█"), terminal=True, width=width)
@@ -58,12 +60,14 @@ def test_bars_fit_whatever_was_measured(width: int, start_ms: int) -> None:
     assert "█" in text
 
 
-def test_no_timeline_is_said(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_timeline_reports_when_there_is_none(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert kage("timeline") == 0
     assert capsys.readouterr().out == f"{english('no-timeline')}\n"
 
 
-def test_the_last_timelines_are_asked_for(
+def test_timeline_last_option_limits_count(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.timelines_kept = [FAILED, FAILOVER]
@@ -73,7 +77,7 @@ def test_the_last_timelines_are_asked_for(
     assert json.loads(capsys.readouterr().out) == msgspec.to_builtins([FAILED])
 
 
-def test_events_read_so() -> None:
+def test_events_match_golden_file() -> None:
     events = [
         event(1),
         event(2, "warning", "eni-1 to db-02 is down"),
@@ -82,7 +86,7 @@ def test_events_read_so() -> None:
     hold_against("events", lambda _terminal: events_page(events))
 
 
-def test_how_long_something_took_is_said_once(
+def test_event_duration_is_printed_once(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     texts = ("silent for 2001 ms", "restore: ok")
@@ -92,7 +96,7 @@ def test_how_long_something_took_is_said_once(
 
 
 @pytest.mark.parametrize("verb", [("status",), ("nodes",), ("events", "--limit", "2"), ("config", "show")])
-def test_json_is_the_report(
+def test_json_output_equals_api_report(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], verb: tuple[str, ...]
 ) -> None:
     agent.events_kept = [event(1), event(2), event(3)]
@@ -116,7 +120,7 @@ def test_piped_status_has_neither_colour_nor_boxes(
     assert "\x1b" not in text
 
 
-def test_options_are_taken_before_and_after_the_verb(
+def test_global_options_are_accepted_before_and_after_subcommand(
     agent: FakeAgent, socket_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from agent.cli.main import main
@@ -132,7 +136,7 @@ def test_options_are_taken_before_and_after_the_verb(
     assert main(["status"]) == 0
 
 
-def test_the_configuration_is_shown_as_toml(
+def test_config_show_prints_toml_with_header(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("config", "show") == 0
@@ -143,7 +147,7 @@ def test_the_configuration_is_shown_as_toml(
     )
 
 
-def test_what_was_shown_and_applied_is_shown_without_its_former_heading(
+def test_config_show_strips_header_of_earlier_output(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kage("config", "show")
@@ -154,12 +158,12 @@ def test_what_was_shown_and_applied_is_shown_without_its_former_heading(
     assert capsys.readouterr().out == shown
 
 
-def test_a_dry_run_reloads_nothing(agent: FakeAgent, kage: Kage) -> None:
+def test_reload_dry_run_only_previews(agent: FakeAgent, kage: Kage) -> None:
     assert kage("config", "reload", "--dry-run") == 0
     assert agent.reloads == ["dry run"]
 
 
-def test_a_refused_reload_says_what_is_wrong(
+def test_rejected_reload_prints_reason(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("config", "reload") == 0
@@ -173,7 +177,7 @@ def test_a_refused_reload_says_what_is_wrong(
     )
 
 
-def test_a_configuration_is_applied_from_a_file_and_refused_with_code_1_an_invalid_one_with_2(
+def test_config_apply_exits_1_if_rejected_and_2_if_invalid(
     agent: FakeAgent, kage: Kage, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = write_config(tmp_path)
@@ -191,7 +195,7 @@ def test_a_configuration_is_applied_from_a_file_and_refused_with_code_1_an_inval
     assert f"{file}:2: " in capsys.readouterr().err
 
 
-def test_each_node_says_why_it_runs_a_hierarchy_or_doesnt(
+def test_explain_prints_reason_of_each_node(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("explain", "groupware") == 0
@@ -202,7 +206,7 @@ def test_each_node_says_why_it_runs_a_hierarchy_or_doesnt(
     assert kage("explain", "nothing") != 0
 
 
-def test_a_job_runs_only_where_its_hierarchy_has_started_and_may_go_on(
+def test_is_active_succeeds_only_on_running_owner_with_valid_lease(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     expired = AuthorityView(standing="expired", left_ms=None, votes={})
@@ -223,11 +227,11 @@ def test_a_job_runs_only_where_its_hierarchy_has_started_and_may_go_on(
     assert 'did you mean "groupware"?' in capsys.readouterr().err
 
 
-def test_no_job_runs_where_no_agent_answers(kage: Kage) -> None:
+def test_is_active_exits_3_without_agent(kage: Kage) -> None:
     assert kage("is-active", "groupware") == 3
 
 
-def test_a_plan_tells_the_outage_its_steps_and_what_is_guessed(
+def test_plan_prints_outage_steps_and_unmeasured_estimates(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("plan", "in-service", "ip-vip", "--node", "db-02") == 0
@@ -241,7 +245,7 @@ def test_a_plan_tells_the_outage_its_steps_and_what_is_guessed(
     assert not agent.commands
 
 
-def test_a_plan_of_an_upgrade_or_a_configuration_tells_what_else_is_in_the_way(
+def test_plan_supports_upgrade_and_config_apply(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert kage("plan", "upgrade", "kagemusha_0.2.0-1+py3.11_amd64.deb", "--json") == 0
@@ -255,7 +259,7 @@ def test_a_plan_of_an_upgrade_or_a_configuration_tells_what_else_is_in_the_way(
     assert not agent.commands
 
 
-def test_extending_needs_a_node_and_a_hierarchy_that_there_are(
+def test_extend_requires_existing_node_and_hierarchy(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("extend", "groupware", "db-02") == 0
@@ -269,7 +273,7 @@ def test_extending_needs_a_node_and_a_hierarchy_that_there_are(
     assert 'nothing is called "groupwear"; did you mean "groupware"?' in said
 
 
-def test_nodes_come_go_and_are_replaced_with_addresses_on_the_comm_paths_that_there_are(
+def test_node_add_remove_and_replace_validate_nodes_and_comm_paths(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = '[cluster]\nname = "x"\n[comm_path.eni-0]\ndb-01 = "10.0.1.1"\ndb-02 = "10.0.1.2"\n'
@@ -288,7 +292,7 @@ def test_nodes_come_go_and_are_replaced_with_addresses_on_the_comm_paths_that_th
     assert "the cluster has no node db-07" in said
 
 
-def test_a_new_machine_gets_its_own_disk_and_people_are_told_what_stays_as_for_the_former_one(
+def test_node_replace_applies_overrides_and_lists_inherited_settings(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (
@@ -311,7 +315,7 @@ def test_a_new_machine_gets_its_own_disk_and_people_are_told_what_stays_as_for_t
     assert "there are: data, stop" in capsys.readouterr().err
 
 
-def test_ctrl_c_says_that_a_configuration_is_applied_all_the_same(
+def test_ctrl_c_during_config_change_reports_that_agents_continue(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object, **_options: object) -> None:
@@ -322,7 +326,7 @@ def test_ctrl_c_says_that_a_configuration_is_applied_all_the_same(
     assert "the agents continue" in capsys.readouterr().err
 
 
-def test_earlier_configurations_are_listed_and_applied_again(
+def test_config_history_rollback_and_diff_use_stored_versions(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("config", "history") == 0
@@ -352,7 +356,7 @@ def test_config_path_follows_option_and_environment(
     "verb",
     [("status",), ("status", "--json"), ("events",), ("in-service", "groupware"), ("config", "reload")],
 )
-def test_without_an_agent_it_is_3_and_a_hint(
+def test_missing_agent_exits_3_with_hint(
     kage: Kage, socket_path: Path, capsys: pytest.CaptureFixture[str], verb: tuple[str, ...]
 ) -> None:
     assert kage(*verb) == 3
@@ -364,12 +368,14 @@ def test_without_an_agent_it_is_3_and_a_hint(
     )
 
 
-def test_watching_needs_a_terminal(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_watch_requires_terminal(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert kage("status", "--watch") == 2
     assert "draws on a terminal" in capsys.readouterr().err
 
 
-def test_one_hierarchy_is_shown_in_full(
+def test_status_of_one_hierarchy_includes_timeline_and_events(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.events_kept = [replace(event(1), hierarchy="groupware"), event(2)]

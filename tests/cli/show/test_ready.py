@@ -1,4 +1,6 @@
-"""`kage ready`: yes, or what is missing and how to fix it; scripts read the exit code."""
+"""Tests for `kage ready`, which reports whether each standby can take over, or what it lacks and how to fix
+that.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def view(told: list[StandbyLook] | str, of: HierarchyView | None = None) -> Read
     return ready_view(of or hierarchy(), {NodeId("db-01"): [], STANDBY: told})
 
 
-def test_answers_read_so() -> None:
+def test_ready_output_matches_golden_file() -> None:
     hold_against("ready", lambda _terminal: ready_page([view(each) for each in ([FINE], [WORSE], [UNSURE])]))
 
 
@@ -53,7 +55,7 @@ def test_answers_read_so() -> None:
         ([], None, 1),
     ],
 )
-def test_only_a_certain_yes_is_a_yes(
+def test_ready_exits_0_only_if_standby_is_known_ready(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
@@ -67,15 +69,13 @@ def test_only_a_certain_yes_is_a_yes(
         assert json.loads(capsys.readouterr().out)[0]["standbys"][0]["ready"] is ready
 
 
-def test_a_node_that_may_not_take_it_over_is_not_ready_whatever_its_files_say() -> None:
+def test_ineligible_standby_is_not_ready_despite_passing_checks() -> None:
     broken = hierarchy(why_not=("", "cyde_5_0 failed here"))
     (standby,) = view([FINE], broken).standbys
     assert (standby.ready, standby.shortfalls[0].problem) == (False, "cyde_5_0 failed here")
 
 
-def test_a_name_that_does_not_exist_is_refused(
-    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_ready_rejects_unknown_name(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     assert agent.ready_kept == []
     assert kage("ready", "nothing") == 1
     assert 'nothing is called "nothing"' in capsys.readouterr().err

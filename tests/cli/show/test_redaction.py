@@ -1,4 +1,4 @@
-"""No secret leaves the machine in a text that was hidden."""
+"""Tests for the redaction of secrets from the texts in a support bundle."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ KEY = "0123456789abcdef" * 4
         "-----BEGIN PRIVATE KEY-----\nSECRET, cut off",
     ],
 )
-def test_what_looks_like_a_secret_is_hidden(text: str) -> None:
+def test_text_matching_secret_pattern_is_redacted(text: str) -> None:
     hidden = hider([])(text)
     assert "(hidden)" in hidden
     for secret in ("SECRET", KEY, "AKIA"):
@@ -57,11 +57,11 @@ def test_what_looks_like_a_secret_is_hidden(text: str) -> None:
         "db-01 was silent on every comm path for 2000 ms",
     ],
 )
-def test_what_helps_stays(text: str) -> None:
+def test_text_without_secret_is_unchanged(text: str) -> None:
     assert hider([])(text) == text
 
 
-def test_secrets_of_the_configuration_and_its_files_are_hidden_wherever_they_are_repeated(
+def test_secrets_from_config_and_secret_files_are_redacted_everywhere(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "mail").write_text("from-a-file\nand a comment\n")
@@ -95,7 +95,7 @@ secrets = st.text(
 
 
 @given(secrets)
-def test_a_known_secret_is_gone_in_every_form_and_json_stays_json(secret: str) -> None:
+def test_known_secret_is_redacted_in_every_encoding_and_json_stays_valid(secret: str) -> None:
     hide = hider([f"password = {json.dumps(secret, ensure_ascii=False)}"])
     report = json.dumps({"text": f"it was /{secret}/", "inner": json.dumps({"password": secret, "at": 5})})
     read = json.loads(hide(report))
@@ -105,6 +105,6 @@ def test_a_known_secret_is_gone_in_every_form_and_json_stays_json(secret: str) -
 
 
 @given(st.dictionaries(st.sampled_from(["password", "token", "name", "secrets"]), secrets, min_size=1))
-def test_toml_stays_toml(table: dict[str, str]) -> None:
+def test_redacted_toml_stays_valid(table: dict[str, str]) -> None:
     text = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items())
     assert tomllib.loads(hider([text])(text)).keys() == table.keys()

@@ -1,4 +1,4 @@
-"""`kage support`: what a helper needs, in one file, and nothing that is secret."""
+"""Tests for `kage support`, which collects diagnostics in one archive without any secrets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ SECRETS = ("hunter2-of-smtp", "T0001/B0002/XYZ", "a-typed-password", "in-a-url",
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A node's files and programs, full of secrets; nothing of this machine is looked at."""
+    """Return a directory with a node's files and fake programs, all containing secrets. The fakes keep the
+    test from inspecting the real host.
+    """
     programs, state = tmp_path / "bin", tmp_path / "state"
     programs.mkdir()
     (state / "journal").mkdir(parents=True)
@@ -74,7 +76,7 @@ def bundle(kage: Kage, node: Path) -> dict[str, str]:
         return {name: content.read().decode() for name, content in read.items() if content is not None}
 
 
-def test_it_has_what_agent_machine_and_files_tell_and_none_of_their_secrets(
+def test_bundle_contains_diagnostics_and_no_secrets(
     kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.events_kept = [event(1, text="the script said a-typed-password")]
@@ -92,7 +94,7 @@ def test_it_has_what_agent_machine_and_files_tell_and_none_of_their_secrets(
         assert secret not in everything
 
 
-def test_without_an_agent_it_has_the_rest_and_says_what_it_lacks(
+def test_bundle_without_agent_lists_missing_parts(
     kage: Kage, node: Path, capsys: pytest.CaptureFixture[str], socket_path: Path
 ) -> None:
     parts = bundle(kage, node)
@@ -104,7 +106,7 @@ def test_without_an_agent_it_has_the_rest_and_says_what_it_lacks(
         assert "lsblk isn't installed" in told
 
 
-def test_the_journal_of_a_real_agent_can_be_replayed_from_it(
+def test_journal_from_bundle_replays_identically(
     node: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(support, "REPORTS", {})
@@ -131,7 +133,7 @@ def test_the_journal_of_a_real_agent_can_be_replayed_from_it(
     assert capsys.readouterr().out == replayed
 
 
-def test_what_hangs_or_never_stops_printing_holds_it_up_for_a_bounded_time(
+def test_bundle_limits_time_and_output_of_each_program(
     kage: Kage, node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(support, "WITHIN_S", 1.0)
@@ -147,7 +149,7 @@ def test_what_hangs_or_never_stops_printing_holds_it_up_for_a_bounded_time(
     assert len(parts.get("log.txt", "")) <= support.LARGEST_BYTES
 
 
-def test_a_file_that_exists_is_never_overwritten(
+def test_support_does_not_overwrite_existing_file(
     kage: Kage, node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (node / "taken").write_text("mine")

@@ -1,4 +1,6 @@
-"""Shells complete what the parser has, and the names that the running agent knows."""
+"""Tests for bash and zsh completion of subcommands, options, and names from the running agent, and for `kage
+help`.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def _time_for_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[str]:
-    """What bash offers for the last of these words."""
+    """Return the completions that bash offers for the last of `words`."""
     driver = """
         . /dev/fd/3
         COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
@@ -39,7 +41,7 @@ def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[s
         printf '%s\\n' "${COMPREPLY[@]}"
     """
     ours, theirs = os.pipe()
-    with os.fdopen(theirs, "w") as script:  # it fits into a pipe
+    with os.fdopen(theirs, "w") as script:  # The script fits in the pipe buffer, so the write does not block.
         script.write(completion.script("bash", python, Path(names.__file__)))
     done = subprocess.run(
         ["bash", "--norc", "-uc", f"exec 3<&{ours}; {driver}", "bash", "kage", *words],
@@ -70,36 +72,34 @@ def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[s
         (["in-service", "groupware", ""], []),
         (["recover", "--timeout", "5s", "r"], ["route-vip"]),
         (["confirm", "groupware", ""], ["no", "yes"]),
-        (["mirror", "pause", ""], []),  # nothing is replicated here
+        (["mirror", "pause", ""], []),  # The example cluster has no mirror.
         (["no-verb", ""], []),
     ],
 )
-def test_bash_offers_what_fits(
+def test_bash_completes_subcommands_options_and_names(
     agent: FakeAgent, socket_path: Path, words: list[str], offered: list[str]
 ) -> None:
     assert sorted(bash(socket_path, *words)) == offered
 
 
-def test_names_are_offered_where_the_path_of_python_has_a_space(
+def test_name_completion_works_with_space_in_python_path(
     agent: FakeAgent, socket_path: Path, tmp_path: Path
 ) -> None:
     (python := tmp_path / "my python").symlink_to(sys.executable)
     assert bash(socket_path, "in-service", "g", python=str(python)) == ["groupware"]
 
 
-def test_files_are_offered_where_a_file_is_wanted(socket_path: Path, tmp_path: Path) -> None:
+def test_bash_completes_paths_for_file_arguments(socket_path: Path, tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").touch()
     assert bash(socket_path, "check", f"{tmp_path}/clu") == [f"{tmp_path}/cluster.toml"]
 
 
-def test_without_an_agent_verbs_are_offered_and_names_are_not(socket_path: Path) -> None:
+def test_completion_without_agent_offers_subcommands_but_no_names(socket_path: Path) -> None:
     assert bash(socket_path, "stat") == ["status"]
     assert bash(socket_path, "in-service", "") == []
 
 
-def test_an_agent_that_does_not_answer_holds_up_nobody_who_types(
-    socket_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_completion_times_out_when_agent_hangs(socket_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "ASK_S", 0.2)
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(socket_path))
@@ -110,7 +110,7 @@ def test_an_agent_that_does_not_answer_holds_up_nobody_who_types(
 
 
 class Zsh:
-    """An interactive zsh that has read the script as its compinit does."""
+    """An interactive zsh that has loaded the completion script through compinit."""
 
     def __init__(self, folder: Path, socket_path: Path) -> None:
         script = completion.script("zsh", sys.executable, Path(names.__file__))
@@ -153,22 +153,22 @@ def zsh(tmp_path: Path, agent: FakeAgent, socket_path: Path) -> Iterator[Zsh]:
     shell.close()
 
 
-def test_zsh_completes_a_verb_a_name_and_a_node(zsh: Zsh) -> None:
+def test_zsh_completes_subcommand_name_and_option(zsh: Zsh) -> None:
     zsh.type("kage() { echo got $* }\n")
     for keys, completed in (("kage in-s", "in-service"), ("gr", "groupware"), ("--nod", "--node=")):
         zsh.type(f"{keys}\t")
-        zsh.read_until(completed)  # a tab that comes before would be taken for pasted text
+        zsh.read_until(completed)  # zsh would treat an earlier tab as pasted text.
     zsh.type("db-02\n")
     zsh.read_until("got in-service groupware --node=db-02")
 
 
-def test_the_script_is_printed_for_the_program_that_prints_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_completion_script_refers_to_current_interpreter(capsys: pytest.CaptureFixture[str]) -> None:
     for shell in ("bash", "zsh"):
         assert main(["completion", shell]) == 0
         assert f"{sys.executable} -I -S {names.__file__}" in capsys.readouterr().out
 
 
-def test_help_explains_each_verb_and_names_them_all(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_and_explains_every_subcommand(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help"]) == 0
     everything = capsys.readouterr().out
     for verb in verbs(build_parser()):

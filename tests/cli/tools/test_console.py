@@ -1,4 +1,6 @@
-"""`kage console` prints an address that lets one browser in, with the rights that were asked for."""
+"""Tests for `kage console`, which prints a single-use sign-in link with the requested role, and for `kage
+console passwd`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from tests.support.ports import free_port
 SECRETS = [bytes.fromhex("5a" * 32)]
 
 
-def test_the_address_has_a_token_of_the_cluster(
+def test_link_contains_signed_token_with_user_and_role(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SUDO_USER", "m.sato")
@@ -33,7 +35,7 @@ def test_the_address_has_a_token_of_the_cluster(
         assert (token.kind, token.user, token.role) == ("link", "m.sato", role)
 
 
-def test_people_read_how_to_get_there_from_their_own_machine(
+def test_console_prints_ssh_tunnel_instructions(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("console") == 0
@@ -47,7 +49,7 @@ def test_people_read_how_to_get_there_from_their_own_machine(
     assert lines[4] == "Then open, once and within 5 minutes:"
 
 
-def test_no_address_leads_to_a_port_that_another_user_took(
+def test_no_link_is_printed_if_another_user_holds_port(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], taken: int
 ) -> None:
     assert kage("console") == 1
@@ -58,7 +60,7 @@ def test_no_address_leads_to_a_port_that_another_user_took(
     assert f" (pid {os.getpid()}) of the user {user}, not to the console" in told.err
 
 
-def test_an_address_for_a_console_that_does_not_run_comes_with_a_warning(
+def test_link_is_printed_with_warning_if_console_is_not_running(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_port()
@@ -73,7 +75,7 @@ def test_an_address_for_a_console_that_does_not_run_comes_with_a_warning(
     assert "#token=" in told.out
 
 
-def test_a_password_becomes_a_line_of_the_configuration(
+def test_passwd_prints_password_hash_as_toml_and_rejects_short_password(
     kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("correct horse battery\n"))

@@ -1,4 +1,6 @@
-"""`kage kit`: what can be protected here, and how it is configured."""
+"""Tests for `kage kit list` and `kage kit show`, which describe the available recovery kits and OCF
+agents.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from agent.cli.main import main
 from recovery_kits.registry import BUILT_IN
 
 
-def test_all_kits_are_listed_and_the_ocf_agents_of_this_machine(capsys: pytest.CaptureFixture[str]) -> None:
+def test_kit_list_includes_built_in_kits_and_installed_ocf_agents(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kit", "list", "--json"]) == exits.OK
     names = {each["name"] for each in json.loads(capsys.readouterr().out)}
     assert names >= {*BUILT_IN, "heartbeat:apache"}
@@ -22,9 +24,7 @@ def test_all_kits_are_listed_and_the_ocf_agents_of_this_machine(capsys: pytest.C
 
 
 @pytest.mark.parametrize("kind", sorted(BUILT_IN))
-def test_a_kit_is_shown_with_its_parameters_and_an_example(
-    kind: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_kit_show_prints_parameters_and_example(kind: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kit", "show", kind, "--json"]) == exits.OK
     report = json.loads(capsys.readouterr().out)
     resources = [
@@ -36,7 +36,7 @@ def test_a_kit_is_shown_with_its_parameters_and_an_example(
     assert any(each["kit"] == kind and known & each.keys() for each in resources)
 
 
-def test_an_agent_is_shown_as_it_describes_itself_with_toml_to_begin_with(
+def test_kit_show_prints_ocf_metadata_and_example_toml(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["kit", "show", "ocf:heartbeat:Dummy"]) == exits.OK
@@ -48,6 +48,6 @@ def test_an_agent_is_shown_as_it_describes_itself_with_toml_to_begin_with(
 
 
 @pytest.mark.parametrize("name", ["genric", "heartbeat:none", "../..:passwd"])
-def test_what_is_not_there_is_said_with_what_to_do(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_kit_show_rejects_unknown_name_with_hint(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kit", "show", name]) == exits.REFUSED
     assert "hint: kage kit list" in capsys.readouterr().err

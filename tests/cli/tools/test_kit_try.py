@@ -1,4 +1,6 @@
-"""`kage kit try`: one action, as an agent would run it, where there is none."""
+"""Tests for `kage kit try`, which runs one resource action as the agent would, on a host that is not a
+cluster node.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_an_action_is_run_and_shown_with_its_end(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_kit_try_runs_action_and_prints_outcome(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kit", "try", str(file), "web", "restore", "--node", "db-02"]) == exits.REFUSED
     told = capsys.readouterr()
     assert told.err == "starting on db-02\n"
@@ -46,7 +48,9 @@ def test_an_action_is_run_and_shown_with_its_end(file: Path, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize("trace", ["state.db", "agent.sock"])
-def test_on_a_node_nothing_is_tried(file: Path, trace: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_kit_try_is_rejected_on_cluster_node(
+    file: Path, trace: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     file.with_name(trace).touch()
     assert main(["kit", "try", str(file), "web", "restore"]) == exits.REFUSED
     told = capsys.readouterr()
@@ -55,12 +59,14 @@ def test_on_a_node_nothing_is_tried(file: Path, trace: str, capsys: pytest.Captu
 
 
 @pytest.mark.parametrize("words", [["wbe", "restore"], ["web", "restore", "--node", "db-03"]])
-def test_a_wrong_name_is_said(file: Path, words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_kit_try_rejects_unknown_tag_or_node(
+    file: Path, words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["kit", "try", str(file), *words]) == exits.USAGE
     assert capsys.readouterr().err
 
 
-def test_ctrl_c_ends_the_action_and_all_that_it_began(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_cancels_action_and_kills_its_children(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     began = file.with_name("began")
     script = f"#!/bin/sh\nsleep 60 &\necho $! >{began}\nkill -INT $PPID\nwait\n"
     file.with_name("start").write_text(script)

@@ -1,4 +1,6 @@
-"""KAGE_LANG chooses the language of events, timelines and verdicts; what programs read stays English."""
+"""Tests for KAGE_LANG, which selects the language of events, timelines and verdicts. JSON output stays in
+English.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,14 @@ def _japanese(agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-def test_events_are_translated_where_they_have_a_phrase(kage: Kage, capsys: Output) -> None:
+def test_only_events_with_phrase_are_translated(kage: Kage, capsys: Output) -> None:
     assert kage("events") == 0
     first, second = capsys.readouterr().out.splitlines()
     assert "of the first release" in first
     assert "b は再び同期しています" in second
 
 
-def test_programs_get_the_english_text_and_the_facts(kage: Kage, capsys: Output) -> None:
+def test_json_events_keep_english_text_and_phrase(kage: Kage, capsys: Output) -> None:
     assert kage("events", "--json") == 0
     last = json.loads(capsys.readouterr().out)[-1]
     assert (last["text"], last["phrase"]) == ("b is in sync again", {"id": "in-sync", "node": "b"})
@@ -63,7 +65,7 @@ def test_a_timeline_has_a_translated_heading(agent: FakeAgent, kage: Kage, capsy
     assert why.strip() == "所有ノードが失われました"
 
 
-def test_an_unknown_language_is_named_once_and_english_is_shown(
+def test_unknown_language_warns_once_and_falls_back_to_english(
     kage: Kage, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KAGE_LANG", "jp")

@@ -1,4 +1,4 @@
-"""What `kage status` and `kage nodes` look like. The texts are in golden/."""
+"""Tests for the rendering of `kage status` and `kage nodes`. The expected texts are in golden/."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.messages import english
 
 
 def page_of(report: StatusReport, *, terminal: bool) -> Page:
-    """What `kage status` shows of a report."""
+    """Return the page that `kage status` shows for `report`."""
     return status_page(judged(report), terminal=terminal)
 
 
@@ -47,18 +47,18 @@ LOST_PATHS = [path("eni-0", "down", None, 100.0), path("eni-1", "down", None, 10
 
 
 def majority(report: StatusReport, *witnesses: NodeView, arbiter: ArbiterView | None = None) -> StatusReport:
-    """The same cluster with quorum "majority"."""
+    """Return `report` with quorum "majority" and the given witnesses and arbiter."""
     nodes = [*report.nodes, *witnesses]
     return structs.replace(report, quorum="majority", nodes=nodes, arbiter=arbiter)
 
 
 def lost_owner(**waits: object) -> StatusReport:
-    """db-02 owns it and is lost; db-01 waits."""
+    """Return a status in which the owner db-02 is lost and db-01 waits to take over."""
     view = hierarchy(
         "db-02",
         ("stopped", "unknown"),
         why_not=("", "it is lost"),
-        waits=(WaitView(**waits), None),  # type: ignore[arg-type]  # its fields
+        waits=(WaitView(**waits), None),  # type: ignore[arg-type]  # These are the fields of WaitView.
         tree=resources("OSU", "unknown"),
     )
     return majority(status(view, peer("lost", "dead", LOST_PATHS)), arbiter=ArbiterView(kind="dynamodb"))
@@ -138,23 +138,23 @@ STATES = {
 
 
 @pytest.mark.parametrize("name", STATES)
-def test_status_reads_so(name: str) -> None:
+def test_status_matches_golden_file(name: str) -> None:
     hold_against(f"status-{name}", lambda terminal: page_of(STATES[name], terminal=terminal))
 
 
-def test_nodes_read_so() -> None:
+def test_nodes_match_golden_file() -> None:
     counters = Counters(heartbeats_sent=1200, heartbeats_heard=1190, dropped={"replayed": 2, "bad seal": 7})
     other = structs.replace(peer(), config_digest="ba9876543210")
     report = structs.replace(status(other=other), counters=counters)
     hold_against("nodes", lambda terminal: nodes_page(report, terminal=terminal, pools=[run_pool()]))
 
 
-def test_no_hierarchies_read_so() -> None:
+def test_status_without_hierarchies_matches_golden_file() -> None:
     report = structs.replace(status(), hierarchies=[])
     hold_against("status-no-hierarchies", lambda terminal: page_of(report, terminal=terminal))
 
 
-def test_a_resource_that_two_depend_on_is_explained_once() -> None:
+def test_shared_dependency_is_expanded_once_in_tree() -> None:
     shared = [
         ResourceView(tag=tag, kit="generic", depends_on=below, nodes={"db-01": ResourceOnNode(state="ISP")})
         for tag, below in (
@@ -177,7 +177,7 @@ def test_a_resource_that_two_depend_on_is_explained_once() -> None:
     hold_against("status-shared", lambda terminal: page_of(status(view), terminal=terminal))
 
 
-def test_what_another_node_waits_for_is_done_there() -> None:
+def test_advice_names_waiting_node_and_each_lost_node() -> None:
     elsewhere = structs.replace(STATES["fencing"], node="db-03")
     text = drawn(page_of(elsewhere, terminal=False), terminal=False)
     advice = english("advice.owner-off", lost="db-02")
@@ -188,7 +188,7 @@ def test_what_another_node_waits_for_is_done_there() -> None:
     assert re.findall(r"--owner-is-off (.+)", text) == ["db-02", "db-03"]
 
 
-def test_how_far_an_action_is_stands_under_the_tree() -> None:
+def test_status_shows_progress_of_running_action() -> None:
     recovering = {"cyde_5_0": ResourceOnNode(state="OSU", action="restore", progress="recovering, 41 s")}
     tree = hierarchy("db-01", ("starting", "stopped"), tree=resources(recovering, "OSU"))
     assert "cyde_5_0 on db-01: recovering, 41 s" in drawn(
@@ -197,7 +197,7 @@ def test_how_far_an_action_is_stands_under_the_tree() -> None:
     assert doing(tree) == "db-01: restoring… cyde_5_0 (recovering, 41 s)"
 
 
-def test_checks_are_no_action_in_progress() -> None:
+def test_quick_check_is_not_shown_as_running_action() -> None:
     checking = {"fs-dir1": ResourceOnNode(state="ISP", action="quick-check")}
     assert doing(hierarchy(tree=resources(checking))) == ""
     assert doing(hierarchy(tree=resources(RESTORING))) == "db-01: restoring… cyde_5_0"
@@ -211,7 +211,7 @@ def test_states_have_lifekeepers_colours(state: str, code: str) -> None:
     assert re.search(rf"\x1b\[{code}m{state} *\x1b\[0m", drawn(page, terminal=True, colour=True))
 
 
-def test_what_a_script_printed_cannot_steer_the_terminal() -> None:
+def test_control_characters_in_script_output_are_replaced() -> None:
     bad = {
         "fs-dir1": ResourceOnNode(state="OSF", why="\x1b]0;owned\x07 [bold]not markup[/bold]\r\x9b2J\nmore")
     }
@@ -222,7 +222,7 @@ def test_what_a_script_printed_cannot_steer_the_terminal() -> None:
 
 
 @pytest.mark.parametrize("width", [40, 60, 80, 200])
-def test_nothing_is_wider_than_the_terminal(width: int) -> None:
+def test_status_fits_terminal_width(width: int) -> None:
     nodes = {f"application-server-{n}": ResourceOnNode(state="OSU", action="restore") for n in range(5)}
     on = {
         name: HierarchyOnNode(priority=1, phase="running", eligible=False, why_not="x" * 90) for name in nodes
@@ -233,7 +233,7 @@ def test_nothing_is_wider_than_the_terminal(width: int) -> None:
     assert max(map(len, text.splitlines())) <= width
 
 
-def test_what_was_written_and_isnt_in_force_comes_first() -> None:
+def test_rejected_config_and_key_files_are_shown_first() -> None:
     why = "cluster.toml:3: cluster.name: missing\ncluster.toml:9: unknown key"
     refused = RefusedView(source="/etc/kagemusha/cluster.toml", since_time=0, why=why)
     report = structs.replace(status(), config_refused=refused)
