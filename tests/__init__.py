@@ -1,1 +1,1 @@
-"""Tests, the demo and the bench; never installed."""
+"""The test suite, the demo and the benchmarks. This package is never installed."""

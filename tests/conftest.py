@@ -1,4 +1,4 @@
-"""What every test may rest on."""
+"""Process-wide setup and pytest hooks that apply to every test."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ from tests.support.logs import LOGS, cause, pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
 
-# A shell starts what runs in its background with Ctrl-C ignored, and children inherit that: those of the
-# tests that send it would never end.
+# A shell starts background jobs with SIGINT ignored, and child processes inherit that. Restore the handler,
+# or the processes that tests interrupt with SIGINT would never exit.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Where the environment keeps Python from writing compiled files, each of the hundreds of agents, verbs and
-# servers that the tests start would compile its modules again, and so would each worker these tests.
+# Allow bytecode caching even if the environment disables it. Otherwise each pytest worker, and each of the
+# hundreds of agents, commands and servers that the tests start, would compile its modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-os.environ.pop("PYTHONUNBUFFERED", None)  # it would hide that a program doesn't flush its output
+os.environ.pop("PYTHONUNBUFFERED", None)  # Unbuffered output would hide a missing flush.
 
-reset_guard.cover()  # before any test, and whatever a test gets wrong
+reset_guard.cover()  # Runs before any test, so that even a faulty test cannot reset the host.
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """What modules and tests are made of stays: looking for garbage among it took a fifth of this time."""
+    """Disable the garbage collector during test collection, where it took a fifth of the time.
+
+    The modules and test items that collection creates stay alive anyway.
+    """
     gc.disable()
     try:
         return (yield)
@@ -42,28 +45,33 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects by marker
+@pytest.hookimpl(tryfirst=True)  # Must run before `-m` selects tests by marker.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Assign each test to its suite."""
     suites.assign(items)
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests stay in memory: each full collection of garbage would look at them all.
+    """Freeze the collected objects, so that the garbage collector does not scan thousands of tests.
 
-    Servers and clients in this process stand still meanwhile, for half a second; some have a limit of one.
+    A full collection would pause the servers and clients in this process for half a second, and some of them
+    have a timeout of one second.
     """
     gc.collect()
     gc.freeze()
 
 
 def pytest_runtest_call() -> None:
-    """Whoever loads a key forbids core dumps, and so hides this process's /proc from its user, for good."""
+    """Make this process dumpable again before each test.
+
+    Loading a cluster key disables core dumps, which also hides the process's /proc entries from its own user.
+    Without this reset, that would affect all later tests.
+    """
     ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Where nothing may be left out (CI), a test that was skipped is one that failed."""
+    """Report skipped tests as an error if KAGE_NO_SKIPS is set, as it is in CI."""
     skipped = len(terminalreporter.stats.get("skipped", ()))
     if skipped and os.environ.get("KAGE_NO_SKIPS"):
         terminalreporter.write_line(f"{skipped} tests were skipped, and KAGE_NO_SKIPS is set", red=True)
@@ -71,7 +79,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """The exit code that goes with it."""
+    """Exit with a failure status if a test was skipped and KAGE_NO_SKIPS is set."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     if reporter is not None and os.environ.get("KAGE_NO_SKIPS") and reporter.stats.get("skipped"):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
@@ -81,7 +89,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Show a failed test's logs with it, and note its cause in the file KAGE_FAILURES."""
+    """Attach logs to the report of a failed test, and append a summary to the file named by KAGE_FAILURES."""
     report = yield
     if report.failed:
         if call.excinfo is not None and (failures := os.environ.get("KAGE_FAILURES")):
@@ -89,6 +97,6 @@ def pytest_runtest_makereport(
                 file.write(cause(item, call.excinfo))
         for node in item.listchain():
             if LOGS in node.stash:
-                report.sections.append(("the machines' logs", node.stash[LOGS]()))
-                report.sections.append(("what this machine's processes waited for", pressure()))
+                report.sections.append(("logs of the test hosts", node.stash[LOGS]()))
+                report.sections.append(("CPU, I/O and memory pressure on this host", pressure()))
     return report

@@ -1,4 +1,4 @@
-"""The layers of the packages, checked against the imports in the source, and tests of those checks."""
+"""Checks the product's imports against the package layers, and tests the checks themselves."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (
     "agent.core",
     "agent.plan",
-    *(f"agent.pools.{each}" for each in ("model", "state", "planner", "rolling")),
+    *(f"agent.pools.{name}" for name in ("model", "state", "planner", "rolling")),
 )
 # fmt: off
 IMPURE = frozenset({
@@ -81,7 +81,7 @@ IMPURE = frozenset({
 
 @dataclass(frozen=True)
 class Import:
-    """One module imports another, or a name from it."""
+    """An edge of the import graph: the module `importer` imports the module `target`, or a name from it."""
 
     importer: str
     target: str
@@ -91,7 +91,7 @@ class Import:
 
 
 def modules(root: Path) -> dict[str, Path]:
-    """Every module of the project by its dotted name."""
+    """Return the path of every product module, keyed by its dotted name."""
     found = dict[str, Path]()
     for package in PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
@@ -101,7 +101,10 @@ def modules(root: Path) -> dict[str, Path]:
 
 
 def imports(root: Path, *, for_types: bool = False) -> list[Import]:
-    """Return every import, wherever it stands. Those under TYPE_CHECKING count only with `for_types`."""
+    """Return all imports, including those inside functions.
+
+    Imports under TYPE_CHECKING are included only if `for_types` is set.
+    """
     known = modules(root)
     return [
         Import(name, target)
@@ -147,14 +150,17 @@ def position(module: str, scope: str) -> tuple[int, int] | None:
 
 
 def impure(found: list[Import]) -> list[str]:
-    """What the core, and plans made with it, import besides them and pure parts of the standard library."""
+    """Return the imports by which a PURE package depends on impure code.
+
+    A PURE package may import only PURE packages, and standard library modules that are not in IMPURE.
+    """
     pure = sys.stdlib_module_names - IMPURE
     return [
-        str(each)
-        for each in found
-        if any(within(each.importer, part) for part in PURE)
-        and not any(within(each.target, part) for part in PURE)
-        and each.target.partition(".")[0] not in pure
+        str(edge)
+        for edge in found
+        if any(within(edge.importer, part) for part in PURE)
+        and not any(within(edge.target, part) for part in PURE)
+        and edge.target.partition(".")[0] not in pure
     ]
 
 
@@ -184,11 +190,11 @@ def _is_allowed(edge: Import) -> bool:
 
 
 def circle(found: list[Import]) -> list[str]:
-    """One circle of modules, if there is any."""
+    """Return the modules of one import cycle, or an empty list if there is no cycle."""
     graph = dict[str, set[str]]()
-    for each in found:
-        if each.target.partition(".")[0] in PACKAGES and each.target != each.importer:
-            graph.setdefault(each.importer, set()).add(each.target)
+    for edge in found:
+        if edge.target.partition(".")[0] in PACKAGES and edge.target != edge.importer:
+            graph.setdefault(edge.importer, set()).add(edge.target)
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -197,13 +203,13 @@ def circle(found: list[Import]) -> list[str]:
 
 
 def kits_by_name(found: list[Import], kits: set[str]) -> list[str]:
-    """Who, of those that must not know which kits there are, imports one."""
-    ignorant = ("agent.core", "agent.config", "agent.comm")
+    """Return the imports of a specific recovery kit by packages that must be independent of all kits."""
+    kit_agnostic = ("agent.core", "agent.config", "agent.comm")
     return [
-        str(each)
-        for each in found
-        if any(within(each.importer, part) for part in ignorant)
-        and any(within(each.target, kit) for kit in kits)
+        str(edge)
+        for edge in found
+        if any(within(edge.importer, part) for part in kit_agnostic)
+        and any(within(edge.target, kit) for kit in kits)
     ]
 
 
@@ -213,8 +219,8 @@ def importers_of_agent(root: Path) -> set[str]:
 
 
 def kits(root: Path) -> set[str]:
-    """The kits' modules, by their folders."""
-    return {f"recovery_kits.{each.parent.name}" for each in root.glob("recovery_kits/*/example.toml")}
+    """Return the package names of the built-in recovery kits."""
+    return {f"recovery_kits.{example.parent.name}" for example in root.glob("recovery_kits/*/example.toml")}
 
 
 @pytest.fixture(scope="module")
@@ -222,19 +228,19 @@ def project_imports() -> list[Import]:
     return imports(ROOT)
 
 
-def test_the_core_is_pure(project_imports: list[Import]) -> None:
+def test_core_and_planners_import_only_pure_modules(project_imports: list[Import]) -> None:
     assert impure(project_imports) == []
 
 
-def test_imports_point_down_also_under_type_checking() -> None:
+def test_imports_respect_layers_even_under_type_checking() -> None:
     assert upward(imports(ROOT, for_types=True)) == []
 
 
-def test_no_modules_import_each_other_in_a_circle(project_imports: list[Import]) -> None:
+def test_product_has_no_import_cycles(project_imports: list[Import]) -> None:
     assert circle(project_imports) == []
 
 
-def test_core_config_and_comm_know_no_kit_by_name(project_imports: list[Import]) -> None:
+def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Import]) -> None:
     assert kits(ROOT)
     assert kits_by_name(project_imports, kits(ROOT)) == []
 
@@ -243,7 +249,7 @@ def test_only_the_composition_root_imports_agent() -> None:
     assert importers_of_agent(ROOT) == {COMPOSITION_ROOT}
 
 
-def test_there_is_something_to_look_at(project_imports: list[Import]) -> None:
+def test_import_scan_finds_product_modules(project_imports: list[Import]) -> None:
     assert Import("agent.core.node", "agent.core.context") in project_imports
     assert len({each.importer for each in project_imports}) > 20
 
@@ -275,7 +281,7 @@ def tree(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     "source", ["import random", "from time import monotonic", "import boto3", "import os.path"]
 )
-def test_an_impure_core_is_found(tree: Path, source: str) -> None:
+def test_impure_import_in_core_is_detected(tree: Path, source: str) -> None:
     (tree / "agent/core/ids.py").write_text(f"def f():\n    {source}\n")
     assert len(impure(imports(tree))) == 1
 
@@ -294,18 +300,18 @@ def test_an_impure_core_is_found(tree: Path, source: str) -> None:
         ("recovery_kits/ip.py", "import agent.comm"),
     ],
 )
-def test_an_arrow_that_points_up_is_found(tree: Path, module: str, source: str) -> None:
+def test_import_that_violates_layers_is_detected(tree: Path, module: str, source: str) -> None:
     (tree / module).parent.mkdir(exist_ok=True)
     (tree / module).write_text(source)
     assert len(upward(imports(tree))) == 1
 
 
-def test_a_circle_is_found_and_named(tree: Path) -> None:
+def test_import_cycle_is_reported_with_its_modules(tree: Path) -> None:
     (tree / "agent/core/ids.py").write_text("from agent.core.node import y\n")
     assert set(circle(imports(tree))) == {"agent.core.ids", "agent.core.node"}
 
 
-def test_an_import_for_type_checkers_makes_no_circle(tree: Path) -> None:
+def test_import_under_type_checking_creates_no_cycle(tree: Path) -> None:
     source = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from agent.core.node import y\n"
     (tree / "agent/core/ids.py").write_text(source)
     assert circle(imports(tree)) == []
@@ -318,6 +324,6 @@ def test_import_of_agent_under_type_checking_is_found(tree: Path, statement: str
     assert importers_of_agent(tree) == {"agent.runtime.service"}
 
 
-def test_a_kit_known_by_name_is_found(tree: Path) -> None:
+def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
     (tree / "agent/config/__init__.py").write_text("from recovery_kits.ip import IpKit\n")
     assert kits_by_name(imports(tree), {"recovery_kits.ip"}) == ["agent.config imports recovery_kits.ip"]

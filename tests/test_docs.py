@@ -1,6 +1,7 @@
-"""The documents don't lead astray: links lead somewhere, AWS's commands exist.
+"""Checks the documentation against the code and against the AWS API models.
 
-Pages that are written from the code are what the code says now, and each alarm has its section.
+Links must resolve, and the AWS CLI commands and tests that a page mentions must exist. Generated pages must
+be up to date, and each alarm must have a section.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ DOCUMENTS = sorted(
 )
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)")
 AWS = re.compile(r"aws (?:ec2|dynamodb|s3api|iam|route53|elbv2|autoscaling|sns|ses|cloudwatch|sts) [a-z-]+.*")
-OUTSIDE_THE_MODEL = {"region", "profile", "output", "query", "dry-run", "no-dry-run"}  # of the command itself
+# Global options of the AWS CLI, which are not part of an operation's API model.
+OUTSIDE_THE_MODEL = {"region", "profile", "output", "query", "dry-run", "no-dry-run"}
 
 
 def ids(paths: list[Path]) -> list[str]:
@@ -33,7 +35,7 @@ def ids(paths: list[Path]) -> list[str]:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=ids(DOCUMENTS))
-def test_every_link_leads_somewhere(document: Path) -> None:
+def test_relative_links_point_to_existing_files(document: Path) -> None:
     broken = [
         link for link in LINK.findall(document.read_text()) if not (document.parent / link).resolve().exists()
     ]
@@ -41,7 +43,7 @@ def test_every_link_leads_somewhere(document: Path) -> None:
 
 
 def commands(document: Path) -> Iterator[str]:
-    """Each AWS command of a document, in one line; it may stand in a sentence, in backticks."""
+    """Yield each AWS CLI command of a document as one line, including inline code in backticks."""
     text = document.read_text().replace("\\\n", " ")
     for line in text.splitlines():
         for part in line.split("`"):
@@ -50,22 +52,22 @@ def commands(document: Path) -> Iterator[str]:
 
 
 def objection(command: str) -> str:
-    """Why AWS's CLI wouldn't take it; empty if it would."""
+    """Return the reason why the AWS CLI would reject `command`, or "" if the command is valid."""
     _, service, operation, *words = shlex.split(re.split(r"[|>]", command, maxsplit=1)[0])
     model = Session().get_service_model("s3" if service == "s3api" else service)
-    known = {xform_name(each, "-"): each for each in model.operation_names}
+    known = {xform_name(name, "-"): name for name in model.operation_names}
     if operation == "wait":
         return ""
     if operation not in known:
         return f"{service} has no {operation}"
     shape = model.operation_model(known[operation]).input_shape
-    members = {xform_name(each, "-") for each in (shape.members if shape is not None else ())}
-    wanted = {xform_name(each, "-") for each in (shape.required_members if shape is not None else ())}
+    members = {xform_name(name, "-") for name in (shape.members if shape is not None else ())}
+    required = {xform_name(name, "-") for name in (shape.required_members if shape is not None else ())}
     given = {word[2:].split("=")[0] for word in words if word.startswith("--")} - OUTSIDE_THE_MODEL
-    given = {each.removeprefix("no-") if each not in members else each for each in given}
-    if strange := given - members:
-        return f"{operation} knows no --{min(strange)}"
-    lacking = wanted - given if given else set()  # without any it is a name in a sentence
+    given = {name.removeprefix("no-") if name not in members else name for name in given}
+    if unknown := given - members:
+        return f"{operation} knows no --{min(unknown)}"
+    lacking = required - given if given else set()  # A command without options is only mentioned by name.
     return f"{operation} wants --{min(lacking)}" if lacking else ""
 
 
@@ -73,11 +75,11 @@ SHOWN = sorted({command for document in DOCUMENTS for command in commands(docume
 
 
 @pytest.mark.parametrize("command", [each for each in SHOWN if "…" not in each.split("--")[0]])
-def test_awss_commands_are_such_that_aws_knows(command: str) -> None:
+def test_documented_aws_commands_match_api_models(command: str) -> None:
     assert objection(command) == ""
 
 
-def test_a_wrong_command_would_be_found() -> None:
+def test_invalid_aws_command_is_detected() -> None:
     assert objection("aws ec2 replace-routes") == "ec2 has no replace-routes"
     assert objection("aws ec2 stop-instances --force") == "stop-instances wants --instance-ids"
     assert (
@@ -94,13 +96,13 @@ TESTS = {path.stem for path in ROOT.glob("tests/**/test_*.py")} | {
 }
 
 
-def test_every_test_that_a_page_names_is_there() -> None:
+def test_tests_named_in_documentation_exist() -> None:
     named = {(path.name, name) for path in DOCUMENTS for name in NAMED.findall(path.read_text())}
     assert named
     assert sorted(each for each in named if each[1] not in TESTS) == []
 
 
-def test_whatever_an_attacker_can_not_do_is_shown_by_a_test() -> None:
+def test_every_threat_model_claim_names_a_test() -> None:
     page = (ROOT / "docs/SECURITY.md").read_text()
     table = page.partition("## Threats")[2].partition("\n### ")[0]
     cells = [line.split(" | ")[2] for line in table.splitlines() if line.startswith("| **")]
@@ -109,15 +111,15 @@ def test_whatever_an_attacker_can_not_do_is_shown_by_a_test() -> None:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_reference_page_is_what_the_code_says(name: str) -> None:
+def test_generated_reference_page_is_up_to_date(name: str) -> None:
     assert (FOLDER / name).read_text() == PAGES[name](), "run: make reference"
 
 
-def test_every_page_of_the_reference_is_written_from_the_code() -> None:
+def test_reference_folder_contains_only_generated_pages() -> None:
     assert {path.name for path in FOLDER.iterdir()} == set(PAGES)
 
 
-def test_every_alarm_has_its_section_and_no_other() -> None:
+def test_alarm_page_has_exactly_one_section_per_alarm() -> None:
     told = re.findall(r"^### `([a-z-]+)`$", (ROOT / "docs" / "alarms.md").read_text(), re.MULTILINE)
     assert sorted(told) == sorted(kind.value for kind in raised())
 

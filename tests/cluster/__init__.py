@@ -1,1 +1,1 @@
-"""What the cluster promises, shown by real agents in network namespaces."""
+"""End-to-end tests of the cluster's guarantees, with real agents in network namespaces."""

@@ -1,4 +1,4 @@
-"""A running cluster for each test; one that a test left as it was serves the next."""
+"""Fixtures that provide a cluster to each test. A cluster that a test left unchanged is reused."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from tests.support.logs import LOGS
 
 
 class Kept:
-    """At most one lab, with the settings that its cluster was made with."""
+    """Caches one lab between tests, together with the settings that its cluster was created with."""
 
     def __init__(self) -> None:
         self._cluster: Cluster | None = None
-        self._settings: Settings | None = None  # None: a test has made its own of it
+        self._settings: Settings | None = None  # None if the cluster must not be reused.
 
     def take(self, settings: Settings) -> Cluster:
-        """The running one if it is as new and as wanted, else a new one, in service on db-01."""
+        """Return a running cluster with `settings` that is in service on db-01, reusing the last if
+        possible.
+        """
         cluster = self._cluster
         if cluster is None or self._settings != settings or not _is_as_new(cluster):
             cluster = self.make(settings)
@@ -31,7 +33,10 @@ class Kept:
         return cluster
 
     def make(self, settings: Settings) -> Cluster:
-        """A new one in which no machine is on yet. No other test gets it: its file may be changed."""
+        """Return a fresh cluster whose nodes are all powered off.
+
+        The cluster is not reused, so the test may change its configuration file.
+        """
         self._settings = None
         if self._cluster is None:
             self._cluster = Cluster(settings).__enter__()
@@ -40,11 +45,11 @@ class Kept:
         return self._cluster
 
     def log_tails(self) -> str:
-        """The logs of the one kept."""
+        """Return the last lines of the cached cluster's logs, or "" if there is no cluster."""
         return self._cluster.log_tails() if self._cluster is not None else ""
 
     def close(self) -> None:
-        """End it."""
+        """Shut down the cached cluster."""
         if self._cluster is not None:
             self._cluster.close()
             self._cluster = None
@@ -57,7 +62,7 @@ def _is_as_new(cluster: Cluster) -> bool:
         return False
 
 
-@pytest.fixture(scope="package")  # what comes after has the machine for itself
+@pytest.fixture(scope="package")  # Shut down after this package, to free the host for later tests.
 def kept() -> Iterator[Kept]:
     clusters = Kept()
     yield clusters
@@ -66,13 +71,16 @@ def kept() -> Iterator[Kept]:
 
 @pytest.fixture
 def cluster(kept: Kept, request: pytest.FixtureRequest) -> Cluster:
-    """Both nodes up, everything in service on db-01, with what @pytest.mark.parametrize("cluster", …) set."""
+    """Provide a running two-node cluster that is in service on db-01.
+
+    Parametrize this fixture indirectly to override settings.
+    """
     request.node.stash[LOGS] = kept.log_tails
     return kept.take(getattr(request, "param", {}))
 
 
 @pytest.fixture
 def dark(kept: Kept, request: pytest.FixtureRequest) -> Cluster:
-    """A cluster in which no machine is on yet."""
+    """Provide a cluster whose nodes are all still powered off."""
     request.node.stash[LOGS] = kept.log_tails
     return kept.make(getattr(request, "param", {}))

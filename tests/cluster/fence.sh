@@ -1,8 +1,8 @@
 #!/bin/sh
-# A fence agent by ClusterLabs' stdin interface that works no switch: the test does, or doesn't.
+# A fake fence agent with the ClusterLabs stdin interface. It powers nothing off; the test decides on that.
 #
-# Each `off` adds the plug to /mnt/disk/fence/asked, and fails where there is a /mnt/disk/fence/broken.
-# /mnt/disk/fence/PLUG.off, written by the test, is what `status` calls off.
+# `off` appends the plug to /mnt/disk/fence/asked, and fails if /mnt/disk/fence/broken exists.
+# `status` reports OFF once the test has created /mnt/disk/fence/PLUG.off.
 
 where=/mnt/disk/fence
 while IFS='=' read -r key value; do

@@ -1,4 +1,7 @@
-"""Another cluster of this one's name votes at the same arbiter: `python namesake.py HIERARCHY`."""
+"""Writes an arbiter vote as another cluster with the same cluster name would.
+
+The only command-line argument is the name of the hierarchy.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Servers of Debian's for a cluster of real agents: how each is configured, asked and broken.
+"""Describes real Debian servers for end-to-end tests: how to configure, query and misconfigure each one.
 
-`python -m tests.cluster.servers` (`make test-long`) unpacks nginx and BIND below build/servers. They are
-never installed, so no service of theirs can start on this machine.
+`python -m tests.cluster.servers` (`make test-long`) unpacks nginx and BIND under build/servers. The packages
+are never installed, so none of their services can start on the host.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.machines.machine import PROJECT
 
 TREE = PROJECT / "build/servers"
 PACKAGES = ("nginx", "bind9", "bind9-host")
-PLACE = "/mnt/DIR1/server"  # on the protected filesystem
+PLACE = "/mnt/DIR1/server"  # On the protected filesystem.
 POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql/15/bin"))
 FETCH = """
 mkdir -p "$1/debs/partial"
@@ -29,7 +29,7 @@ apt-get -y -qq -o Dir::Cache::archives="$1/debs" -o Debug::NoLocking=1 --no-inst
 for each in "$1"/debs/*.deb; do dpkg-deb -x "$each" "$1"; done
 rm -r "$1/debs"
 """
-# What is written to these folders from now on stays on the machine.
+# Overlays the unpacked packages on /etc, /usr and /var. Later writes to these do not reach the host.
 LAYERS = """
 for each in etc usr var; do
     below=/$each
@@ -44,25 +44,25 @@ mount -t tmpfs tmpfs /dev/shm # a PostgreSQL that is killed leaves files there
 
 @dataclass(frozen=True, kw_only=True)
 class Server:
-    """One of them; "PLACE" in its texts is its folder."""
+    """A server under test. The word "PLACE" in its texts is replaced with the server's directory."""
 
-    table: Mapping[str, Any]  # the resource's, in cluster.toml
+    table: Mapping[str, Any]  # The resource's table in cluster.toml.
     user: str
-    config: str  # the file's name in PLACE
-    text: str
-    ask: str  # a client's command, through the virtual address
-    wrong: str  # a further line of the configuration
-    said: str  # what becomes the reason of the failover
-    process: str  # the name of its processes
-    hold: Sequence[str] = ()  # a client of a database that keeps its connection
-    make: Sequence[str] = ()  # the command that makes its data, as its user
+    config: str  # Path of the configuration file, relative to the server's directory.
+    text: str  # Contents of the configuration file.
+    ask: str  # Client command that queries the server through the virtual IP address.
+    wrong: str  # Configuration line that prevents the server from starting.
+    said: str  # Error text that the invalid line is expected to put in the failover reason.
+    process: str  # Name of the server's processes.
+    hold: Sequence[str] = ()  # Database client command that keeps a connection open.
+    make: Sequence[str] = ()  # Command that initializes the data. It runs as `user`.
     files: Mapping[str, str] = field(default_factory=dict)
     links: Mapping[str, str] = field(default_factory=dict)
-    folder: str = ""  # below /run, which its package makes at boot
+    folder: str = ""  # Directory under /run that the package would create at boot.
 
 
 def ocf(agent: str, **parameters: str) -> Mapping[str, Any]:
-    """A resource with an agent."""
+    """Return the table of a resource that uses the given OCF resource agent."""
     return {"kit": "ocf", "agent": f"heartbeat:{agent}", "parameters": parameters}
 
 
@@ -129,7 +129,7 @@ daemonize yes
         wrong="nonsense on",
         said="Bad directive or wrong number of arguments",
         process="redis-server",
-        links={"redis-server": "/usr/bin/redis-check-rdb"},  # one program under several names
+        links={"redis-server": "/usr/bin/redis-check-rdb"},  # One binary with several names.
         folder="redis",
     ),
     "named": Server(
@@ -142,7 +142,7 @@ zone "localhost" { type primary; file "/etc/bind/db.local"; };
 """,
         ask="host -W 2 localhost 10.1.0.10",
         wrong="nonsense;",
-        said="named failed to start",  # it tells the rest to syslog alone
+        said="named failed to start",  # named logs the details only to syslog.
         process="named",
         folder="named",
     ),
@@ -188,13 +188,13 @@ max-connections = 10
 
 
 def prepare(server: Server, *folders: Path) -> None:
-    """Put its data and configuration into these folders, each of which a node will know as PLACE."""
+    """Create the server's data and configuration in each of `folders`, which the nodes see as SERVER_DIR."""
     with TemporaryDirectory(prefix="kage-server-") as made:
         folder = Path(made)
         folder.chmod(0o755)
         shutil.chown(folder, server.user)
         if server.make:
-            argv = [each.replace("PLACE", made) for each in server.make]
+            argv = [argument.replace("PLACE", made) for argument in server.make]
             subprocess.run(
                 [*as_user(server.user), *argv], check=True, capture_output=True, timeout=120, cwd="/"
             )
@@ -204,18 +204,18 @@ def prepare(server: Server, *folders: Path) -> None:
             shutil.chown(folder / name, server.user)
         for name, target in server.links.items():
             (folder / name).symlink_to(target)
-        for each in folders:
-            subprocess.run(["cp", "-a", made, each], check=True, timeout=60)
+        for destination in folders:
+            subprocess.run(["cp", "-a", made, destination], check=True, timeout=60)
 
 
 def fetch() -> None:
-    """Unpack PACKAGES, unless they are there."""
+    """Download and unpack PACKAGES, unless they are already unpacked."""
     if not (TREE / "usr/sbin/nginx").exists():
-        half = TREE.with_name("servers.half")
-        shutil.rmtree(half, ignore_errors=True)
-        argv = ("sh", "-euc", FETCH, "fetch", str(half), " ".join(PACKAGES))
+        partial = TREE.with_name("servers.half")
+        shutil.rmtree(partial, ignore_errors=True)
+        argv = ("sh", "-euc", FETCH, "fetch", str(partial), " ".join(PACKAGES))
         subprocess.run(argv, check=True, timeout=600, env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"})
-        half.rename(TREE)
+        partial.rename(TREE)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""An ordinary user who tries what he can: `python trespass.py SECONDS AGENT PORT ADDRESSES FILE...`.
+"""Checks what an unprivileged user can access on a test node. Arguments: SECONDS AGENT PORT ADDRESSES FILE...
 
-Prints what he got into, as JSON. Until the time is up he also speaks to the comm paths' port, and holds
-connections there.
+The script tries to access the process with the pid AGENT and each FILE, and prints the attempts that
+succeeded as JSON. For SECONDS, it also sends random data to the comm paths' PORT and holds connections to it.
 """
 
 from __future__ import annotations
 
-import encodings.idna  # noqa: F401 (sockets want it, and an ordinary user may not reach this Python's files)
+import encodings.idna  # noqa: F401 (sockets need it, and the user nobody may be unable to import it later)
 import json
 import os
 import random
@@ -36,16 +36,18 @@ def connect(path: Path) -> None:
 
 
 def pester(port: int, addresses: list[str], until: float) -> None:
-    """Noise, from the node's own addresses."""
-    chance, held = random.Random(1), list[socket.socket]()
+    """Send random datagrams from this node to `addresses`, and hold TCP connections, up to the time
+    `until`.
+    """
+    rng, held = random.Random(1), list[socket.socket]()
     with socket.socket(type=socket.SOCK_DGRAM) as noise:
         while time.monotonic() < until:
             for address in addresses:
-                noise.sendto(chance.randbytes(chance.randrange(1_400)), (address, port))
+                noise.sendto(rng.randbytes(rng.randrange(1_400)), (address, port))
                 if len(held) < CONNECTIONS:
                     with suppress(OSError):
                         held.append(socket.create_connection((address, port), 0.2))
-                        held[-1].sendall(chance.randbytes(98))
+                        held[-1].sendall(rng.randbytes(98))
             time.sleep(0.001)
 
 
@@ -54,15 +56,15 @@ def main() -> None:
     os.setgroups([])
     os.setgid(NOBODY)
     os.setuid(NOBODY)
-    got = []
-    for what, attempt in attempts(int(agent), files):
+    succeeded = []
+    for target, attempt in attempts(int(agent), files):
         try:
             attempt()
         except PermissionError:
             continue
-        got.append(what)
+        succeeded.append(target)
     pester(int(port), addresses.split(","), time.monotonic() + float(seconds))
-    print(json.dumps(got))
+    print(json.dumps(succeeded))
 
 
 if __name__ == "__main__":

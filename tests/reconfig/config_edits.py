@@ -15,7 +15,7 @@ remove = "/bin/true"
 
 
 def rewrite(home: Path, *changes: tuple[str, str]) -> None:
-    """Change what the file says."""
+    """Apply each (old, new) text replacement to the cluster.toml in `home`."""
     path = home / "cluster.toml"
     text = path.read_text()
     for old, new in changes:

@@ -1,4 +1,4 @@
-"""A helper that saves a configuration as a previous run would."""
+"""A helper that writes ownership registers to the state database, as a previous run of the agent would."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ VERSION = "0.1.0"
 
 
 def remember(state: Path, *registers: Register) -> None:
-    """What an earlier life of the agent left."""
+    """Save `registers` to the state database in the directory `state`."""
 
     async def save() -> None:
         store = Store(state / "state.db", VERSION)

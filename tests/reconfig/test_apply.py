@@ -1,4 +1,4 @@
-"""A configuration is applied on one node and in force on all, or on none."""
+"""Tests cluster-wide apply, which activates a configuration on all nodes or on none, and drift detection."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ __all__ = ["text"]
 
 @pytest.fixture
 def compared_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No agent compares by its own clock between the test's comparisons, however long these take."""
+    """Suppress the agents' periodic comparison of configurations, so that only the test triggers it."""
     monkeypatch.setattr("agent.reconfig.apply.LOOK_EVERY_S", 600.0)
 
 
 @on_loop
-async def test_it_is_in_force_and_in_the_file_on_every_node(tmp_path: Path, text: str) -> None:
+async def test_apply_activates_and_writes_configuration_on_every_node(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         before = a.digest
         would = await a.applying.apply(text + WEB, dry_run=True)
@@ -51,7 +51,7 @@ async def test_it_is_in_force_and_in_the_file_on_every_node(tmp_path: Path, text
 
 
 @on_loop
-async def test_what_is_allowed_but_not_wise_is_a_warning_before_and_after(tmp_path: Path, text: str) -> None:
+async def test_dry_run_and_apply_report_only_new_warnings(tmp_path: Path, text: str) -> None:
     unwise = f'{text}{WEB}check_interval = "5s"\n'
     warning = "\nwarning: web has no check, so its check_interval is ignored."
     async with both(tmp_path, text) as (a, _):
@@ -67,7 +67,7 @@ async def test_what_is_allowed_but_not_wise_is_a_warning_before_and_after(tmp_pa
 
 
 @on_loop
-async def test_what_one_node_refuses_is_in_force_on_none(tmp_path: Path, text: str) -> None:
+async def test_rejection_by_one_node_cancels_apply_on_all(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         before = a.digest
         lacking = WEB.replace('remove = "/bin/true"', 'remove = "/bin/true"\nnode.b.restore = "/no/such"')
@@ -83,7 +83,7 @@ async def test_what_one_node_refuses_is_in_force_on_none(tmp_path: Path, text: s
 
 
 @on_loop
-async def test_a_change_made_from_an_older_configuration_undoes_nobodys(tmp_path: Path, text: str) -> None:
+async def test_apply_rejects_stale_base_version(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         read = b.agent.config.text_digest
         assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
@@ -102,7 +102,7 @@ async def test_a_change_made_from_an_older_configuration_undoes_nobodys(tmp_path
 
 
 @on_loop
-async def test_a_refusal_names_the_file_that_was_given(tmp_path: Path, text: str) -> None:
+async def test_rejection_names_submitted_file(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, _):
         refused = await a.applying.apply(f"{text}\nkitt = 1\n", dry_run=False, name="new.toml")
         assert not refused.accepted
@@ -111,7 +111,7 @@ async def test_a_refusal_names_the_file_that_was_given(tmp_path: Path, text: str
 
 
 @on_loop
-async def test_a_node_that_dies_meanwhile_is_not_waited_for(tmp_path: Path, text: str) -> None:
+async def test_apply_fails_promptly_when_peer_stops_during_validation(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         asked = asyncio.Event()
 
@@ -130,7 +130,7 @@ async def test_a_node_that_dies_meanwhile_is_not_waited_for(tmp_path: Path, text
 
 
 @on_loop
-async def test_what_needs_a_restart_is_refused_with_the_way_to_do_it(tmp_path: Path, text: str) -> None:
+async def test_change_needing_manual_restart_is_rejected_with_instructions(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         other = text.replace("[cluster]\nname = ", "[cluster]\nname = 'x' #", 1)
         assert other != text
@@ -142,7 +142,7 @@ async def test_what_needs_a_restart_is_refused_with_the_way_to_do_it(tmp_path: P
 
 
 @on_loop
-async def test_other_voters_are_refused_without_the_advice_to_restart_while_services_run(
+async def test_rejected_voter_change_does_not_advise_restart_with_running_services(
     tmp_path: Path, text: str
 ) -> None:
     three = with_node(text, "c", {"lo1": "127.92.1.3", "lo2": "127.92.2.3"})
@@ -156,9 +156,7 @@ async def test_other_voters_are_refused_without_the_advice_to_restart_while_serv
 
 
 @on_loop
-async def test_a_machine_that_is_replaced_is_not_said_to_get_the_configuration_later(
-    tmp_path: Path, text: str
-) -> None:
+async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path, text: str) -> None:
     async with member(tmp_path, ME, text) as a:
         result = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
         assert result.accepted, result.text
@@ -176,7 +174,7 @@ async def test_a_machine_that_is_replaced_is_not_said_to_get_the_configuration_l
     ids=["unextended", "renamed", "deleted", "replaced"],
 )
 @on_loop
-async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_restart_too(
+async def test_disruptive_change_is_rejected_even_if_combined_with_restart(
     tmp_path: Path, text: str, change: Callable[[str], str], why: str
 ) -> None:
     async with member(tmp_path, ME, text) as a:
@@ -189,7 +187,7 @@ async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_
 
 
 @on_loop
-async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path, text: str) -> None:
+async def test_explain_returns_one_explanation_from_each_node(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, _):
         explaining = a.services.explaining
         await until_b_stands_by(a)
@@ -200,7 +198,7 @@ async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path
 
 
 @on_loop
-async def test_versions_count_up_and_only_what_changes_something_is_one(tmp_path: Path, text: str) -> None:
+async def test_version_number_increases_only_when_configuration_changes(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         assert (await a.applying.apply(text + WEB, dry_run=False)).text.startswith(
             f"{english('apply-version', number=2)}\n"
@@ -221,7 +219,7 @@ async def test_versions_count_up_and_only_what_changes_something_is_one(tmp_path
 
 
 @on_loop
-async def test_two_at_once_never_part_the_nodes(tmp_path: Path, text: str) -> None:
+async def test_concurrent_applies_leave_nodes_with_same_configuration(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         other = WEB.replace('id = "y"', 'id = "z"')
         await asyncio.gather(
@@ -232,7 +230,7 @@ async def test_two_at_once_never_part_the_nodes(tmp_path: Path, text: str) -> No
 
 @pytest.mark.usefixtures("compared_by_hand")
 @on_loop
-async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
+async def test_lasting_drift_raises_one_alarm_with_working_rollback_commands(
     tmp_path: Path, text: str
 ) -> None:
     async with both(tmp_path, text) as (a, b):
@@ -249,7 +247,8 @@ async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
         assert fields(alarm, "config-differs").items() >= differs.items()
         apart = fields(alarm, "config-apart")
         to_mine, to_theirs = apart["mine"], apart["its"]
-        for member, number in ((b, to_theirs), (a, to_mine)):  # as printed, one after the other
+        # Run both rollbacks that the alarm suggests, in turn.
+        for member, number in ((b, to_theirs), (a, to_mine)):
             chosen = member.applying.versions.find(int(number))
             assert chosen is not None
             assert (await member.applying.apply(chosen.text, dry_run=False)).accepted
@@ -261,10 +260,8 @@ async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
 
 @pytest.mark.usefixtures("compared_by_hand")
 @on_loop
-async def test_only_another_thing_in_the_place_of_one_keeps_a_node_that_is_apart_from_taking_it_over(
-    tmp_path: Path, text: str
-) -> None:
-    """db's script has another id on the node that runs it: another database, for all that anybody knows."""
+async def test_drift_blocks_takeover_only_if_resource_identity_differs(tmp_path: Path, text: str) -> None:
+    """A different id on the owner means that the resource db may be an entirely different database."""
     other = text.replace('id = "', 'id = "other-', 1)
     async with both(tmp_path, text) as (a, b):
         assert b.agent.node is not None
@@ -280,9 +277,7 @@ async def test_only_another_thing_in_the_place_of_one_keeps_a_node_that_is_apart
 
 
 @on_loop
-async def test_a_configuration_in_force_is_told_with_its_version_and_where_it_is_from(
-    tmp_path: Path, text: str
-) -> None:
+async def test_activation_notice_states_version_and_origin(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         assert (await b.applying.apply(text + WEB, dry_run=False)).accepted
         a.file.write_text(text)
@@ -294,9 +289,7 @@ async def test_a_configuration_in_force_is_told_with_its_version_and_where_it_is
 
 
 @on_loop
-async def test_an_agent_that_is_killed_before_its_turn_to_restart_waits_for_it_again(
-    tmp_path: Path, text: str
-) -> None:
+async def test_pending_restart_is_restored_after_agent_is_killed(tmp_path: Path, text: str) -> None:
     longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
     async with both(tmp_path, text) as (a, _):
         result = await a.applying.apply(longer, dry_run=False)

@@ -1,4 +1,4 @@
-"""An arbiter migration edits the configuration in a worker thread."""
+"""Tests that an arbiter migration edits the configuration in a worker thread."""
 
 from __future__ import annotations
 

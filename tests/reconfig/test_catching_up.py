@@ -1,4 +1,4 @@
-"""A node that was away takes what was applied meanwhile, and overwrites nothing of its own."""
+"""Tests that a returning node activates the changes that it missed, without overwriting local edits."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ __all__ = ["text"]
 
 
 async def was_here(a: Member, home: Path, text: str) -> None:
-    """The peer has run beside `a`, and knows which versions there are; then it is away."""
+    """Start node b, let it connect to `a` as a peer that supports versioned configurations, and stop it."""
     async with member(home, PEER, text):
         await until(lambda: not a.agent.colleagues.why_silent(PEER))
     await until_b_is_away(a)
 
 
 async def until_b_is_away(a: Member) -> None:
-    """An agent whose disk is slow ends without a goodbye."""
+    """Wait until `a` considers b either left or lost. With a slow disk, b may exit without a goodbye."""
     await until(lambda: a.parts.standing_of(PEER) is not PeerStanding.ALIVE)
 
 
 @on_loop
-async def test_a_node_that_was_away_takes_it_when_it_is_back(tmp_path: Path, text: str) -> None:
+async def test_returning_node_activates_missed_configuration(tmp_path: Path, text: str) -> None:
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
         result = await a.applying.apply(text + WEB, dry_run=False)
@@ -42,23 +42,19 @@ async def test_a_node_that_was_away_takes_it_when_it_is_back(tmp_path: Path, tex
 
 
 @on_loop
-async def test_an_agent_that_may_be_of_the_first_release_is_not_said_to_take_it_later(
-    tmp_path: Path, text: str
-) -> None:
-    async with member(tmp_path / "a", ME, text) as a:  # which never heard b
+async def test_apply_advises_manual_copy_for_peer_of_unknown_version(tmp_path: Path, text: str) -> None:
+    async with member(tmp_path / "a", ME, text) as a:  # Node a has never been connected to b.
         result = await a.applying.apply(text + WEB, dry_run=False)
         assert result.accepted
         assert fields(result, "apply-later-by-hand") == {"node": "b", "source": str(a.file)}
 
 
 @on_loop
-async def test_nobody_overwrites_a_file_that_was_changed_by_hand_but_an_operator(
-    tmp_path: Path, text: str
-) -> None:
+async def test_only_explicit_apply_overwrites_manually_changed_file(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
         assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
         applied = b.digest
-        a.file.write_text(text)  # as it was before: an operator's word
+        a.file.write_text(text)  # The operator reverts the file manually.
         assert (await a.reloader.reload()).accepted
         by_hand = a.digest
         await a.applying._catch_up(PEER)
@@ -73,7 +69,7 @@ async def test_nobody_overwrites_a_file_that_was_changed_by_hand_but_an_operator
 
 
 @on_loop
-async def test_edits_of_a_file_that_was_refused_outlive_what_others_apply(tmp_path: Path, text: str) -> None:
+async def test_apply_saves_copy_of_rejected_local_edits(tmp_path: Path, text: str) -> None:
     edited = f"{text}# an hour of work\n{WEB.replace('/bin/true', '/no/such')}"
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
@@ -94,9 +90,7 @@ async def test_edits_of_a_file_that_was_refused_outlive_what_others_apply(tmp_pa
 
 
 @on_loop
-async def test_a_node_that_cant_take_what_was_applied_meanwhile_says_so_once(
-    tmp_path: Path, text: str
-) -> None:
+async def test_failed_catch_up_is_reported_once(tmp_path: Path, text: str) -> None:
     lacking = WEB.replace('remove = "/bin/true"', 'remove = "/bin/true"\nnode.b.restore = "/no/such"')
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
@@ -105,7 +99,7 @@ async def test_a_node_that_cant_take_what_was_applied_meanwhile_says_so_once(
             await until(lambda: not b.agent.colleagues.why_silent(ME))
             for _ in range(3):
                 await b.applying._catch_up(ME)
-                b.applying._untaken = b.applying._untaken._replace(again_at=0.0)  # a minute later
+                b.applying._untaken = b.applying._untaken._replace(again_at=0.0)  # Skip the retry delay.
             (refused,) = told(b.agent, "config-refused")
             assert fields(refused, "config-not-taken")["number"] == 2
             assert "/no/such" in refused.notice.text
@@ -113,9 +107,7 @@ async def test_a_node_that_cant_take_what_was_applied_meanwhile_says_so_once(
 
 
 @on_loop
-async def test_a_node_that_was_away_takes_a_file_that_was_saved_here_and_then_applied(
-    tmp_path: Path, text: str
-) -> None:
+async def test_returning_node_catches_up_on_version_reloaded_then_applied(tmp_path: Path, text: str) -> None:
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
         a.file.write_text(text + WEB)
@@ -126,9 +118,7 @@ async def test_a_node_that_was_away_takes_a_file_that_was_saved_here_and_then_ap
 
 
 @on_loop
-async def test_a_node_that_was_away_takes_comments_too_unless_it_has_its_own(
-    tmp_path: Path, text: str
-) -> None:
+async def test_catch_up_copies_comments_unless_node_has_local_comments(tmp_path: Path, text: str) -> None:
     one, two, own = (f"{text}# {each}" for each in ("one", "two", "b's own"))
     async with member(tmp_path / "a", ME, text) as a:
         for away, applied, expected in ((text, one, one), (own, two, own)):
@@ -144,9 +134,7 @@ async def test_a_node_that_was_away_takes_comments_too_unless_it_has_its_own(
 
 
 @on_loop
-async def test_a_node_that_was_away_restarts_for_what_only_a_restart_takes_up(
-    tmp_path: Path, text: str
-) -> None:
+async def test_returning_node_schedules_restart_if_missed_change_needs_one(tmp_path: Path, text: str) -> None:
     longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)

@@ -1,4 +1,4 @@
-"""The description of configuration drift between two nodes."""
+"""Tests the description of configuration drift between two nodes."""
 
 from agent.core.ids import NodeId
 from agent.reconfig.drift import InForce, describe

@@ -1,6 +1,6 @@
-"""Edits as people make them to the file of a running service: saved, reloaded, and met by a restarting agent.
+"""Tests typical manual edits of a running service's configuration through save, reload and agent restart.
 
-The service answers throughout, or the error comes before anything is touched.
+Each edit must either leave the service running or be rejected before any resource is started or stopped.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ TAKEN = {
 
 
 def write(home: Path, edit: Edit = lambda text: text) -> Path:
-    """The service's file, edited."""
+    """Write the resource script and the service's configuration with `edit` applied, and return its path."""
     script = home / "script"
     script.write_text(SCRIPT.format(home=home))
     script.chmod(0o755)
@@ -87,14 +87,14 @@ def write(home: Path, edit: Edit = lambda text: text) -> Path:
 
 
 async def agent_of(home: Path) -> tuple[Agent, Reloader]:
-    """An agent as `kage agent` makes it."""
+    """Create an agent and its reloader in the same way as `kage agent`."""
     beginning = await asyncio.to_thread(begin_with, home / "cluster.toml", home / "state", "0.1.0")
     agent = await make_agent(home, beginning.config)
     return agent, build_reloader(agent, beginning)
 
 
 def moved(home: Path) -> list[str]:
-    """What was started or stopped since the last look."""
+    """Return the script calls other than quick checks since the last call, and clear the call log."""
     calls = home / "calls"
     lines = calls.read_text().splitlines() if calls.exists() else []
     calls.write_text("")
@@ -102,7 +102,10 @@ def moved(home: Path) -> list[str]:
 
 
 async def live_through(home: Path, edit: Edit) -> tuple[bool, list[str]]:
-    """Save it, reload it, restart the agent: is it in force at last, and what was started or stopped?"""
+    """Save an edit, reload it, and restart the agent.
+
+    Return whether the edited file was accepted, and the restore and remove calls that the edit caused.
+    """
     await asyncio.to_thread(write, home)
     agent, reloader = await agent_of(home)
     async with running(agent):
@@ -123,18 +126,18 @@ async def live_through(home: Path, edit: Edit) -> tuple[bool, list[str]]:
 
 @pytest.mark.parametrize("edit", REFUSED.values(), ids=REFUSED)
 @on_loop
-async def test_a_mistake_is_refused_and_touches_nothing(tmp_path: Path, edit: Edit) -> None:
+async def test_invalid_edit_is_rejected_without_resource_actions(tmp_path: Path, edit: Edit) -> None:
     assert await live_through(tmp_path, edit) == (False, [])
 
 
 @pytest.mark.parametrize("edit", TAKEN.values(), ids=TAKEN)
 @on_loop
-async def test_what_concerns_nothing_in_service_touches_nothing(tmp_path: Path, edit: Edit) -> None:
+async def test_non_disruptive_edit_is_activated_without_resource_actions(tmp_path: Path, edit: Edit) -> None:
     assert await live_through(tmp_path, edit) == (True, [])
 
 
 @on_loop
-async def test_a_resource_that_never_started_is_taken_back_without_a_touch(tmp_path: Path) -> None:
+async def test_deleting_resource_that_never_started_runs_no_action(tmp_path: Path) -> None:
     await asyncio.to_thread(write, tmp_path)
     agent, reloader = await agent_of(tmp_path)
     async with running(agent):

@@ -1,4 +1,4 @@
-"""A fencing secret that other users can read is taken into force by no way, and costs no running service."""
+"""Tests that a fencing secret that other users can read is rejected, but never stops a running service."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ node.b.options = ["plug=2"]
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:
-    """One that everybody can read."""
+    """Provide a world-readable secret file."""
     path = tmp_path / "password"
     path.write_text("hunter2\n")
     path.chmod(0o644)
@@ -43,7 +43,7 @@ def with_fencing(home: Path, secret: Path, port: int | None = None) -> Path:
 
 
 @on_loop
-async def test_a_running_agent_refuses_it(tmp_path: Path, secret: Path) -> None:
+async def test_reload_rejects_world_readable_secret(tmp_path: Path, secret: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
@@ -55,13 +55,13 @@ async def test_a_running_agent_refuses_it(tmp_path: Path, secret: Path) -> None:
         assert "chmod" not in (await reloader.reload()).text
 
 
-def test_a_new_node_does_not_start_with_it(tmp_path: Path, secret: Path) -> None:
+def test_new_node_does_not_start_with_world_readable_secret(tmp_path: Path, secret: Path) -> None:
     path = with_fencing(tmp_path, secret)
     with pytest.raises(ConfigError, match=f"chmod 0400 {secret}"):
         begin_with(path, tmp_path / "state", VERSION)
 
 
-def test_nor_with_one_that_belongs_to_another_user(tmp_path: Path, secret: Path) -> None:
+def test_new_node_does_not_start_with_secret_of_another_user(tmp_path: Path, secret: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("it gives a file away: run as root")
     secret.chmod(0o400)
@@ -70,7 +70,7 @@ def test_nor_with_one_that_belongs_to_another_user(tmp_path: Path, secret: Path)
         begin_with(with_fencing(tmp_path, secret), tmp_path / "state", VERSION)
 
 
-def test_a_restart_takes_it_up_only_once_it_is_for_root_alone(tmp_path: Path, secret: Path) -> None:
+def test_restart_activates_fencing_only_once_secret_is_private(tmp_path: Path, secret: Path) -> None:
     before = read_config(write_config(tmp_path))
     (tmp_path / "state").mkdir()
     keep(tmp_path / "state", before, 1.0)
@@ -83,7 +83,7 @@ def test_a_restart_takes_it_up_only_once_it_is_for_root_alone(tmp_path: Path, se
 
 
 @on_loop
-async def test_a_node_that_went_by_it_before_goes_on_with_an_alarm(tmp_path: Path, secret: Path) -> None:
+async def test_node_already_using_exposed_secret_starts_with_alarm(tmp_path: Path, secret: Path) -> None:
     path = with_fencing(tmp_path, secret)
     register = Register(hierarchy=HierarchyId("app"), term=1, owner=PEER)
     await asyncio.to_thread(remember, tmp_path / "state", register)

@@ -1,4 +1,4 @@
-"""A file is noticed when it is written, in whatever way editors and tools do that."""
+"""Tests that the file watcher detects each way in which editors and tools write a file."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ WAYS: list[Callable[[Path, str], None]] = [
 
 
 class Watched:
-    """A watch, and how often it called."""
+    """A `ConfigWatch` with a count of its callbacks."""
 
     def __init__(self, path: Path) -> None:
         self.calls = 0
@@ -71,7 +71,7 @@ def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 @on_loop
-async def test_a_written_file_is_noticed_each_time(tmp_path: Path, way: Callable[[Path, str], None]) -> None:
+async def test_watcher_detects_every_write(tmp_path: Path, way: Callable[[Path, str], None]) -> None:
     path = tmp_path / "etc" / "cluster.toml"
     path.parent.mkdir()
     path.write_text("0")
@@ -84,7 +84,7 @@ async def test_a_written_file_is_noticed_each_time(tmp_path: Path, way: Callable
 
 
 @on_loop
-async def test_a_deleted_file_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watcher_detects_deleted_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_watcher, "AWAY_S", 0.02)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
@@ -95,8 +95,8 @@ async def test_a_deleted_file_is_noticed(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @on_loop
-async def test_a_directory_that_is_switched_by_its_link_is_noticed(tmp_path: Path) -> None:
-    """As a mounted ConfigMap does: cluster.toml -> ..data/cluster.toml, ..data -> a new directory."""
+async def test_watcher_detects_repointed_directory_symlink(tmp_path: Path) -> None:
+    """A mounted ConfigMap has the link cluster.toml -> ..data/cluster.toml, and repoints ..data."""
     home = tmp_path / "etc"
     home.mkdir()
 
@@ -119,7 +119,7 @@ async def test_a_directory_that_is_switched_by_its_link_is_noticed(tmp_path: Pat
 
 
 @on_loop
-async def test_a_link_to_a_file_elsewhere_is_followed(tmp_path: Path) -> None:
+async def test_watcher_follows_symlink_to_other_directory(tmp_path: Path) -> None:
     for name in ("etc", "one", "two"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "real.toml").write_text(name)
@@ -143,10 +143,10 @@ async def test_a_link_to_a_file_elsewhere_is_followed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("touch", [os.utime, partial(os.chmod, mode=0o400)])
 @on_loop
-async def test_a_file_whose_times_or_mode_alone_changed_is_worth_a_look(
+async def test_watcher_detects_change_of_timestamps_or_mode(
     tmp_path: Path, touch: Callable[[Path], None]
 ) -> None:
-    """A key file that was refused because others may read it is mended by chmod alone."""
+    """A chmod alone fixes a key file that was rejected because other users could read it."""
     path = tmp_path / "cluster.key"
     path.write_text("0")
     watched = Watched(path)
@@ -156,7 +156,9 @@ async def test_a_file_whose_times_or_mode_alone_changed_is_worth_a_look(
 
 
 @on_loop
-async def test_leaving_ends_its_thread_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closing_watcher_stops_its_thread_immediately(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(file_watcher, "QUIET_S", 60.0)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
@@ -164,5 +166,5 @@ async def test_leaving_ends_its_thread_at_once(tmp_path: Path, monkeypatch: pyte
     watched = Watched(path)
     with watched.watch:
         path.write_text("1")
-    assert set(threading.enumerate()) <= before  # those of others may end meanwhile
+    assert set(threading.enumerate()) <= before  # Unrelated threads may exit in the meantime.
     assert watched.calls == 0

@@ -1,4 +1,4 @@
-"""Earlier configurations are kept, and never written over unread."""
+"""Tests that the configuration history is persisted, and is never overwritten before it has been loaded."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["text"]
 
 
 @on_loop
-async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_shown_yet(
+async def test_history_is_not_overwritten_before_slow_load_completes(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     book = ConfigHistory(tmp_path / "configurations.json", ME)
@@ -47,7 +47,7 @@ def version(number: int, text: str = "x") -> Version:
     return Version(number=number, digest=f"d{number}", text=text, time=float(number), node="a")
 
 
-def test_earlier_ones_outlive_the_agent_and_are_bounded(tmp_path: Path) -> None:
+def test_history_is_persisted_and_bounded_in_count_and_size(tmp_path: Path) -> None:
     versions = Versions(tmp_path / "configurations.json")
     versions.load()
     for number in range(1, MOST + 10):

@@ -1,4 +1,4 @@
-"""A new configuration under which a healthy service would be called failed, or cut off, is refused."""
+"""Tests that a configuration is rejected if it would fail, move or stop a healthy service."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def script(home: Path, name: str, text: str) -> Path:
 
 
 async def refusal(reloader: Reloader) -> str:
-    """What saving the file is refused for; fails if it isn't."""
+    """Simulate saving the file, and return the reason for its rejection. Fail if it is accepted."""
     await reloader.changed()
     assert reloader.refused is not None
     return reloader.refused.why
 
 
 @on_loop
-async def test_a_check_that_does_not_answer_within_its_new_limit_refuses_the_file(tmp_path: Path) -> None:
+async def test_file_is_rejected_if_check_exceeds_new_timeout(tmp_path: Path) -> None:
     slow, hangs = script(tmp_path, "slow", "sleep 0.1"), script(tmp_path, "hangs", "sleep 60")
     path = write_config(tmp_path)
     rewrite(tmp_path, (CHECK, f'quick_check = "{slow}"'))
@@ -76,7 +76,7 @@ async def test_a_check_that_does_not_answer_within_its_new_limit_refuses_the_fil
 
 
 @on_loop
-async def test_a_check_is_tried_for_as_long_as_it_may_take(
+async def test_validation_waits_for_slow_check_beyond_response_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "ANSWER_S", 0.1)
@@ -105,7 +105,9 @@ async def test_a_check_is_tried_for_as_long_as_it_may_take(
     ],
 )
 @on_loop
-async def test_a_limit_below_what_an_action_takes_is_refused(tmp_path: Path, limits: str, why: str) -> None:
+async def test_timeout_shorter_than_action_duration_is_rejected(
+    tmp_path: Path, limits: str, why: str
+) -> None:
     path, up = write_config(tmp_path), tmp_path / "up"
     restore, check = (
         script(tmp_path, "start", f"sleep 0.2; touch {up}"),
@@ -126,7 +128,7 @@ async def test_a_limit_below_what_an_action_takes_is_refused(tmp_path: Path, lim
 
 
 @on_loop
-async def test_what_a_mistake_keeps_down_is_not_protected_from_the_file_that_mends_it(tmp_path: Path) -> None:
+async def test_failing_new_check_is_accepted_if_hierarchy_is_already_down(tmp_path: Path) -> None:
     cannot_start = 'restore = "/bin/false"\nquick_check = "/bin/false"'
     path = write_config(tmp_path, more=WEB.replace('restore = "/bin/true"', cannot_start))
     agent = await make_agent(tmp_path, read_config(path))
@@ -139,7 +141,7 @@ async def test_what_a_mistake_keeps_down_is_not_protected_from_the_file_that_men
 
 
 @on_loop
-async def test_what_is_looked_after_in_another_way_is_looked_at_as_soon_as_the_file_is_saved(
+async def test_resource_with_changed_monitoring_is_checked_on_save(
     tmp_path: Path,
 ) -> None:
     path, looks = write_config(tmp_path), tmp_path / "looks"
@@ -154,7 +156,7 @@ async def test_what_is_looked_after_in_another_way_is_looked_at_as_soon_as_the_f
         await until(lambda: looks.read_text() != before)
 
 
-def test_what_a_starting_agent_finds_running_works_before_it_has_taken_it_up() -> None:
+def test_resource_found_running_counts_as_working_before_adoption() -> None:
     host = Host()
     host.happens(Stopping(Instant(host.now)))
     at = Instant(host.now + 1_000)
@@ -167,7 +169,7 @@ def test_what_a_starting_agent_finds_running_works_before_it_has_taken_it_up() -
     assert works(node, APP)
 
 
-def test_a_new_order_of_the_nodes_moves_what_switches_back_by_itself() -> None:
+def test_new_node_order_predicts_move_with_automatic_switchback() -> None:
     host = Host()
     host.peer_says(standby())
     other_order = replace(SPEC, nodes=(PEER, ME), switchback=Switchback.AUTOMATIC)
@@ -180,7 +182,7 @@ def test_a_new_order_of_the_nodes_moves_what_switches_back_by_itself() -> None:
 
 
 @on_loop
-async def test_saving_a_file_moves_nothing_to_another_node(
+async def test_change_that_moves_hierarchy_needs_explicit_reload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for asker in (module, validation):
@@ -196,7 +198,7 @@ async def test_saving_a_file_moves_nothing_to_another_node(
 
 
 @on_loop
-async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
+async def test_change_that_stops_pool_instance_needs_explicit_reload(tmp_path: Path) -> None:
     path = write_config(tmp_path, more=SHOP)
     rewrite(
         tmp_path,
@@ -217,7 +219,7 @@ async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("copies", "refused"), [((A,), True), ((A, C), False)])
-def test_the_last_copy_in_sync_stays_in_its_hierarchy(copies: tuple[str, ...], refused: bool) -> None:
+def test_removing_last_in_sync_replica_is_rejected(copies: tuple[str, ...], refused: bool) -> None:
     world = begun(nodes=(A, B, C), copies=copies)
     after = replace(world.cluster, hierarchies=(replicated(nodes=(B, C)),))
     assert ("in sync (db-01)" in "".join(stranded_by(world.node(B), after))) is refused

@@ -1,4 +1,7 @@
-"""Whose vote an owner needs. What follows from it: tests/cluster/reconfig/test_needed_votes.py."""
+"""Tests when an owner depends on a voter's vote, so that the two must restart together.
+
+tests/cluster/reconfig/test_needed_votes.py tests the joint restart itself.
+"""
 
 import pytest
 
@@ -8,7 +11,7 @@ from tests.core.reference import A, B, C, running
 
 
 @pytest.mark.parametrize("arbiter", [False, True])
-def test_of_three_nodes_the_second_is_needed_once_the_third_is_dead(arbiter: bool) -> None:
+def test_owner_needs_second_vote_once_third_node_is_dead(arbiter: bool) -> None:
     world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), arbiter=arbiter)
     assert need_of(world.node(A).parts, B) is VoteNeed.SPARES_IT
     world.power_off(C)
@@ -17,7 +20,7 @@ def test_of_three_nodes_the_second_is_needed_once_the_third_is_dead(arbiter: boo
     assert need_of(world.node(B).parts, A) is VoteNeed.SPARES_IT
 
 
-def test_of_two_nodes_the_second_is_needed_while_the_arbiter_is_away() -> None:
+def test_owner_needs_peer_vote_while_arbiter_is_unavailable() -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     assert need_of(world.node(A).parts, B) is VoteNeed.SPARES_IT
     world.arbiter.away = True
@@ -25,11 +28,11 @@ def test_of_two_nodes_the_second_is_needed_while_the_arbiter_is_away() -> None:
     assert need_of(world.node(A).parts, B) is VoteNeed.NEEDS_IT
 
 
-def test_an_owner_that_could_not_record_the_consent_keeps_its_voter_waiting() -> None:
+def test_owner_with_full_disk_blocks_restart_of_needed_voter() -> None:
     world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C))
     world.power_off(C)
     world.machines[A].disk_full = True
     world.crash(A)
-    world.start(A)  # an agent writes its state when it starts
+    world.start(A)  # An agent writes its state at startup.
     world.run(10_000)
     assert need_of(world.node(A).parts, B) is VoteNeed.CANT_STOP

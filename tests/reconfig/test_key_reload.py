@@ -1,4 +1,6 @@
-"""A changed key file is in force at once, or refused with reasons; the secrets are shown nowhere."""
+"""Tests that a changed key file is activated immediately or rejected with a reason, and no key is
+disclosed.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ def write_keys(home: Path, *keys: bytes) -> None:
 
 
 @on_loop
-async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: Path) -> None:
+async def test_changed_key_file_is_activated_and_reported_by_key_ids(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, new = build_reloader(agent), b"\x02" * KEY_BYTES
     async with running(agent):
@@ -38,7 +40,7 @@ async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: 
 
 
 @on_loop
-async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys_stay(tmp_path: Path) -> None:
+async def test_invalid_key_file_is_rejected_without_disclosing_its_contents(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, before, path = build_reloader(agent), agent.comm.key_ids, tmp_path / "cluster.key"
     async with running(agent):
@@ -63,7 +65,7 @@ async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys
 
 
 @on_loop
-async def test_another_key_file_that_is_not_there_is_told_before_anybody_restarts_for_it(
+async def test_missing_new_key_file_is_reported_before_restart_is_advised(
     tmp_path: Path,
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -79,7 +81,7 @@ async def test_another_key_file_that_is_not_there_is_told_before_anybody_restart
 
 
 @on_loop
-async def test_another_key_file_on_a_disk_that_does_not_answer_refuses_the_reload(
+async def test_reload_is_rejected_if_reading_new_key_file_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)

@@ -1,4 +1,4 @@
-"""A changed configuration is taken over or refused with reasons, however the file is written."""
+"""Tests that a reload on one node either activates the changed configuration or rejects it with reasons."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.waiting import on_loop, until
 
 
 @on_loop
-async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> None:
+async def test_valid_change_is_activated_and_reported(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
@@ -52,7 +52,7 @@ async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> Non
 
 
 @on_loop
-async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(tmp_path: Path) -> None:
+async def test_invalid_file_is_rejected_with_all_errors_and_changes_nothing(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     before, reloader, port = agent.config, build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
@@ -76,12 +76,12 @@ async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(t
 
 
 def is_refused(reloader: Reloader, why: str = "") -> bool:
-    """Is the file said not to be in force, for that reason?"""
+    """Return whether the reloader reports the file as rejected, with `reason` in its explanation."""
     return reloader.refused is not None and why in reloader.refused.why
 
 
 @on_loop
-async def test_a_file_without_this_node_is_refused_for_that_alone(tmp_path: Path) -> None:
+async def test_file_without_local_node_is_rejected_with_single_error(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         rewrite(tmp_path, ('a = "127.92', 'c = "127.92'), ('["a", "b"]', '["c", "b"]'))
@@ -90,7 +90,7 @@ async def test_a_file_without_this_node_is_refused_for_that_alone(tmp_path: Path
 
 
 @on_loop
-async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path) -> None:
+async def test_hierarchy_rename_is_rejected_until_out_of_service(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
@@ -112,7 +112,7 @@ async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path)
 
 
 @on_loop
-async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_path: Path) -> None:
+async def test_stopping_agent_does_not_reload(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
@@ -134,7 +134,7 @@ async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_p
     ids=["renamed", "changed"],
 )
 @on_loop
-async def test_what_starts_while_the_file_is_written_down_is_not_forgotten(
+async def test_reload_is_rolled_back_if_hierarchy_starts_during_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was: str, now: str, why: str
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -163,7 +163,7 @@ async def test_what_starts_while_the_file_is_written_down_is_not_forgotten(
 
 
 @on_loop
-async def test_another_way_to_do_the_same_touches_nothing_and_must_find_it_working(tmp_path: Path) -> None:
+async def test_changed_check_script_must_pass_and_restarts_nothing(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
@@ -179,7 +179,7 @@ async def test_another_way_to_do_the_same_touches_nothing_and_must_find_it_worki
 
 
 @on_loop
-async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Path) -> None:
+async def test_only_explicit_reload_restarts_changed_resource(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     reloader, before = build_reloader(agent), agent.config
     async with running(agent):
@@ -204,7 +204,7 @@ async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Pa
 
 
 @on_loop
-async def test_what_this_host_lacks_is_said_before_anything_is_touched(tmp_path: Path) -> None:
+async def test_missing_script_is_rejected_once_before_activation(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, before = build_reloader(agent), agent.config
     async with running(agent):
@@ -218,7 +218,7 @@ async def test_what_this_host_lacks_is_said_before_anything_is_touched(tmp_path:
 
 
 @on_loop
-async def test_a_disk_that_hangs_refuses_the_reload_in_time(
+async def test_reload_is_rejected_when_disk_read_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, back = await make_agent(tmp_path), threading.Event()
@@ -230,7 +230,8 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
 
     monkeypatch.setattr(validation, "read_text", hang)
     async with running(agent):
-        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+        # Shorten the timeout only while the disk hangs.
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):
             assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
         await reloader.changed()
         back.set()
@@ -239,14 +240,15 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
 
 
 @on_loop
-async def test_what_a_disk_writes_too_late_is_not_begun_with(
+async def test_late_write_of_rejected_configuration_is_reverted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, back = await make_agent(tmp_path), threading.Event()
     reloader, before = build_reloader(agent), agent.config
 
     async def impatiently(config: Config) -> None:
-        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+        # Shorten the timeout only while the disk hangs.
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):
             await Reloader._keep(reloader, config)
 
     def hang(directory: Path, config: Config, accepted_time: float) -> None:
@@ -266,7 +268,7 @@ async def test_what_a_disk_writes_too_late_is_not_begun_with(
 
 
 @on_loop
-async def test_a_file_that_says_the_same_is_no_reload(tmp_path: Path) -> None:
+async def test_unchanged_file_triggers_no_reload(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
@@ -279,7 +281,7 @@ async def test_a_file_that_says_the_same_is_no_reload(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_came_too_early(
+async def test_later_apply_cancels_pending_restart(
     tmp_path: Path,
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -303,7 +305,7 @@ async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_ca
 
 
 @on_loop
-async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_full(
+async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -332,7 +334,7 @@ async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_f
     ids=["renamed", "another resource"],
 )
 @on_loop
-async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_change(
+async def test_restart_is_deferred_if_it_would_disrupt_newly_started_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
 ) -> None:
     monkeypatch.setattr("agent.reconfig.rolling_restart.TELL_AFTER_S", 0.0)
@@ -351,14 +353,14 @@ async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_ch
         await until(lambda: told(agent, "config-refused") or waiting.done())
         assert waiting.cancel()
         assert why in told(agent, "config-refused")[0].notice.text
-    reloader.renewal.finish()  # somebody else has stopped it
+    reloader.renewal.finish()  # As if the agent had been stopped externally.
     kept = read_kept(agent.state_dir)
     assert kept is not None
     assert kept.text == before
 
 
 @on_loop
-async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_takes(
+async def test_apply_and_wait_returns_final_result_despite_response_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -370,7 +372,7 @@ async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_ta
 
 
 @on_loop
-async def test_a_huge_file_in_its_place_is_refused_and_not_read(tmp_path: Path) -> None:
+async def test_oversized_file_is_rejected_without_being_read(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
@@ -380,7 +382,7 @@ async def test_a_huge_file_in_its_place_is_refused_and_not_read(tmp_path: Path) 
 
 
 @on_loop
-async def test_a_deleted_file_is_told_once_until_it_is_back(tmp_path: Path) -> None:
+async def test_deleted_file_is_reported_once_until_restored(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
@@ -405,7 +407,7 @@ def full(_path: Path, _content: bytes) -> None:
 
 
 @on_loop
-async def test_a_full_disk_is_a_warning_until_what_is_in_force_is_kept(
+async def test_full_disk_warning_lasts_until_active_configuration_is_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)

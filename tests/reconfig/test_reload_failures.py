@@ -94,7 +94,7 @@ async def test_notifier_failure_raises_alarm_and_core_gets_configuration(
         await until(lambda: agent.node.parts.machines[NAME].all_active)
         (alarm,) = told(agent, "duty-broke")
         assert alarm.notice.phrase["task"] == "notify"
-        agent.supervisor._failures.clear()  # expected
+        agent.supervisor._failures.clear()  # The test expects this failure.
 
 
 @on_loop

@@ -1,4 +1,4 @@
-"""A restart for a change waits for a service that was started after the change was applied."""
+"""Tests that a pending restart is deferred if it would disrupt a service that started after the apply."""
 
 from __future__ import annotations
 
@@ -42,8 +42,10 @@ async def start_on_a(a: Member, b: Member) -> None:
 
 
 @on_loop
-async def test_a_standby_keeps_the_hierarchy_until_it_is_out_of_service(tmp_path: Path, text: str) -> None:
-    """Without it, it would grant the owner nothing."""
+async def test_standby_keeps_old_configuration_until_hierarchy_is_out_of_service(
+    tmp_path: Path, text: str
+) -> None:
+    """A standby that no longer knew the hierarchy would not grant the owner a lease for it."""
     async with both(tmp_path, text) as (a, b):
         other = await apply_while_it_is_down(a, b, text)
         await start_on_a(a, b)
@@ -55,7 +57,9 @@ async def test_a_standby_keeps_the_hierarchy_until_it_is_out_of_service(tmp_path
 
 
 @on_loop
-async def test_it_keeps_it_when_the_owners_agent_was_stopped_first(tmp_path: Path, text: str) -> None:
+async def test_standby_keeps_old_configuration_if_owner_agent_stopped_first(
+    tmp_path: Path, text: str
+) -> None:
     async with both(tmp_path, text) as (a, b):
         await apply_while_it_is_down(a, b, text)
         await start_on_a(a, b)
@@ -66,7 +70,9 @@ async def test_it_keeps_it_when_the_owners_agent_was_stopped_first(tmp_path: Pat
 
 
 @on_loop
-async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_path: Path, text: str) -> None:
+async def test_restarted_standby_defers_change_until_owner_is_confirmed_off(
+    tmp_path: Path, text: str
+) -> None:
     async with both(tmp_path, text) as (a, b):
         await apply_while_it_is_down(a, b, text)
         await start_on_a(a, b)
@@ -77,12 +83,12 @@ async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_pat
     async with member(tmp_path / "b", PEER, text) as b:
         b.reloader.renewal.begin(waiting)
         assert in_english(say("restart-way-out")) in (await b.applying.apply(waiting.text, dry_run=True)).text
-        b.parts.machines[NAME].life.candidacy.vouched_off = (ME,)  # --owner-is-off
+        b.parts.machines[NAME].life.candidacy.vouched_off = (ME,)  # Equivalent to --owner-is-off.
         assert not b.reloader.renewal._check_harm(waiting)
 
 
 @on_loop
-async def test_the_way_out_is_told_though_another_wait_was_told_before(
+async def test_remedy_for_blocked_restart_is_reported_after_earlier_wait_notice(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rolling_restart, "TELL_AFTER_S", 0.0)

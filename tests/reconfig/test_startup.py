@@ -1,4 +1,8 @@
-"""An agent begins with what was accepted last; a file that was edited meanwhile passes the same checks."""
+"""Tests how a starting agent chooses between the saved configuration and an edited file.
+
+The agent starts with the last accepted configuration. A file that was edited while the agent was stopped has
+to pass the same checks as a reload.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +40,12 @@ from tests.support.waiting import on_loop, until
 
 @pytest.fixture(autouse=True)
 def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These files have this node on loopback and the other one elsewhere, which a user's may not."""
+    """Disable the validation that rejects a comm path with both loopback and non-loopback addresses."""
     monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
 
 
 def accepted(home: Path, more: str = "") -> Path:
-    """A file that is in force; its path."""
+    """Write a configuration file, save it as the last accepted configuration, and return its path."""
     path = write_config(home, more=more)
     (home / "state").mkdir()
     keep(home / "state", read_config(path), 1.0)
@@ -53,7 +57,7 @@ def owned() -> Register:
 
 
 @on_loop
-async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> None:
+async def test_active_configuration_is_saved_with_mode_0600(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         await build_reloader(agent).begin()
@@ -69,7 +73,7 @@ async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> No
 
 
 @on_loop
-async def test_a_copy_without_the_names_of_its_hierarchies_gets_them(tmp_path: Path) -> None:
+async def test_saved_configuration_without_hierarchy_names_is_upgraded(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         copy = {"text": agent.config.text, "source": str(agent.config.source), "accepted_time": 1.0}
@@ -78,7 +82,7 @@ async def test_a_copy_without_the_names_of_its_hierarchies_gets_them(tmp_path: P
     assert read_kept(agent.state_dir).hierarchies == {"app"}
 
 
-def test_an_edited_file_is_not_begun_with(tmp_path: Path) -> None:
+def test_startup_uses_saved_configuration_instead_of_edited_file(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     text = path.read_text()
     for broken in (text.replace("hierarchy.app", "hierarchy.shop"), text + "[", ""):
@@ -91,7 +95,7 @@ def test_an_edited_file_is_not_begun_with(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_it_comes_into_force_once_the_agent_knows_what_runs(tmp_path: Path) -> None:
+async def test_edited_file_is_activated_after_initial_checks(tmp_path: Path) -> None:
     before = read_config(write_config(tmp_path))
     write_config(tmp_path, port=before.paths[0].port, more=WEB)
     agent = await make_agent(tmp_path, before)
@@ -102,7 +106,7 @@ async def test_it_comes_into_force_once_the_agent_knows_what_runs(tmp_path: Path
 
 
 @on_loop
-async def test_what_it_has_not_looked_at_yet_refuses_no_dry_run(tmp_path: Path) -> None:
+async def test_unfinished_initial_check_does_not_reject_dry_run(tmp_path: Path) -> None:
     path, slow = write_config(tmp_path), tmp_path / "slow"
     slow.write_text("#!/bin/sh\nsleep 1\nexit 1\n")
     slow.chmod(0o755)
@@ -116,7 +120,7 @@ async def test_what_it_has_not_looked_at_yet_refuses_no_dry_run(tmp_path: Path) 
         assert result.accepted, result.text
 
 
-def test_a_start_takes_up_what_only_a_start_can(tmp_path: Path) -> None:
+def test_startup_activates_change_that_needs_restart(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     remember(tmp_path / "state", owned())
     rewrite(tmp_path, ('"50ms"', '"60ms"'))
@@ -124,7 +128,7 @@ def test_a_start_takes_up_what_only_a_start_can(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("checks", ['quick_check = "/bin/false"', f'quick_check = "/bin/true"\n{WEB}'])
-def test_it_takes_up_nothing_besides_that_a_running_agent_would_check(tmp_path: Path, checks: str) -> None:
+def test_startup_rejects_restart_change_combined_with_resource_change(tmp_path: Path, checks: str) -> None:
     path = accepted(tmp_path)
     remember(tmp_path / "state", owned())
     text = path.read_text()
@@ -134,7 +138,7 @@ def test_it_takes_up_nothing_besides_that_a_running_agent_would_check(tmp_path: 
     assert "make this change separately from those that need a restart" in beginning.refused
 
 
-def test_a_standby_that_was_off_takes_up_all_that_changed_meanwhile(tmp_path: Path) -> None:
+def test_standby_startup_activates_restart_and_resource_changes_together(tmp_path: Path) -> None:
     path = write_config(tmp_path)
     rewrite(tmp_path, ('b = "127.92.1.2"', 'b = "198.51.100.1"'), ('b = "127.92.2.2"', 'b = "198.51.100.2"'))
     remember(tmp_path / "state", owned())
@@ -145,7 +149,7 @@ def test_a_standby_that_was_off_takes_up_all_that_changed_meanwhile(tmp_path: Pa
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
 
 
-def test_what_grants_rest_on_waits_until_nothing_is_in_service(tmp_path: Path) -> None:
+def test_lease_timing_change_waits_until_nothing_is_in_service(tmp_path: Path) -> None:
     arbiter = 'quorum = "majority"\n', '[arbiter]\nkind = "dynamodb"\ntable = "votes"\n[comm_path.lo1]'
     path = write_config(tmp_path)
     rewrite(tmp_path, ('quorum = "none"\n', arbiter[0]), ("[comm_path.lo1]", arbiter[1]))
@@ -160,7 +164,7 @@ def test_what_grants_rest_on_waits_until_nothing_is_in_service(tmp_path: Path) -
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
 
 
-def test_a_node_does_not_lose_its_address_by_a_typo(tmp_path: Path) -> None:
+def test_startup_rejects_mistyped_local_address(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     text = path.read_text()
     rewrite(tmp_path, ('a = "127.92.1.1"', 'a = "192.0.2.1"'))
@@ -169,7 +173,7 @@ def test_a_node_does_not_lose_its_address_by_a_typo(tmp_path: Path) -> None:
     assert "this machine has 127.92.1.1, and not 192.0.2.1" in beginning.refused
 
 
-def test_a_port_that_another_program_has_leaves_no_node_without_its_agent(tmp_path: Path) -> None:
+def test_startup_uses_saved_configuration_if_new_port_is_in_use(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     text = path.read_text()
     port = free_port()
@@ -184,7 +188,7 @@ def test_a_port_that_another_program_has_leaves_no_node_without_its_agent(tmp_pa
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
 
 
-def test_one_comm_path_stays_while_something_is_in_service(tmp_path: Path) -> None:
+def test_startup_rejects_change_of_all_comm_paths_while_in_service(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     remember(tmp_path / "state", owned())
     rewrite(tmp_path, ('b = "127.92.1.2"', 'b = "127.92.1.22"'))
@@ -193,8 +197,10 @@ def test_one_comm_path_stays_while_something_is_in_service(tmp_path: Path) -> No
     assert "every comm path changed" in begin_with(path, tmp_path / "state", VERSION).refused
 
 
-def test_the_comm_path_that_stays_is_one_that_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two addresses of the other node are mistyped, one restart each; then both are corrected."""
+def test_startup_rejects_change_of_last_working_comm_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two addresses of the peer are mistyped, with a restart after each. Then both are corrected."""
     path, mine = accepted(tmp_path), ("127.92.1.1", "127.92.2.1")
     monkeypatch.setattr("agent.reconfig.startup.is_local", lambda address: str(address) in mine)
     remember(tmp_path / "state", owned())
@@ -210,7 +216,7 @@ def test_the_comm_path_that_stays_is_one_that_works(tmp_path: Path, monkeypatch:
         assert begin_with(path, tmp_path / "state", VERSION).refused == ""
 
 
-def test_the_first_file_of_an_upgraded_node_must_know_what_runs(tmp_path: Path) -> None:
+def test_first_file_after_upgrade_must_define_running_hierarchies(tmp_path: Path) -> None:
     path = write_config(tmp_path)
     remember(tmp_path / "state", owned())
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
@@ -219,16 +225,16 @@ def test_the_first_file_of_an_upgraded_node_must_know_what_runs(tmp_path: Path) 
         begin_with(path, tmp_path / "state", VERSION)
 
 
-def test_parameters_that_the_first_release_took_up_meanwhile_count_too(tmp_path: Path) -> None:
+def test_startup_uses_file_if_first_release_ran_since_last_save(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     rewrite(tmp_path, ('id = "x"', 'id = "z"'))
     remember(tmp_path / "state", owned())
     with closing(sqlite3.connect(tmp_path / "state" / "state.db")) as database, database:
-        database.execute("UPDATE durable SET version = NULL")  # as it writes
+        database.execute("UPDATE durable SET version = NULL")  # The first release stores no version.
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
 
 
-def test_what_is_new_as_an_error_is_none_in_a_file_that_was_in_force(tmp_path: Path) -> None:
+def test_new_validation_error_is_grandfathered_in_previously_active_file(tmp_path: Path) -> None:
     twice = WEB.replace('id = "y"', 'id = "x"')
     path = write_config(tmp_path, more=twice)
     with pytest.raises(ConfigError, match="belongs to hierarchy"):
@@ -238,13 +244,13 @@ def test_what_is_new_as_an_error_is_none_in_a_file_that_was_in_force(tmp_path: P
     assert any("belongs to hierarchy.app.resource.db" in note for note in beginning.config.notes)
 
 
-def test_a_damaged_copy_is_as_none(tmp_path: Path) -> None:
+def test_damaged_saved_configuration_is_ignored(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     (tmp_path / "state" / NAME).write_bytes(b"")
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
 
 
-def test_what_an_older_agent_ran_with_meanwhile_counts(tmp_path: Path) -> None:
+def test_startup_uses_file_if_saved_configuration_lacks_running_hierarchy(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
     remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=PEER))
@@ -252,10 +258,8 @@ def test_what_an_older_agent_ran_with_meanwhile_counts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mistake", ["", "nam = 1"])
-def test_a_hierarchy_that_was_deleted_with_an_owner_keeps_no_agent_from_starting(
-    tmp_path: Path, mistake: str
-) -> None:
-    """It never started there, or this node missed that it was taken out of service."""
+def test_stale_owner_of_deleted_hierarchy_does_not_block_startup(tmp_path: Path, mistake: str) -> None:
+    """The hierarchy never started on its owner, or this node missed that it was taken out of service."""
     path = accepted(tmp_path)
     remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, owner=ME))
     for names in (("hierarchy.app", "hierarchy.shop"), ("hierarchy.shop", "hierarchy.store")):
@@ -267,9 +271,7 @@ def test_a_hierarchy_that_was_deleted_with_an_owner_keeps_no_agent_from_starting
 
 
 @pytest.mark.parametrize("mistake", ["", "nam = 1"])
-def test_no_agent_starts_without_a_hierarchy_that_ran_and_was_never_kept(
-    tmp_path: Path, mistake: str
-) -> None:
+def test_startup_fails_if_no_configuration_defines_running_hierarchy(tmp_path: Path, mistake: str) -> None:
     path = accepted(tmp_path)
     path.write_text(path.read_text() + mistake)
     remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=ME))
@@ -280,7 +282,7 @@ def test_no_agent_starts_without_a_hierarchy_that_ran_and_was_never_kept(
 # Keys
 
 
-def test_a_damaged_key_file_leaves_a_node_its_agent(tmp_path: Path) -> None:
+def test_startup_uses_saved_keys_if_key_file_is_damaged(tmp_path: Path) -> None:
     config = read_config(accepted(tmp_path))
     Keyring([KEY]).keep(tmp_path / "state" / KEYS)
     config.key_file.chmod(0o600)
@@ -292,9 +294,7 @@ def test_a_damaged_key_file_leaves_a_node_its_agent(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("heard", [True, False])
-def test_a_foreign_key_is_begun_with_only_where_nobody_speaks_by_the_one_accepted(
-    tmp_path: Path, heard: bool
-) -> None:
+def test_startup_uses_unrelated_key_only_if_no_peer_uses_saved_key(tmp_path: Path, heard: bool) -> None:
     config = elsewhere(tmp_path)
     (tmp_path / "state").mkdir()
     Keyring([KEY]).keep(tmp_path / "state" / KEYS)
@@ -304,11 +304,11 @@ def test_a_foreign_key_is_begun_with_only_where_nobody_speaks_by_the_one_accepte
         assert begin_with_keys(config, tmp_path / "state").ids == (Keyring([KEY]) if heard else other).ids
 
 
-# What the owner goes by already
+# Configurations that the owner already uses
 
 
 def elsewhere(home: Path) -> Config:
-    """A configuration whose other node isn't this machine."""
+    """Write and return a configuration in which the peer's addresses are not local to this host."""
     path = write_config(home)
     rewrite(home, ('b = "127.92.1.2"', 'b = "198.51.100.1"'), ('b = "127.92.2.2"', 'b = "198.51.100.2"'))
     return read_config(path)
@@ -316,8 +316,8 @@ def elsewhere(home: Path) -> Config:
 
 @contextmanager
 def speaking(config: Config, digest: str, source: str = "") -> Iterator[None]:
-    """The other node's heartbeats on one comm path, by which it tells that it goes by `digest`."""
-    path, over = config.paths[0], threading.Event()
+    """Send heartbeats from the peer on one comm path during the block, with `digest` as its configuration."""
+    path, stop = config.paths[0], threading.Event()
     frame = HeartbeatFrame(
         sequence=1, challenge=bytes(CHALLENGE_BYTES), echoes=(), leaving=False, version=VERSION,
         config_digest=digest, known=None, revision=None, report=NO_REPORT, keys=Keyring([KEY]).ids,
@@ -325,18 +325,19 @@ def speaking(config: Config, digest: str, source: str = "") -> Iterator[None]:
     sealer, to = Sealer(Keyring([KEY]), PEER, 1), (str(path.addresses[ME]), path.port)
 
     def speak() -> None:
-        with socket.socket(type=socket.SOCK_DGRAM) as voice:
-            voice.bind((source, 0))
-            while not over.wait(0.01):
-                voice.sendto(sealer.seal(node_hash(ME), path_hash(path.name), encode_heartbeat(frame)), to)
+        with socket.socket(type=socket.SOCK_DGRAM) as sender:
+            sender.bind((source, 0))
+            while not stop.wait(0.01):
+                sender.sendto(sealer.seal(node_hash(ME), path_hash(path.name), encode_heartbeat(frame)), to)
 
     thread = threading.Thread(target=speak)
     thread.start()
     try:
-        with patch.object(startup, "OVERHEAR_INTERVALS", 400):  # who is heard is waited for no longer
+        # Listening ends early once a heartbeat arrives.
+        with patch.object(startup, "OVERHEAR_INTERVALS", 400):
             yield
     finally:
-        over.set()
+        stop.set()
         thread.join()
 
 
@@ -347,7 +348,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
-def test_a_standby_that_was_off_follows_the_owner_and_nobody_else(
+def test_standby_starts_with_new_file_only_if_owner_uses_it(
     tmp_path: Path, changes: tuple[tuple[str, str], ...]
 ) -> None:
     before = elsewhere(tmp_path)
@@ -360,7 +361,7 @@ def test_a_standby_that_was_off_follows_the_owner_and_nobody_else(
             assert begin_with(new.source, tmp_path / "state", VERSION).config.digest == begun_with.digest
 
 
-def test_other_voters_are_taken_up_at_a_start_only_if_nobody_goes_by_those_before(tmp_path: Path) -> None:
+def test_startup_accepts_new_voters_only_if_no_peer_uses_old_ones(tmp_path: Path) -> None:
     elsewhere(tmp_path)
     arbiter = '[arbiter]\nkind = "dynamodb"\ntable = "votes"\n[comm_path.lo1]'
     rewrite(tmp_path, ('quorum = "none"\n', 'quorum = "majority"\n'), ("[comm_path.lo1]", arbiter))
@@ -379,7 +380,7 @@ def test_other_voters_are_taken_up_at_a_start_only_if_nobody_goes_by_those_befor
 
 
 @on_loop
-async def test_a_file_that_is_gone_at_a_start_is_said_to_be(tmp_path: Path) -> None:
+async def test_missing_file_at_startup_is_reported_once(tmp_path: Path) -> None:
     path = accepted(tmp_path)
     path.unlink()
     beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)

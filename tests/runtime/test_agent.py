@@ -1,4 +1,4 @@
-"""The running agent: one event at a time, steps that never cease, no silent end."""
+"""Tests the agent's runtime: serial event processing, periodic steps of the core, and failure handling."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ START = BringInService(hierarchy=NAME, node=ME)
 
 
 @on_loop
-async def test_what_runs_is_adopted_and_commands_are_answered(tmp_path: Path) -> None:
+async def test_agent_adopts_running_resources_and_responds_to_commands(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
@@ -44,9 +44,7 @@ async def test_what_runs_is_adopted_and_commands_are_answered(tmp_path: Path) ->
 
 
 @on_loop
-async def test_the_core_is_stepped_though_nothing_happens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_agent_keeps_stepping_core(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     agent, steps = await make_agent(tmp_path), list[Event]()
     step = Node.step
 
@@ -63,19 +61,19 @@ async def test_the_core_is_stepped_though_nothing_happens(
 
 
 @on_loop
-async def test_an_agent_whose_core_is_not_stepped_does_not_work(
+async def test_agent_reports_unhealthy_when_core_is_not_stepped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: agent.works)
         monkeypatch.setattr(agent._steps, "_tick", lambda: None)
-        agent.feed(Tick(boottime_ms()))  # the next one never comes
+        agent.feed(Tick(boottime_ms()))  # No further tick follows this one.
         await until(lambda: not agent.works)
 
 
 @on_loop
-async def test_a_step_that_breaks_ends_the_agent_and_is_never_followed_by_another(
+async def test_exception_in_core_step_stops_agent_without_further_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, steps = await make_agent(tmp_path), list[Event]()
@@ -100,7 +98,7 @@ async def test_a_step_that_breaks_ends_the_agent_and_is_never_followed_by_anothe
 
 
 @on_loop
-async def test_a_port_in_use_is_told_with_its_address_before_the_agent_runs(tmp_path: Path) -> None:
+async def test_port_in_use_fails_startup_with_address_in_error(tmp_path: Path) -> None:
     first = await make_agent(tmp_path)
     async with running(first):
         second = await make_agent(tmp_path / "second", first.config)
@@ -111,7 +109,7 @@ async def test_a_port_in_use_is_told_with_its_address_before_the_agent_runs(tmp_
 
 
 @on_loop
-async def test_a_store_that_fails_is_an_alarm_and_mends(
+async def test_store_failure_raises_alarm_and_blocks_takeover_until_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, saved = await make_agent(tmp_path), list[Durable]()
@@ -135,17 +133,16 @@ async def test_a_store_that_fails_is_an_alarm_and_mends(
 
 
 @on_loop
-async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A reboot ends the agent, too: were it to say goodbye, peers would think that all is well here."""
+async def test_self_fencing_node_sends_no_goodbye(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reset also stops the agent. A goodbye would tell the peers that the node had stopped cleanly."""
     agent, goodbyes = await make_agent(tmp_path), list[str]()
 
     async def goodbye() -> None:
         goodbyes.append("said")
 
     monkeypatch.setattr(agent.comm, "goodbye", goodbye)
-    monkeypatch.setattr(self_fence, "_AFTER_S", {"command": 600.0})  # no second round, however slowly it ends
+    # Prevent a second self-fence attempt, even if the shutdown is slow.
+    monkeypatch.setattr(self_fence, "_AFTER_S", {"command": 600.0})
     async with running(agent):
         agent._perform(FenceMyself("db can't be removed"))
         agent._perform(FenceMyself("nor can web"))
@@ -160,7 +157,7 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
 
 
 @on_loop
-async def test_a_kit_that_cannot_be_made_is_refused_and_the_kits_before_it_stay(
+async def test_failed_kit_construction_keeps_previous_kits_and_configuration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await make_agent(tmp_path)
@@ -184,7 +181,7 @@ async def test_a_kit_that_cannot_be_made_is_refused_and_the_kits_before_it_stay(
 
 
 @on_loop
-async def test_an_unknown_or_late_answer_is_nobodys(tmp_path: Path) -> None:
+async def test_response_to_unknown_or_cancelled_command_is_ignored(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
         asking = asyncio.create_task(agent.command(STOP))
@@ -199,7 +196,9 @@ def open_files() -> int:
 
 
 @on_loop
-async def test_a_long_run_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(journal, "WRITE_EVERY_S", 0.01)
     agent = await make_agent(tmp_path)
 
@@ -213,7 +212,7 @@ async def test_a_long_run_leaves_nothing_behind(tmp_path: Path, monkeypatch: pyt
 
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
-        await some(6_000)  # fills what is bounded
+        await some(6_000)  # Fill the bounded buffers first.
         blocks, tasks, files = (
             sys.getallocatedblocks(),
             len(asyncio.all_tasks()),
@@ -221,7 +220,7 @@ async def test_a_long_run_leaves_nothing_behind(tmp_path: Path, monkeypatch: pyt
         )
         await some(3_000)
         assert sys.getallocatedblocks() - blocks < 3_000
-        assert len(asyncio.all_tasks()) <= tasks + 2  # a check, perhaps
+        assert len(asyncio.all_tasks()) <= tasks + 2  # A quick check may be running.
         assert open_files() <= files + 6
         assert not agent._requests
         assert not agent._steps._queue

@@ -1,4 +1,4 @@
-"""What the core asks of the world outside: each question is answered once, by an event."""
+"""Tests the core's external requests (arbiter, fencing, isolation check), each of which yields one event."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WISH = ArbiterRecord(register=Register(hierarchy=NAME, term=3, owner=ME), term=3
 
 
 class Heard(ScriptedArbiter):
-    """Notes each write."""
+    """A scripted arbiter that records, for each write, the lease duration that it was opened with."""
 
     def __init__(self, store: ScriptedStore, lasts_ms: int, writes: list[int]) -> None:
         super().__init__(store)
@@ -43,14 +43,15 @@ class Heard(ScriptedArbiter):
 
 
 class Asked:
-    """An outside with a scripted arbiter and fence, and the events that it fed."""
+    """An `ExternalRequests` with scripted arbiters and a fake fence device, and a queue of its events."""
 
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch, arbiters: int = 1) -> None:
         self.stores = tuple(ScriptedStore() for _ in range(arbiters))
         self.store, self.fed = self.stores[0], asyncio.Queue[Event](10)
         self.refuses = False
         self.config = read_config(write_config(home))
-        self.asked_for_ms = list[int]()  # for how long a vote lasts with the arbiter that was asked
+        # For each write, the lease duration of the arbiter client that was used.
+        self.asked_for_ms = list[int]()
         monkeypatch.setattr(
             module,
             "_open_arbiters",
@@ -79,7 +80,7 @@ class Asked:
 
 
 @on_loop
-async def test_the_arbiters_answers_come_back_in_the_cores_words(
+async def test_arbiter_responses_are_converted_to_core_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = Asked(tmp_path, monkeypatch)
@@ -102,7 +103,7 @@ async def test_the_arbiters_answers_come_back_in_the_cores_words(
 
 
 @on_loop
-async def test_two_arbiters_vote_as_one_and_only_if_both_do(
+async def test_write_to_two_arbiters_succeeds_only_if_both_accept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = Asked(tmp_path, monkeypatch, arbiters=2)
@@ -113,7 +114,7 @@ async def test_two_arbiters_vote_as_one_and_only_if_both_do(
     held = await asked.stores[1].get(NAME)
     assert held is not None
     other = Record(register=WISH.register, voted_for=OTHER, term=4, nonce="other")
-    await asked.stores[1].put(NAME, encode(other), held[1])  # by a node that asks that one alone
+    await asked.stores[1].put(NAME, encode(other), held[1])  # Written by a node that uses only this arbiter.
     refused = await asked.arbiter(WISH, read.version, 3)
     assert refused.outcome is ArbiterOutcome.CONFLICT
     assert refused.record is not None
@@ -124,10 +125,10 @@ async def test_two_arbiters_vote_as_one_and_only_if_both_do(
 
 
 @on_loop
-async def test_whoever_holds_a_vote_for_long_waits_longer_for_answers(
+async def test_holder_of_extended_lease_uses_longer_arbiter_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not before: its first answer is due while a shorter one lasts."""
+    """The first extended write keeps the short timeout, because the short lease is still in effect."""
     asked, version = Asked(tmp_path, monkeypatch), None
     await asked.outside.warm_up()
     long = replace(WISH, long=True)
@@ -139,7 +140,9 @@ async def test_whoever_holds_a_vote_for_long_waits_longer_for_answers(
 
 
 @on_loop
-async def test_silence_and_refusal_are_told_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_arbiter_throttling_and_denial_have_distinct_outcomes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = Asked(tmp_path, monkeypatch)
     await asked.outside.warm_up()
     asked.store.trouble("read", Trouble.THROTTLED, None)
@@ -153,7 +156,7 @@ async def test_silence_and_refusal_are_told_apart(tmp_path: Path, monkeypatch: p
 
 
 @on_loop
-async def test_the_first_question_waits_for_what_must_be_loaded(
+async def test_first_arbiter_request_waits_for_warm_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = Asked(tmp_path, monkeypatch)
@@ -166,7 +169,7 @@ async def test_the_first_question_waits_for_what_must_be_loaded(
 
 
 @on_loop
-async def test_evidence_of_a_fence_comes_back_and_so_does_its_lack(
+async def test_fencing_success_and_failure_are_reported_as_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = Asked(tmp_path, monkeypatch)
@@ -184,12 +187,12 @@ async def test_evidence_of_a_fence_comes_back_and_so_does_its_lack(
 
 
 @on_loop
-async def test_the_outside_is_counted_by_connections_that_come_about(
+async def test_isolation_probe_counts_successful_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = Asked(tmp_path, monkeypatch)
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))  # nobody listens there
+        silent.bind(("127.0.0.1", 0))  # Bound but not listening.
         ports = (listener.getsockname()[1], silent.getsockname()[1])
         addresses = tuple(HostPort("127.0.0.1", port) for port in ports)
         asked.outside.use(replace(asked.config, isolation_check=addresses))

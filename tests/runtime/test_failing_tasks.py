@@ -1,4 +1,4 @@
-"""The operator can see that a task or an RPC handler is failing."""
+"""Tests that a failing background task or RPC handler is visible to the operator."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_status_warns_of_failing_task(tmp_path: Path) -> None:
         task.cancel()
         (warning,) = (warning for warning in reports.status().warnings if '"pools"' in warning)
         assert "RuntimeError: injected" in warning
-        agent.supervisor._failures.clear()  # expected
+        agent.supervisor._failures.clear()  # The test expects this failure.
 
 
 @on_loop
@@ -71,4 +71,4 @@ async def test_caller_of_failed_handler_is_referred_to_events(tmp_path: Path) ->
         b.agent.context.rpc.register(method, fail)
         with pytest.raises(PeerUnavailableError, match=r"failed there .*kage events"):
             await a.agent.context.rpc.call(PEER, method, None)
-        b.agent.supervisor._failures.clear()  # expected
+        b.agent.supervisor._failures.clear()  # The test expects this failure.

@@ -1,4 +1,4 @@
-"""Every node knows what all nodes told, as far as anybody can: real comms on loopback, three nodes."""
+"""Tests the replication of notices between up to three nodes, over real comm paths on loopback addresses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NODES = (A, B, C)
 
 
 class Node:
-    """An agent as far as it speaks and remembers."""
+    """The parts of an agent that replication needs: comm, peer RPC, the notice log and the replicator."""
 
     def __init__(self, home: Path, me: NodeId, port: int) -> None:
         (state := home / me).mkdir(exist_ok=True)
@@ -53,7 +53,9 @@ class Node:
 
     @asynccontextmanager
     async def on(self, *, answers: bool = True) -> AsyncIterator[None]:
-        """While its agent runs; then it ends as in a crash, but for what is on its disk."""
+        """Run the node during the block. On exit, flush the replicated notices and cancel without a
+        goodbye.
+        """
         await self.log.load()
         async with asyncio.TaskGroup() as group:
             works = [self.comm.run(), self.history.run(), *([self.colleagues.run()] if answers else [])]
@@ -71,12 +73,12 @@ class Node:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where all that are heard answer: a busy machine may need more than a second for that."""
+    """Extend the refresh timeout, because a peer on a busy host may need more than a second to respond."""
     monkeypatch.setattr(module, "FRESH_WITHIN_S", 20.0)
 
 
 @on_loop
-async def test_every_node_knows_what_each_told_in_its_order(tmp_path: Path) -> None:
+async def test_notices_replicate_to_every_node_in_order(tmp_path: Path) -> None:
     port = free_port()
     a, b, c = (Node(tmp_path, each, port) for each in NODES)
     async with a.on(), b.on(), c.on():
@@ -88,14 +90,14 @@ async def test_every_node_knows_what_each_told_in_its_order(tmp_path: Path) -> N
 
 @pytest.mark.usefixtures("patient")
 @on_loop
-async def test_what_a_dead_node_told_is_known_from_those_who_heard_it(tmp_path: Path) -> None:
+async def test_notices_of_dead_node_are_relayed_by_its_peers(tmp_path: Path) -> None:
     port = free_port()
     a, b, c = (Node(tmp_path, each, port) for each in NODES)
     async with b.on():
         async with a.on():
             a.tell("its last words")
             await until(lambda: b.knows(A))
-        async with c.on():  # which was off meanwhile
+        async with c.on():  # Node c was down while a was running.
             await until(lambda: c.knows(A) == ["its last words"])
             sources = await c.sources()
             assert sources[A].trouble == "it isn't heard"
@@ -103,7 +105,7 @@ async def test_what_a_dead_node_told_is_known_from_those_who_heard_it(tmp_path: 
 
 
 @on_loop
-async def test_what_a_node_slept_through_is_there_when_it_is_back(tmp_path: Path) -> None:
+async def test_returning_node_fetches_and_persists_missed_notices(tmp_path: Path) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
     async with b.on():
@@ -116,11 +118,12 @@ async def test_what_a_node_slept_through_is_there_when_it_is_back(tmp_path: Path
             await until(lambda: a.knows(B) == ["before", "meanwhile"])
     again = Node(tmp_path, A, port)
     async with again.on():
-        await until(lambda: again.knows(B) == ["before", "meanwhile"])  # b is off: it is on a's own disk
+        # b is down, so these come from a's disk.
+        await until(lambda: again.knows(B) == ["before", "meanwhile"])
 
 
 @on_loop
-async def test_what_a_power_cut_took_from_a_nodes_own_file_comes_back_from_its_peers(tmp_path: Path) -> None:
+async def test_own_notices_lost_in_power_cut_are_recovered_from_peers(tmp_path: Path) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
     async with b.on():
@@ -133,7 +136,7 @@ async def test_what_a_power_cut_took_from_a_nodes_own_file_comes_back_from_its_p
         (tmp_path / A / "events.jsonl").write_bytes(kept)
         a = Node(tmp_path, A, port)
         async with a.on():
-            long = [f"{number}: {'x' * 200}" for number in range(100)]  # longer than a letter
+            long = [f"{number}: {'x' * 200}" for number in range(100)]  # More than fits in one batch.
             a.tell(*long)
             b.tell("meanwhile")
             whole = ["written", "not written yet", *long]
@@ -141,12 +144,14 @@ async def test_what_a_power_cut_took_from_a_nodes_own_file_comes_back_from_its_p
             await a.log.flush()
     again = Node(tmp_path, A, port)
     async with again.on():
-        await until(lambda: again.knows(A) == whole)  # b is off: it is on a's own disk
+        await until(lambda: again.knows(A) == whole)  # b is down, so these come from a's disk.
 
 
 @pytest.mark.usefixtures("patient")
 @on_loop
-async def test_a_long_story_comes_in_short_letters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_backlog_is_sent_in_bounded_batches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
     letters, say = list[int](), comm.Comm.say_aside
@@ -168,7 +173,7 @@ async def test_a_long_story_comes_in_short_letters(tmp_path: Path, monkeypatch: 
 
 
 @on_loop
-async def test_a_peer_that_does_not_answer_costs_a_second_and_is_named(tmp_path: Path) -> None:
+async def test_refresh_times_out_and_reports_unresponsive_peer(tmp_path: Path) -> None:
     port = free_port()
     a, b, c = (Node(tmp_path, each, port) for each in NODES)
     async with a.on(answers=False), b.on(), c.on():
@@ -182,9 +187,7 @@ async def test_a_peer_that_does_not_answer_costs_a_second_and_is_named(tmp_path:
 
 
 @on_loop
-async def test_an_agent_of_the_first_release_is_never_asked(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_peer_of_first_release_is_not_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comm, "NEWEST", 1)
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
@@ -195,7 +198,7 @@ async def test_an_agent_of_the_first_release_is_never_asked(
 
 @pytest.mark.usefixtures("patient")
 @on_loop
-async def test_a_clock_that_differs_is_noticed(tmp_path: Path) -> None:
+async def test_refresh_measures_clock_offset_of_peer(tmp_path: Path) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
 
@@ -205,15 +208,14 @@ async def test_a_clock_that_differs_is_noticed(tmp_path: Path) -> None:
 
     async with a.on(), b.on():
         await b.hears(A)
-        assert (await b.sources())[A].ahead_s == pytest.approx(
-            0, abs=60
-        )  # a busy machine may stop amid the question
+        # The tolerance is large because a busy host may pause during the request.
+        assert (await b.sources())[A].ahead_s == pytest.approx(0, abs=60)
         a.colleagues.register(module.EVENTS, an_hour_ahead)
         assert (await b.sources())[A].ahead_s == pytest.approx(3_600, abs=60)
 
 
 @on_loop
-async def test_a_question_that_cannot_be_read_is_refused_and_ends_nothing(tmp_path: Path) -> None:
+async def test_malformed_request_is_rejected_and_replication_continues(tmp_path: Path) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
     async with a.on(), b.on():

@@ -1,4 +1,4 @@
-"""A standby that isn't as good as its owner is told before it matters: two real agents in this process."""
+"""Tests the readiness check, which compares a standby with the owner, using two real in-process agents."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.waiting import on_loop, until
 
 @asynccontextmanager
 async def pair(home: Path, more: str = "") -> AsyncIterator[tuple[Agent, Agent]]:
-    """The owner and its standby, who hear each other."""
+    """Run an owner and its standby for the duration of the block, which starts once they are connected."""
     (home / "standby").mkdir()
     config = read_config(write_config(home, more=more, dead_after=DEAD_AFTER))
     owner, standby = await make_agent(home, config), await make_agent(home / "standby", config, PEER)
@@ -52,14 +52,14 @@ def node(agent: Agent) -> module.Node:
 
 
 async def look(agent: Agent) -> StandbyLook:
-    """A new one, however short ago the last was."""
+    """Run a readiness check, bypassing the cached result."""
     agent.readiness._looked_at = float("-inf")
     (found,) = await agent.readiness.look()
     return found
 
 
 @on_loop
-async def test_a_standby_with_the_same_files_is_ready_and_the_owner_judges_none_of_its_own(
+async def test_matching_standby_is_ready_and_owner_skips_check(
     tmp_path: Path,
 ) -> None:
     async with pair(tmp_path) as (owner, standby):
@@ -70,7 +70,7 @@ async def test_a_standby_with_the_same_files_is_ready_and_the_owner_judges_none_
 
 
 @on_loop
-async def test_what_differs_is_told_once_with_its_remedy_and_so_is_its_end(
+async def test_mismatch_and_its_resolution_are_each_reported_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with pair(tmp_path) as (_, standby):
@@ -102,11 +102,11 @@ async def test_what_differs_is_told_once_with_its_remedy_and_so_is_its_end(
     [
         (Same("program", "/bin/true"), True),
         (Same("user", "root"), True),
-        (Same("file", "/proc/version"), False),  # another filesystem, as a protected one is
+        (Same("file", "/proc/version"), False),  # On a separate filesystem, like a protected one.
     ],
 )
 @on_loop
-async def test_only_what_lies_on_another_disk_may_come_with_a_filesystem_below(
+async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, needed: Same, missed: bool
 ) -> None:
     async def relies_on(_self: object) -> list[Same]:
@@ -126,7 +126,7 @@ async def test_only_what_lies_on_another_disk_may_come_with_a_filesystem_below(
 
 
 @on_loop
-async def test_a_standby_that_is_cut_off_at_its_back_is_not_ready(
+async def test_standby_that_cannot_reach_backends_is_not_ready(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def reach(self: LinkKit) -> dict[str, bool]:
@@ -146,7 +146,7 @@ async def test_a_standby_that_is_cut_off_at_its_back_is_not_ready(
 
 
 @on_loop
-async def test_a_silent_owner_leaves_it_unknown_and_mends_nothing(tmp_path: Path) -> None:
+async def test_unresponsive_owner_leaves_readiness_unknown_and_warning_uncleared(tmp_path: Path) -> None:
     async with pair(tmp_path) as (owner, standby):
         standby.readiness._told[node(standby).state.cluster.hierarchies[0].name] = frozenset(
             {"the file x is …"}
@@ -159,7 +159,7 @@ async def test_a_silent_owner_leaves_it_unknown_and_mends_nothing(tmp_path: Path
 
 
 @on_loop
-async def test_a_standby_that_takes_over_while_it_looks_at_itself_goes_on(
+async def test_check_completes_if_standby_becomes_owner_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with pair(tmp_path) as (_, standby):
@@ -175,7 +175,7 @@ async def test_a_standby_that_takes_over_while_it_looks_at_itself_goes_on(
 
 
 @on_loop
-async def test_a_kit_that_breaks_when_it_is_asked_costs_only_its_own_comparison(
+async def test_exception_in_kit_skips_only_its_own_comparison(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def breaks(_self: object) -> list[Same]:
@@ -205,14 +205,14 @@ def certificate(path: Path, days: int) -> None:
 
 
 @pytest.mark.parametrize(("days", "said"), [(90, ""), (6, "expires in 6 days"), (-3, "has expired")])
-def test_a_certificate_that_ends_soon_is_told(tmp_path: Path, days: int, said: str) -> None:
+def test_expiring_or_expired_certificate_is_reported(tmp_path: Path, days: int, said: str) -> None:
     certificate(tmp_path / "app.pem", days)
     found = list(module._ending([tmp_path / "app.pem", tmp_path / "nothing"]))
     assert [said in each.problem for each in found] == ([True] if said else [])
 
 
 @on_loop
-async def test_things_are_known_by_what_matters_of_them(tmp_path: Path) -> None:
+async def test_fingerprints_compare_contents_certificate_expiry_and_uid(tmp_path: Path) -> None:
     async def run(*argv: str, **_: object) -> str:
         if "--search" in argv or "-qf" in argv:
             raise CommandFailed(argv, 1, "no package has it")
@@ -230,7 +230,7 @@ async def test_things_are_known_by_what_matters_of_them(tmp_path: Path) -> None:
     assert one.startswith("valid until ")
 
 
-def test_a_full_disk_is_a_shortfall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nearly_full_disk_is_reported_as_shortfall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = type("usage", (), {"free": 5_000_000, "total": 10**11})
     monkeypatch.setattr(module.shutil, "disk_usage", lambda _path: usage)
     (found,) = module._full(tmp_path, tmp_path)
@@ -240,7 +240,7 @@ def test_a_full_disk_is_a_shortfall(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @on_loop
-async def test_whoever_owns_what_lies_on_a_filesystem_is_compared_by_number(tmp_path: Path) -> None:
+async def test_filesystem_kit_relies_on_owners_of_its_files(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     parameters = FilesystemParameters(device="/dev/none", mount_point=tmp_path)  # type: ignore[arg-type]
     tools = Tools(tag="fs", node=ME, run=Runner(tmp_path / "output"), aws=NoAws())  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Typed results keep their message id and values, and convert to the fields of released agents."""
+"""Tests that typed results keep their message id and values, and use the wire format of released agents."""
 
 from __future__ import annotations
 

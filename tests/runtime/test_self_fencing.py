@@ -1,4 +1,4 @@
-"""The guardian and the watchdog of a running agent, and its record of what it leaves running."""
+"""Tests the agent's self-fence timers (guardian and watchdog), and its record of unattended hierarchies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LEFT = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
 
 
 @on_loop
-async def test_where_there_is_nothing_to_guard_it_sleeps(
+async def test_timers_sleep_when_there_is_nothing_to_guard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said, rounds = list[str](), list[float]()
@@ -50,7 +50,7 @@ async def test_where_there_is_nothing_to_guard_it_sleeps(
 
 
 @on_loop
-async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
+async def test_startup_raises_alarm_if_reset_would_hit_host_or_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = list[tuple[Kind, Severity, str]]()
@@ -70,7 +70,7 @@ async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
 
 
 @on_loop
-async def test_a_starting_agent_learns_whether_a_guardian_counts_for_the_one_before(tmp_path: Path) -> None:
+async def test_startup_detects_guardian_countdown_from_previous_run(tmp_path: Path) -> None:
     config = read_config(write_config(tmp_path))
     config = replace(config, cluster=replace(config.cluster, quorum=Quorum.MAJORITY))
     found = list[bool]()
@@ -84,7 +84,9 @@ async def test_a_starting_agent_learns_whether_a_guardian_counts_for_the_one_bef
 
 @pytest.mark.parametrize("quorum", Quorum)
 @on_loop
-async def test_it_learns_what_a_majority_agreed_to_leave_running(tmp_path: Path, quorum: Quorum) -> None:
+async def test_startup_reads_unattended_hierarchies_only_with_majority_quorum(
+    tmp_path: Path, quorum: Quorum
+) -> None:
     config = read_config(write_config(tmp_path))
     config = replace(config, cluster=replace(config.cluster, quorum=quorum))
     scene = Scene(cluster=replace(CLUSTER, quorum=quorum))
@@ -100,7 +102,7 @@ async def test_it_learns_what_a_majority_agreed_to_leave_running(tmp_path: Path,
 
 
 class Told:
-    """A guardian that only listens."""
+    """A fake guardian that records the self-fence deadlines that it is given."""
 
     def __init__(self) -> None:
         self.said = list[Instant | None]()
@@ -109,7 +111,7 @@ class Told:
         self.said.append(harmless_by)
 
 
-def test_an_agent_whose_state_is_lost_calls_off_no_guardian(tmp_path: Path) -> None:
+def test_agent_with_lost_state_does_not_disarm_guardian(tmp_path: Path) -> None:
     lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
     lifeline._guard = told = Told()  # type: ignore[assignment]
     lifeline.set(FOREVER, remembers=False)

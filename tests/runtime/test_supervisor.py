@@ -1,4 +1,6 @@
-"""A failure of a restartable task raises an alarm and affects no heartbeat; a critical one ends the agent."""
+"""Tests task supervision: a failed restartable task raises an alarm, and a failed critical task stops the
+agent.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +155,7 @@ async def test_failed_rpc_handler_raises_alarm_and_later_requests_are_served(
         (alarm,) = told(b.agent, "duty-broke")
         assert alarm.notice.phrase["task"] == "rpc readiness"
         assert await a.applying.of(PEER) == b.agent.config.text
-        b.agent.supervisor._failures.clear()  # expected
+        b.agent.supervisor._failures.clear()  # The test expects this failure.
 
 
 def test_repeated_failures_back_off_and_raise_one_alarm_per_series(monkeypatch: pytest.MonkeyPatch) -> None:

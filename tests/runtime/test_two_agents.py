@@ -1,4 +1,4 @@
-"""Two real agents: what a switchover and a crash of an agent do to the applications, and what they don't."""
+"""Tests with two real agent processes how switchovers, crashes and maintenance affect the applications."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def is_eligible(agent: AgentProcess, node: str) -> bool:
     return app is not None and app.nodes[node].eligible
 
 
-def test_a_switchover_goes_down_in_order_and_up_in_order_and_back(cluster: Loopback) -> None:
+def test_switchover_removes_and_restores_in_dependency_order(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     assert cluster.calls("quick-check") == ["a restore db", "a restore web"]
     old = cluster.daemon("a")
-    for answering in (a, b):  # either may be asked
+    for answering in (a, b):  # Either node accepts the command.
         (cluster.home / "calls").write_text("")
         here, there = ("a", "b") if answering is a else ("b", "a")
         wait_until(partial(is_eligible, answering, there))
@@ -56,7 +56,7 @@ def test_a_switchover_goes_down_in_order_and_up_in_order_and_back(cluster: Loopb
     assert is_alive(cluster.daemon("a"))
 
 
-def test_the_standby_may_be_asked_to_hand_a_command_on(cluster: Loopback) -> None:
+def test_standby_forwards_command_to_owner(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     _, b = cluster.start_both()
     wait_until(partial(is_eligible, b, "b"))
@@ -70,7 +70,7 @@ def test_the_standby_may_be_asked_to_hand_a_command_on(cluster: Loopback) -> Non
     wait_until(lambda: b.sees("a", "ISP", "ISP") or b.sees("b", "ISP", "ISP"))
 
 
-def test_a_killed_agent_that_is_back_in_time_touches_nothing_and_loses_nothing(cluster: Loopback) -> None:
+def test_killed_agent_restarted_in_time_keeps_ownership_and_resources(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     daemon = cluster.daemon("a")
@@ -90,12 +90,12 @@ def test_a_killed_agent_that_is_back_in_time_touches_nothing_and_loses_nothing(c
     assert not b.events("ownership-sought")
 
 
-def test_an_agent_that_stays_dead_is_a_failover_and_its_return_changes_nothing(cluster: Loopback) -> None:
+def test_dead_owner_is_failed_over_and_returns_as_standby(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     wait_until(partial(is_eligible, b, "b"))
     daemon = cluster.daemon("a")
     a.kill()
-    os.kill(daemon, signal.SIGKILL)  # the whole machine, as far as b can tell
+    os.kill(daemon, signal.SIGKILL)  # To b, this looks like a crash of the whole host.
     wait_until(partial(b.sees, "b", "ISP", "ISP"))
     (cluster.home / "calls").write_text("")
     a = cluster.start("a")
@@ -104,13 +104,13 @@ def test_an_agent_that_stays_dead_is_a_failover_and_its_return_changes_nothing(c
     assert not [call for call in cluster.calls("quick-check") if "restore" in call]
 
 
-def test_an_agent_that_ends_in_good_order_is_never_failed_over(cluster: Loopback) -> None:
+def test_graceful_agent_stop_causes_no_failover(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     daemon = cluster.daemon("a")
     (cluster.home / "calls").write_text("")
     assert a.end() == 0
     wait_until(lambda: standing(b, "a") == "left")
-    until = time.monotonic() + 2.5  # longer than dead_after: than any silence would be borne
+    until = time.monotonic() + 2.5  # Longer than `dead_after`.
     while time.monotonic() < until:
         assert b.sees("b", "OSU", "OSU")
     assert is_alive(daemon)
@@ -119,7 +119,7 @@ def test_an_agent_that_ends_in_good_order_is_never_failed_over(cluster: Loopback
     assert cluster.calls("quick-check") == []
 
 
-def test_an_application_that_is_gone_is_repaired_in_place(cluster: Loopback) -> None:
+def test_killed_application_is_recovered_locally(cluster: Loopback) -> None:
     cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     old = cluster.daemon("a")
@@ -132,7 +132,7 @@ def test_an_application_that_is_gone_is_repaired_in_place(cluster: Loopback) -> 
     assert cluster.calls("quick-check") == ["a recover db"]
 
 
-def test_a_suspended_agent_blames_nobody(cluster: Loopback) -> None:
+def test_resumed_agent_does_not_declare_peer_lost(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     b.process.send_signal(signal.SIGSTOP)
     wait_until(lambda: standing(a, "b") == "lost")
@@ -144,7 +144,7 @@ def test_a_suspended_agent_blames_nobody(cluster: Loopback) -> None:
     assert a.sees("a", "ISP", "ISP")
 
 
-def test_in_maintenance_nothing_is_repaired_or_taken_over_until_it_ends_by_itself(cluster: Loopback) -> None:
+def test_maintenance_suspends_recovery_and_failover_until_it_expires(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     assert b.api.maintain("app", for_ms=3_600_000, why="new version").accepted
     wait_until(lambda: (app := a.app()) is not None and app.maintenance is not None)

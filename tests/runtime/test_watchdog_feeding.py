@@ -1,4 +1,7 @@
-"""A watchdog resets no node whose authority lasts. In virtual time, with a model of the kernel's device."""
+"""Tests that the watchdog resets a node by its self-fence deadline, and never while its lease is valid.
+
+The tests run in virtual time, with a model of the kernel's watchdog device.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,12 @@ from tests.support.inside import read_config, write_config
 from tests.support.virtual_time import VirtualTime
 
 MARGIN_MS = 100
-WAY_MS = 20  # of a heartbeat and its answer
+WAY_MS = 20  # Round-trip time of a heartbeat.
 TIMES = [(250, 2_000), (1_250, 10_000), (500, 2_000), (660, 2_000), (1_000, 3_000), (250, 1_250), (37, 1_037)]
 
 
 class AtOnce(Executor):
-    """In place of the device's thread."""
+    """An executor that runs each call inline, in place of the watchdog's worker thread."""
 
     def submit(self, call, /, *args, **keywords):
         done = Future()
@@ -35,13 +38,13 @@ class AtOnce(Executor):
 
 
 class Owner(Machine):
-    """The machine of a node that runs something."""
+    """A simulated host with a watchdog device, whose node owns a hierarchy."""
 
     def __init__(self, time: VirtualTime, beat: Heartbeat) -> None:
         super().__init__()
         self._time, self.beat, self.harmless_by = time, beat, Instant(0)
         self.lifeline: self_fencing.SelfFenceTimers
-        self.watchdog_ms = 0  # as its core is told
+        self.watchdog_ms = 0  # The value that is reported to the core.
 
     def clock(self) -> Instant:
         self.now = round(1_000 * self._time.now_s)
@@ -52,7 +55,7 @@ class Owner(Machine):
         self.lifeline.set(self.harmless_by)
 
     async def lives(self, ms: int) -> None:
-        """With as few steps as the core takes at least."""
+        """Advance `ms` with the fewest steps that the core may take, and assert that no reset occurs."""
         until, step_ms = self.clock() + ms, self.beat.interval_ms * 3 // 2
         while (left_ms := until - self.clock()) > 0:
             await asyncio.sleep(min(left_ms, step_ms) / 1_000)
@@ -86,18 +89,18 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 async def answered_late(owner: Owner, share: float = 1.0) -> None:
-    """Its peer's heartbeats go out that share of an interval after its own."""
+    """Renew the lease repeatedly. The peer's heartbeats lag this node's by `share` of an interval."""
     for _ in range(3 * owner.beat.dead_after_ms // owner.beat.interval_ms):
         owner.renewed(int(share * owner.beat.interval_ms) + WAY_MS)
         await owner.lives(owner.beat.interval_ms)
 
 
 @pytest.mark.parametrize(("interval_ms", "dead_after_ms"), TIMES)
-def test_whenever_its_peer_answers(run: Run, interval_ms: int, dead_after_ms: int) -> None:
+def test_watchdog_never_fires_while_peer_renews_lease(run: Run, interval_ms: int, dead_after_ms: int) -> None:
     assert run(interval_ms, dead_after_ms, answered_late).opened
 
 
-def test_times_by_which_it_might_never_be_fed_open_no_device(run: Run) -> None:
+def test_device_is_not_opened_if_timings_leave_no_time_to_feed(run: Run) -> None:
     owner = run(250, 1_000, answered_late)
     assert not owner.opened
     assert not owner.watchdog_ms
@@ -106,7 +109,7 @@ def test_times_by_which_it_might_never_be_fed_open_no_device(run: Run) -> None:
 @pytest.mark.parametrize(
     ("interval_ms", "dead_after_ms", "rounds_to_s"), [*((*each, 1) for each in TIMES), (1_250, 10_000, 2)]
 )
-def test_what_begins_on_the_oldest_grant_that_the_core_allows_is_ended_in_time(
+def test_watchdog_meets_deadline_of_oldest_allowed_lease(
     run: Run, interval_ms: int, dead_after_ms: int, rounds_to_s: int
 ) -> None:
     async def begins(owner: Owner) -> None:
@@ -120,7 +123,7 @@ def test_what_begins_on_the_oldest_grant_that_the_core_allows_is_ended_in_time(
 
 @pytest.mark.parametrize("share", [0, 0.25, 0.5, 0.75, 1])
 @pytest.mark.parametrize(("interval_ms", "dead_after_ms"), TIMES)
-def test_after_its_peers_loss_the_arbiter_has_until_the_grant_ends_and_no_longer_than_the_margin(
+def test_after_peer_loss_watchdog_fires_between_lease_end_and_deadline(
     run: Run, interval_ms: int, dead_after_ms: int, share: float
 ) -> None:
     async def alone(owner: Owner) -> None:
@@ -131,7 +134,7 @@ def test_after_its_peers_loss_the_arbiter_has_until_the_grant_ends_and_no_longer
     assert owner.harmless_by - MARGIN_MS < owner.fires_at <= owner.harmless_by
 
 
-def test_feeding_between_steps_ends_when_something_is_found_that_runs_without_authority(run: Run) -> None:
+def test_background_feeding_stops_when_resource_runs_without_lease(run: Run) -> None:
     async def finding(owner: Owner) -> None:
         owner.lifeline.set(FOREVER)
         await asyncio.sleep(5.2)
@@ -147,7 +150,7 @@ def test_feeding_between_steps_ends_when_something_is_found_that_runs_without_au
     ("harmless_by", "remembers", "is_disarmed"),
     [(FOREVER, True, True), (FOREVER, False, False), (NEVER, True, False), (None, True, False)],
 )
-def test_an_agent_that_ends_without_a_goodbye_disarms_it_only_if_it_knows_that_nothing_runs(
+def test_unclean_exit_disarms_watchdog_only_if_known_to_be_idle(
     run: Run, harmless_by: Instant | None, remembers: bool, is_disarmed: bool
 ) -> None:
     async def ends(owner: Owner) -> None:

@@ -1,4 +1,4 @@
-"""Commands for tests to run, and what becomes of their processes."""
+"""Helpers that create shell scripts for tests and inspect the processes that the scripts start."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import psutil
 
 
 def script(tmp_path: Path, body: str) -> str:
-    """An executable shell script."""
+    """Write an executable shell script with the given body, and return its path."""
     path = tmp_path / "script"
     path.write_text(f"#!/bin/sh\n{body}")
     path.chmod(0o755)
@@ -16,13 +16,13 @@ def script(tmp_path: Path, body: str) -> str:
 
 
 def pids_in(path: Path, count: int) -> list[int]:
-    """The pids that a script wrote down, once there are that many; else []."""
+    """Return the pids that a script wrote to `path`, or [] unless the file contains exactly `count` pids."""
     words = path.read_text().split() if path.exists() else []
     return [int(word) for word in words] if len(words) == count else []
 
 
 def lives(pid: int) -> bool:
-    """Whether a process runs (a zombie that nobody has reaped doesn't)."""
+    """Return whether the process is running. A zombie counts as not running."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""A control group of a test's own, for applications of resources."""
+"""Temporary control groups, in which tests run the applications of resources."""
 
 from __future__ import annotations
 
@@ -12,27 +12,30 @@ import pytest
 
 @contextmanager
 def control_group() -> Iterator[Path]:
-    """One of the kernel's, until the block ends; raises LookupError where root can't have one."""
+    """Create a cgroup v2 directory, and remove it and its children on exit.
+
+    Raise LookupError if the process is not root or the host has no writable cgroup v2 hierarchy.
+    """
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
-    folder = next((Path(words[1]) for words in mounts if words[2] == "cgroup2"), None)
+    folder = next((Path(mount[1]) for mount in mounts if mount[2] == "cgroup2"), None)
     if folder is None or os.geteuid() != 0 or not os.access(folder / "cgroup.procs", os.W_OK):
-        raise LookupError("this machine has no cgroup v2 that root may change")
-    made = folder / f"kagemusha-test-{os.getpid()}"
-    made.mkdir()
+        raise LookupError("the test needs root and a writable cgroup v2 hierarchy")
+    group = folder / f"kagemusha-test-{os.getpid()}"
+    group.mkdir()
     try:
-        yield made
+        yield group
     finally:
-        for each in made.iterdir():
-            if each.is_dir():
-                each.rmdir()
-        made.rmdir()
+        for child in group.iterdir():
+            if child.is_dir():
+                child.rmdir()
+        group.rmdir()
 
 
 @pytest.fixture
 def apps() -> Iterator[Path]:
-    """A control group of the kernel's for this test."""
+    """Provide a temporary control group, or skip the test if none can be created."""
     try:
-        with control_group() as made:
-            yield made
+        with control_group() as group:
+            yield group
     except LookupError as error:
         pytest.skip(str(error))

@@ -1,4 +1,4 @@
-"""The service context of a simulated node, whose peers answer at once."""
+"""A `ServiceContext` for a node of a simulated cluster, with peer RPC that responds immediately."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.services import SimulatedView, Unavailable, make_config, make
 
 
 class _DirectRpc(PeerRpc):
-    """Calls a peer's handler directly."""
+    """A `PeerRpc` that calls the peer's handler directly, without a network."""
 
     def __init__(self, world: World, desks: dict[NodeId, Desk]) -> None:
         super().__init__(Unavailable(), reraise)
@@ -30,7 +30,10 @@ class _DirectRpc(PeerRpc):
 
 
 class Desk:
-    """One of `others`, which are all of them."""
+    """Provides the `ServiceContext` of one simulated node, and records the notices that its services emit.
+
+    Each instance registers itself in `hosts`, a dictionary that all nodes share to route RPC calls.
+    """
 
     def __init__(
         self,

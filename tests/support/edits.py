@@ -1,4 +1,4 @@
-"""Edits as people make them to a cluster.toml: functions of its text."""
+"""Composable edits of a cluster.toml file. Each edit is a function from the old text to the new text."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ Edit = Callable[[str], str]
 
 
 def put(*pairs: str) -> Edit:
-    """Replace texts wherever they stand: old, new, old, new, …"""
+    """Return an edit that replaces all occurrences of each old text. The arguments are old, new, old, new,
+    ...
+    """
 
     def edit(text: str) -> str:
         for old, new in zip(pairs[::2], pairs[1::2], strict=True):
@@ -21,43 +23,43 @@ def put(*pairs: str) -> Edit:
 
 
 def within(table: str, edit: Edit) -> Edit:
-    """Edit one table alone: "hierarchy.shop.resource.db"."""
-    return lambda text: "".join(edit(each) if _is(each, table) else each for each in _tables(text))
+    """Return an edit that applies `edit` to one table only, such as "hierarchy.shop.resource.db"."""
+    return lambda text: "".join(edit(part) if _is(part, table) else part for part in _tables(text))
 
 
 def without(table: str) -> Edit:
-    """Delete a table."""
-    return lambda text: "".join(each for each in _tables(text) if not _is(each, table))
+    """Return an edit that deletes a table but not its subtables."""
+    return lambda text: "".join(part for part in _tables(text) if not _is(part, table))
 
 
 def without_all(table: str) -> Edit:
-    """Delete a table with those below it."""
-    return lambda text: "".join(each for each in _tables(text) if not _is_below(each, table))
+    """Return an edit that deletes a table and its subtables."""
+    return lambda text: "".join(part for part in _tables(text) if not _is_below(part, table))
 
 
 def both(*edits: Edit) -> Edit:
-    """One after the other."""
+    """Return an edit that applies `edits` in order."""
 
     def edit(text: str) -> str:
-        for each in edits:
-            text = each(text)
+        for step in edits:
+            text = step(text)
         return text
 
     return edit
 
 
 def copied(table: str, edit: Edit) -> Edit:
-    """Append a table with those below it once more, edited."""
-    return lambda text: text + edit("".join(each for each in _tables(text) if _is_below(each, table)))
+    """Return an edit that appends a copy of a table and its subtables, with `edit` applied to the copy."""
+    return lambda text: text + edit("".join(part for part in _tables(text) if _is_below(part, table)))
 
 
 def added(block: str) -> Edit:
-    """Append a block."""
+    """Return an edit that appends `block` to the text."""
     return lambda text: text + block
 
 
 def _tables(text: str) -> list[str]:
-    """What stands before the first table, then each with its header."""
+    """Split the text into the part before the first table, followed by each table with its header."""
     return re.split(r"(?m)^(?=\[)", text)
 
 

@@ -1,12 +1,12 @@
-"""Agents that are forked from a process which has imported their modules: that is most of what a start costs.
+"""A fork server that starts agents quickly, by importing their modules once in advance.
 
-Such an agent runs `kage`'s own `main`, with its own arguments, environment and namespaces, and ends as any
-program does. What it can't show is `kage` as it is executed: its time, its memory, its command line. So
-whatever measures these executes it, as the demo does.
+Imports are most of an agent's startup time. A forked agent runs the real `main` of `kage` with its own
+arguments, environment and namespaces, and exits like any program. Its startup time, memory use and command
+line differ from those of an executed `kage`, so the demo and the tests that measure these execute `kage`.
 
 Invariants:
-- the first process has one thread and has run no agent: none inherits anything from another;
-- it is started by the tests' process, after `harmless.cover`, and ends with it.
+- The fork server has one thread and never runs an agent itself, so no agent inherits state from another.
+- The test process starts the fork server after `reset_guard.cover`, and the server exits with that process.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-LIMIT_S = 300.0  # the first start waits for the imports, on a machine that has much else to do
-MOST_BYTES = 1 << 17  # of a request
-IMPORTED = (  # whatever isn't among them an agent imports itself
+LIMIT_S = 300.0  # Long, because the first start waits for the imports, possibly on a busy host.
+MOST_BYTES = 1 << 17
+IMPORTED = (  # Preloaded modules. An agent imports any other module itself.
     *("agent.cli.main", "agent.cli.tools.offline", "agent.daemon", "agent.reconfig.file_watcher"),
     *("agent.api.views.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
     *(f"recovery_kits.{kit}" for kit in ("filesystem", "generic", "ip", "route")),
@@ -39,7 +39,9 @@ IMPORTED = (  # whatever isn't among them an agent imports itself
 
 
 class Forked:
-    """`kage ARGUMENTS`, with as much of `subprocess.Popen` as the tests use."""
+    """A forked `kage ARGUMENTS` process, with the subset of the `subprocess.Popen` interface that tests
+    use.
+    """
 
     def __init__(
         self,
@@ -50,9 +52,11 @@ class Forked:
         beside: int | None = None,
         pid_file: str | None = None,
     ) -> None:
-        """`beside`: in the namespaces of that process.
+        """Ask the fork server to start the process, with its output appended to `log`.
 
-        With `pid_file` a supervisor writes its number there; `pid` and exit code are the supervisor's.
+        If `namespace_pid` is given, the process joins the namespaces of that process. If `pid_file` is given,
+        a supervisor restarts the agent and writes the agent's pid to that file. `pid` and the exit code are
+        then those of the supervisor.
         """
         self.args, self.returncode = list(arguments), None
         request = {"arguments": self.args, "env": dict(env), "beside": beside, "pid_file": pid_file}
@@ -61,48 +65,48 @@ class Forked:
         with theirs, log.open("ab") as output:
             socket.send_fds(_first(), [json.dumps(request).encode()], [theirs.fileno(), output.fileno()])
         ours.settimeout(LIMIT_S)
-        if not (told := ours.recv(100)):
+        if not (reply := ours.recv(100)):
             ours.close()
-            raise OSError(f"no agent was forked: {log.read_text()[-2_000:]}")
-        self.waiter_pid, self.pid = json.loads(told)
+            raise OSError(f"the fork server did not start an agent: {log.read_text()[-2_000:]}")
+        self.waiter_pid, self.pid = json.loads(reply)
 
     def poll(self) -> int | None:
-        """Its exit code; None while it runs."""
+        """Return the exit code, or None while the process is running."""
         with suppress(subprocess.TimeoutExpired):
             self.wait(0)
         return self.returncode
 
     def wait(self, timeout: float = LIMIT_S) -> int:
-        """Its exit code; raises subprocess.TimeoutExpired."""
+        """Wait for the process and return its exit code. Raise subprocess.TimeoutExpired on timeout."""
         with self._waiting:
             if self.returncode is None:
                 self._told.settimeout(timeout)
                 try:
-                    told = self._told.recv(100)
+                    reply = self._told.recv(100)
                 except (TimeoutError, BlockingIOError):
                     raise subprocess.TimeoutExpired(self.args, timeout) from None
                 self._told.close()
-                self.returncode = int(told) if told else -signal.SIGKILL
+                self.returncode = int(reply) if reply else -signal.SIGKILL
             return self.returncode
 
     def send_signal(self, number: int) -> None:
-        """None if it has ended."""
+        """Send a signal to the process, unless it has already exited."""
         if self.poll() is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
-        """TERM."""
+        """Send SIGTERM to the process."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """KILL."""
+        """Send SIGKILL to the process."""
         self.send_signal(signal.SIGKILL)
 
 
 @cache
 def _first() -> socket.socket:
-    """The way to the process that all are forked from."""
+    """Start the fork server on first use, and return the socket that is connected to it."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
@@ -113,19 +117,20 @@ def _first() -> socket.socket:
             stdout=subprocess.DEVNULL,
         )
     atexit.register(process.wait, LIMIT_S)
-    atexit.register(ours.close)  # before that
+    atexit.register(ours.close)  # Exit handlers run in reverse order, so this precedes the wait.
     return ours
 
 
-# In the first process, and in those that come of it
+# The code below runs in the fork server and its descendants.
 
 
 def _prepare() -> None:
     gc.disable()
     for name in IMPORTED:
         import_module(name)
-    import_module("agent.aws.setup").new_session().get_service_model("ec2")  # it is kept for all sessions
-    if os.geteuid() != 0:  # only this machine's root could see such an agent in /proc, and freeze it
+    # All later sessions reuse the model.
+    import_module("agent.aws.setup").new_session().get_service_model("ec2")
+    if os.geteuid() != 0:  # Only the host's root could inspect or freeze a non-dumpable agent.
         vars(import_module("agent.comm.keys"))["keep_from_dumps"] = lambda: None
     gc.freeze()
     gc.enable()
@@ -133,45 +138,53 @@ def _prepare() -> None:
 
 
 def _serve() -> tuple[dict[str, Any], socket.socket]:
-    """Returns in a new process for each request, with it and the way back; the log is its output."""
+    """Fork a child for each request. In the child, return the request and the socket for the reply.
+
+    The child's stdout and stderr go to the log file of the request. The fork server itself never returns, and
+    exits when the test process closes the connection.
+    """
     for number in (signal.SIGCHLD, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
-    with socket.socket(fileno=os.dup(0)) as asked:
+    with socket.socket(fileno=os.dup(0)) as requests:
         while True:
-            request, files, _, _ = socket.recv_fds(asked, MOST_BYTES, 2)
+            request, files, _, _ = socket.recv_fds(requests, MOST_BYTES, 2)
             if not request:
                 os._exit(0)
             if os.fork() == 0:
                 break
-            for each in files:
-                os.close(each)
+            for descriptor in files:
+                os.close(descriptor)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    (back, log), nothing = files, os.open(os.devnull, os.O_RDONLY)
-    for file, becomes in ((nothing, 0), (log, 1), (log, 2)):
-        os.dup2(file, becomes)
-    os.close(nothing)
+    (reply_fd, log), devnull = files, os.open(os.devnull, os.O_RDONLY)
+    for file, target in ((devnull, 0), (log, 1), (log, 2)):
+        os.dup2(file, target)
+    os.close(devnull)
     os.close(log)
-    return json.loads(request), socket.socket(fileno=back)
+    return json.loads(request), socket.socket(fileno=reply_fd)
 
 
 def _enter(beside: int) -> None:
-    """As nsenter: the process numbers are those of its children."""
+    """Join the namespaces of the process `pid`, like nsenter. Only children enter the PID namespace."""
     kinds = ("user",) * (os.geteuid() != 0) + ("net", "uts", "ipc", "pid", "mnt")
     libc = ctypes.CDLL(None, use_errno=True)
     for file in [os.open(f"/proc/{beside}/ns/{kind}", os.O_RDONLY) for kind in kinds]:
         if libc.setns(file, 0) != 0:
-            raise OSError(ctypes.get_errno(), f"the namespaces of process {beside} can't be entered")
+            raise OSError(ctypes.get_errno(), f"cannot enter the namespaces of process {beside}")
         os.close(file)
     os.chdir(ROOT)
 
 
 def _wait_for_a_child(back: socket.socket) -> None:
-    """Returns in the child. This process tells both numbers, then the child's exit code, and ends."""
+    """Fork, and return only in the child.
+
+    The parent sends its own pid and the child's pid to the test process, waits for the child, sends the
+    child's exit code, and exits.
+    """
     if (pid := os.fork()) == 0:
         back.close()
         signal.signal(signal.SIGINT, signal.default_int_handler)
         return
-    with suppress(BrokenPipeError):  # nobody asks any more
+    with suppress(BrokenPipeError):  # The test process may have closed the socket.
         back.send(json.dumps([os.getpid(), pid]).encode())
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with suppress(BrokenPipeError):
@@ -180,28 +193,29 @@ def _wait_for_a_child(back: socket.socket) -> None:
 
 
 def _supervise(pid_file: Path) -> None:
-    """Returns in each agent. This process does what the script of `tests.machines.supervisor` does.
+    """Restart the agent whenever it exits, like the script in `tests.machines.supervisor`.
 
-    Later agents are forked, too: on a busy machine imports take longer than a killed owner has to be back.
+    This function returns only in each forked agent. Restarted agents are forked too, because on a busy host
+    the imports would take longer than a killed owner has to renew its lease.
     """
-    heard = {signal.SIGTERM, signal.SIGCHLD}
-    signal.pthread_sigmask(signal.SIG_BLOCK, heard)
+    handled = {signal.SIGTERM, signal.SIGCHLD}
+    signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     while (pid := os.fork()) != 0:
         pid_file.write_text(f"{pid}\n")
         stopping = False
-        while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
-            if signal.sigwait(heard) == signal.SIGTERM:
+        while not (result := os.waitpid(pid, os.WNOHANG))[0]:
+            if signal.sigwait(handled) == signal.SIGTERM:
                 stopping = True
                 os.kill(pid, signal.SIGTERM)
-        code = os.waitstatus_to_exitcode(ended[1])
+        code = os.waitstatus_to_exitcode(result[1])
         os.write(1, f"supervisor: the agent ended with {code if code >= 0 else 128 - code}\n".encode())
         if stopping or code == 2 or signal.sigtimedwait({signal.SIGTERM}, 0.05):
             os._exit(0)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, heard)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)
 
 
 def main() -> int:
-    """Each agent returns from here."""
+    """Run the fork server. This function returns only in a forked agent, with the agent's exit code."""
     _prepare()
     request, back = _serve()
     os.environ.clear()

@@ -1,4 +1,4 @@
-"""An agent inside the test's own process, alone of its two nodes."""
+"""Helpers that run one agent of a two-node cluster inside the test process."""
 
 from __future__ import annotations
 
@@ -61,7 +61,11 @@ quick_check = "/bin/true"
 def write_config(
     home: Path, *, grace: str = "0s", more: str = "", port: int | None = None, dead_after: str = "500ms"
 ) -> Path:
-    """`dead_after`: longer than this process may stand still, where its agents have to hear each other."""
+    """Write a cluster key and a two-node cluster.toml to `home`, and return the path of cluster.toml.
+
+    `more` is appended to the file. If the test runs both agents and they must stay connected, `dead_after`
+    has to exceed the longest pause of this process.
+    """
     path, key = home / "cluster.toml", home / "cluster.key"
     if not key.exists():
         key.write_text(KEY.hex())
@@ -89,13 +93,13 @@ def make_backend(agent: Agent) -> Backend:
 
 
 def told(agent: Agent, kind: str) -> list[LoggedNotice]:
-    """The notices of one kind."""
-    return [each for each in agent.notices.all() if each.notice.kind.value == kind]
+    """Return the agent's logged notices of the given kind."""
+    return [entry for entry in agent.notices.all() if entry.notice.kind.value == kind]
 
 
 @asynccontextmanager
 async def running(agent: Agent) -> AsyncIterator[None]:
-    """From when it runs until it has ended cleanly; a crash of it fails the test."""
+    """Run the agent for the duration of the block, then stop it. A crash of the agent fails the test."""
     task = asyncio.create_task(agent.run(), name="agent under test")
     try:
         await until(lambda: agent.running.is_set() or task.done())

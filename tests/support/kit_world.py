@@ -1,4 +1,4 @@
-"""A kit that behaves as a test wants it, and its actions."""
+"""A scriptable fake recovery kit, and a harness that runs its actions through the executor."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ Behaviour = Callable[["FakeKit"], Awaitable[Any]]
 
 @dataclass(frozen=True, kw_only=True)
 class NoParameters:
-    """None."""
+    """An empty parameter set for the fake kit."""
 
 
 class FakeKit(Kit[NoParameters]):
-    """Does what the test says, and remembers which action it was."""
+    """A kit that runs the test's `behave` function for every action, and records the names of the actions."""
 
     kind, summary, Parameters = "fake", "for tests", NoParameters
 
@@ -58,7 +58,7 @@ class FakeKit(Kit[NoParameters]):
 
 
 class World:
-    """Actions with one kit, and what they told."""
+    """An `Actions` executor with one fake kit. It records the `ActionFinished` events of the executor."""
 
     def __init__(self, group: asyncio.TaskGroup, kit: FakeKit) -> None:
         self.kit, self.told, self.at = kit, list[ActionFinished](), 0
@@ -70,12 +70,12 @@ class World:
         self, action: Action = Action.RESTORE, limit_ms: int = 20_000, tag: Tag = TAG, most_ms: int = 0
     ) -> ActionId:
         self._last += 1
-        order = StartAction(ActionId(self._last), HierarchyId("app"), tag, action, limit_ms, most_ms)
-        self.actions.start(order)
-        return order.id
+        effect = StartAction(ActionId(self._last), HierarchyId("app"), tag, action, limit_ms, most_ms)
+        self.actions.start(effect)
+        return effect.id
 
     async def end(self) -> tuple[Outcome, str]:
-        """The one end there was."""
+        """Wait until the executor is idle, and return the outcome and detail of the only finished action."""
         await self.actions.idle()
         (event,) = self.told
         self.told.clear()
@@ -89,13 +89,13 @@ class World:
 @asynccontextmanager
 async def world(behave: Behaviour) -> AsyncIterator[World]:
     async with asyncio.TaskGroup() as group:
-        made = World(group, FakeKit(behave))
-        yield made
-        await made.actions.idle()
-    assert not made.told, "told more than the test looked at"
-    assert not made.actions._in_progress
-    assert not made.actions._latest
-    assert not made.actions._followers
+        harness = World(group, FakeKit(behave))
+        yield harness
+        await harness.actions.idle()
+    assert not harness.told, "the test did not check all ActionFinished events"
+    assert not harness.actions._in_progress
+    assert not harness.actions._latest
+    assert not harness.actions._followers
 
 
 def raising(error: BaseException) -> Behaviour:

@@ -1,4 +1,7 @@
-"""The logs that a failed test shows: whoever starts something for a test leaves here how to read them."""
+"""Diagnostics for the report of a failed test.
+
+A fixture that starts processes stores a function that returns their logs in the pytest stash, under `LOGS`.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,14 @@ LOGS = pytest.StashKey[Callable[[], str]]()
 
 
 def cause(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> str:
-    """A failure in a few lines, for the end of a long output: the test, its line, and what was raised."""
-    lines = [f"line {each.lineno + 1}" for each in failure.traceback if each.path == item.path]
-    said = [f"    {line[:200]}\n" for line in failure.exconly().splitlines()[:8]]
-    return f"{', '.join([item.nodeid, *lines])}\n{''.join(said)}"
+    """Return a short summary of a failure: the test id, the line numbers and the exception."""
+    lines = [f"line {entry.lineno + 1}" for entry in failure.traceback if entry.path == item.path]
+    details = [f"    {line[:200]}\n" for line in failure.exconly().splitlines()[:8]]
+    return f"{', '.join([item.nodeid, *lines])}\n{''.join(details)}"
 
 
 def pressure() -> str:
-    """How long this machine's processes have waited for it, in per cent of the last 10, 60 and 300 s."""
+    """Return the host's pressure stall information (PSI), in percent of the last 10, 60 and 300 s."""
     return "\n".join(
         f"{path.name}: {line}" for path in sorted(Path("/proc/pressure").glob("*")) for line in _lines(path)
     )
@@ -32,4 +35,4 @@ def _lines(path: Path) -> list[str]:
     try:
         return path.read_text().splitlines()
     except OSError:
-        return []  # a kernel that doesn't count it
+        return []  # The kernel has PSI disabled.

@@ -1,7 +1,7 @@
-"""Real agents of two nodes on one machine: comm paths on loopback addresses, resources under a script.
+"""A two-node cluster of real agent processes on one host, with comm paths on loopback addresses.
 
-The script keeps a file for each resource that is in service, a real daemon for the one called "db",
-and a list of everything it was asked to do.
+One shell script implements the resources. It keeps a file for each resource that is in service, runs a real
+daemon for the resource "db", and logs every call.
 """
 
 from __future__ import annotations
@@ -95,13 +95,12 @@ quick_check = "{here}/script"
 check_interval = "{check}"
 """
 
-NOBODY_DIES = {
-    'dead_after = "2s"': 'dead_after = "20s"'
-}  # though a busy machine may stop an agent for a while
+# A configuration change that keeps peers from being declared lost when a busy host pauses an agent.
+NOBODY_DIES = {'dead_after = "2s"': 'dead_after = "20s"'}
 
 
 class AgentProcess:
-    """`kage agent` of one node."""
+    """The `kage agent` process of one node, with a client for its API."""
 
     def __init__(
         self,
@@ -112,7 +111,7 @@ class AgentProcess:
         program: Sequence[str] | None = None,
         **environment: str,
     ) -> None:
-        """`program` is executed in the place of `kage`; without one the agent is forked."""
+        """Start the agent. Execute `program` in place of `kage` if given; otherwise use the fork server."""
         self.state, self.runtime, self.log = home / node / "state", home / node / "run", log
         self.api = AgentClient(self.runtime / "agent.sock")
         reset_guard.require(home / "cluster.toml")
@@ -131,43 +130,43 @@ class AgentProcess:
             )
 
     def status(self) -> StatusReport | None:
-        """None while it doesn't answer; fails when it has ended."""
+        """Return the agent's status, or None if its API is unreachable. Fail if the agent has exited."""
         assert self.process.poll() is None, self.log.read_text()
         with contextlib.suppress(Unreachable):
             return self.api.status()
         return None
 
     def app(self) -> HierarchyView | None:
-        """The hierarchy as this agent sees it."""
+        """Return this agent's view of the first hierarchy, or None if its API is unreachable."""
         status = self.status()
         return status.hierarchies[0] if status else None
 
     def sees(self, node: str, *states: str) -> bool:
-        """Are the resources on that node in these states, parents first?"""
+        """Return whether this agent reports `states` for the resources on `node`, listed parents first."""
         app = self.app()
-        return app is not None and tuple(each.nodes[node].state for each in app.resources) == states
+        return app is not None and tuple(resource.nodes[node].state for resource in app.resources) == states
 
     def events(self, kind: str) -> list[EventView]:
-        """Its events of one kind."""
-        return [each for each in self.api.events(1_000) if each.kind == kind]
+        """Return the agent's recent events of the given kind."""
+        return [event for event in self.api.events(1_000) if event.kind == kind]
 
     def kill(self) -> None:
-        """As a crash does."""
+        """Kill the agent with SIGKILL to simulate a crash, and wait for it to exit."""
         self.process.kill()
         self.process.wait(LIMIT_S)
 
     def end(self) -> int:
-        """As systemd does; its exit code."""
+        """Stop the agent with SIGTERM, as systemd does, and return its exit code."""
         self.process.terminate()
         return self.process.wait(LIMIT_S)
 
 
 class Loopback:
-    """The two nodes' files and processes."""
+    """The files and agent processes of a two-node cluster on loopback addresses."""
 
     def __init__(self, home: Path, *, check: str = "200ms", grace: str = "30s") -> None:
         self.home = home
-        self.program: Sequence[str] | None = None  # KAGE, where its agents are to be executed
+        self.program: Sequence[str] | None = None  # Set to KAGE to execute agents instead of forking them.
         self.settings = {"here": home, "port": free_port(), "check": check, "grace": grace}
         generate(home / "key")
         (home / "script").write_text(SCRIPT.format(here=home))
@@ -176,7 +175,7 @@ class Loopback:
         self.started: list[AgentProcess] = []
 
     def configure(self, replace: Mapping[str, str] | None = None) -> None:
-        """Write the configuration, changed."""
+        """Write the default configuration, with each key of `replace` replaced by its value."""
         text = CONFIG.format(**self.settings)
         for old, new in (replace or {}).items():
             assert old in text, old
@@ -186,14 +185,14 @@ class Loopback:
     def start(
         self, node: str, *options: str, program: Sequence[str] | None = None, **environment: str
     ) -> AgentProcess:
-        """Start a node's agent; `program` instead of `kage`, e.g. one that is broken."""
+        """Start the agent of `node`. If given, `program` runs in place of `kage`, e.g. to inject a bug."""
         log = self.home / f"{node}-{len(self.started)}.log"
         agent = AgentProcess(self.home, node, log, *options, program=program or self.program, **environment)
         self.started.append(agent)
         return agent
 
     def start_both(self) -> tuple[AgentProcess, AgentProcess]:
-        """Start both, and wait until the hierarchy is in service on a, as both see."""
+        """Start both agents, and wait until both report that the hierarchy is in service on node a."""
         a, b = self.start("a"), self.start("b")
         for agent in (a, b):
             wait_until(partial(agent.sees, "a", "ISP", "ISP"))
@@ -201,17 +200,17 @@ class Loopback:
         return a, b
 
     def calls(self, *but: str) -> list[str]:
-        """Everything that the script was asked to do, except these actions."""
+        """Return the logged calls of the resource script, without the actions in `excluded`."""
         calls = self.home / "calls"
-        lines = calls.read_text().splitlines() if calls.exists() else []  # a busy machine may start none yet
+        lines = calls.read_text().splitlines() if calls.exists() else []  # The script may not have run yet.
         return [line for line in lines if line.split()[1] not in but]
 
     def daemon(self, node: str) -> int:
-        """The pid of the daemon that db is on that node."""
+        """Return the pid of the daemon that implements the resource "db" on `node`."""
         return int((self.home / f"{node}.db").read_text())
 
     def close(self) -> None:
-        """End everything."""
+        """Kill all agents and daemons of the cluster."""
         for agent in self.started:
             if agent.process.poll() is None:
                 agent.kill()
@@ -222,7 +221,7 @@ class Loopback:
 
 @contextlib.contextmanager
 def loopback(home: Path, *, check: str = "200ms", grace: str = "30s") -> Iterator[Loopback]:
-    """Two nodes until the end of the block."""
+    """Provide a two-node loopback cluster, and kill its processes on exit."""
     cluster = Loopback(home, check=check, grace=grace)
     try:
         yield cluster
@@ -231,15 +230,17 @@ def loopback(home: Path, *, check: str = "200ms", grace: str = "30s") -> Iterato
 
 
 def is_alive(pid: int) -> bool:
-    """Does the process run (and isn't just waiting to be reaped)?"""
+    """Return whether the process is running. A zombie counts as not running."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the latter: it was reaped while this was read
+    except (FileNotFoundError, ProcessLookupError):  # The process may be reaped during the read.
         return False
 
 
 NOBODY = 65_534
-AS_NOBODY = (  # it may read what any user's interpreter lies behind, and write nothing but its own
+# Runs a command as the user nobody. The command may read any file, because the interpreter may be in another
+# user's home directory, but it may write only its own files.
+AS_NOBODY = (
     *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
     *("--bounding-set=-all,+dac_read_search", "--inh-caps=-all,+dac_read_search"),
     "--ambient-caps=+dac_read_search",
@@ -247,6 +248,6 @@ AS_NOBODY = (  # it may read what any user's interpreter lies behind, and write 
 
 
 def give_to_nobody(home: Path) -> None:
-    """Let the user nobody own everything there."""
+    """Change the owner of `home` and everything below it to the user `nobody`."""
     for path in (home, *home.rglob("*")):
         os.chown(path, NOBODY, NOBODY)

@@ -1,4 +1,4 @@
-"""Two nodes in this process, each with a file of its own."""
+"""Helpers that run both nodes of a cluster in the test process, each with its own configuration file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from agent.runtime.agent import Agent
 from tests.support.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
 from tests.support.waiting import until
 
-DEAD_AFTER = "10s"  # a busy machine may stop both for a while
+DEAD_AFTER = "10s"  # A busy host may pause both agents for several seconds.
 WEB = """
 [hierarchy.app.resource.web]
 kit = "generic"
@@ -34,7 +34,7 @@ remove = "/bin/true"
 
 @dataclass
 class Member:
-    """One node of two in this process, with a file of its own."""
+    """An in-process agent with its configuration file, reloader and services."""
 
     agent: Agent
     reloader: Reloader
@@ -53,12 +53,12 @@ class Member:
 
 @pytest.fixture
 def text(tmp_path: Path) -> str:
-    """The configuration of both."""
+    """Return the configuration text that both nodes start with."""
     return write_config(tmp_path, dead_after=DEAD_AFTER).read_text()
 
 
 def _made(home: Path, text: str) -> Path:
-    """Its file, as an earlier life has left it."""
+    """Return the path of the node's cluster.toml. Write `text` to it unless a previous run left a file."""
     home.mkdir(exist_ok=True)
     file = home / "cluster.toml"
     if not file.exists():
@@ -68,7 +68,7 @@ def _made(home: Path, text: str) -> Path:
 
 @asynccontextmanager
 async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
-    """It lives until the end of the block."""
+    """Run one node's agent and configuration coordinator for the duration of the block."""
     file = _made(home, text)
     agent = await make_agent(home, read_config(file), node)
     reloader = build_reloader(agent)
@@ -77,7 +77,8 @@ async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
     async with running(agent):
         following = asyncio.create_task(applying.run())
         try:
-            await until(lambda: applying.versions.newest)  # a change before that would be no version
+            # A change before the history is loaded would not be recorded as a version.
+            await until(lambda: applying.versions.newest)
             yield Member(agent, reloader, applying, file, services)
         finally:
             following.cancel()
@@ -85,9 +86,10 @@ async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
 
 @asynccontextmanager
 async def both(home: Path, text: str) -> AsyncIterator[tuple[Member, Member]]:
-    """Both, and they hear each other."""
+    """Run both nodes for the duration of the block, which starts once they are connected."""
     async with member(home / "a", ME, text) as a:
-        await until(lambda: a.parts.machines[NAME].probed)  # else b, if its check ends first, becomes owner
+        # Otherwise b becomes the owner if its initial check finishes first.
+        await until(lambda: a.parts.machines[NAME].probed)
         async with member(home / "b", PEER, text) as b:
             for one, other in ((a, PEER), (b, ME)):
                 await until(lambda one=one, other=other: not one.agent.colleagues.why_silent(other))
@@ -95,11 +97,11 @@ async def both(home: Path, text: str) -> AsyncIterator[tuple[Member, Member]]:
 
 
 async def until_b_stands_by(a: Member) -> None:
-    """Return once a runs the hierarchy, and b has told it that it knows that and could take over."""
+    """Wait until the hierarchy is in service on a, and b has reported that it is an eligible standby."""
 
     def stands_by() -> bool:
-        said = a.parts.reported(PEER, NAME)
-        return said is not None and (said.register.owner, said.phase, said.eligible) == (
+        report = a.parts.reported(PEER, NAME)
+        return report is not None and (report.register.owner, report.phase, report.eligible) == (
             ME,
             Phase.STOPPED,
             True,

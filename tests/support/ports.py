@@ -1,4 +1,4 @@
-"""Ports for the servers that tests start."""
+"""Allocates ports for the servers that tests start."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import socket
 from itertools import count
 
 FIRST = 12_000
-WORKERS, EACH = 10, 2_000  # all below 32768, from where the kernel takes ports for clients
+WORKERS, EACH = 10, 2_000  # All ports are below 32768, where the ephemeral range starts.
 
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
 _numbers = count(os.getpid())
 
 
 def free_port(in_a_row: int = 1) -> int:
-    """One that nobody has on any address, TCP or UDP, and that no other test is given meanwhile.
+    """Return a port that is free for TCP and UDP on all addresses, from this pytest worker's own range.
 
-    One of the kernel's choice may be some client's before the server that it is meant for has it.
-    `in_a_row`: the first of so many.
+    An ephemeral port would be unsafe, because a client could take it before the server binds it. If
+    `consecutive` is greater than 1, return the first of that many consecutive free ports.
     """
     for _ in range(EACH):
         ports = [FIRST + _WORKER * EACH + next(_numbers) % EACH for _ in range(in_a_row)]

@@ -1,12 +1,15 @@
-"""No test can reset the machine that it runs on.
+"""Prevents tests from resetting the host that they run on.
 
-A node that has to end itself writes to /proc/sysrq-trigger, or feeds its watchdog device no more. Both are
-the kernel's, which a test's nodes share with the machine that the tests run on; only virtual machines
-(tests/lab) have one of their own. So:
-- /dev/null covers these files for pytest and all that it starts (`cover`), and in each machine of
-  namespaces, which has a /proc of its own (`COVER`). Guardians and what they execute inherit that;
-- an agent is started only after `require` has found them covered, and a command of the test's that ends
-  its node. `PROGRAM` with the path of a cluster.toml is the same on a machine of namespaces.
+A node self-fences by writing to /proc/sysrq-trigger, or by no longer feeding its watchdog device. Both act on
+the kernel, which test nodes share with the host. Only the virtual machines of tests/lab have their own.
+
+Invariants:
+- /dev/null is bind-mounted over these files for pytest and all its descendants (`cover`), and in each
+  namespace-based test host, which has its own /proc (`COVER`). Guardians and their commands inherit the
+  mounts.
+- An agent starts only after `require` has verified that the files are covered, and that the configuration has
+  no watchdog and has a test-specific self-fence command. To run that check inside a namespace-based test
+  host, execute `PROGRAM` with the path of a cluster.toml.
 """
 
 from __future__ import annotations
@@ -25,11 +28,11 @@ _CLONE_NEWNS = 0x00020000  # linux/sched.h
 
 
 class CouldReset(Exception):
-    """A test's node could reset this machine."""
+    """Raised if a test node would be able to reset the host."""
 
 
 def covering(switches: Sequence[str]) -> str:
-    """Lines for a shell that may mount."""
+    """Return a shell script that bind-mounts /dev/null over the given files. It needs the right to mount."""
     return f"""
 for each in {" ".join(switches)}; do
     [ ! -e "$each" ] || mount --bind /dev/null "$each"
@@ -41,32 +44,35 @@ COVER = covering(SWITCHES)
 
 
 def exposed(switches: Sequence[str]) -> list[str]:
-    """Those that this process could use."""
-    found = [path for each in switches for path in Path("/").glob(each.removeprefix("/"))]
+    """Return the files that match the glob patterns, are not covered, and are writable by this process."""
+    found = [path for pattern in switches for path in Path("/").glob(pattern.removeprefix("/"))]
     return [str(path) for path in found if not path.samefile("/dev/null") and os.access(path, os.W_OK)]
 
 
 def cover(switches: Sequence[str] = SWITCHES) -> None:
-    """Take them from this thread and all that it starts from now on, by a mount namespace of its own.
+    """Cover the reset files with /dev/null in a new mount namespace, for this thread and its future children.
 
-    Raises CouldReset where that isn't permitted.
+    Raise HostResetRiskError if a file remains exposed, for example because mounting is not permitted.
     """
     if exposed(switches) and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
-        # A slave: the machine's mounts are seen here, and those made here aren't seen there.
+        # With slave propagation, the host's mounts stay visible, but the bind mounts do not reach the host.
         subprocess.run(["sh", "-ec", f"mount --make-rslave /\n{covering(switches)}"], check=True, timeout=20)
     if left := exposed(switches):
         raise CouldReset(f"tests could reset this machine by {', '.join(left)}: run them as another user")
 
 
 def require(config: Path) -> None:
-    """Raise CouldReset unless an agent started here with this cluster.toml can't reset this machine."""
-    if config.exists():  # else none starts
+    """Raise HostResetRiskError if an agent started with this cluster.toml could reset the host."""
+    if config.exists():  # An agent does not start without the file.
         document = tomllib.loads(config.read_text())
         require_of(document.get("self_fence", {}).get("command"), document.get("watchdog"))
 
 
 def require_of(command: Sequence[str] | None, watchdog: object) -> None:
-    """The same, for `[self_fence] command` and `[watchdog]`."""
+    """Raise HostResetRiskError if an agent with these settings could reset the host.
+
+    `command` is the `[self_fence] command` of the configuration, and `watchdog` is its `[watchdog]` table.
+    """
     if left := exposed(SWITCHES):
         raise CouldReset(f"no agent is started where it could use {', '.join(left)}: cover them")
     if not command:

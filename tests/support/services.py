@@ -19,7 +19,7 @@ from tests.simulated.world import World
 
 
 class Unavailable:
-    """Stands for a dependency that the service under test must not use."""
+    """A placeholder for a dependency that the service under test must not use. Any use fails the test."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AssertionError(f"the service used {name}, which the test does not provide")
@@ -75,7 +75,7 @@ class FakeClock(Clock):
 
 
 class SimulatedView(ClusterView):
-    """The view of a node of a simulated cluster. It follows the node across restarts."""
+    """A `ClusterView` of one node of a simulated cluster. It remains valid when the node restarts."""
 
     def __init__(self, world: World, me: NodeId) -> None:
         self._world, self._me = world, me
@@ -86,7 +86,7 @@ class SimulatedView(ClusterView):
 
 
 class NoConsumption(Consumption):
-    """Reports every measurement as unknown."""
+    """A `Consumption` that reports the CPU and memory use of every hierarchy as unknown."""
 
     def __init__(self) -> None:
         super().__init__(dict, dict)

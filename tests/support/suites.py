@@ -21,7 +21,7 @@ _CPU_BOUND = ("core/", "scenarios/", "simulation/")
 
 
 def assign(items: list[pytest.Item]) -> None:
-    """Mark the tests, and put the modules that take longest first, so that parallel workers end together."""
+    """Mark each test with its suite, and run the slowest modules first so that workers finish together."""
     for item in items:
         path = os.path.relpath(item.path, TESTS)
         if not any(marker.name in SUITES for marker in item.iter_markers()):

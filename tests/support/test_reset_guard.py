@@ -1,4 +1,4 @@
-"""No test can reset the machine that it runs on; shown with a file in place of the kernel's."""
+"""Tests that `reset_guard` keeps tests from resetting the host. A regular file replaces the kernel's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.inside import make_agent, read_config, write_config
 from tests.support.loopback import ROOT, Loopback
 from tests.support.reset_guard import SWITCHES, CouldReset, cover, exposed, require
 
-# What runs as a node of a test would, and goes on by itself as a guardian does.
+# Writes to the trigger file as a test node would, and again from a detached process as a guardian would.
 NODE = """
 import subprocess, sys
 from pathlib import Path
@@ -34,12 +34,12 @@ def trigger(tmp_path: Path) -> Path:
     return file
 
 
-def test_whatever_runs_these_tests_can_reach_no_switch() -> None:
+def test_test_process_cannot_write_any_reset_file() -> None:
     assert exposed(SWITCHES) == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root could reset a machine, and only root can mount")
-def test_what_a_covered_node_writes_never_arrives_and_others_see_no_cover(trigger: Path) -> None:
+def test_cover_discards_writes_and_affects_no_other_process(trigger: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", NODE, str(trigger)], cwd=ROOT, capture_output=True, text=True, check=False
     )
@@ -48,13 +48,15 @@ def test_what_a_covered_node_writes_never_arrives_and_others_see_no_cover(trigge
     assert exposed([str(trigger)]) == [str(trigger)]
 
 
-def test_where_nothing_can_be_covered_no_test_begins(trigger: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reset_guard, "_CLONE_NEWNS", -1)  # no kernel takes that
+def test_cover_raises_if_mount_namespace_is_unavailable(
+    trigger: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reset_guard, "_CLONE_NEWNS", -1)  # An invalid flag makes unshare fail.
     with pytest.raises(CouldReset, match=f"by {trigger}: run them as another user"):
         cover([str(trigger)])
 
 
-def test_no_agent_is_started_that_could_use_a_switch(
+def test_agent_is_not_started_while_reset_file_is_exposed(
     tmp_path: Path, trigger: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = read_config(write_config(tmp_path))
@@ -74,9 +76,7 @@ def test_no_agent_is_started_that_could_use_a_switch(
         ('[self_fence]\ncommand = ["/bin/false"]\n[watchdog]\n', r"with a \[watchdog\]"),
     ],
 )
-def test_no_agent_is_started_whose_configuration_ends_the_machine(
-    tmp_path: Path, text: str, why: str
-) -> None:
+def test_guard_rejects_configuration_that_could_reset_host(tmp_path: Path, text: str, why: str) -> None:
     config = tmp_path / "cluster.toml"
     config.write_text(text)
     with pytest.raises(CouldReset, match=why):

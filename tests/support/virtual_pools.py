@@ -1,6 +1,7 @@
-"""Coordinators and workers as they are, on a network and a clock that are not: hours take a second.
+"""Runs the real pool coordinator and worker services on a simulated network with a virtual clock.
 
-Nodes lose each other after two seconds of silence, as by heartbeats. What is in a file stays there.
+Hours of simulated time take about a second. A node is considered lost after two seconds of silence, as with
+real heartbeats. State files survive a simulated restart.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from tests.support.services import FakeClock, NoConsumption, Unavailable, make_c
 from tests.support.virtual_time import VirtualTime
 
 SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
-VOTERS, WORKERS = [tuple(map(NodeId, each)) for each in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
+VOTERS, WORKERS = [tuple(map(NodeId, names)) for names in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
 BOOT = Instant(0)
 START_S, STOP_S = 3.0, 1.0
 
@@ -55,7 +56,7 @@ class Instance:
 
 
 class _View(ClusterView):
-    """The cluster as one node of the farm sees it. Only workers run a hierarchy."""
+    """The `ClusterView` of one simulated node. Only workers run a hierarchy."""
 
     def __init__(self, farm: Farm, me: NodeId) -> None:
         self._farm, self._me = farm, me
@@ -93,7 +94,7 @@ class _View(ClusterView):
 
 
 class _Rpc(PeerRpc):
-    """The RPC of one node, over the farm's network."""
+    """The `PeerRpc` of one node, over the simulated network."""
 
     def __init__(self, farm: Farm, me: NodeId) -> None:
         super().__init__(Unavailable(), reraise)
@@ -107,7 +108,7 @@ class _Rpc(PeerRpc):
 
 
 class _InstantDisk:
-    """A `Disk` without a thread, which virtual time would not wait for."""
+    """A `Disk` that works inline, because virtual time would not wait for a worker thread."""
 
     def __init__(self, _limit_s: float) -> None: ...
 
@@ -116,7 +117,7 @@ class _InstantDisk:
 
 
 class _Busy:
-    """A worker's `Usage`."""
+    """A fake `Usage` that reports the CPU load set by the test, plus random noise."""
 
     def __init__(self, farm: Farm) -> None:
         self._farm, self.shares = farm, dict[str, float]()
@@ -129,7 +130,9 @@ class _Busy:
 
 
 class Farm:
-    """Three nodes that vote, four workers, and a pool of two instances or more."""
+    """A simulated cluster with three voters, four workers and one pool of two to four instances by
+    default.
+    """
 
     def __init__(
         self,
@@ -148,19 +151,19 @@ class Farm:
         self._dead_s, self._node_clock = dead_s, FakeClock(self.now_s, epoch_s=begins_s - BOOTED_S)
         self.touched, self.touched_s = list[str](), list[float]()
         self.notices: list[tuple[Kind, Severity, str]] = []
-        self.language = "en"  # of those
-        self.start_s = START_S  # from an instance's start until it is up
-        self.cpu = 0.7  # of every worker; neither busy nor idle
-        self.noise, self.noises = 0.0, Random(seed)  # more or less than that
-        self.silent: dict[NodeId, float] = {}  # nodes that are cut off, or killed, and since when
+        self.language = "en"  # Language of the recorded notices.
+        self.start_s = START_S  # Time that an instance takes to start.
+        self.cpu = 0.7  # CPU load of every worker. The default triggers no scaling.
+        self.noise, self.noises = 0.0, Random(seed)  # Maximum random deviation from `cpu`.
+        self.silent: dict[NodeId, float] = {}  # Unreachable or killed nodes, and since when.
         self.planners: dict[NodeId, Coordinator] = {}
-        self.files: dict[NodeId, dict[str, Any]] = {}  # what a starting agent's configuration has instead
-        self.configs: dict[NodeId, Config] = {}  # in force
-        self.taken_up: list[tuple[NodeId, str]] = []  # by workers, from whoever plans
-        self.broken = ""  # a configuration with which no instance works
+        self.files: dict[NodeId, dict[str, Any]] = {}  # Configuration overrides for a node's next start.
+        self.configs: dict[NodeId, Config] = {}  # Active configuration of each node.
+        self.taken_up: list[tuple[NodeId, str]] = []  # Configurations that workers received and activated.
+        self.broken = ""  # Digest of a configuration with which every instance fails.
         self.instances: dict[NodeId, Instance] = {}
-        self.tellers: dict[NodeId, dict[str, _Handler]] = {each: {} for each in (*VOTERS, *WORKERS)}
-        self._thawed: dict[NodeId, asyncio.Event] = {}  # of those that are frozen
+        self.tellers: dict[NodeId, dict[str, _Handler]] = {node: {} for node in (*VOTERS, *WORKERS)}
+        self._thawed: dict[NodeId, asyncio.Event] = {}  # For each frozen node, the event that resumes it.
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
         heartbeat = Heartbeat(dead_after_ms=round(dead_s * 1_000))
@@ -174,9 +177,9 @@ class Farm:
         return self._clock.now_s
 
     def up(self) -> int:
-        """How many instances run."""
-        living = [each for node, each in self.instances.items() if node not in self.silent]
-        return sum(each.phase is Phase.RUNNING and not each.failure for each in living)
+        """Return the number of healthy running instances on reachable workers."""
+        reachable = [instance for node, instance in self.instances.items() if node not in self.silent]
+        return sum(instance.phase is Phase.RUNNING and not instance.failure for instance in reachable)
 
     def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
         self.notices.append((kind, severity, texts(self.language).tell(says)))
@@ -186,15 +189,15 @@ class Farm:
         return [text for _, _, text in self.notices if shows(text, id_, **values)]
 
     def told(self, words: str) -> list[str]:
-        """The notices that have these words."""
+        """Return the texts of the notices that contain `substring`."""
         return [text for _, _, text in self.notices if words in text]
 
     def run(self, story: Callable[[], Awaitable[None]]) -> None:
-        """With all nodes up."""
+        """Start all nodes, and run `scenario` in virtual time."""
 
         async def all_of_it() -> None:
-            for each in (*VOTERS, *WORKERS):
-                self.start(each)
+            for node in (*VOTERS, *WORKERS):
+                self.start(node)
             await story()
             for task in self._tasks.values():
                 task.cancel()
@@ -204,15 +207,17 @@ class Farm:
             runner.run(all_of_it())
 
     def start(self, node: NodeId, *, runs_on: bool = False) -> None:
-        """Its agent; `runs_on`: only that was away, and not the machine with its instance."""
+        """Start the agent of `node`. With `keep_instance`, only the agent restarts and its instance
+        survives.
+        """
         self.silent.pop(node, None)
         if node in WORKERS and not runs_on:
             self.instances[node] = Instance()
-        made = self._worker(node) if node in WORKERS else self._planner(node)
-        self._tasks[node] = asyncio.create_task(self._unless_frozen(node, made.run))
+        service = self._worker(node) if node in WORKERS else self._planner(node)
+        self._tasks[node] = asyncio.create_task(self._unless_frozen(node, service.run))
 
     async def freeze(self, node: NodeId, for_s: float) -> None:
-        """Its agent stands still wherever it is, and then goes on with what it knew."""
+        """Suspend the agent of `node` for `for_s` seconds, then resume it with its state unchanged."""
         self.silent[node], self._thawed[node] = self.now_s(), asyncio.Event()
         await asyncio.sleep(for_s)
         del self.silent[node]
@@ -237,7 +242,7 @@ class Farm:
         await steps()
 
     def kill(self, node: NodeId) -> None:
-        """Its agent."""
+        """Kill the agent of `node`."""
         self.silent[node] = self.now_s()
         self.planners.pop(node, None)
         self.tellers[node].clear()
@@ -273,9 +278,9 @@ class Farm:
         instance.failure = "shop-app: exit 1" if fails else ""
 
     def apply(self, text: str) -> None:
-        """Have the nodes that vote use another configuration."""
-        for each in VOTERS:
-            self.configs[each] = replace(self.configs[each], digest=text, text=text)
+        """Activate another configuration on all voters."""
+        for voter in VOTERS:
+            self.configs[voter] = replace(self.configs[voter], digest=text, text=text)
 
     def _context(self, me: NodeId, guests: Sequence[NodeId], **fields: Any) -> ServiceContext:
         (self._home / me).mkdir(exist_ok=True)
@@ -303,17 +308,21 @@ class Farm:
         instance.arrived, instance.since = starts, self._node_clock.boottime_ms()
 
     def lost(self, one: NodeId, other: NodeId) -> bool:
-        since = [self.silent[each] for each in (one, other) if each in self.silent]
+        since = [self.silent[node] for node in (one, other) if node in self.silent]
         return one != other and bool(since) and self.now_s() - min(since) > self._dead_s
 
     async def exchange(self, me: NodeId, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
-        """A question or its answer may be lost; then the one who asks can't tell which."""
-        if me in WORKERS or peer in WORKERS or not self.lost(me, peer):  # they send each other no heartbeats
+        """Deliver an RPC request and return the response.
+
+        Either may be lost if a node is unreachable. The caller then gets the same error in both cases.
+        """
+        # Workers exchange no heartbeats, so a call to or from a worker is always attempted.
+        if me in WORKERS or peer in WORKERS or not self.lost(me, peer):
             await asyncio.sleep(self.random.uniform(0.001, 0.05))
             if not {me, peer} & self.silent.keys() and topic in self.tellers[peer]:
-                told = await self.tellers[peer][topic].handle(body)
+                response = await self.tellers[peer][topic].handle(body)
                 await asyncio.sleep(self.random.uniform(0.001, 0.05))
                 if not {me, peer} & self.silent.keys():
-                    return told
+                    return response
             await asyncio.sleep(timeout_s)
         raise PeerUnavailableError("no answer")

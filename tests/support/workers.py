@@ -1,4 +1,4 @@
-"""Real agents on loopback: two nodes that vote, and workers with an application that is a file."""
+"""A loopback cluster of real agents with two voters and three workers. A file simulates the application."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.pools.reports import PoolShown
 from tests.support.loopback import AgentProcess, Loopback
 from tests.support.waiting import wait_until
 
-WITHIN_S = 120.0  # on a machine that has much else to do
+WITHIN_S = 120.0  # Long enough for a busy host.
 
 WORKERS = ("w1", "w2", "w3")
 POOL = """
@@ -32,7 +32,7 @@ check_interval = "200ms"
 
 
 class Workers(Loopback):
-    """The two nodes of `Loopback`, without quorum, and three workers."""
+    """A two-node `Loopback` cluster without quorum, extended by three workers and a pool."""
 
     def __init__(self, home: Path, mode: str = "automatic") -> None:
         super().__init__(home, grace="1s")
@@ -40,44 +40,47 @@ class Workers(Loopback):
         for lo in ("1", "2"):
             lines = "".join(f'w{i} = "127.91.{lo}.{10 + i}"\n' for i in (1, 2, 3))
             text = text.replace(f"[comm_path.lo{lo}]\n", f"[comm_path.lo{lo}]\n{lines}")
-        text = text.replace('dead_after = "2s"', 'dead_after = "5s"')  # five agents on a busy machine
+        text = text.replace('dead_after = "2s"', 'dead_after = "5s"')  # Five agents share a busy host.
         text = text.replace('quorum = "none"\n', f'quorum = "none"\nworkers = {list(WORKERS)}\n')
         (home / "cluster.toml").write_text(text.replace("'", '"') + POOL.format(here=home, mode=mode))
         self.agents: dict[str, AgentProcess] = {}
 
     def begin(self, *nodes: str) -> None:
-        """Start these agents."""
+        """Start the agents of the given nodes."""
         for node in nodes:
             self.agents[node] = self.start(node)
 
     def pool(self, seen_by: str) -> PoolShown | None:
-        """As that node shows it; None while it doesn't answer."""
+        """Return the pool's status as the node `seen_by` reports it, or None if its API is unavailable."""
         with contextlib.suppress(ApiError):
             return next(iter(self.agents[seen_by].api.run_pools()), None)
         return None
 
     def up(self) -> set[str]:
-        """Where the application runs."""
+        """Return the workers on which the application is running."""
         return {node for node in WORKERS if (self.home / f"{node}.shop-app").exists()}
 
     def wait_two(self) -> tuple[str, str, str]:
-        """Until it runs on two and every agent answers: these, and the free one, which may be any."""
+        """Wait until the application runs on two workers and every agent responds.
+
+        Return the two active workers, followed by the idle one, which may be any of the three.
+        """
         seen = list[set[str]]()
         wait_until(lambda: seen.append(self.up()) or len(seen[-1]) == 2, WITHIN_S)
-        wait_until(lambda: all(each.status() for each in self.agents.values()), WITHIN_S)
+        wait_until(lambda: all(agent.status() for agent in self.agents.values()), WITHIN_S)
         first, second = sorted(seen[-1])
         return first, second, *({*WORKERS} - {first, second})
 
     def wait_up(self, *nodes: str) -> None:
-        """Until it runs there and nowhere else."""
+        """Wait until the application runs on exactly the given workers."""
         wait_until(lambda: self.up() == {*nodes}, WITHIN_S)
 
 
 @contextlib.contextmanager
 def workers(home: Path, mode: str = "automatic") -> Iterator[Workers]:
-    """Their files, until the end of the block."""
-    made = Workers(home, mode)
+    """Provide a cluster with workers whose agents are not started yet, and kill its processes on exit."""
+    cluster = Workers(home, mode)
     try:
-        yield made
+        yield cluster
     finally:
-        made.close()
+        cluster.close()

@@ -1,4 +1,4 @@
-"""Helpers that cut a node off and wait for its reachability report."""
+"""Helpers that cut a node off from the backends and wait for the nodes' reachability reports."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from tests.machines.lab import NODES
 
 
 def wait_reached(cluster: Cluster, *counts: int) -> None:
-    """Until each node says that it reaches so many, and its peer has heard it."""
+    """Wait until both nodes report that db-01 and db-02 reach the given numbers of backends, respectively."""
 
     def told() -> bool:
         views = [cluster.hierarchy(by).nodes[node].reach for by in NODES for node in NODES]
-        return [each.reached if each is not None else None for each in views] == [*counts, *counts]
+        return [view.reached if view is not None else None for view in views] == [*counts, *counts]
 
     cluster.wait_until(told, WITHIN_S, f"{NODES} reach {counts}")
 
 
 def cut_off(cluster: Cluster, node: str) -> None:
-    """Its packets to the members are lost; peers and clients hear it as ever."""
-    seen_by = next(each for each in NODES if each != node)
+    """Drop the packets from `node` to the backends. Traffic with peers and clients is not affected."""
+    seen_by = next(name for name in NODES if name != node)
     own = ", ".join(path.remote for path in cluster.peer(seen_by).paths)
     rule = f"ip saddr {{ {own} }} tcp dport {MEMBER_PORT} drop"
     chain = f"type filter hook input priority 0\n{rule}"

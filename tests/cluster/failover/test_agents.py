@@ -1,4 +1,4 @@
-"""Agents crash, are stopped and are started again; what they look after goes on."""
+"""Tests that services keep running while their agents crash, stop and restart."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_a_crash_of_the_active_nodes_agent_touches_nothing_and_is_not_even_noticed_as_a_loss(
+def test_owner_agent_crash_causes_no_peer_loss_or_resource_action(
     cluster: Cluster,
 ) -> None:
     mark, before = now_ms(), cluster.touched()
@@ -32,7 +32,7 @@ def test_a_crash_of_the_active_nodes_agent_touches_nothing_and_is_not_even_notic
     assert cluster.hierarchy("db-02").term == cluster.hierarchy("db-01").term == term
 
 
-def test_stopping_the_active_nodes_agent_leaves_the_applications_alone_until_it_returns(
+def test_stopping_owner_agent_leaves_applications_running(
     cluster: Cluster,
 ) -> None:
     client = cluster.start_client()
@@ -40,7 +40,7 @@ def test_stopping_the_active_nodes_agent_leaves_the_applications_alone_until_it_
     mark, before = now_ms(), cluster.touched()
     cluster.agents["db-01"].stop()
     cluster.wait_for(mark, "db-02", "peer-left", peer="db-01")
-    cluster.wait_served(client, for_s=4.0)  # twice as long as a silence that means death
+    cluster.wait_served(client, for_s=4.0)  # Twice as long as `dead_after`.
     assert not cluster.since(mark, "db-02", "peer-lost", "ownership-sought")
 
     cluster.agents["db-01"].start()
@@ -53,7 +53,7 @@ def test_stopping_the_active_nodes_agent_leaves_the_applications_alone_until_it_
     assert not cluster.since(mark, "db-02", "ownership-sought")
 
 
-def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_anew(cluster: Cluster) -> None:
+def test_held_hierarchy_stays_out_of_service_after_all_agents_restart(cluster: Cluster) -> None:
     cluster.kage("db-02", "out-of-service", HIERARCHY)
     cluster.wait_until(
         lambda: all(cluster.hierarchy(node).held for node in NODES), WITHIN_S, "both nodes know it is held"
@@ -66,7 +66,7 @@ def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_an
     cluster.wait_connected()
     for node in NODES:
         cluster.wait_heartbeats(node, 40)
-        cluster.wait_down(node)  # its first checks may take longer than that
+        cluster.wait_down(node)  # The node's initial checks may outlast those heartbeats.
         assert cluster.hierarchy(node).held
         assert cluster.states(node) == {"OSU"}
         assert not cluster.since(mark, node, "ownership-sought")
@@ -76,7 +76,7 @@ def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_an
     assert cluster.in_service("db-01")
 
 
-def test_a_tests_agent_has_nothing_but_its_own_machine_though_it_was_forked_outside(cluster: Cluster) -> None:
+def test_forked_agent_runs_in_namespaces_of_its_node(cluster: Cluster) -> None:
     machine, pid = cluster.machines["db-01"], cluster.agents["db-01"].pid()
     for kind in ("ipc", "mnt", "net", "pid", "user", "uts"):
         inits, agents = machine.run("readlink", f"/proc/1/ns/{kind}", f"/proc/{pid}/ns/{kind}").split()

@@ -1,4 +1,4 @@
-"""Applications fail, hang and can't be repaired."""
+"""Tests local recovery and failover when applications crash, hang or cannot be restarted."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ IMPATIENT = {f"{RESOURCE}.cyde_5_0.limits": {"quick_check": "5s"}}
 
 
 @pytest.mark.parametrize("tag", ["cyde_5_0", "cyss_cbgrn"])
-def test_a_crashed_application_is_repaired_where_it_is(cluster: Cluster, tag: str) -> None:
+def test_crashed_application_is_recovered_locally(cluster: Cluster, tag: str) -> None:
     mark = now_ms()
     cluster.kill_application("db-01", tag)
     cluster.wait_for(mark, "db-01", "resource-recovered", tag=tag)
@@ -27,7 +27,7 @@ def test_a_crashed_application_is_repaired_where_it_is(cluster: Cluster, tag: st
     assert not cluster.since(mark, "db-01", *MOVES)
 
 
-def test_an_application_that_cannot_be_repaired_moves_with_its_hierarchy(cluster: Cluster) -> None:
+def test_failed_local_recovery_fails_over_hierarchy(cluster: Cluster) -> None:
     cluster.sabotage("db-01", "cyde_5_0", "recover", "exit 1")
     mark = now_ms()
     cluster.kill_application("db-01", "cyde_5_0")
@@ -41,11 +41,12 @@ def test_an_application_that_cannot_be_repaired_moves_with_its_hierarchy(cluster
     assert not cluster.hierarchy("db-02").nodes["db-01"].eligible, "what failed there is remembered"
 
 
-def test_a_failed_takeover_is_undone_and_not_tried_again_until_an_operator_clears_it(
+def test_failed_takeover_is_rolled_back_and_not_retried_until_cleared(
     cluster: Cluster,
 ) -> None:
     cluster.sabotage("db-02", "cyde_5_0", "restore", "exit 1")
-    mark, before = now_ms(), cluster.calls("db-02", "restore")  # it may have come first at the start
+    # db-02 may have been the first owner at startup.
+    mark, before = now_ms(), cluster.calls("db-02", "restore")
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
     cluster.wait_for(mark, "db-02", "failover-begun")
     cluster.wait_in_service("db-01")
@@ -65,7 +66,7 @@ def test_a_failed_takeover_is_undone_and_not_tried_again_until_an_operator_clear
     assert cluster.in_service("db-02")
 
 
-def test_a_takeover_that_fails_with_no_other_node_stays_and_is_finished_when_mended(
+def test_failed_takeover_on_last_node_completes_after_manual_recover(
     cluster: Cluster,
 ) -> None:
     cluster.sabotage("db-02", "cyde_5_0", "restore", "exit 1")
@@ -83,7 +84,7 @@ def test_a_takeover_that_fails_with_no_other_node_stays_and_is_finished_when_men
 
 
 @pytest.mark.parametrize("cluster", [IMPATIENT], indirect=True)
-def test_a_check_that_hangs_once_is_no_failure_and_twice_is_one(cluster: Cluster) -> None:
+def test_quick_check_fails_resource_only_after_second_timeout(cluster: Cluster) -> None:
     mark = now_ms()
     hang_once = 'mv "$fault" "$fault.done"; sleep 1000'
     cluster.sabotage("db-01", "cyde_5_0", "quick-check", hang_once)
@@ -101,7 +102,7 @@ def test_a_check_that_hangs_once_is_no_failure_and_twice_is_one(cluster: Cluster
 
 
 @pytest.mark.parametrize("cluster", [IMPATIENT], indirect=True)
-def test_a_script_that_hangs_is_killed_with_all_its_children(cluster: Cluster) -> None:
+def test_hung_script_is_killed_with_all_its_children(cluster: Cluster) -> None:
     mark = now_ms()
     children = "sleep 5432 & setsid sleep 5432 & trap '' TERM; sleep 5432"
     cluster.sabotage("db-01", "cyde_5_0", "quick-check", children)
@@ -109,7 +110,7 @@ def test_a_script_that_hangs_is_killed_with_all_its_children(cluster: Cluster) -
     cluster.wait_for(mark, "db-01", "resource-failed", tag="cyde_5_0")
     cluster.mend()
     cluster.wait_for(mark, "db-01", "resource-recovered", tag="cyde_5_0")
-    # One more check may have begun before it was mended: it ends in the same way.
+    # Another check may have started before the fault was cleared. It is killed in the same way.
     cluster.wait_until(lambda: not _sleepers(cluster), WITHIN_S, "no child is left")
 
 

@@ -1,4 +1,6 @@
-"""What stands between a node and the hierarchy of a lost owner: evidence, an operator, the outside."""
+"""Tests the preconditions for taking over from a lost owner: fencing, confirmation and the isolation
+check.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ OUTSIDE = [f"{cloud.ADDRESS}:{cloud.PORT}"]
 
 
 class Switch:
-    """The power switch that both nodes' fence agents work, in the test's hands."""
+    """A fake power switch that the fence agent of one node calls, and whose behaviour the test controls."""
 
     def __init__(self, cluster: Cluster, held_by: str) -> None:
         self._cluster, self._directory = cluster, cluster.disk(held_by) / "fence"
@@ -41,21 +43,21 @@ class Switch:
             shutil.copy(Path(__file__).parents[1] / "fence.sh", cluster.disk(node) / "etc")
 
     def asked(self) -> bool:
-        """Whether somebody was to be switched off."""
+        """Return whether the fence agent has requested a power-off."""
         return (self._directory / "asked").exists()
 
     def break_down(self) -> None:
-        """Let it fail from now on."""
+        """Make all further power-off requests fail."""
         (self._directory / "broken").touch()
 
     def turn_off(self, node: str) -> None:
-        """Do as the agent was asked."""
+        """Power `node` off, and make the fence agent report it as off."""
         self._cluster.power_off(node)
         (self._directory / f"{node}.off").touch()
 
 
 @pytest.mark.parametrize("cluster", [{**WITHOUT_QUORUM, **FENCING}], indirect=True)
-def test_without_quorum_a_lost_owner_is_switched_off_before_another_node_starts(cluster: Cluster) -> None:
+def test_without_quorum_lost_owner_is_fenced_before_takeover(cluster: Cluster) -> None:
     switch, before = Switch(cluster, "db-02"), cluster.touched()
     mark = now_ms()
     cluster.network.cut("db-01")
@@ -74,7 +76,7 @@ def test_without_quorum_a_lost_owner_is_switched_off_before_another_node_starts(
 
 
 @pytest.mark.parametrize("cluster", [{**WITHOUT_QUORUM, **FENCING}], indirect=True)
-def test_where_fencing_fails_nothing_starts_until_an_operator_vouches_for_it(cluster: Cluster) -> None:
+def test_failed_fencing_blocks_takeover_until_operator_confirms_owner_off(cluster: Cluster) -> None:
     switch, before = Switch(cluster, "db-02"), cluster.touched()
     switch.break_down()
     mark = now_ms()
@@ -91,7 +93,7 @@ def test_where_fencing_fails_nothing_starts_until_an_operator_vouches_for_it(clu
 
 
 @pytest.mark.parametrize("cluster", [FENCING], indirect=True)
-def test_with_quorum_nothing_waits_for_fencing_unless_that_is_required(cluster: Cluster) -> None:
+def test_with_quorum_takeover_does_not_wait_for_optional_fencing(cluster: Cluster) -> None:
     switch, mark = Switch(cluster, "db-02"), now_ms()
     cluster.network.cut("db-01")
     cluster.wait_in_service("db-02")
@@ -100,7 +102,7 @@ def test_with_quorum_nothing_waits_for_fencing_unless_that_is_required(cluster: 
 
 
 @pytest.mark.parametrize("cluster", [{**FENCING, "fencing.required": True}], indirect=True)
-def test_with_quorum_a_winner_may_have_to_wait_for_evidence(cluster: Cluster) -> None:
+def test_with_quorum_new_owner_waits_for_required_fencing(cluster: Cluster) -> None:
     switch, before, mark = Switch(cluster, "db-02"), cluster.touched(), now_ms()
     cluster.power_off("db-01")
     cluster.wait_until(switch.asked, WITHIN_S, "db-01 is to be switched off")
@@ -113,7 +115,7 @@ def test_with_quorum_a_winner_may_have_to_wait_for_evidence(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("cluster", [CONFIRM], indirect=True)
-def test_where_an_operator_is_to_confirm_a_failover_nothing_starts_before(cluster: Cluster) -> None:
+def test_confirm_failover_blocks_takeover_until_operator_confirms(cluster: Cluster) -> None:
     before, mark = cluster.touched(), now_ms()
     cluster.power_off("db-01")
     question = cluster.wait_for(mark, "db-02", "confirmation")
@@ -127,7 +129,7 @@ def test_where_an_operator_is_to_confirm_a_failover_nothing_starts_before(cluste
 
 
 @pytest.mark.parametrize("cluster", [NOBODY_ASKED], indirect=True)
-def test_without_an_answer_in_time_the_default_holds(cluster: Cluster) -> None:
+def test_confirmation_timeout_applies_default_response(cluster: Cluster) -> None:
     before, mark = cluster.touched(), now_ms()
     cluster.power_off("db-01")
     cluster.wait_until(
@@ -145,7 +147,7 @@ def test_without_an_answer_in_time_the_default_holds(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("cluster", [{**WITHOUT_QUORUM, "cluster.isolation_check": OUTSIDE}], indirect=True)
-def test_a_node_that_reaches_nothing_outside_takes_nothing_over(cluster: Cluster) -> None:
+def test_node_that_fails_isolation_check_does_not_take_over(cluster: Cluster) -> None:
     before, mark = cluster.touched(), now_ms()
     cluster.network.cut("db-02")
     alarm = cluster.wait_for(mark, "db-02", "isolated")
@@ -160,7 +162,7 @@ def test_a_node_that_reaches_nothing_outside_takes_nothing_over(cluster: Cluster
 
 
 @pytest.mark.parametrize("cluster", [{**WITHOUT_QUORUM, "cluster.isolation_check": OUTSIDE}], indirect=True)
-def test_a_node_that_reaches_the_outside_takes_over_what_a_lost_owner_ran(cluster: Cluster) -> None:
+def test_node_that_passes_isolation_check_takes_over_from_lost_owner(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")

@@ -1,4 +1,4 @@
-"""An agent that hangs, is killed or is stopped: a guardian sees to it that its node is harmless in time."""
+"""Tests that the guardian process fences a node in time when its agent hangs, is killed or is stopped."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 STOOD_STILL_MS = 30_000
 
 
-def test_an_agent_that_hangs_is_replaced_by_its_guardian_before_another_node_starts(cluster: Cluster) -> None:
+def test_guardian_fences_node_with_hung_agent_before_takeover(cluster: Cluster) -> None:
     cluster.start_pulse("db-01")
     mark = now_ms()
     cluster.agents["db-01"].signal(signal.SIGSTOP)
@@ -36,9 +36,10 @@ def test_an_agent_that_hangs_is_replaced_by_its_guardian_before_another_node_sta
     _require_off_first(cluster, mark)
 
 
-def test_an_agent_that_hangs_for_less_than_its_grants_last_is_not_even_missed(cluster: Cluster) -> None:
+def test_agent_pause_shorter_than_lease_causes_no_failover(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.touched()
-    hang = f'kill -STOP "$1"; sleep {GRANT_MS / 4_000}; kill -CONT "$1"'  # no process has to start meanwhile
+    # One shell sends both signals, so that process startup cannot prolong the pause.
+    hang = f'kill -STOP "$1"; sleep {GRANT_MS / 4_000}; kill -CONT "$1"'
     cluster.machines["db-01"].run("sh", "-c", hang, "hang", str(cluster.agents["db-01"].pid()))
     cluster.wait_for(mark, "db-01", "paused")
     cluster.wait_past(now_ms() + 2 * GRANT_MS)
@@ -47,7 +48,7 @@ def test_an_agent_that_hangs_for_less_than_its_grants_last_is_not_even_missed(cl
     assert not cluster.since(mark, "db-02", "peer-lost", "ownership-sought")
 
 
-def test_a_machine_that_stood_still_while_another_took_over_is_harmless_at_once(cluster: Cluster) -> None:
+def test_host_frozen_during_takeover_self_fences_on_resume(cluster: Cluster) -> None:
     cluster.start_pulse("db-01")
     mark = now_ms()
     cluster.machines["db-01"].freeze()
@@ -67,7 +68,7 @@ def test_a_machine_that_stood_still_while_another_took_over_is_harmless_at_once(
     assert cluster.routes_lead_to("db-02")
 
 
-def test_an_agent_that_is_killed_and_not_started_again_is_failed_over(cluster: Cluster) -> None:
+def test_killed_agent_without_restart_causes_fencing_and_failover(cluster: Cluster) -> None:
     cluster.start_pulse("db-01")
     mark = now_ms()
     cluster.agents["db-01"].crash()
@@ -76,7 +77,7 @@ def test_an_agent_that_is_killed_and_not_started_again_is_failed_over(cluster: C
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_an_agent_that_is_killed_and_started_again_goes_on_with_its_guardian(cluster: Cluster) -> None:
+def test_agent_restarted_after_kill_reuses_its_guardian(cluster: Cluster) -> None:
     mark, before, guardian = now_ms(), cluster.touched(), _guardians(cluster, "db-01")
     assert len(guardian) == 1
     pid = cluster.agents["db-01"].pid()
@@ -91,9 +92,9 @@ def test_an_agent_that_is_killed_and_started_again_goes_on_with_its_guardian(clu
         assert not cluster.since(mark, node, "ownership-sought", "ownership-lost", "unguarded")
 
 
-# Patient: the agent waits two seconds for consent before it says so, and its grants have to last longer.
+# The agent waits two seconds for consent before it logs the warning, so its lease must last longer than that.
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_an_agent_that_is_stopped_where_nobody_can_consent_leaves_its_node_to_the_guardian(
+def test_guardian_fences_node_whose_agent_stops_without_consent(
     cluster: Cluster,
 ) -> None:
     cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
@@ -104,7 +105,7 @@ def test_an_agent_that_is_stopped_where_nobody_can_consent_leaves_its_node_to_th
     assert english("stops-unagreed") in log
 
 
-def test_a_guardian_that_is_killed_is_an_alarm_and_is_replaced(cluster: Cluster) -> None:
+def test_killed_guardian_raises_alarm_and_is_replaced(cluster: Cluster) -> None:
     mark, before, (guardian,) = now_ms(), cluster.touched(), _guardians(cluster, "db-01")
     os.kill(guardian, signal.SIGKILL)
     alarm, relief = (
@@ -122,7 +123,7 @@ def test_a_guardian_that_is_killed_is_an_alarm_and_is_replaced(cluster: Cluster)
     _require_off_first(cluster, mark)
 
 
-def test_a_stopped_agents_services_are_left_alone_even_by_a_peer_that_starts_anew(cluster: Cluster) -> None:
+def test_restarted_peer_does_not_take_over_unattended_services(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
     mark, before = now_ms(), cluster.touched()
@@ -146,7 +147,7 @@ def test_a_stopped_agents_services_are_left_alone_even_by_a_peer_that_starts_ane
     assert len(_guardians(cluster, "db-01")) == 1
 
 
-def test_what_was_left_with_consent_needs_none_again_when_its_agent_comes_and_goes(cluster: Cluster) -> None:
+def test_unattended_hierarchy_needs_no_new_consent_at_next_agent_stop(cluster: Cluster) -> None:
     before, agent = cluster.touched(), cluster.agents["db-01"]
     agent.stop()
     cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
@@ -159,7 +160,7 @@ def test_what_was_left_with_consent_needs_none_again_when_its_agent_comes_and_go
     assert cluster.touched() == before
 
 
-def test_guardians_end_with_their_lab() -> None:
+def test_closing_lab_leaves_no_guardian_running() -> None:
     host = HostState.now()
     with Cluster() as lab:
         lab.start()
@@ -171,7 +172,7 @@ def test_guardians_end_with_their_lab() -> None:
 
 
 def _guardians(cluster: Cluster, node: str) -> list[int]:
-    """The host's numbers of the node's guardians."""
+    """Return the pids of the guardian processes of `node`, in the host's PID namespace."""
     return [pid for pid in cluster.machines[node].processes() if _name(pid) == NAME]
 
 
@@ -179,11 +180,11 @@ def _name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except (FileNotFoundError, ProcessLookupError):
-        return ""  # it has ended
+        return ""  # The process has exited.
 
 
 def _require_off_first(cluster: Cluster, mark: int) -> None:
-    cluster.wait_off("db-01")  # the kernel may still clear it away; its pulse tells when it ended
+    cluster.wait_off("db-01")  # Teardown may lag; the pulse records when the node really stopped.
     ended, started = cluster.last_pulse_ms("db-01"), cluster.first_restore_ms(mark, "db-02")
-    figures = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
-    assert ended < started, figures
+    message = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
+    assert ended < started, message

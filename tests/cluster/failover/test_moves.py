@@ -1,4 +1,4 @@
-"""An operator moves the service."""
+"""Tests switchovers and the `in-service` and `out-of-service` commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("asked", ["db-01", "db-02"])
-def test_an_operator_moves_the_service_there_and_back_from_either_node(cluster: Cluster, asked: str) -> None:
+def test_switchover_from_either_node_follows_plan_in_both_directions(cluster: Cluster, asked: str) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
     for source, target in (("db-01", "db-02"), ("db-02", "db-01")):
@@ -41,7 +41,7 @@ def test_an_operator_moves_the_service_there_and_back_from_either_node(cluster: 
     cluster.wait_connected()
 
 
-def test_an_operator_takes_the_service_out_and_brings_it_in_again(cluster: Cluster) -> None:
+def test_out_of_service_holds_hierarchy_until_in_service_command(cluster: Cluster) -> None:
     cluster.kage("db-02", "out-of-service", HIERARCHY)
     assert cluster.states("db-01") == {"OSU"}
     mark = now_ms()

@@ -1,4 +1,4 @@
-"""Networks between the nodes fail and come back."""
+"""Tests the cluster's response to comm path failures, network partitions and a removed virtual IP address."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NETWORKD = Path("/lib/systemd/systemd-networkd")
 FIRST_DOWN = {"eni-0": "down", "eni-1": "up"}
 
 
-def test_a_cut_comm_path_is_a_warning_and_no_failover_until_it_is_healed(cluster: Cluster) -> None:
+def test_one_failed_comm_path_causes_warning_but_no_failover(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.network.cut("db-02", "eth1")
     for node in cluster.nodes:
@@ -39,7 +39,7 @@ def test_a_cut_comm_path_is_a_warning_and_no_failover_until_it_is_healed(cluster
 
 
 @pytest.mark.parametrize("direction", ["from", "to"])
-def test_a_path_that_works_one_way_only_is_down_for_both_nodes(cluster: Cluster, direction: str) -> None:
+def test_one_way_comm_path_is_down_for_both_nodes(cluster: Cluster, direction: str) -> None:
     mark = now_ms()
     cluster.network.set_faults(Fault("db-02", "eth0", "from" if direction == "from" else "to"))
     for node in cluster.nodes:
@@ -53,14 +53,14 @@ def test_a_path_that_works_one_way_only_is_down_for_both_nodes(cluster: Cluster,
     cluster.wait_connected()
 
 
-def test_heavy_loss_on_both_paths_moves_nothing(cluster: Cluster) -> None:
+def test_heavy_packet_loss_on_both_paths_causes_no_failover(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.network.set_faults(
         *(Fault("db-02", device, "both", loss_percent=30) for device in ("eth0", "eth1"))
     )
     for node in cluster.nodes:
         cluster.wait_heartbeats(node, 40)
-        cluster.wait_until(  # it is that of the last hundred heartbeats, of which most came before
+        cluster.wait_until(  # Loss is measured over 100 heartbeats, most from before the fault.
             lambda node=node: any((path.loss_percent or 0) > 10 for path in cluster.peer(node).paths),
             WITHIN_S,
             "people can see the loss",
@@ -73,7 +73,7 @@ def test_heavy_loss_on_both_paths_moves_nothing(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("cluster", [WITHOUT_QUORUM], indirect=True)
-def test_without_quorum_parted_nodes_both_run_it_and_when_they_meet_again_the_newer_owner_alone_keeps_it(
+def test_split_brain_without_quorum_resolves_to_newer_owner(
     cluster: Cluster,
 ) -> None:
     mark = now_ms()
@@ -85,7 +85,7 @@ def test_without_quorum_parted_nodes_both_run_it_and_when_they_meet_again_the_ne
     cluster.wait_for(mark, "db-01", "ownership-lost")
     cluster.wait_down("db-01")
     cluster.wait_connected()
-    # db-01 may reach AWS before it hears db-02, and repair the routes: db-02's next check puts them back.
+    # db-01 may repair the routes before it reconnects to db-02. The next check on db-02 corrects them.
     cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), WITHIN_S, "the routes lead to db-02")
     cluster.wait_in_service("db-02")
     assert [cluster.hierarchy(node).owner for node in cluster.nodes] == ["db-02", "db-02"]
@@ -95,9 +95,7 @@ def test_without_quorum_parted_nodes_both_run_it_and_when_they_meet_again_the_ne
 
 @pytest.mark.parametrize("cluster", [WITHOUT_QUORUM], indirect=True)
 @pytest.mark.parametrize("direction", ["from", "to"])
-def test_nodes_that_hear_each_other_one_way_only_are_lost_to_each_other(
-    cluster: Cluster, direction: str
-) -> None:
+def test_one_way_partition_makes_both_nodes_declare_peer_lost(cluster: Cluster, direction: str) -> None:
     mark = now_ms()
     cluster.network.set_faults(
         *(Fault("db-02", each, "from" if direction == "from" else "to") for each in ("eth0", "eth1"))
@@ -114,7 +112,8 @@ def test_nodes_that_hear_each_other_one_way_only_are_lost_to_each_other(
 
 
 TAKEN_BY_HAND = "ip address del 10.1.0.10/32 dev eth0"
-# As it does at each restart. It waits for udev, which nobody runs there, and leaves the test's routes alone.
+# Starts systemd-networkd, which removes foreign addresses at every start. The script fakes the udev data that
+# networkd waits for, and configures networkd to keep the test's routes.
 RESTARTED_NETWORKD = r"""
 mount -t tmpfs none /run
 mkdir -p /run/udev/data /run/systemd/network /run/systemd/networkd.conf.d
@@ -130,12 +129,11 @@ exec /lib/systemd/systemd-networkd
 
 @pytest.mark.parametrize(
     ("taken", "by"),
-    [(TAKEN_BY_HAND, "(ip|somebody)"), (RESTARTED_NETWORKD, "systemd-network")],  # ip may have ended by then
+    # ip may already have exited.
+    [(TAKEN_BY_HAND, "(ip|somebody)"), (RESTARTED_NETWORKD, "systemd-network")],
     ids=["ip", "networkd"],
 )
-def test_clients_hardly_notice_that_somebody_takes_the_address_away(
-    cluster: Cluster, taken: str, by: str
-) -> None:
+def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster, taken: str, by: str) -> None:
     if taken == RESTARTED_NETWORKD and (os.geteuid() != 0 or not NETWORKD.exists()):
         pytest.skip("systemd-networkd needs root, and the package systemd")
     mark, waits = now_ms(), list[float]()
@@ -159,5 +157,5 @@ def test_clients_hardly_notice_that_somebody_takes_the_address_away(
     assert all(
         re.search(rf"{by} .*removed 10.1.0.10/32 from eth0; it was added again", each.text) for each in back()
     )
-    assert median(waits) < 1.0, waits  # and not until the next check
+    assert median(waits) < 1.0, waits  # The address returns without waiting for the next check.
     assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]

@@ -1,4 +1,4 @@
-"""Nodes die, are switched off and come back."""
+"""Tests failover, drills, switchback and cold starts when nodes lose power and return."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.messages import english, fields
 pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 
 
-def test_when_the_active_node_dies_the_other_takes_over_and_clients_write_again(cluster: Cluster) -> None:
+def test_owner_power_loss_fails_over_and_clients_resume_writing(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
     assert cluster.routes_lead_to("db-01")
@@ -33,7 +33,7 @@ def test_when_the_active_node_dies_the_other_takes_over_and_clients_write_again(
     assert timeline.steps[-1].start_ms + timeline.steps[-1].length_ms <= timeline.total_ms
 
 
-def test_after_a_drill_the_node_comes_back_and_leaves_the_service_where_it_is(cluster: Cluster) -> None:
+def test_node_returning_after_drill_does_not_take_service_back(cluster: Cluster) -> None:
     (drilled,) = cluster.kage("db-02", "drill", "node-lost", "db-01", "--yes")["hierarchies"]
     assert drilled["reached"]
     planned, measured = (
@@ -41,7 +41,7 @@ def test_after_a_drill_the_node_comes_back_and_leaves_the_service_where_it_is(cl
     )
     assert measured == planned
     cluster.wait_off("db-01")
-    cluster.power_off("db-01")  # what is left of it is the lab's
+    cluster.power_off("db-01")  # Make the lab clean up the self-fenced host.
     cluster.start("db-01")
     cluster.wait_connected()
     mark = now_ms()
@@ -51,7 +51,7 @@ def test_after_a_drill_the_node_comes_back_and_leaves_the_service_where_it_is(cl
     assert not cluster.since(mark, "db-02", "move-begun", "failover-begun", "ownership-lost")
 
 
-def test_what_a_drill_tried_out_is_undone_and_kept_in_the_events_of_all_nodes(cluster: Cluster) -> None:
+def test_drills_are_reverted_and_recorded_in_cluster_wide_events(cluster: Cluster) -> None:
     path = next(iter(cluster.path_states("db-02")))
     (stays,) = cluster.kage("db-02", "drill", "path-lost", path, "--yes")["hierarchies"]
     assert (stays["reached"], stays["out_ms"]) == (True, 0)
@@ -81,7 +81,7 @@ def test_what_a_drill_tried_out_is_undone_and_kept_in_the_events_of_all_nodes(cl
     [{f"hierarchy.{HIERARCHY}.switchback": "automatic", f"hierarchy.{HIERARCHY}.switchback_after": "500ms"}],
     indirect=True,
 )
-def test_with_automatic_switchback_the_service_returns_to_the_better_node(cluster: Cluster) -> None:
+def test_automatic_switchback_returns_service_to_preferred_node(cluster: Cluster) -> None:
     mark = now_ms()
     _lose_and_return(cluster)
     cluster.wait_in_service("db-01")
@@ -94,7 +94,7 @@ def test_with_automatic_switchback_the_service_returns_to_the_better_node(cluste
 
 
 @pytest.mark.parametrize("cluster", [{"cluster.startup_grace": "3s"}], indirect=True)
-def test_a_node_alone_starts_the_service_when_it_waited_long_enough_for_the_other(cluster: Cluster) -> None:
+def test_lone_node_starts_service_after_startup_grace(cluster: Cluster) -> None:
     for node in NODES:
         cluster.power_off(node)
     mark = now_ms()
@@ -106,7 +106,7 @@ def test_a_node_alone_starts_the_service_when_it_waited_long_enough_for_the_othe
 
 
 @pytest.mark.parametrize("dark", [{"cluster.startup_grace": "2s"}], indirect=True)
-def test_a_node_without_memory_starts_nothing_alone_before_an_operator_says_that_the_other_is_off(
+def test_lone_node_without_state_waits_for_owner_is_off_confirmation(
     dark: Cluster,
 ) -> None:
     mark = now_ms()
@@ -117,12 +117,12 @@ def test_a_node_without_memory_starts_nothing_alone_before_an_operator_says_that
     dark.wait_until(
         lambda: "the arbiter" not in dark.hierarchy("db-02").nodes["db-02"].why_not, WITHIN_S, "it was read"
     )
-    dark.wait_down("db-02")  # it refuses while its first checks run
+    dark.wait_down("db-02")  # The node rejects the command during its initial checks.
     dark.kage("db-02", "in-service", HIERARCHY, "--owner-is-off", "db-01")
     dark.wait_in_service("db-02")
 
 
-def test_after_all_nodes_were_off_the_last_owner_starts_the_service(cluster: Cluster) -> None:
+def test_last_owner_starts_service_after_full_cluster_restart(cluster: Cluster) -> None:
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02")
     cluster.wait_until(
         lambda: {cluster.hierarchy(node).owner for node in NODES} == {"db-02"}, WITHIN_S, "both know it"
@@ -130,17 +130,17 @@ def test_after_all_nodes_were_off_the_last_owner_starts_the_service(cluster: Clu
     for node in NODES:
         cluster.power_off(node)
     mark = now_ms()
-    cluster.start()  # db-01, of higher priority, first
+    cluster.start()  # Starts db-01, the node with the higher priority, first.
     cluster.wait_in_service("db-02")
     cluster.wait_down("db-01")
     reasons = {each.reason for each in cluster.since(mark, "db-02", "ownership-sought")}
-    assert reasons == {"last-owner"}  # it asks again if a vote comes late
+    assert reasons == {"last-owner"}  # The node campaigns again if a vote arrives late.
     assert not cluster.since(mark, "db-01", "ownership-sought")
     assert cluster.states("db-01") == {"OSU"}
 
 
 @pytest.mark.parametrize("cluster", [{f"{RESOURCE}.cyde_5_0.limits": {"remove": "500ms"}}], indirect=True)
-def test_a_node_that_cannot_remove_fences_itself_and_the_other_takes_over(cluster: Cluster) -> None:
+def test_node_self_fences_after_failed_remove_and_peer_takes_over(cluster: Cluster) -> None:
     cluster.sabotage("db-01", "cyde_5_0", "remove", "sleep 1000")
     cluster.sabotage("db-01", "cyde_5_0", "force-remove", "sleep 1000")
     mark = now_ms()
@@ -150,7 +150,8 @@ def test_a_node_that_cannot_remove_fences_itself_and_the_other_takes_over(cluste
 
     assert cluster.calls("db-01", "force-remove") == ["cyde_5_0 force-remove"], "tried before fencing"
     log = (cluster.logs / "db-01.agent.log").read_text()
-    assert "cyde_5_0 can't be removed: not done within 0.5 s" in log  # its very last line may be lost
+    # The last log line before the reset may be lost.
+    assert "cyde_5_0 can't be removed: not done within 0.5 s" in log
     lost = cluster.wait_for(mark, "db-02", "peer-lost")
     restored = cluster.since(mark, "db-02", "action-finished")
     assert {each.action for each in restored} == {"restore"}

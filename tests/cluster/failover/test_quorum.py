@@ -1,4 +1,7 @@
-"""Two nodes and an arbiter: whatever is cut, at most one of them runs it, and one does if it may."""
+"""Tests quorum with two nodes and an arbiter under network partitions and arbiter outages.
+
+At most one node may run the hierarchy, and one must run it whenever a majority is available.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ HANGS = Rule(operation="dynamodb:*", fault="hang")
 LONG_S = float(os.environ.get("KAGE_AWAY_S", "30"))
 STOP_MS = 4_000
 STOP = {"cluster.on_authority_lost": "stop", "cluster.stop_within": f"{STOP_MS}ms"}
-FAST = {  # as the preset, but for a margin that a busy machine's pauses need
+FAST = {  # The "fast" preset, with a larger margin for the pauses of a busy host.
     "cluster.heartbeat_interval": "37ms",
     "cluster.dead_after": "300ms",
     "cluster.takeover_margin": "2s",
@@ -29,7 +32,7 @@ FAST = {  # as the preset, but for a margin that a busy machine's pauses need
 Record = Callable[[str, object], None]
 
 
-def test_parted_nodes_that_both_reach_the_arbiter_leave_the_service_where_it_is(cluster: Cluster) -> None:
+def test_partition_with_reachable_arbiter_keeps_service_on_owner(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
     mark, before = now_ms(), cluster.touched()
@@ -62,7 +65,7 @@ def test_parted_nodes_that_both_reach_the_arbiter_leave_the_service_where_it_is(
     assert {cluster.hierarchy(node).owner for node in NODES} == {"db-01"}
 
 
-def test_an_owner_cut_off_from_everything_is_harmless_before_the_other_starts(
+def test_isolated_owner_self_fences_before_peer_starts_service(
     cluster: Cluster, record_property: Record
 ) -> None:
     client = cluster.start_client()
@@ -79,7 +82,7 @@ def test_an_owner_cut_off_from_everything_is_harmless_before_the_other_starts(
     record_property("outage_s", round(client.outage_s(mark / 1_000, now_ms() / 1_000), 3))
 
 
-def test_an_owner_parted_right_after_a_move_goes_on(cluster: Cluster) -> None:
+def test_owner_partitioned_right_after_switchover_keeps_service(cluster: Cluster) -> None:
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")
     cluster.start("db-01")
@@ -98,13 +101,14 @@ def _lacks_votes(cluster: Cluster, node: str) -> bool:
     return waits is not None and waits.reason == "votes"
 
 
-def test_an_owner_lost_soon_after_a_partition_is_taken_over_at_the_first_try(cluster: Cluster) -> None:
+def test_takeover_soon_after_healed_partition_succeeds_at_first_attempt(cluster: Cluster) -> None:
     cluster.network.part(*NODES)
     cluster.wait_until(lambda: _lacks_votes(cluster, "db-02"), WITHIN_S, "db-02 finds no majority")
     cluster.network.heal()
     cluster.wait_connected()
     cluster.wait_eligible("db-02")
-    cluster.wait_past(now_ms() + 3 * (GRANT_MS + MARGIN_MS))  # it reads the arbiter until that rests
+    # db-02 polls the arbiter until the record stops changing.
+    cluster.wait_past(now_ms() + 3 * (GRANT_MS + MARGIN_MS))
     mark = now_ms()
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")
@@ -115,7 +119,7 @@ def test_an_owner_lost_soon_after_a_partition_is_taken_over_at_the_first_try(clu
     assert not cluster.since(mark, "db-02", "ownership-denied")
 
 
-def test_an_arbiter_that_is_away_for_long_is_an_alarm_and_nothing_else(cluster: Cluster) -> None:
+def test_long_arbiter_outage_raises_alarm_without_affecting_service(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.touched()
     cluster.cloud.set_faults(FAILED)
     for node in NODES:
@@ -128,7 +132,7 @@ def test_an_arbiter_that_is_away_for_long_is_an_alarm_and_nothing_else(cluster: 
         each
         for node in NODES
         for each in cluster.since(mark, node)
-        if each.severity != "info" and each.kind != Kind.PAUSED.value  # which a busy machine's agents may do
+        if each.severity != "info" and each.kind != Kind.PAUSED.value  # Agents may pause on a busy host.
     ]
     assert {each.kind for each in told} == {Kind.ARBITER_TROUBLE.value}
     assert len(told) == 2, "each node says so once"
@@ -152,11 +156,11 @@ def _grants_left_ms(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize("cluster", [{}, FAST], ids=["balanced", "fast"], indirect=True)
-def test_an_owner_whose_peer_is_off_bears_an_arbiter_that_is_silent_for_25_seconds(cluster: Cluster) -> None:
+def test_lone_owner_survives_25_second_arbiter_outage(cluster: Cluster) -> None:
     client, before = cluster.start_client(), cluster.touched()
     cluster.wait_served(client)
     cluster.power_off("db-02")
-    # The vote lasts 30 s and is renewed every 3: the silence begins right after that, and ends in time.
+    # The vote lasts 30 s and is renewed every 3 s. Start the outage just after a renewal, so it ends in time.
     cluster.wait_until(lambda: _grants_left_ms(cluster) > 28_000, WITHIN_S, "db-01 has the arbiter's vote")
     mark = now_ms()
     cluster.cloud.set_faults(HANGS)
@@ -173,7 +177,7 @@ def test_an_owner_whose_peer_is_off_bears_an_arbiter_that_is_silent_for_25_secon
 
 
 @pytest.mark.parametrize("fault", [FAILED, HANGS], ids=["failing", "hanging"])
-def test_without_peer_and_arbiter_an_owner_is_harmless_and_nobody_starts_until_one_is_back(
+def test_owner_without_majority_self_fences_and_standby_waits_for_arbiter(
     cluster: Cluster, fault: Rule
 ) -> None:
     before = cluster.calls("db-02", "restore")
@@ -195,7 +199,7 @@ def test_without_peer_and_arbiter_an_owner_is_harmless_and_nobody_starts_until_o
 
 
 @pytest.mark.parametrize("cluster", [STOP], indirect=True)
-def test_an_owner_may_stop_in_good_order_when_everybody_waits_for_that(cluster: Cluster) -> None:
+def test_stop_policy_removes_resources_gracefully_before_peer_starts(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.network.cut("db-01")
     cluster.wait_in_service("db-02", 2 * WITHIN_S)
@@ -215,7 +219,7 @@ def test_an_owner_may_stop_in_good_order_when_everybody_waits_for_that(cluster: 
 
 
 @pytest.mark.parametrize("cluster", [STOP], indirect=True)
-def test_an_owner_that_cannot_stop_in_time_fences_itself(cluster: Cluster) -> None:
+def test_owner_self_fences_if_graceful_stop_times_out(cluster: Cluster) -> None:
     for action in ("remove", "force-remove"):
         cluster.sabotage("db-01", "cyde_5_0", action, "sleep 1000")
     cluster.start_pulse("db-01")
@@ -227,7 +231,7 @@ def test_an_owner_that_cannot_stop_in_time_fences_itself(cluster: Cluster) -> No
 
 
 def _require_harmless_first(cluster: Cluster, mark: int) -> None:
-    cluster.wait_off("db-01")  # the kernel may still clear it away; its pulse tells when it ended
+    cluster.wait_off("db-01")  # Teardown may lag; the pulse records when the node really stopped.
     ended, started = cluster.last_pulse_ms("db-01"), cluster.first_restore_ms(mark, "db-02")
-    figures = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
-    assert ended < started, figures
+    message = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
+    assert ended < started, message

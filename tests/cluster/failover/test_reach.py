@@ -1,4 +1,4 @@
-"""A hierarchy follows the way to the machines behind it, and stays where no other node reaches more."""
+"""Tests that a hierarchy fails over to a node that reaches more backends, and otherwise stays in place."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LINKED: Settings = {
 
 
 @pytest.mark.parametrize("cluster", [LINKED, BALANCED], indirect=True, ids=["link", "haproxy"])
-def test_only_a_node_that_reaches_more_gets_it(cluster: Cluster) -> None:
+def test_hierarchy_moves_only_to_node_that_reaches_more_backends(cluster: Cluster) -> None:
     members, mark = Members(cluster.vpc), now_ms()
     wait_reached(cluster, 3, 3)
     for left, name in zip((2, 1, 0), MEMBERS, strict=True):
@@ -39,9 +39,7 @@ def test_only_a_node_that_reaches_more_gets_it(cluster: Cluster) -> None:
     try:
         moved = cluster.wait_for(cut_at_ms, "db-01", "failover-begun")
         cluster.wait_in_service("db-02")
-        reached = (
-            r"db-02 reaches [123] of 3 targets, and this node [012]"  # a check on a busy machine is late
-        )
+        reached = r"db-02 reaches [123] of 3 targets, and this node [012]"  # Checks may lag on a busy host.
         assert re.search(reached, moved.text), moved.text
         begun = cluster.wait_for(cut_at_ms, "db-02", "in-service")
         print(f"moved {begun.at_ms - cut_at_ms} ms after the cut")

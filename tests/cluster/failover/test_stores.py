@@ -1,4 +1,4 @@
-"""The disk of an agent's own records is full."""
+"""Tests a node whose state directory is on a full disk."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STATE = "/mnt/disk/state"
 
 
 @pytest.mark.parametrize("dark", [TWO_HIERARCHIES], indirect=True)
-def test_with_a_full_disk_what_runs_goes_on_but_nothing_is_taken_over_until_there_is_space(
+def test_full_state_disk_keeps_services_running_but_blocks_takeover(
     dark: Cluster,
 ) -> None:
     for node in dark.nodes:

@@ -1,4 +1,6 @@
-"""A node is added to three that vote, gets their service, and another one is removed, as the manual says."""
+"""Tests the manual's procedures: add a fourth node, switch the service over to it, and remove another
+node.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,15 @@ from tests.machines.plain import ENVIRONMENT
 from tests.machines.reference import KAGE
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]  # a tenth on a quiet machine
+# The test takes a tenth of the timeout on an idle host.
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]
 
 STATE = ("--state-dir", "/mnt/disk/state")
 
 
 @pytest.fixture
 def three(request: pytest.FixtureRequest) -> Iterator[Three]:
-    """In service on the first node."""
+    """Provide a three-node cluster that is in service on the first node."""
     with Three() as three:
         request.node.stash[LOGS] = lambda: tails(three.logs)
         for node in (FIRST, SECOND, THIRD):
@@ -31,7 +34,7 @@ def three(request: pytest.FixtureRequest) -> Iterator[Three]:
         yield three
 
 
-def test_a_node_comes_and_another_one_goes_while_the_service_runs(three: Three) -> None:
+def test_nodes_are_added_and_removed_while_service_runs(three: Three) -> None:
     running = three.application(FIRST)
     three.kage(THIRD, "node", "add", NEW, *three.addresses(NEW))
     argv = (KAGE, "node", "invite", NEW, "--json", *PLACES, *STATE)
@@ -55,5 +58,5 @@ def test_a_node_comes_and_another_one_goes_while_the_service_runs(three: Three) 
     three.wait_voting(SECOND, THIRD, NEW)
     assert three.application(NEW) == running
 
-    three.machines[NEW].power_off()  # two of three votes are left; of four they would be too few
+    three.machines[NEW].power_off()  # Two of three votes remain. Two of four would not be a majority.
     wait(lambda: three.application(SECOND), "it is taken over")

@@ -1,4 +1,4 @@
-"""The configuration changes while the agents run."""
+"""Tests configuration changes in a running cluster."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.messages import english, opening, shows
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 
-def test_a_wrong_file_is_refused_with_its_line_and_the_one_before_stays(cluster: Cluster) -> None:
+def test_invalid_file_is_rejected_with_line_number_and_changes_nothing(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.api("db-01").config()
     text = before.text.replace('preset = "balanced"', 'preset = "hasty"')
     line = text.splitlines().index('preset = "hasty"') + 1
     cluster.write_config(text)
-    for node in NODES:  # by watching the file
+    for node in NODES:  # Each agent's file watcher notices the change.
         refused = cluster.wait_for(mark, node, "config-refused")
         assert f"{CONFIG}:{line}: cluster.preset" in refused.text
     with pytest.raises(CommandFailed, match=f"{CONFIG}:{line}: cluster.preset"):
@@ -32,7 +32,7 @@ def test_a_wrong_file_is_refused_with_its_line_and_the_one_before_stays(cluster:
     assert shows(cluster.kage_text("db-01", "config", "reload"), "changed-nothing")
 
 
-def test_a_good_change_is_adopted_when_the_file_is_written(cluster: Cluster) -> None:
+def test_valid_change_is_activated_when_file_is_saved(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.api("db-01").config().digest
     cluster.configure({f"{RESOURCE}.cyde_5_0.check_interval": "100ms"})
     for node in NODES:
@@ -49,7 +49,7 @@ def test_a_good_change_is_adopted_when_the_file_is_written(cluster: Cluster) -> 
     assert not cluster.since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
 
 
-def test_a_configuration_is_applied_to_all_nodes_from_any_and_taken_back(cluster: Cluster) -> None:
+def test_apply_and_rollback_from_any_node_update_all_nodes(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.api("db-01").config()
     new = re.sub(r'startup_grace = "[^"]*"', 'startup_grace = "9s"', before.text)
     path = Path(CONFIG).with_name("new.toml")
@@ -71,9 +71,9 @@ def test_a_configuration_is_applied_to_all_nodes_from_any_and_taken_back(cluster
     assert not cluster.since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
 
 
-def test_a_node_is_taken_from_those_that_may_run_it_and_added_again(cluster: Cluster) -> None:
+def test_unextend_removes_standby_and_extend_adds_it_back(cluster: Cluster) -> None:
     before = cluster.api("db-01").config()
-    with pytest.raises(CommandFailed, match="db-01"):  # where it runs
+    with pytest.raises(CommandFailed, match="db-01"):  # db-01 runs the hierarchy.
         cluster.kage_text("db-02", "unextend", HIERARCHY, "db-01")
     cluster.kage_text("db-01", "unextend", HIERARCHY, "db-02")
     for node in NODES:
@@ -84,7 +84,7 @@ def test_a_node_is_taken_from_those_that_may_run_it_and_added_again(cluster: Clu
     cluster.wait_eligible("db-02")
 
 
-def test_a_running_resource_changes_alone_and_only_by_an_operators_word(cluster: Cluster) -> None:
+def test_changed_running_resource_restarts_alone_and_only_on_explicit_reload(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.ip-vip.address": "10.1.0.11/32"})
     for node in NODES:
@@ -106,7 +106,7 @@ def test_a_running_resource_changes_alone_and_only_by_an_operators_word(cluster:
     assert touched == {"ip-vip"}
 
 
-def test_what_something_rests_on_is_not_changed_under_it(cluster: Cluster) -> None:
+def test_change_of_resource_with_running_dependents_is_rejected(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/mnt/DIR2"})
     refused = cluster.wait_for(mark, "db-01", "config-refused")
@@ -115,10 +115,10 @@ def test_what_something_rests_on_is_not_changed_under_it(cluster: Cluster) -> No
     assert cluster.in_service("db-01")
 
 
-def test_a_standby_finds_its_peer_though_every_comm_path_changed_while_it_was_off(cluster: Cluster) -> None:
+def test_standby_reconnects_after_all_comm_paths_changed_while_stopped(cluster: Cluster) -> None:
     text = cluster.api("db-01").config().text
     cluster.agents["db-02"].stop()
-    for path in ("eni-0", "eni-1"):  # one after the other, as is right
+    for path in ("eni-0", "eni-1"):  # Change one comm path at a time, as required.
         header = f"[comm_path.{path}]\n"
         text = text.replace(header, f"{header}port = 7500\n")
         cluster.write_config(text)
@@ -134,19 +134,19 @@ def test_a_standby_finds_its_peer_though_every_comm_path_changed_while_it_was_of
 
 
 @pytest.mark.parametrize("order", [("db-02", "db-01"), ("db-01", "db-02")])
-def test_a_hierarchy_renamed_in_the_file_runs_once_whoever_is_restarted(
+def test_renamed_hierarchy_never_runs_twice_in_any_restart_order(
     cluster: Cluster, order: tuple[str, str]
 ) -> None:
     before = cluster.api("db-01").config().text
     cluster.write_config(before.replace(f"hierarchy.{HIERARCHY}", "hierarchy.collaboration"))
     for node in order:
         cluster.agents[node].stop()
-        mark = now_ms()  # the agent before may have refused it, too
+        mark = now_ms()  # The previous run may have rejected the file too.
         cluster.agents[node].start()
         refused = cluster.wait_for(mark, node, "config-refused")
         assert "the new configuration calls it collaboration" in refused.text
         cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "the service is looked after")
     assert cluster.hierarchy("db-02").owner == "db-01"
-    cluster.wait_down("db-02")  # its first checks may still run
+    cluster.wait_down("db-02")  # The node's initial checks may still be running.
     assert cluster.states("db-02") == {"OSU"}
     cluster.write_config(before)

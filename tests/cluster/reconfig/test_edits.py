@@ -1,8 +1,8 @@
-"""Edits as people make them to the file of a running cluster, each met by agents that are restarted.
+"""Tests typical manual edits of a running cluster's configuration file, each followed by agent restarts.
 
-Clients are served throughout, and nothing is started or stopped for it: what is wrong is refused before.
-`KAGE_EDITS=all` has each edit met by every way of restarting the agents. Without it, those are left out that
-one agent judges whatever its peer does: tests/reconfig/test_edits.py shows them.
+Clients must be served throughout, and no resource of the service may start or stop, because an invalid edit
+is rejected first. `KAGE_EDITS=all` combines every edit with every restart order. By default, the edits that
+one agent can validate without its peer are omitted; tests/reconfig/test_edits.py covers them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.logs import LOGS
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 ONE, OTHER = NODES
-# The groups of agents that are stopped and started together, one group after the other.
+# Each restart order is a sequence of groups. The agents in one group restart together.
 RESTARTS = (((ONE,),), ((OTHER,),), ((ONE,), (OTHER,)), ((OTHER,), (ONE,)), (NODES,))
 OURS = f"hierarchy.{HIERARCHY}"
 NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["ip-vip"]\n'
@@ -33,19 +33,18 @@ NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["ip-vip"]
 
 @dataclass(frozen=True)
 class Mistake:
-    """An edit, and words of the reason for which it is refused."""
+    """An invalid edit, and a substring of the expected reason for its rejection."""
 
     edit: Edit
     why: str
-    nodes: tuple[str, ...] = NODES  # whose file is edited
-    refused_by: tuple[str, ...] = NODES  # of them; a standby can't judge all that the owner can
-    met_at_starts: bool = (
-        True  # False: tests.support.reset_guard starts no agent beside a file that it can't read
-    )
+    nodes: tuple[str, ...] = NODES  # The nodes whose file is edited.
+    refused_by: tuple[str, ...] = NODES  # A standby cannot detect every error that the owner can.
+    # False if the file cannot be parsed, because `tests.support.reset_guard` then refuses to start an agent.
+    met_at_starts: bool = True
 
 
 def in_(tag: str, *pairs: str) -> Edit:
-    """Replace texts in one resource's table."""
+    """Return an edit that replaces texts in the table of the resource `tag`."""
     return within(f"{RESOURCE}.{tag}", put(*pairs))
 
 
@@ -88,7 +87,7 @@ TAKEN: dict[str, Edit] = {
     "other check interval": in_("cyde_5_0", '"500ms"', '"0.6s"'),
     "new resource": added(f'{NEW}restore = "/bin/true"\nremove = "/bin/true"\nquick_check = "/bin/true"\n'),
 }
-ONE_AGENTS = {  # edits that it judges alone
+ONE_AGENTS = {  # Edits that one agent can validate without its peer.
     *("resource renamed", "resource deleted", "hierarchy deleted", "node left out", "silence mistyped"),
     *("start script mistyped", "bracket forgotten", "emptied"),
     *("comment and DOS line ends", "other check interval"),
@@ -96,7 +95,7 @@ ONE_AGENTS = {  # edits that it judges alone
 
 
 class Service:
-    """A cluster with clients, whose file is edited."""
+    """A running cluster with a client, and helpers that edit its configuration and check the effects."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._text = cluster, cluster.api(ONE).config().text
@@ -105,25 +104,25 @@ class Service:
         self._mark, self._before = now_ms(), cluster.touched()
 
     def edit(self, edit: Edit, *nodes: str) -> str:
-        """Save it on these nodes; the new text."""
+        """Write the edited configuration to the files of `nodes`, and return the new text."""
         text = edit(self._text)
         self._cluster.write_config(text, *nodes)
         return text
 
     def restart(self, groups: tuple[tuple[str, ...], ...]) -> None:
-        """Restart agents, and wait until each knows again what runs."""
+        """Restart each group of agents in turn, and wait until they have adopted the running service."""
         for group in groups:
             self._cluster.restart(*group)
             self._cluster.wait_connected()
             self._cluster.wait_in_service(ONE)
 
     def wait_refused(self, why: str, *nodes: str) -> None:
-        """Until each of these nodes says so."""
+        """Wait until each of `nodes` reports that it rejected its file for the given reason."""
         for node in nodes:
             self._cluster.wait_until(lambda node=node: why in self._refused(node), WITHIN_S, f"{node}: {why}")
 
     def wait_difference_told(self) -> None:
-        """Until each node says that the other one goes by another configuration, and where to see why."""
+        """Wait until both nodes warn that their configurations differ, and point to the rejection."""
         for node, words in ((ONE, "this node refused it"), (OTHER, f"if {ONE} refused this one")):
             self._cluster.wait_until(
                 lambda node=node, words=words: any(
@@ -134,7 +133,7 @@ class Service:
             )
 
     def wait_in_force(self, text: str, *nodes: str) -> None:
-        """Until each of these nodes goes by this text, has nothing against it, and all of it runs."""
+        """Wait until `text` is active on `nodes`, no rejection remains, and the hierarchy is in service."""
         for node in nodes:
             self._cluster.wait_until(
                 lambda node=node: self._cluster.api(node).config().text == text and self._refused(node) == "",
@@ -144,7 +143,7 @@ class Service:
         self._cluster.wait_in_service(ONE)
 
     def take_back(self) -> None:
-        """Write the file as it was, and do as the agents say."""
+        """Restore the original file and reload it. Restart any agent that rejects the reload."""
         self._cluster.write_config(self._text)
         for node in NODES:
             if not self._cluster.api(node).reload_config().accepted:
@@ -153,12 +152,16 @@ class Service:
 
     @property
     def is_as_before(self) -> bool:
-        """Whether the last edit was taken back, and all is in service where it was."""
+        """Return whether the last edit was reverted and the hierarchy is still in service on the first
+        node.
+        """
         settled = answered(lambda: not any(map(self._refused, NODES)))
         return self._cluster.in_service(ONE) and bool(settled())
 
     def served_throughout(self) -> bool:
-        """Was every client answered, and nothing of the service touched, since the last time?"""
+        """Return whether the client had no outage since the last call, and assert that no resource
+        changed.
+        """
         self._cluster.wait_served(self._client)
         mark, self._mark = self._mark, now_ms()
         before, self._before = self._before, self._cluster.touched()
@@ -168,7 +171,7 @@ class Service:
         return self._client.outage_s(mark / 1_000, self._mark / 1_000) < STANDSTILL_S
 
     def close(self) -> None:
-        """End the clients."""
+        """Stop the client."""
         self._client.stop()
 
     def _refused(self, node: str) -> str:
@@ -178,7 +181,7 @@ class Service:
 
 @pytest.fixture(scope="module")
 def services() -> Iterator[list[Service]]:
-    """The one that serves all edits, once it is made."""
+    """Provide a list that caches the `Service` that all tests of this module share."""
     made = list[Service]()
     yield made
     for each in made:
@@ -187,7 +190,7 @@ def services() -> Iterator[list[Service]]:
 
 @pytest.fixture
 def service(services: list[Service], kept: Kept, request: pytest.FixtureRequest) -> Service:
-    """The same cluster for each edit, since each is taken back; a new one after a test that failed."""
+    """Provide the shared `Service`, or a new one if a failed test did not revert its edit."""
     request.node.stash[LOGS] = kept.log_tails
     if services and not services[0].is_as_before:
         services.pop().close()
@@ -197,7 +200,7 @@ def service(services: list[Service], kept: Kept, request: pytest.FixtureRequest)
 
 
 def _met_by_restarts(*names: str) -> list[object]:
-    """Edits, each with the next way of restarting agents; or all edits, each with all ways."""
+    """Return test parameters that pair each edit with one restart order, or with all if KAGE_EDITS=all."""
     every, ways = os.environ.get("KAGE_EDITS") == "all", cycle(RESTARTS)
     return [
         pytest.param(name, way, id=f"{name}; {', '.join('+'.join(group) for group in way)}")
@@ -208,7 +211,7 @@ def _met_by_restarts(*names: str) -> list[object]:
 
 
 @pytest.mark.parametrize(("name", "restarts"), _met_by_restarts(*MISTAKES))
-def test_a_mistake_is_refused_and_clients_are_served(
+def test_invalid_edit_is_rejected_without_client_outage(
     service: Service, name: str, restarts: tuple[tuple[str, ...], ...]
 ) -> None:
     mistake = MISTAKES[name]
@@ -224,7 +227,7 @@ def test_a_mistake_is_refused_and_clients_are_served(
 
 
 @pytest.mark.parametrize(("name", "restarts"), _met_by_restarts(*TAKEN))
-def test_what_touches_nothing_in_service_is_taken_up_and_clients_are_served(
+def test_non_disruptive_edit_is_activated_without_client_outage(
     service: Service, name: str, restarts: tuple[tuple[str, ...], ...]
 ) -> None:
     text = service.edit(TAKEN[name], *NODES)

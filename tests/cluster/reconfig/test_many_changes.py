@@ -1,4 +1,4 @@
-"""Changes of the configuration from any node, while nodes are cut off and agents are killed: one history."""
+"""Tests that random configuration changes yield one consistent history despite partitions and agent kills."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.clust
 
 CHANGES = int(os.environ.get("KAGE_CHANGES", "2"))
 STANDBY = "db-02"
-# An owner's agent that is killed has so long to come back before its guardian ends the machine.
+# Gives a killed owner's agent enough time to restart before its guardian fences the node.
 UNHURRIED = {"cluster.dead_after": "30s"}
 EXTRA = f"""
 [hierarchy.{HIERARCHY}.resource.extra]
@@ -36,7 +36,7 @@ quick_check = "/bin/true"
 
 
 def changed(text: str, dice: random.Random) -> str:
-    """Another check interval, a comment, or one resource more or fewer."""
+    """Return `text` with a random change: a new check interval, a comment, or a resource added or removed."""
     match dice.randrange(3):
         case 0:
             return re.sub(
@@ -49,17 +49,17 @@ def changed(text: str, dice: random.Random) -> str:
 
 
 def cut_off(cluster: Cluster) -> None:
-    """The standby: the owner would lose its service, which is another story."""
+    """Disconnect the standby. Disconnecting the owner would cause a failover, which other tests cover."""
     cluster.network.cut(STANDBY, "eth0", "eth1")
 
 
 def kill(node: str) -> Callable[[Cluster], None]:
-    """An agent, which is started again at once."""
+    """Return a fault that kills the agent of `node`. Its supervisor restarts it immediately."""
     return lambda cluster: cluster.agents[node].signal(signal.SIGKILL)
 
 
 @pytest.mark.parametrize("cluster", [UNHURRIED], indirect=True)
-def test_changes_from_any_node_make_one_history_and_touch_no_service_whatever_fails(cluster: Cluster) -> None:
+def test_changes_under_faults_keep_history_consistent_and_service_running(cluster: Cluster) -> None:
     dice, mark = random.Random(CHANGES), now_ms()
     client = cluster.start_client()
     cluster.wait_served(client)
@@ -72,7 +72,7 @@ def test_changes_from_any_node_make_one_history_and_touch_no_service_whatever_fa
         fail = dice.choice([cut_off, kill("db-01"), kill("db-02")])
         fault = threading.Timer(dice.uniform(0.1, 1.0), fail, [cluster])
         fault.start()
-        with suppress(CommandFailed):  # refused, or nobody knows what became of it
+        with suppress(CommandFailed):  # The change may be rejected, or its outcome may be unknown.
             cluster.kage_text(node, "config", "apply", str(path), within_s=APPLIED_WITHIN_S + 10)
         fault.join()
         cluster.network.heal()

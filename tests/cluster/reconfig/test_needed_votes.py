@@ -1,4 +1,6 @@
-"""One of three nodes is dead, so each vote is needed; and a restart takes longer than a grant lasts."""
+"""Tests a joint restart: one of three nodes is dead, so every vote is needed, and a restart outlasts a
+lease.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ OWNERS = {"database": FIRST, "reports": SECOND}
 
 
 class TwoOwners(Three):
-    """Each of the first two nodes runs a service."""
+    """A three-node cluster with slow agent starts, in which the first two nodes each own a hierarchy."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,13 +45,13 @@ class TwoOwners(Three):
         return all(map(self.application, OWNERS.values()))
 
     def has_taken_up(self, node: str) -> bool:
-        """Does its agent go by the change, and look after its service again?"""
+        """Return whether `node` has activated the change and manages its running hierarchy again."""
         assert all(self.machines[each].on for each in OWNERS.values()), "an owner was reset"
         own = (each for each in self.api(node).status().hierarchies if OWNERS[each.name] == node)
         return next(own).nodes[node].phase == "running" and "replaced" in self.api(node).config_of(node).text
 
 
-def test_the_dead_machine_is_replaced_and_no_owner_is_reset(request: pytest.FixtureRequest) -> None:
+def test_replacing_dead_node_does_not_self_fence_any_owner(request: pytest.FixtureRequest) -> None:
     with TwoOwners() as cluster:
         request.node.stash[LOGS] = lambda: tails(cluster.logs)
         cluster.start()

@@ -1,4 +1,4 @@
-"""A machine is lost for good, and another one takes its place while the service runs."""
+"""Tests replacing a permanently lost host, or the arbiter, while the service runs."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ boto3.client("dynamodb").create_table(
     BillingMode="PAY_PER_REQUEST",
 )
 """
-MOST_PATIENT: Settings = {"cluster.dead_after": "30s"}  # the owner's agent restarts twice
-FURTHER = 40  # the new machine's addresses, on the same subnets
+MOST_PATIENT: Settings = {"cluster.dead_after": "30s"}  # The owner's agent restarts twice.
+FURTHER = 40  # Added to each address of the new host, within the same subnet.
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_outage(
+def test_host_with_new_addresses_replaces_lost_node_without_outage(
     cluster: Cluster,
 ) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
-    with pytest.raises(CommandFailed, match="db-02 is still heard"):  # also where no address changes
+    with pytest.raises(CommandFailed, match="db-02 is still heard"):  # Rejected even if no address changes.
         cluster.kage_text("db-01", "node", "replace", "db-02")
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02", 60)
@@ -69,24 +69,26 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
             cluster.wait_for(mark_of_times, node, "agent-started", within_s=60) for node in ("db-01", "db-02")
         )
         assert standby.at_ms < owner.at_ms, "whoever runs something comes last"
-        cluster.wait_in_service("db-02", 60)  # by its new agent
+        cluster.wait_in_service("db-02", 60)  # Wait for the restarted agent.
         cluster.wait_eligible("db-01")
         assert cluster.calls("db-02", *TOUCHING) == touched, "applications go on"
         assert client.outage_s(since, now_s()) < STANDSTILL_S
         assert not cluster.since(mark, "db-02", "ownership-lost", "move-begun")
         cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-01")
-        cluster.wait_in_service("db-01")  # the VPC of the lab knows the former machine's address alone
+        # No client check, because the lab's VPC knows only the old host's address.
+        cluster.wait_in_service("db-01")
     client.stop()
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
 @pytest.mark.long
-def test_an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node(
+def test_instance_recreated_by_terraform_rejoins_without_operator_command(
     cluster: Cluster,
 ) -> None:
-    """It has the addresses of the one before, the cluster's first file and key, and no state."""
+    """The new instance has the old addresses, the cluster's original configuration and key, and no state."""
     first = cluster.api("db-01").config().text
-    cluster.write_config(overlay(first, {"cluster.dead_after": "9s"}), "db-01")  # needs a restart
+    # This change needs a restart.
+    cluster.write_config(overlay(first, {"cluster.dead_after": "9s"}), "db-01")
     cluster.kage("db-01", "config", "apply", CONFIG)
     applied = (cluster.disk("db-01") / "etc/cluster.toml").read_text()
 
@@ -114,13 +116,14 @@ def test_an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_ot
 
 @pytest.mark.parametrize("cluster", [MOST_PATIENT], indirect=True)
 @pytest.mark.long
-def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluster: Cluster) -> None:
+def test_single_apply_migrates_to_new_arbiter_without_outage(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
     since, touched = now_s(), cluster.calls("db-01", *TOUCHING)
     text = overlay(cluster.kage("db-01", "config", "show")["text"], {"arbiter.table": "another"})
     cluster.write_config(text, "db-01")
-    with pytest.raises(CommandFailed, match=r"(?s)the new arbiter(?!.*by hand)"):  # no such table yet
+    # The table does not exist yet.
+    with pytest.raises(CommandFailed, match=r"(?s)the new arbiter(?!.*by hand)"):
         cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), within_s=60)
     assert english("both-arbiters-vote") in cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
@@ -132,28 +135,28 @@ def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluste
     cluster.wait_eligible("db-02")
     assert cluster.calls("db-01", *TOUCHING) == touched, "applications go on"
     assert client.outage_s(since, now_s()) < STANDSTILL_S
-    cluster.wait_in_service("db-01", 60)  # by its last agent, too
+    cluster.wait_in_service("db-01", 60)  # Wait for the agent after its final restart.
     cluster.power_off("db-01")
-    cluster.wait_in_service("db-02", 120)  # by the new one's vote
+    cluster.wait_in_service("db-02", 120)  # The takeover needs the new arbiter's vote.
     cluster.wait_served(client)
     client.stop()
 
 
 def _forget(disk: Path) -> None:
-    """As if no agent had ever run there."""
+    """Delete the agent's state, as if no agent had ever run on the host."""
     shutil.rmtree(disk / "state")
     (disk / "state").mkdir()
 
 
 def _empty(disk: Path) -> None:
-    """As a new machine's, on which the package and the applications are installed."""
+    """Delete the state, configuration and key, as on a new host with only the software installed."""
     _forget(disk)
     for each in ("cluster.toml", "cluster.key"):
         (disk / "etc" / each).unlink()
 
 
 def _join(cluster: Cluster, new: str, *, invited_by: str) -> None:
-    """Bring it what it lacks, by the two commands that an operator types."""
+    """Give the node `new` the configuration and key with `kage node invite` and `kage join`."""
     places = ("--config", CONFIG, "--socket", f"{RUNTIME}/agent.sock", "--state-dir", "/mnt/disk/state")
     invite, join = (KAGE, "node", "invite", new, "--json", *places), (KAGE, "join", "--node", new, *places)
     inviting = cluster.machines[invited_by].spawn(*invite, log="invite.log", env=environment(invited_by))

@@ -1,4 +1,4 @@
-"""A released version's agent beside this one's: a cluster is upgraded node by node while its service runs."""
+"""Tests a rolling upgrade from each released version to this one, and back, while the service runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 @contextmanager
 def untouched(cluster: Cluster) -> Iterator[None]:
-    """What is done meanwhile is noticed by no client, and moves nothing."""
+    """Assert that the block causes no client outage, resource action or change of ownership."""
     client = cluster.start_client()
     cluster.wait_served(client)
     mark, before = now_ms(), cluster.touched()
@@ -31,7 +31,7 @@ def untouched(cluster: Cluster) -> Iterator[None]:
 
 
 def install(cluster: Cluster, release: str | None, *nodes: str) -> None:
-    """Another version on one node after the other, while the service runs on db-01."""
+    """Install `release` (None for this checkout) on each node in turn, while the service runs on db-01."""
     for node in nodes:
         cluster.install(node, release)
         cluster.agents[node].start()
@@ -41,17 +41,17 @@ def install(cluster: Cluster, release: str | None, *nodes: str) -> None:
 
 
 def versions(cluster: Cluster) -> dict[str, str]:
-    """What each node's agent says of itself."""
+    """Return the version that each node's agent reports."""
     return {node: cluster.status(node).version for node in NODES}
 
 
 def warnings(cluster: Cluster) -> list[str]:
-    """What either node warns of."""
+    """Return the status warnings of both nodes, except those about the watchdog."""
     return [each for node in NODES for each in cluster.status(node).warnings if "watchdog" not in each]
 
 
 def move(cluster: Cluster, to: str, asked_at: str) -> None:
-    """A switchover that one node is asked for; both tell afterwards who owns it."""
+    """Request a switchover to `to` on the node `requested_on`, and wait until both nodes report the owner."""
     cluster.wait_eligible(to)
     cluster.kage(asked_at, "in-service", HIERARCHY, "--node", to)
     cluster.wait_in_service(to)
@@ -61,14 +61,14 @@ def move(cluster: Cluster, to: str, asked_at: str) -> None:
 
 
 def cut_power(cluster: Cluster, node: str, other: str) -> None:
-    """The other one takes it over; the node comes back and is fit to have it again."""
+    """Power `node` off, wait for `other` to take over, then restart `node` and wait until it is eligible."""
     cluster.power_off(node)
     cluster.wait_in_service(other)
     assert cluster.routes_lead_to(other)
     cluster.start(node)
     cluster.wait_connected()
     cluster.wait_eligible(node)
-    # An owner that is alone holds the arbiter's vote for `arbiter_silence`. A takeover would wait for that.
+    # A lone owner holds the arbiter's vote for `arbiter_silence`, which would delay the next takeover.
     cluster.wait_until(
         lambda: not any(record.get("long") for record in cluster.cloud.arbiter_records()),
         WITHIN_S,
@@ -85,7 +85,7 @@ def check_peer_rpc(cluster: Cluster, node: str) -> None:
     assert cluster.kage(node, "drill", "reports")["silent"] == {}
     (readiness,) = cluster.api(node).ready()
     assert [standby.compared_with for standby in readiness.standbys] == ["db-01"]
-    cluster.kage(node, "plan", "node-lost", "db-01")  # fails without the peer's snapshot
+    cluster.kage(node, "plan", "node-lost", "db-01")  # Fails without the peer's snapshot.
 
 
 def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
@@ -98,9 +98,7 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASED)
-def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_goes_on(
-    dark: Cluster, release: str
-) -> None:
+def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, release: str) -> None:
     for node in NODES:
         dark.install(node, release)
     dark.start()
@@ -128,7 +126,7 @@ def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_go
     with untouched(dark):
         install(dark, None, "db-01")
         assert f"0+{release}" not in versions(dark).values()
-        install(dark, release, "db-02", "db-01")  # an upgrade can be taken back
+        install(dark, release, "db-02", "db-01")  # An upgrade can be rolled back.
         install(dark, None, "db-01", "db-02")
     assert f"0+{release}" not in versions(dark).values()
     move(dark, "db-02", asked_at="db-01")

@@ -1,4 +1,4 @@
-"""A node that is removed from a mirror stops its disk server, also if its agent was stopped at the time.
+"""Tests that a node removed from a mirror stops its disk server, even if its agent was stopped at the time.
 
 The agents and servers are real. The mirror is never created, so each node serves a blank disk.
 """
@@ -28,7 +28,7 @@ pytestmark = [
 NODES = FIRST, SECOND, THIRD = "db-01", "db-02", "db-03"
 MIRROR, PORT = "hierarchy.data.resource.mirror-data", 10_809
 STOP_S = 60
-# The host has no md, for which the kit's validation would refuse every change of the mirror.
+# Runs the agent without the kit's validation, which would reject every mirror change on a host without md.
 WITHOUT_VALIDATION = """
 import sys
 from agent.cli.main import main
@@ -39,7 +39,7 @@ sys.exit(main(sys.argv[1:]))
 
 
 class Mirrored(PlainCluster):
-    """Three nodes with one mirror."""
+    """A three-node cluster with one mirror resource."""
 
     def _build(self) -> None:
         super()._build()
@@ -109,7 +109,7 @@ def delete_with_a_change_that_needs_a_restart(cluster: Mirrored) -> None:
 
 
 def remove_node(cluster: Mirrored) -> None:
-    """The agent stays stopped, so the server has to expire. The test skips the timeout."""
+    """Remove the node while its agent stays stopped, and backdate the peers file so the server expires."""
     cluster.agents[THIRD].stop()
     cluster.kage(FIRST, "node", "remove", THIRD)
     cluster.machines[THIRD].run("touch", "--date=-11 minutes", f"{RUNTIME}/kits/mirror/mirror-data/peers")

@@ -1,4 +1,4 @@
-"""A test cluster that gets a third node."""
+"""A three-node test cluster with a spare host that can join as a fourth node."""
 
 from __future__ import annotations
 
@@ -15,45 +15,48 @@ PLACES = ("--config", CONFIG, "--socket", f"{RUNTIME}/agent.sock")
 
 
 class Three(Crowd):
-    """With one hierarchy; the fourth machine is none of the cluster's."""
+    """A three-node cluster with one hierarchy. A fourth host is running but is not a member."""
 
     def __init__(self) -> None:
         super().__init__(workers=0)
 
     def _build(self) -> None:
         super()._build()
-        for each in ("cluster.toml", "cluster.key"):
-            (self.directory / NEW / "etc" / each).unlink()
+        for name in ("cluster.toml", "cluster.key"):
+            (self.directory / NEW / "etc" / name).unlink()
 
     def _basics(self) -> Settings:
         return {key: value for key, value in super()._basics().items() if not key.endswith(NEW)}
 
     def _settings(self) -> Settings:
         left_out = ("pool.", "hierarchy.web.", "cluster.workers")
-        kept = {key: value for key, value in super()._settings().items() if not key.startswith(left_out)}
+        settings = {key: value for key, value in super()._settings().items() if not key.startswith(left_out)}
         own = f"hierarchy.database.resource.db.node.{FIRST}.info"
-        return {**kept, "cluster.dead_after": "8s", own: "first"}  # for agents to restart on a busy machine
+        # Agents need time to restart on a busy host.
+        return {**settings, "cluster.dead_after": "8s", own: "first"}
 
     def kage(self, node: str, *words: str, stdin: str = "") -> str:
-        """Typed there."""
+        """Run `kage` on `node` and return its output."""
         return self.machines[node].run(KAGE, *words, *PLACES, env=ENVIRONMENT, stdin=stdin, within_s=START_S)
 
     def addresses(self, node: str) -> list[str]:
-        """As `kage node add` wants them."""
+        """Return the comm path addresses of `node` as arguments for `kage node add`."""
         return [f"{device}={self._address(device, node)}" for device in ("eth0", "eth1")]
 
     def application(self, node: str) -> str:
-        """Its process there."""
+        """Return the pid of the application on `node` as text, or "" if it has no pid file."""
         return self.machines[node].run("cat", "/run/app.pid", check=False)
 
     def wait_voting(self, *nodes: str) -> None:
-        """Until each of them has just these as the cluster's nodes, and knows the votes of all."""
+        """Wait until each of `nodes` lists exactly these nodes as members, and knows the vote of each."""
 
         def vote() -> bool:
             seen = [self.api(node).status() for node in nodes]
-            authorities = [each.hierarchies[0].authority for each in seen]
-            named = all({node.name for node in each.nodes} == set(nodes) for each in seen)
-            return named and all(each is not None and set(each.votes) == set(nodes) for each in authorities)
+            authorities = [status.hierarchies[0].authority for status in seen]
+            named = all({node.name for node in status.nodes} == set(nodes) for status in seen)
+            return named and all(
+                authority is not None and set(authority.votes) == set(nodes) for authority in authorities
+            )
 
         wait(vote, f"{', '.join(nodes)} vote")
 

@@ -1,4 +1,4 @@
-"""An instance that was started from a node's image, beside the cluster: with its name, key and state."""
+"""Tests a clone of a node: an instance launched from the node's image, with its name, key and state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.cluster
 
 @contextmanager
 def copy_of(cluster: Cluster, node: str) -> Iterator[Machine]:
-    """A machine with another address and a copy of the node's disk, on which the agent starts by itself."""
+    """Boot a host with a copy of the node's disk and a different address, and start the agent on it."""
     name = f"copy{NODES.index(node)}"
     disk = cluster.directory / name
     shutil.copytree(
@@ -44,19 +44,19 @@ def copy_of(cluster: Cluster, node: str) -> Iterator[Machine]:
 
 
 def _copy_if_there(source: str, to: str) -> None:
-    """The node's agent goes on, and what it writes to before it replaces a file is soon gone."""
+    """Copy a file unless it has vanished, as the temporary files of the node's running agent do."""
     with suppress(FileNotFoundError):
         shutil.copy2(source, to)
 
 
 @pytest.mark.parametrize("cluster", [{"cluster.startup_grace": "4s"}], indirect=True)
 @pytest.mark.parametrize("node", NODES)
-def test_a_copy_of_a_node_starts_nothing_and_says_what_to_do(cluster: Cluster, node: str) -> None:
+def test_cloned_node_starts_nothing_and_logs_remedy(cluster: Cluster, node: str) -> None:
     mark, before = now_ms(), cluster.touched()
     with copy_of(cluster, node) as machine:
         log = cluster.logs / f"{machine.name}.agent.log"
         wait_until(lambda: shows(log.read_text(), "not-addressed"), WITHIN_S, "the copy's alarm")
-        cluster.wait_past(now_ms() + 8_000)  # it would wait no longer for nodes that it doesn't hear
+        cluster.wait_past(now_ms() + 8_000)  # Wait until the clone's `startup_grace` has expired.
         assert "ownership-sought" not in log.read_text()
         assert "systemctl disable --now kagemusha" in log.read_text()
     assert cluster.touched() == before

@@ -1,4 +1,4 @@
-"""Strangers and recordings on the comm paths."""
+"""Tests that the agent drops invalid, replayed and truncated datagrams on its comm paths."""
 
 from __future__ import annotations
 
@@ -15,13 +15,11 @@ from tests.machines.lab import NODES
 pytestmark = pytest.mark.cluster
 
 PORT = 7400
-ADDRESSES = ("10.0.3.4", "10.0.12.4")  # of db-01
+ADDRESSES = ("10.0.3.4", "10.0.12.4")  # The addresses of db-01.
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_a_flood_of_garbage_replayed_and_cut_datagrams_from_a_peers_address_changes_nothing(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_flood_of_invalid_datagrams_from_peer_address_has_no_effect(cluster: Cluster, tmp_path: Path) -> None:
     recording = tmp_path / "recording"
     here = Path(__file__).parents[1]
     cluster.vpc.run(sys.executable, str(here / "capture.py"), str(recording), str(PORT), "20")
@@ -47,4 +45,4 @@ def test_a_flood_of_garbage_replayed_and_cut_datagrams_from_a_peers_address_chan
 
 
 def _without_times(cluster: Cluster) -> HierarchyView:
-    return replace(cluster.hierarchy("db-01"), authority=None)  # whose grants have always less time left
+    return replace(cluster.hierarchy("db-01"), authority=None)  # The remaining lease time changes constantly.

@@ -1,4 +1,4 @@
-"""The cluster key is changed while everything runs."""
+"""Tests rotation of the cluster key in a running cluster."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _SEND = (
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_a_key_is_rotated_on_both_nodes_while_a_client_writes_and_nobody_notices(cluster: Cluster) -> None:
+def test_key_rotation_causes_no_outage_and_revokes_old_key(cluster: Cluster) -> None:
     key_a = bytes.fromhex(key_file(cluster, "db-01").read_text())
     (old,) = (key_id.hex() for key_id in Keyring([key_a]).ids)
     client = cluster.start_client()
     cluster.wait_served(client)
     pids = {node: cluster.agents[node].pid() for node in NODES}
     moved = {node: cluster.calls(node, "restore", "remove", "recover") for node in NODES}
-    forge(cluster, key_a, "unanswered")  # it authenticates; it is only not an answer
+    forge(cluster, key_a, "unanswered")  # The datagram authenticates, but echoes no challenge.
     mark, begun = now_ms(), now_s()
 
     _, new = cluster.kage("db-01", "keygen", KEY_FILE, "--add")["keys"]
@@ -62,10 +62,10 @@ def test_a_key_is_rotated_on_both_nodes_while_a_client_writes_and_nobody_notices
     assert cluster.actions(mark) == []
 
 
-def test_a_step_that_the_peer_could_not_follow_and_a_broken_file_are_refused(cluster: Cluster) -> None:
+def test_premature_key_promotion_and_invalid_key_file_are_rejected(cluster: Cluster) -> None:
     before, mark = key_file(cluster, "db-01").read_bytes(), now_ms()
     held = cluster.peer("db-02").keys
-    cluster.kage("db-01", "keygen", KEY_FILE, "--add")  # and the copy to db-02 is forgotten
+    cluster.kage("db-01", "keygen", KEY_FILE, "--add")  # The new key is not copied to db-02.
     cluster.kage("db-01", "keygen", KEY_FILE, "--promote")
     refused = cluster.wait_for(mark, "db-01", "config-refused")
     assert "db-02 doesn't hold key" in refused.text
@@ -82,7 +82,7 @@ def test_a_step_that_the_peer_could_not_follow_and_a_broken_file_are_refused(clu
     wait_held(cluster, "db-01", held)
 
 
-def test_an_agent_that_restarts_beside_a_broken_key_file_goes_on_looking_after_the_service(
+def test_agent_restarted_with_invalid_key_file_keeps_managing_service(
     cluster: Cluster,
 ) -> None:
     before, touched = key_file(cluster, "db-01").read_bytes(), cluster.touched()
@@ -99,12 +99,12 @@ def test_an_agent_that_restarts_beside_a_broken_key_file_goes_on_looking_after_t
 
 
 def key_file(cluster: Cluster, node: str) -> Path:
-    """The node's key file, as the test sees it."""
+    """Return the host path of the node's key file."""
     return cluster.disk(node) / "etc/cluster.key"
 
 
 def write(cluster: Cluster, node: str, content: bytes) -> None:
-    """Replace a node's key file, in one step."""
+    """Replace the node's key file atomically."""
     new = key_file(cluster, node).with_suffix(".new")
     new.write_bytes(content)
     new.chmod(0o400)
@@ -112,12 +112,12 @@ def write(cluster: Cluster, node: str, content: bytes) -> None:
 
 
 def copy(cluster: Cluster, source: str, to: str) -> None:
-    """What an operator does by scp."""
+    """Copy the key file from one node to another, as an operator would with scp."""
     write(cluster, to, key_file(cluster, source).read_bytes())
 
 
 def wait_held(cluster: Cluster, node: str, keys: list[str]) -> None:
-    """Until both nodes show that `node` holds these keys in this order."""
+    """Wait until both nodes report that `node` holds these keys in this order."""
     cluster.wait_until(
         lambda: all(
             view.keys == keys
@@ -131,7 +131,10 @@ def wait_held(cluster: Cluster, node: str, keys: list[str]) -> None:
 
 
 def forge(cluster: Cluster, key: bytes, dropped_as: str) -> None:
-    """Say something new to db-01 in db-02's name, sealed with this key, until it was dropped for that."""
+    """Send db-01 a forged heartbeat from db-02, encrypted with `key`, and wait until db-01 drops it.
+
+    `dropped_as` names the drop counter that must increase.
+    """
     frame = HeartbeatFrame(
         sequence=1,
         challenge=bytes(8),

@@ -1,4 +1,6 @@
-"""All at once: ordinary users on both nodes, other clusters beside this one, and a wire full of garbage."""
+"""Tests a cluster's isolation from unprivileged local users, other clusters and invalid traffic, all at
+once.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ pytestmark = pytest.mark.cluster
 PORT, ADDRESSES = 7400, "10.0.3.4,10.0.12.4,10.0.6.4,10.0.14.4"
 SECONDS = "5"
 HERE = Path(__file__).parents[1]
-STATE = "/mnt/disk/state"  # which anybody may look into here
+STATE = "/mnt/disk/state"  # In the lab, every user can list this directory.
 PRIVATE = (
     f"{RUNTIME}/agent.sock",
     "/mnt/disk/etc/cluster.key",
@@ -72,7 +74,7 @@ quick_check = "/bin/true"
 
 @contextmanager
 def neighbour(cluster: Cluster) -> Iterator[None]:
-    """Another cluster that has a hierarchy of the same name in service, and votes in the same table."""
+    """Run a second cluster on the same hosts, with the same hierarchy name and the same arbiter table."""
     key, running = secrets.token_hex(32), []
     try:
         for node in NODES:
@@ -102,17 +104,20 @@ def neighbour(cluster: Cluster) -> Iterator[None]:
 
 
 def seen(cluster: Cluster) -> HierarchyView:
-    """Without the time that grants have left, and the term, which rises above that of a stranger's vote."""
+    """Return the hierarchy's status without the fields that are expected to change.
+
+    These are the remaining lease time, and the term, which advances past that of the foreign vote.
+    """
     return replace(cluster.hierarchy("db-01"), authority=None, term=0)
 
 
 def dropped(cluster: Cluster) -> int:
-    """What both agents heard in vain."""
+    """Return the total number of datagrams that both agents have dropped."""
     return sum(sum(cluster.status(node).counters.dropped.values()) for node in NODES)
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
-def test_ordinary_users_other_clusters_and_a_wire_full_of_garbage_change_nothing_and_learn_nothing(
+def test_local_users_other_clusters_and_noise_cannot_read_or_disrupt_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     if os.geteuid() != 0:

@@ -1,4 +1,4 @@
-"""The laboratory needs no privileges where the kernel lets users make namespaces."""
+"""Tests that the cluster lab runs without privileges if the kernel allows user namespaces."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.machines.machine import PROJECT
 
 pytestmark = pytest.mark.cluster
 
-# It can't use what `tests.support.reset_guard` covers, and may mount no /proc of its own while this one has
-# covers.
+# The user nobody cannot write the files that `tests.support.reset_guard` covers. The covers are removed,
+# because the kernel does not let that user mount a new /proc while parts of the current one are covered.
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
-# $1: where the interpreter is. If that lies in a home that nobody may enter, show only it there: the
-# test has a mount namespace of its own.
+# $1 is the interpreter's prefix. If it is below a directory that other users cannot enter, replace that
+# directory with one that contains only the prefix. The test has its own mount namespace.
 _OPEN = """
 set -e
 prefix=$1 closed=
@@ -48,7 +48,7 @@ with ClusterLab() as lab:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="without privileges every other test shows it")
-def test_a_user_without_privileges_can_run_the_cluster_and_see_it_fail_over() -> None:
+def test_unprivileged_user_can_run_lab_failover() -> None:
     make_one = [*NOBODY, "unshare", "--user", "--map-root-user", "true"]
     allowed = subprocess.run(make_one, capture_output=True, text=True, check=False)
     if allowed.returncode:

@@ -1,4 +1,6 @@
-"""AWS throttles, can't be reached, or somebody else changes what is the cluster's."""
+"""Tests the route kit when AWS throttles, is unreachable or is slow, and when a third party changes a
+route.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def _hang(cluster: Cluster) -> None:
 
 
 def _cut_off(cluster: Cluster) -> None:
-    """As a security group, or a NAT gateway that is gone, does it: packets are lost."""
+    """Drop the packets from db-01 to AWS, as a security group or a missing NAT gateway would."""
     chain = f"type filter hook output priority 0\nip daddr {cloud.ADDRESS} drop"
     cluster.machines["db-01"].run("nft", f"table ip aws {{ chain out {{ {chain}\n}}\n}}")
 
@@ -46,7 +48,7 @@ def _end(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", [_throttle, _hang, _cut_off])
-def test_an_aws_that_gives_no_answer_is_an_alarm_and_moves_nothing(
+def test_unavailable_aws_raises_alarm_but_causes_no_failover(
     cluster: Cluster, fault: Callable[[Cluster], None]
 ) -> None:
     mark, began_s = now_ms(), time.time()
@@ -66,7 +68,7 @@ def test_an_aws_that_gives_no_answer_is_an_alarm_and_moves_nothing(
     assert cluster.routes_lead_to("db-01")
 
 
-def test_without_aws_everything_is_removed_and_the_route_follows_when_aws_returns(cluster: Cluster) -> None:
+def test_switchover_during_aws_outage_moves_route_when_aws_returns(cluster: Cluster) -> None:
     _throttle(cluster)
     mark = now_ms()
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
@@ -82,7 +84,7 @@ def test_without_aws_everything_is_removed_and_the_route_follows_when_aws_return
     assert cluster.routes_lead_to("db-02")
 
 
-def test_a_stolen_route_is_seen_and_put_back(cluster: Cluster) -> None:
+def test_externally_changed_route_is_detected_and_restored(cluster: Cluster) -> None:
     mark, world = now_ms(), cluster.world
     thief = {
         "AWS_ENDPOINT_URL": cloud.URL,
@@ -100,8 +102,8 @@ def test_a_stolen_route_is_seen_and_put_back(cluster: Cluster) -> None:
     assert not [event for node in NODES for event in cluster.since(mark, node, *MOVES)]
 
 
-def test_a_takeover_whose_routes_show_after_20_s_serves_clients_at_once_and_stays(cluster: Cluster) -> None:
-    """EC2 forwards by what it accepted, and may list what was before for minutes."""
+def test_takeover_serves_clients_while_ec2_lists_stale_routes(cluster: Cluster) -> None:
+    """EC2 forwards by a new route at once, but its API may list the old route for minutes."""
     client, mark = cluster.start_client(), now_ms()
     cluster.wait_served(client)
     cluster.cloud.set_habits(Habits(old_for_s=20.0))

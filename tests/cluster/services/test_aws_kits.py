@@ -1,4 +1,4 @@
-"""An Elastic IP, a DNS record and the answer to a load balancer follow the hierarchy, with real agents."""
+"""Tests with real agents that an Elastic IP, a DNS record and a health check endpoint follow the owner."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _healthy(cluster: Cluster, node: str) -> bool:
         return False
 
 
-def test_what_leads_to_the_active_node_follows_it(dark: Cluster) -> None:
+def test_elastic_ip_dns_record_and_health_check_follow_owner(dark: Cluster) -> None:
     allocation, zone = _python(dark, MAKE)
     dark.configure(
         {

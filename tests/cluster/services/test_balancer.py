@@ -1,4 +1,4 @@
-"""Load balancers in the reference cluster: what visitors notice while members and balancers come and go."""
+"""Tests what clients of a load balancer experience when backends and balancer nodes fail and return."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.machines.client import now_s
 from tests.machines.lab import CLIENTS, HIERARCHY, NODES, VIRTUAL_ADDRESS
 from tests.machines.visitors import Visitors, summary
 
-# Patient: a balancer that stands still for two seconds is lost otherwise, and visitors would notice that.
+# With the default `dead_after`, a two-second pause of a balancer node would cause a failover and errors.
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.parametrize("cluster", [{**BALANCED, **PATIENT}], indirect=True),
@@ -25,14 +25,14 @@ FIRST = next(iter(MEMBERS))
 
 
 def seen(cluster: Cluster, node: str) -> Mapping[str, PoolMemberView]:
-    """The members by their names, as that node's balancer sees them; none while it tells nothing."""
+    """Return the backends by name, as the balancer on `node` reports them, or {} if it has no report yet."""
     (pool,) = cluster.api(node).pools()
     names = {f"{address}:{MEMBER_PORT}": name for name, address in MEMBERS.items()}
     return {names[each.name]: each for each in pool.nodes[node].members} if node in pool.nodes else {}
 
 
 def wait_state(cluster: Cluster, state: str, *names: str) -> None:
-    """Until both balancers see them so."""
+    """Wait until both balancers report the named backends in the given state."""
 
     def holds() -> bool:
         found = [seen(cluster, node) for node in NODES]
@@ -43,7 +43,10 @@ def wait_state(cluster: Cluster, state: str, *names: str) -> None:
 
 @pytest.fixture
 def members(cluster: Cluster) -> Iterator[Members]:
-    """They work, and both balancers have found that out: one that was never checked counts as up, too."""
+    """Provide running backends that both balancers have checked.
+
+    The fixture first waits for the state "down", because a backend that was never checked also counts as up.
+    """
     wait_state(cluster, "down", *MEMBERS)
     members = Members(cluster.vpc)
     try:
@@ -55,7 +58,7 @@ def members(cluster: Cluster) -> Iterator[Members]:
 
 @pytest.fixture
 def stays(cluster: Cluster) -> Iterator[None]:
-    """In maintenance: else it follows the members when one balancer's checks are late for long enough."""
+    """Put the hierarchy in maintenance, so that late health checks on one balancer cause no failover."""
     cluster.kage("db-01", "maintenance", "on", HIERARCHY)
     yield
     cluster.kage("db-01", "maintenance", "off", HIERARCHY)
@@ -63,7 +66,7 @@ def stays(cluster: Cluster) -> Iterator[None]:
 
 @pytest.fixture
 def visitors(cluster: Cluster, members: Members) -> Iterator[Visitors]:
-    """The VPC leads them to the balancer: it follows its route tables a moment later."""
+    """Provide a load generator, once the VPC has applied its routes and requests reach the balancer."""
     visitors = Visitors(cluster.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE)
     wait_visited(cluster, visitors, FIRST)
     yield visitors
@@ -71,7 +74,7 @@ def visitors(cluster: Cluster, members: Members) -> Iterator[Visitors]:
 
 
 def wait_visited(cluster: Cluster, visitors: Visitors, name: str) -> None:
-    """Until that member has answered somebody who comes after this."""
+    """Wait until the backend `name` has responded to a request that was sent after this call."""
     since_s = now_s()
     cluster.wait_until(
         lambda: any(each.who == name for each in visitors.visits(since_s)), WITHIN_S, f"{name} answers"
@@ -79,13 +82,13 @@ def wait_visited(cluster: Cluster, visitors: Visitors, name: str) -> None:
 
 
 def require_all_served(visitors: Visitors, since_s: float) -> None:
-    """Nobody who came since then got an error."""
+    """Assert that every request since `since_s` got the status 200."""
     found = visitors.visits(since_s)
     assert {each.status for each in found} == {200}, summary(found)
 
 
 @pytest.mark.usefixtures("stays")
-def test_no_visitor_notices_that_a_member_dies_or_hangs(
+def test_backend_crash_or_hang_causes_no_failed_request(
     cluster: Cluster, members: Members, visitors: Visitors
 ) -> None:
     mark, begun_s = now_ms(), now_s()
@@ -104,14 +107,14 @@ def test_no_visitor_notices_that_a_member_dies_or_hangs(
     require_all_served(visitors, begun_s)
     told = cluster.since(mark, "db-01", "member-down", "member-up")
     of_first = [each.kind for each in told if MEMBERS[FIRST] in each.text]
-    # A busy machine's members may be late for three checks at any time: then there is more to tell.
+    # On a busy host, a backend may miss three checks at any time, which adds further events.
     assert len(of_first) >= 4, told
     assert of_first == (["member-down", "member-up"] * len(of_first))[: len(of_first)], told
     assert cluster.since(mark, "db-02", "member-down") == [], "visitors don't come there"
 
 
 @pytest.mark.usefixtures("stays")
-def test_no_visitor_notices_that_one_member_after_the_other_is_upgraded(
+def test_draining_and_restarting_each_backend_causes_no_failed_request(
     cluster: Cluster, members: Members, visitors: Visitors
 ) -> None:
     def is_idle(name: str) -> bool:
@@ -130,13 +133,13 @@ def test_no_visitor_notices_that_one_member_after_the_other_is_upgraded(
     require_all_served(visitors, begun_s)
 
 
-def test_visitors_are_served_again_when_their_balancer_dies_and_notice_no_return(
+def test_requests_succeed_after_balancer_failover_and_during_node_return(
     cluster: Cluster, visitors: Visitors
 ) -> None:
     cluster.network.cut("db-01")
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")
-    wait_visited(cluster, visitors, FIRST)  # the VPC follows its route tables a moment later
+    wait_visited(cluster, visitors, FIRST)  # The VPC applies route changes with a short delay.
     taken_over_s = now_s()
     cluster.network.heal("db-01")
     cluster.start("db-01")

@@ -1,4 +1,4 @@
-"""Two load balancers that both work, each with an address of its own."""
+"""Tests an active-active pair of load balancers, each with its own virtual IP address."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 OTHER, OTHER_ADDRESS = "other", "10.1.0.11"
 HOMES = dict(zip((VIRTUAL_ADDRESS, OTHER_ADDRESS), NODES, strict=True))
-# Asks twice by one connection: at once, and when the file is gone. It writes what came of each.
+# Sends two requests on one connection, the second after the test deletes the file. Writes each result to it.
 KEEPS_OPEN = """
 import http.client, pathlib, sys, time
 file = pathlib.Path(sys.argv[1])
@@ -35,7 +35,7 @@ for _ in range(2):
 
 
 def other(cluster: Cluster) -> Settings:
-    """The second hierarchy, with its nodes in opposite order."""
+    """Return the settings of the second hierarchy, whose node priorities are reversed."""
     at = f"{OTHER_ADDRESS}/32"
     route = {"destination": at, "device": "eth0", "route_tables": list(cluster.world.route_tables)}
     resources = {
@@ -48,7 +48,7 @@ def other(cluster: Cluster) -> Settings:
 
 
 def holds(cluster: Cluster, node: str, address: str) -> bool:
-    """By its kernel; a machine that is off holds nothing."""
+    """Return whether the kernel of `node` has the address. Return False if the node is powered off."""
     try:
         return f"-- {address}\n" in cluster.machines[node].path("/proc/1/net/fib_trie").read_text()
     except OSError:
@@ -56,7 +56,7 @@ def holds(cluster: Cluster, node: str, address: str) -> bool:
 
 
 @pytest.mark.parametrize("dark", [BALANCED], indirect=True)
-def test_each_serves_its_address_and_one_serves_both_once_the_other_has_let_go(dark: Cluster) -> None:
+def test_surviving_balancer_serves_both_addresses_after_peer_releases_its_own(dark: Cluster) -> None:
     cluster, members = dark, Members(dark.vpc)
     cluster.configure(other(cluster))
     cluster.start()

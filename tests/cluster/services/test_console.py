@@ -1,4 +1,6 @@
-"""The console beside real agents: a click does what was planned, and the page outlives its node."""
+"""Tests the web console with real agents: switchovers, drills, and the loss of the node that serves the
+page.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ SERVE = (
 
 @pytest.fixture
 def consoles(cluster: Cluster) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
-    """One beside each node's agent, on this machine, where the browser is."""
+    """Provide a console process for each node's agent. They run on the host, where the browser runs."""
     with ExitStack() as stack:
         started = dict[str, subprocess.Popen[bytes]]()
         for node in NODES:
@@ -57,14 +59,15 @@ def took_s(what: Callable[[], object]) -> float:
     return time.monotonic() - began
 
 
-def test_a_click_does_what_was_planned_and_the_page_outlives_its_node(
+def test_console_switchover_matches_plan_and_page_survives_node_loss(
     cluster: Cluster,
     consoles: dict[str, subprocess.Popen[bytes]],
 ) -> None:
     url = f"http://127.0.0.1:{FIRST_PORT + 1}/"
     cluster.wait_until(lambda: listens(FIRST_PORT + 1), WITHIN_S, "the console listens")
     token = cluster.kage("db-02", "console")["address"].partition("#")[2]
-    cluster.kage("db-02", "drill", "in-service", HIERARCHY, "--back", "--yes")  # a plan rests on such times
+    # The plan's estimates use the times of this drill.
+    cluster.kage("db-02", "drill", "in-service", HIERARCHY, "--back", "--yes")
     with launched() as browser:
         page = opened(browser, f"{url}#{token}")
         page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01").wait_for()
@@ -81,7 +84,7 @@ def test_a_click_does_what_was_planned_and_the_page_outlives_its_node(
         assert names == [each["name"] for each in planned["steps"] if "remove" not in each["name"]]
 
         cluster.wait_eligible("db-01")
-        consoles["db-02"].send_signal(signal.SIGSTOP)  # as a dead machine: its connections hang
+        consoles["db-02"].send_signal(signal.SIGSTOP)  # Connections hang, as they would with a dead host.
         cluster.power_off("db-02")
         heading = page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01")
         late_s = took_s(heading.wait_for)
@@ -89,7 +92,7 @@ def test_a_click_does_what_was_planned_and_the_page_outlives_its_node(
         page.get_by_text("live from db-01").wait_for()
 
 
-def test_an_administrator_tries_out_the_loss_of_a_node(
+def test_administrator_runs_node_lost_drill_through_console(
     cluster: Cluster,
     consoles: dict[str, subprocess.Popen[bytes]],
 ) -> None:

@@ -1,4 +1,4 @@
-"""Two databases, two load balancers and 12 workers, each a machine of its own."""
+"""Tests a large cluster of two database nodes, two load balancers and 12 workers, each on its own host."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.machines.visitors import Visitors, summary
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 
-def test_no_visitor_notices_that_an_application_is_rolled_on_twelve_workers() -> None:
+def test_rolling_update_of_twelve_workers_causes_no_failed_request() -> None:
     with Crowd(12, spare=1) as crowd:
         crowd.start()
         api, visitors = crowd.api("db-02"), Visitors(crowd.vpc, (ADDRESS, 80), CLIENT, 50.0)

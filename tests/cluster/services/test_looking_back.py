@@ -1,4 +1,6 @@
-"""`kage replay`, `events`, `timeline` and `check` on the machines of a cluster."""
+"""Tests the diagnostic commands `kage replay`, `events`, `timeline`, `ready` and `check` in a real
+cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,15 @@ from tests.support.messages import english, opening
 pytestmark = pytest.mark.cluster
 
 
-def test_a_replayed_failover_comes_to_the_same_decisions(cluster: Cluster) -> None:
+def test_journal_replay_of_failover_reproduces_decisions(cluster: Cluster) -> None:
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")
-    cluster.agents["db-02"].stop()  # which writes the journal out
+    cluster.agents["db-02"].stop()  # Stopping the agent flushes its journal.
     lines: list[str] = cluster.kage("db-02", "replay", "/mnt/disk/state/journal/journal-0.jsonl")
     assert lines[0].startswith("node db-02, ")
     assert not [line for line in lines if "decides otherwise" in line or "cut off" in line]
-    story = "\n".join(lines).rpartition("ownership-released")[2]  # it may have come first at the start
+    # db-02 may have been the first owner at startup.
+    story = "\n".join(lines).rpartition("ownership-released")[2]
     found = [
         story.index(each)
         for each in (
@@ -37,7 +40,7 @@ def test_a_replayed_failover_comes_to_the_same_decisions(cluster: Cluster) -> No
     assert found == sorted(found)
 
 
-def test_what_a_node_slept_through_is_told_there_and_what_a_dead_one_told_elsewhere(cluster: Cluster) -> None:
+def test_events_of_dead_node_and_missed_events_are_replicated(cluster: Cluster) -> None:
     def told(on: str, *options: str) -> list[tuple[str, str]]:
         return [
             (each["node"], each["kind"]) for each in cluster.kage(on, "events", "--since", "1h", *options)
@@ -66,7 +69,7 @@ def test_what_a_node_slept_through_is_told_there_and_what_a_dead_one_told_elsewh
     assert {node for node, _ in told("db-01", "--severity", "alarm", "--of", "db-01")} >= {"db-02"}
 
 
-def test_a_standby_whose_script_differs_is_not_ready_and_any_node_tells_so(cluster: Cluster) -> None:
+def test_standby_with_different_script_is_reported_not_ready(cluster: Cluster) -> None:
     found = list[Any]()
 
     def lacks(*tags: str) -> bool:
@@ -91,7 +94,7 @@ def test_a_standby_whose_script_differs_is_not_ready_and_any_node_tells_so(clust
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="in a user's namespace the root directory has a foreign owner")
-def test_check_finds_nothing_where_all_is_well_and_what_is_missing_where_it_is_not(cluster: Cluster) -> None:
+def test_check_reports_only_missing_route_table_and_script(cluster: Cluster) -> None:
     assert _check(cluster)["findings"] == []
 
     missing = "rtb-00000000000000000"
@@ -117,6 +120,6 @@ def _answer(cluster: Cluster, node: str, *command: str) -> Any:
     try:
         return cluster.kage(node, *command)
     except CommandFailed as failed:
-        if failed.code != 1:  # which says that there are findings
+        if failed.code != 1:  # Exit code 1 means that there are findings.
             raise
         return json.loads(failed.output)

@@ -1,4 +1,4 @@
-"""A real application on workers, behind a real load balancer, while visitors ask all the time."""
+"""Tests a pool of Apache instances on workers behind HAProxy, under continuous client load."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.workers import WITHIN_S, WORKERS, Workers
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
-PAGES = ("/quick", "/slow") * 3  # a visitor for each
+PAGES = ("/quick", "/slow") * 3  # One client requests each entry.
 APACHE = """
 ServerName localhost
 Listen {address}:{port}
@@ -111,7 +111,7 @@ time.sleep(600)
 
 
 class Shop(Workers):
-    """Apache on one worker; it takes a moment for one page, and three seconds for the other."""
+    """A cluster whose pool runs Apache behind HAProxy. /quick responds quickly, and /slow takes 3 s."""
 
     def __init__(self, home: Path, apps: Path) -> None:
         super().__init__(home)
@@ -131,30 +131,33 @@ class Shop(Workers):
             (here / "apache.conf").write_text(text)
 
     def start(self, node: str, *options: str, **environment: Any) -> AgentProcess:
-        """With a control group for its applications, as its unit gives it one."""
+        """Start an agent with a control group for its applications, as its systemd unit would provide."""
         (self.apps / node).mkdir()
         return super().start(node, *options, KAGE_APPS_CGROUP=str(self.apps / node), **environment)
 
     def up(self) -> set[str]:
-        """Where Apache runs."""
+        """Return the workers on which Apache is running."""
         return {node for node in WORKERS if (self.home / f"site-{node}/pid").exists()}
 
     def visit(self, page: str = "/quick") -> str:
-        """Who answers, and by which version. HAProxy gives no POST request to a second server."""
+        """Send a request, and return the responding node and its application version.
+
+        The request is a POST, because HAProxy does not retry those on another backend.
+        """
         status, body, headers = answer(self.at, page, method="POST")
         if status != 200 or len(body) != int(headers["Content-Length"]):
             raise ConnectionError(f"{status}, {len(body)} bytes")
         return body.partition("\n")[0]
 
     def serves(self) -> bool:
-        """Is a visitor served?"""
+        """Return whether a request succeeds."""
         with suppress(OSError):
             return bool(self.visit())
         return False
 
     @contextmanager
     def visited(self) -> Iterator[list[Visitor]]:
-        """Visitors ask meanwhile, each again and again, and get no error."""
+        """Send requests continuously during the block, and assert that none fails."""
         with ExitStack() as stack:
             visitors = [stack.enter_context(Visitor(partial(self.visit, page))) for page in PAGES]
             yield visitors
@@ -168,20 +171,20 @@ class Shop(Workers):
         assert [error for each in visitors for error in each.errors] == []
 
     def members_lost(self) -> int:
-        """How often people were told of one."""
+        """Return the number of `member-down` events."""
         return len(self.agents["a"].events("member-down"))
 
     def turns(self) -> list[str]:
-        """When Apache began and ended."""
+        """Return the log of Apache's starts and stops."""
         return (self.home / "turns").read_text().splitlines()
 
     def kage(self, *words: str) -> None:
-        """An operator's command, on the node that doesn't plan."""
+        """Run a `kage` command on node b, which is not the pool's coordinator."""
         argv = (*KAGE, *words, "--socket", str(self.home / "b/run/agent.sock"))
         subprocess.run(argv, check=True, timeout=20, capture_output=True)
 
     def close(self) -> None:
-        """End Apache and HAProxy, too."""
+        """Kill the agents, Apache and HAProxy, and remove the control groups."""
         super().close()
         for each in psutil.process_iter(["cmdline"]):
             if any(str(self.home) in word for word in each.info["cmdline"] or ()):
@@ -191,22 +194,21 @@ class Shop(Workers):
             for pid in (group / "cgroup.procs").read_text().split():
                 with suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
-            events = group / "cgroup.events"  # cgroup.procs leaves out who is ending still
+            events = group / "cgroup.events"  # cgroup.procs omits processes that are still exiting.
             wait_until(lambda events=events: "populated 0" in events.read_text(), WITHIN_S)
             group.rmdir()
 
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Shop]:
-    """In service on one worker."""
+    """Provide a cluster whose pool is in service on one worker."""
     with ExitStack() as stack:
         try:
             apps = stack.enter_context(control_group())
         except LookupError as error:
             pytest.skip(str(error))
-        folder = stack.enter_context(
-            tempfile.TemporaryDirectory(prefix="kage-shop-")
-        )  # sockets' paths are short
+        # A short directory name keeps the socket paths within the length limit.
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-shop-"))
         made = Shop(Path(folder), apps)
         try:
             made.begin("a", "b", *WORKERS)
@@ -216,7 +218,7 @@ def shop() -> Iterator[Shop]:
             made.close()
 
 
-def test_no_visitor_notices_that_an_application_is_rolled(shop: Shop) -> None:
+def test_rolling_update_causes_no_failed_request(shop: Shop) -> None:
     upgrade, runs, before = shop.home / "upgrade", shop.up(), shop.members_lost()
     upgrade.write_text(f"#!/bin/sh\necho 2 > {shop.home}/version\n")
     upgrade.chmod(0o755)
@@ -228,12 +230,12 @@ def test_no_visitor_notices_that_an_application_is_rolled(shop: Shop) -> None:
     assert shop.members_lost() == before, "nobody is alarmed by what is meant"
 
 
-def test_an_application_that_leaks_begins_anew_and_no_visitor_notices(shop: Shop) -> None:
+def test_leaking_instance_is_restarted_without_failed_requests(shop: Shop) -> None:
     (shop.home / "leaks").write_text(LEAKS)
     config = shop.home / "cluster.toml"
     before = config.read_text()
     with shop.visited():
-        shop.kage("pool", "roll", "shop", "--settle", "100ms")  # from now on it leaks
+        shop.kage("pool", "roll", "shop", "--settle", "100ms")  # The restarted instance leaks memory.
         wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
         (shop.home / "leaks").unlink()
         assert shop.agents["a"].api.apply_config(before + LEAK, dry_run=False).accepted
@@ -245,7 +247,7 @@ def test_an_application_that_leaks_begins_anew_and_no_visitor_notices(shop: Shop
     wait_until(lambda: len(shop.up()) == 1, WITHIN_S)
 
 
-def test_instances_that_have_had_many_requests_begin_anew_one_after_the_other(shop: Shop) -> None:
+def test_instances_above_request_limit_restart_one_at_a_time(shop: Shop) -> None:
     (first,) = shop.up()
     second = next(node for node in WORKERS if node != first)
     shop.kage("pool", "start", "shop", "--node", second)
@@ -257,12 +259,12 @@ def test_instances_that_have_had_many_requests_begin_anew_one_after_the_other(sh
         assert applied.accepted, applied.text
         wait_until(lambda: len(shop.turns()) >= before + 4, WITHIN_S)
     turns = [[f"{node} has ended", f"{node} begins"] for node in (first, second)]
-    done = shop.turns()[before : before + 4]  # visitors went on asking, so another turn may have come
+    done = shop.turns()[before : before + 4]  # The load continued, so further restarts may have followed.
     assert done in (turns[0] + turns[1], turns[1] + turns[0])
     assert shop.agents["a"].api.apply_config(text, dry_run=False).accepted
 
 
-def test_a_broken_version_gets_no_further_than_the_first_node_and_no_visitor_notices(shop: Shop) -> None:
+def test_broken_update_halts_at_first_worker_without_failed_requests(shop: Shop) -> None:
     upgrade = shop.home / "upgrade"
     upgrade.write_text(f"#!/bin/sh\ntouch {shop.home}/site-$KAGE_NODE/broken\n")
     upgrade.chmod(0o755)
@@ -275,5 +277,5 @@ def test_a_broken_version_gets_no_further_than_the_first_node_and_no_visitor_not
     def told() -> list[str]:
         return [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
 
-    wait_until(told, WITHIN_S)  # the halt is shown before it is on disk, and told after that
+    wait_until(told, WITHIN_S)  # The alarm follows the status change, once the halt is on disk.
     assert told() == [f"shop: the rolling change halted: it failed on {broken}"]

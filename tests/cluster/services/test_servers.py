@@ -1,6 +1,7 @@
-"""Debian's servers under real agents: killed, moved under load, started with a mistake in their file.
+"""Tests real Debian servers under real agents: recovery, switchover under load, and invalid configuration.
 
-`KAGE_SERVERS=all` tries each of `servers.py`; without it, Redis stands for them, PostgreSQL for databases.
+`KAGE_SERVERS=all` tests every server in `servers.py`. By default, Redis represents all servers and PostgreSQL
+represents the databases.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ WITHIN_S = 60.0
 ALL = os.environ.get("KAGE_SERVERS") == "all"
 WANTED = list(SERVERS) if ALL else ["redis"]
 DATABASES = ["postgresql", "mariadb"] if ALL else ["postgresql"]
-CLIENTS = 16  # twice as many as the databases have connections
+CLIENTS = 16  # More than either database's connection limit.
 ASKING = 'while :; do if sh -c "$1" >/dev/null 2>&1; then echo served; else echo not; sleep 0.05; fi; done'
 
 
 def processes(cluster: Cluster, node: str, server: Server) -> list[psutil.Process]:
-    """The server's, on that node."""
+    """Return the server's processes on `node`."""
     found = []
     for pid in cluster.machines[node].processes():
         try:
@@ -41,11 +42,11 @@ def processes(cluster: Cluster, node: str, server: Server) -> list[psutil.Proces
 
 
 def kill(cluster: Cluster, node: str, server: Server) -> None:
-    """All at once."""
+    """Kill all of the server's processes on `node`."""
     victims = processes(cluster, node, server)
     assert victims
     for each in victims:
-        with suppress(psutil.NoSuchProcess):  # a child that ended with its parent
+        with suppress(psutil.NoSuchProcess):  # A child may have exited with its parent.
             each.kill()
 
 
@@ -58,7 +59,7 @@ def server(request: pytest.FixtureRequest) -> Server:
 
 @pytest.fixture
 def bare(kept: Kept, server: Server, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """No machine is on yet; the server is in place of the example's applications."""
+    """Provide a powered-off cluster in which the server replaces the example's applications."""
     request.node.stash[LOGS] = kept.log_tails
     cluster = kept.make(
         {
@@ -69,12 +70,12 @@ def bare(kept: Kept, server: Server, request: pytest.FixtureRequest) -> Iterator
         }
     )
     yield cluster
-    kept.close()  # with what is laid over the machines' folders
+    kept.close()  # The lab has overlay mounts now, so it must not be reused.
 
 
 @pytest.fixture
 def running(bare: Cluster, server: Server) -> Cluster:
-    """In service on db-01."""
+    """Provide a cluster in which the server is in service on db-01."""
     bare.cloud.lead(bare.vpc, VIRTUAL_ADDRESS)
     bare.vpc.run("sh", "-euc", LAYERS, "layers", str(TREE))
     prepare(server, *(bare.disk(node) / "DIR1/server" for node in NODES))
@@ -88,7 +89,7 @@ def running(bare: Cluster, server: Server) -> Cluster:
     return bare
 
 
-def test_it_is_repaired_where_it_is_moves_under_load_and_leaves_a_node_that_it_cannot_start_on(
+def test_server_recovers_locally_switches_over_and_fails_over_on_bad_config(
     running: Cluster, server: Server
 ) -> None:
     mark = now_ms()
@@ -99,7 +100,7 @@ def test_it_is_repaired_where_it_is_moves_under_load_and_leaves_a_node_that_it_c
     clients = [running.vpc.spawn("sh", "-c", ASKING, "ask", server.ask, log=f"asking-{n}") for n in range(3)]
 
     def wait_served(by: str) -> None:
-        """From now on, each of them."""
+        """Wait until each client has completed three more requests in a row."""
         before = [each.log.stat().st_size for each in clients]
         running.wait_until(
             lambda: all(
@@ -130,15 +131,13 @@ def test_it_is_repaired_where_it_is_moves_under_load_and_leaves_a_node_that_it_c
 
 
 @pytest.mark.parametrize("server", DATABASES, indirect=True)
-def test_a_database_without_a_free_connection_raises_an_alarm_and_stays_where_it_is(
-    running: Cluster, server: Server
-) -> None:
+def test_database_at_connection_limit_raises_alarm_without_failover(running: Cluster, server: Server) -> None:
     mark = now_ms()
     for number in range(CLIENTS):
         running.vpc.spawn(*server.hold, log=f"holding-{number}")
     alarm = running.wait_for(mark, "db-01", "resource-unknown", tag="server", within_s=WITHIN_S)
     assert "it takes connections, but not this one" in alarm.text
-    running.wait_past(alarm.at_ms + 5_000)  # some more checks
+    running.wait_past(alarm.at_ms + 5_000)  # Let several more checks run.
     done = running.since(
         mark, "db-01", "resource-failed", "resource-recovered", "failover-begun", "move-begun"
     )
