@@ -9,9 +9,7 @@ Edit = Callable[[str], str]
 
 
 def put(*pairs: str) -> Edit:
-    """Return an edit that replaces all occurrences of each old text. The arguments are old, new, old, new,
-    ...
-    """
+    """Return an edit that replaces all occurrences of texts. `pairs` alternates old and new texts."""
 
     def edit(text: str) -> str:
         for old, new in zip(pairs[::2], pairs[1::2], strict=True):

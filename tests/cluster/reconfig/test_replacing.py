@@ -92,10 +92,10 @@ def test_instance_recreated_by_terraform_rejoins_without_operator_command(
     cluster.kage("db-01", "config", "apply", CONFIG)
     applied = (cluster.disk("db-01") / "etc/cluster.toml").read_text()
 
-    def is_in_force() -> bool:
+    def is_active() -> bool:
         return all(cluster.api(node).config().text == applied for node in NODES)
 
-    cluster.wait_until(is_in_force, 120, "both have restarted for it")
+    cluster.wait_until(is_active, 120, "both have restarted for it")
     cluster.wait_in_service("db-01", 60)
     cluster.wait_eligible("db-02")
     cluster.power_off("db-01")
@@ -105,7 +105,7 @@ def test_instance_recreated_by_terraform_rejoins_without_operator_command(
     _forget(cluster.disk("db-01"))
     cluster.write_config(first, "db-01")
     cluster.start("db-01")
-    cluster.wait_until(is_in_force, 120, "it has what was applied since")
+    cluster.wait_until(is_active, 120, "it has what was applied since")
     cluster.wait_eligible("db-01")
     assert cluster.calls("db-02", *TOUCHING) == touched, "applications go on"
     assert not cluster.since(mark, "db-02", "agent-started", "config-loaded", "ownership-lost")
@@ -128,10 +128,10 @@ def test_single_apply_migrates_to_new_arbiter_without_outage(cluster: Cluster) -
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), within_s=60)
     assert english("both-arbiters-vote") in cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
 
-    def is_in_force() -> bool:
+    def is_active() -> bool:
         return all(cluster.api(node).config().text == text for node in NODES)
 
-    cluster.wait_until(answered(is_in_force), 400, "the former arbiter has gone")
+    cluster.wait_until(answered(is_active), 400, "the former arbiter has gone")
     cluster.wait_eligible("db-02")
     assert cluster.calls("db-01", *TOUCHING) == touched, "applications go on"
     assert client.outage_s(since, now_s()) < STANDSTILL_S
