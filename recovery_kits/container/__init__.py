@@ -1,4 +1,4 @@
-"""The `container` kit: one container of Podman or Docker."""
+"""The `container` recovery kit, which runs one Podman or Docker container."""
 
 from recovery_kits.container.kit import ContainerKit
 

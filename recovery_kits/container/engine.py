@@ -1,6 +1,7 @@
-"""What Podman and Docker say of one container, by the command line that they share.
+"""Inspects a container through the command-line interface that Podman and Docker have in common.
 
-Keeps: whoever has no container of that name says so by an empty list. An engine that doesn't answer raises.
+Invariant: a container counts as absent only if the engine returns an empty list for its name. If the engine
+does not respond, an exception is raised instead.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ import msgspec
 
 from recovery_kits.contract import CommandFailed, Run
 
-NO_ANSWER = 125  # an engine's own exit code, where others are those of what runs in the container
+NO_ANSWER = 125  # The exit code for a failure of the engine itself, rather than of the container's command.
 _PROC = Path("/proc")
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):
-    """Of the image's own HEALTHCHECK; "" where it has none."""
+    """The result of the image's own HEALTHCHECK. The status is "" if the image has none."""
 
     status: str = msgspec.field(name="Status", default="")
 
 
 class State(msgspec.Struct, frozen=True):
-    """What `inspect` tells."""
+    """A container's state, as reported by `podman container inspect` or its Docker equivalent."""
 
     status: str = msgspec.field(name="Status", default="")
     running: bool = msgspec.field(name="Running", default=False)
@@ -34,28 +35,36 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def trouble(self) -> str:
-        """Why it doesn't serve; "" if it does, as far as the engine knows."""
+        """Return why the container is not working according to the engine, or "" if it is healthy."""
         if self.paused:
-            return "it is paused"
+            return "the container is paused"
         if self.status == "created":
-            return "it was made, and not started"
+            return "the container was created but never started"
         if not self.running:
-            return f"it has ended with code {self.code}{', out of memory' if self.out_of_memory else ''}"
-        if not _lives(self.pid):  # Podman goes by what conmon told, and that may be dead, too
-            return "it is said to run, and its process is gone"
-        return "its image's health check fails" if self.health and self.health.status == "unhealthy" else ""
+            return (
+                f"the container exited with code {self.code}{', out of memory' if self.out_of_memory else ''}"
+            )
+        if not _lives(self.pid):  # Podman relies on its monitor process, conmon, which may have died as well.
+            return "the engine reports the container as running, but its process no longer exists"
+        return (
+            "the image's health check is failing" if self.health and self.health.status == "unhealthy" else ""
+        )
 
 
 async def look(run: Run, engine: str, name: str) -> State | None:
-    """The container's state; None: there is none. Raises CommandFailed, OSError, ValueError."""
+    """Return the state of the named container, or None if it does not exist.
+
+    Raise CommandFailed or OSError if the engine cannot be queried, and ValueError if its output is invalid.
+    """
     try:
-        told = await run(engine, "container", "inspect", "--format", "{{json .State}}", name)
-    except CommandFailed:  # there is none, or no engine: both say so in words alone
+        output = await run(engine, "container", "inspect", "--format", "{{json .State}}", name)
+    except CommandFailed:
+        # A missing container and an unavailable engine differ only in the error text, so list the containers.
         pattern = name.replace(".", r"\.")
         if not (await run(engine, "ps", "--all", "--quiet", "--filter", f"name=^{pattern}$")).strip():
             return None
         raise
-    return msgspec.json.decode(told, type=State)
+    return msgspec.json.decode(output, type=State)
 
 
 def _lives(pid: int) -> bool:

@@ -1,10 +1,10 @@
-"""One container of Podman or Docker.
+"""The `container` recovery kit: runs one Podman or Docker container on the active node.
 
 Invariants:
-- a container is there only where it is in service: `remove` deletes it, `restore` makes it from its image. So
-  no engine starts it at boot, and what must last lies on volumes;
-- nothing is pulled: an image that lacks is found by `validate`, not in a failover;
-- an engine that doesn't answer is no failure of its container.
+- The container exists only on the node where it is in service: `restore` creates it from its image, and
+  `remove` deletes it. No engine can therefore start it at boot, and persistent data must be on volumes.
+- No image is ever pulled. `validate` reports a missing image before a failover needs it.
+- An unresponsive engine does not count as a failure of the container.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from recovery_kits.container.engine import NO_ANSWER, State, look
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError
 
 POLL_S = 0.5
-OURS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")  # of `run`
-# After a power cut Podman's storage may keep the name of a container that Podman doesn't list.
+# The `run` options that this kit controls.
+OURS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")
+# After a power failure, Podman's storage may still reserve the name of a container that Podman does not list.
 _BESIDES = {"podman": ("--replace",), "docker": ()}
 _LAST_LINES = "3"
 
@@ -34,171 +35,200 @@ class ContainerParameters:
     """The `container` kit's parameters."""
 
     name: Annotated[
-        str, Meta(description="The container's name, on every node.", pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$")
+        str,
+        Meta(
+            description="The name of the container, which is the same on every node.",
+            pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$",
+        ),
     ]
     image: Annotated[
         str,
         Meta(
-            description="With a tag or digest. It must be on each node: none is pulled.",
+            description="The container image, with a tag or digest. It must already be present on every "
+            "node, because it is never pulled.",
             pattern=r"^[^-\s]\S*$",
             examples=["registry.example.com/shop:7.1"],
         ),
     ]
-    engine: Annotated[Literal["podman", "docker"], Meta(description="Whose command runs it.")] = "podman"
+    engine: Annotated[Literal["podman", "docker"], Meta(description="The container engine to use.")] = (
+        "podman"
+    )
     options: Annotated[
-        tuple[str, ...], Meta(description="Of `podman run`, one string each.", examples=["--network=host"])
+        tuple[str, ...],
+        Meta(
+            description="Additional options for `podman run` or `docker run`, one argument per string.",
+            examples=["--network=host"],
+        ),
     ] = ()
     command: Annotated[
-        tuple[str, ...], Meta(description="The program and its arguments; without: the image's.")
+        tuple[str, ...],
+        Meta(description="The command to run in the container, with its arguments. Defaults to the image's."),
     ] = ()
     check: Annotated[
         tuple[str, ...],
-        Meta(description="A command in the container that exits with 0 when it works. Without: it runs."),
+        Meta(
+            description="A health check command that runs inside the container and exits with 0 if the "
+            "application works. Without it, only the container's state is checked."
+        ),
     ] = ()
     stop_within_ms: Annotated[
         int,
         Meta(
-            description="How long it may take to end by itself, before it is killed; at most half of "
-            "`limits.remove`.",
+            description="How long the container may take to stop gracefully before it is killed. At most "
+            "half of `timeouts.remove` is used.",
             ge=0,
             le=3_600_000,
         ),
     ] = 10_000
 
     def __post_init__(self) -> None:
-        """Raises BadParameter for options that the kit sets itself."""
+        """Raise BadParameter if `options` contains an option that this kit controls."""
         for option in self.options:
-            if (word := option.partition("=")[0]) in OURS:
+            if (flag := option.partition("=")[0]) in OURS:
                 raise BadParameter(
-                    "options", f"leave out {word}: Kagemusha starts it, and only where it may run"
+                    "options", f"remove {flag}: Kagemusha controls how and where the container is started"
                 )
 
 
 class ContainerKit(Kit[ContainerParameters]):
-    """A container, such as one of registry.example.com/shop:7.1."""
+    """Creates, checks and deletes one Podman or Docker container."""
 
     kind = "container"
     brings, looks_at = (), ()
     by_limits = True
-    summary = "a container of Podman or Docker"
-    _main = 0  # the number of its first process, when the engine was last asked
+    summary = "a Podman or Docker container"
+    _main = 0  # The PID of the container's main process at the last inspection, or 0.
     Parameters = ContainerParameters
 
     @classmethod
     def touches(cls, parameters: ContainerParameters) -> tuple[Thing, ...]:
-        """The container, and what it is made of: another image is another container."""
-        made_of = " ".join((*parameters.options, parameters.image, *parameters.command))
+        """Return the container's name and its definition as the objects that this resource manages.
+
+        Because the definition is included, a change of image, options or command replaces the container.
+        """
+        definition = " ".join((*parameters.options, parameters.image, *parameters.command))
         return tuple(
-            Thing(f"{parameters.engine} container {each}", local=True)
-            for each in (parameters.name, f"{parameters.name} of {made_of}")
+            Thing(f"{parameters.engine} container {identity}", local=True)
+            for identity in (parameters.name, f"{parameters.name} of {definition}")
         )
 
     @classmethod
     def notes(cls, parameters: ContainerParameters) -> tuple[str, ...]:
-        """A tag that moves is another image on each node."""
+        """Warn if the image has no tag or the tag `latest`, which may resolve differently on each node."""
         tag = parameters.image.rpartition("/")[2].partition(":")[2]
         if tag not in {"", "latest"}:
             return ()
-        return (f"{parameters.image} may be another image on each node: name it by a tag that stays",)
+        return (f"{parameters.image} may be a different image on each node. Use a fixed tag or a digest.",)
 
     async def restore(self) -> None:
-        """Make it anew unless it runs, and return when it works."""
-        given, state = self.parameters, await self._look("restore")
+        """Create and start the container unless it is already running, and wait until its check passes."""
+        parameters, state = self.parameters, await self._look("restore")
         if state is None or state.trouble:
             if state is not None:
                 await self._delete("restore")
-            how = (
+            fixed_options = (
                 "--detach",
                 "--restart=no",
                 "--pull=never",
-                f"--name={given.name}",
-                *_BESIDES[given.engine],
+                f"--name={parameters.name}",
+                *_BESIDES[parameters.engine],
             )
-            await self._engine("restore", "run", *given.options, *how, given.image, *given.command)
-        said = ""
-        while why := await self._not_working("restore"):
-            if why != said:
-                self.tools.log(said := why)
+            await self._engine(
+                "restore", "run", *parameters.options, *fixed_options, parameters.image, *parameters.command
+            )
+        last_reason = ""
+        while reason := await self._not_working("restore"):
+            if reason != last_reason:
+                self.tools.log(last_reason := reason)
             await asyncio.sleep(POLL_S)
 
     async def remove(self) -> None:
-        """Stop it, and delete it."""
+        """Stop the container gracefully, and delete it."""
         if await self._look("remove") is not None:
-            within_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) // 1_000
-            await self._try("remove", "stop", "-t", str(within_s), self.parameters.name)
+            timeout_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) // 1_000
+            await self._try("remove", "stop", "-t", str(timeout_s), self.parameters.name)
             await self._delete("remove")
 
     async def force_remove(self) -> None:
-        """Kill it, and delete it."""
+        """Kill the container, and delete it."""
         if await self._look("force-remove") is not None:
             await self._try("force-remove", "kill", self.parameters.name)
             await self._delete("force-remove")
 
     async def quick_check(self) -> Check:
-        """Look whether it runs, and ask its check."""
-        given, seen = self.parameters, await self._runs()
-        if seen.why or not given.check:
-            return seen
+        """Check that the container is running, and run the configured `check` command inside it."""
+        parameters, state_check = self.parameters, await self._runs()
+        if state_check.why or not parameters.check:
+            return state_check
         try:
-            await self.tools.run(given.engine, "exec", given.name, *given.check)
-        except CommandFailed as problem:
-            why = f"{' '.join(given.check)} exited with {problem.code}: {problem.output.strip()}"
-            if problem.code == NO_ANSWER:
-                return Check.unknown(why)
-            seen = await self._runs()  # Docker exits with 1 also where its service has gone meanwhile
-            return seen if seen.why else Check.failed(why)
-        except OSError as problem:
-            return Check.unknown(f"{given.engine} can't be run: {problem}")
+            await self.tools.run(parameters.engine, "exec", parameters.name, *parameters.check)
+        except CommandFailed as error:
+            reason = f"{' '.join(parameters.check)} exited with {error.code}: {error.output.strip()}"
+            if error.code == NO_ANSWER:
+                return Check.unknown(reason)
+            # Docker also exits with 1 if its daemon has stopped in the meantime, so inspect the state again.
+            state_check = await self._runs()
+            return state_check if state_check.why else Check.failed(reason)
+        except OSError as error:
+            return Check.unknown(f"cannot run {parameters.engine}: {error}")
         return Check.ok()
 
     def processes(self) -> Collection[int]:
-        """The container's first."""
+        """Return the PID of the container's main process, if it was running at the last inspection."""
         return (self._main,) if self._main else ()
 
     async def validate(self) -> list[Finding]:
-        """The engine answers, and has the image."""
+        """Check that the container engine is installed and responds, and that the image is on this node."""
         engine, image = self.parameters.engine, self.parameters.image
         if find_program(engine) is None:
             return [
                 Finding(
-                    f"{engine} isn't installed", "install it (Debian: podman, docker.io), or correct `engine`"
+                    f"{engine} is not installed",
+                    "install it (Debian package: podman or docker.io), or correct `engine`",
                 )
             ]
         try:
             await self.tools.run(engine, "ps", "--quiet")
-        except (CommandFailed, OSError) as problem:
-            return [Finding(f"{engine} doesn't answer: {problem}", f"systemctl enable --now {engine}")]
+        except (CommandFailed, OSError) as error:
+            return [Finding(f"{engine} is not responding: {error}", f"systemctl enable --now {engine}")]
         try:
             await self.tools.run(engine, "image", "inspect", "--format", "{{.Id}}", image)
         except (CommandFailed, OSError):
-            return [Finding(f"this node doesn't have the image {image}", f"{engine} pull {image}")]
+            return [Finding(f"the image {image} is not present on this node", f"{engine} pull {image}")]
         return []
 
     async def _runs(self) -> Check:
-        """As far as the engine knows."""
-        given = self.parameters
+        """Check the container's state as the engine reports it, without running the `check` command."""
+        parameters = self.parameters
         try:
             state = await self._state()
-        except (CommandFailed, OSError, ValueError) as problem:
-            return Check.unknown(f"{given.engine} doesn't answer: {problem}")
+        except (CommandFailed, OSError, ValueError) as error:
+            return Check.unknown(f"{parameters.engine} is not responding: {error}")
         if state is None:
-            return Check.failed(f"there is no container {given.name}")
-        return Check.failed(f"{given.name}: {state.trouble}") if state.trouble else Check.ok()
+            return Check.failed(f"the container {parameters.name} does not exist")
+        return Check.failed(f"{parameters.name}: {state.trouble}") if state.trouble else Check.ok()
 
     async def _not_working(self, action: str) -> str:
-        """Why it doesn't yet; "" when it does. Raises KitError when it won't."""
+        """Return why the starting container does not pass its check yet, or "" if it passes.
+
+        Raise KitError, with the container's last log lines, if the container has failed or disappeared.
+        """
         state = await self._look(action)
         if state is None or state.trouble:
-            trouble = state.trouble if state else "somebody has deleted it"
-            raise self.error(action, "; ".join([trouble, *await self._last_words()]))
+            reason = state.trouble if state else "the container was deleted while it was starting"
+            raise self.error(action, "; ".join([reason, *await self._last_words()]))
         return (await self.quick_check()).why
 
     async def _delete(self, action: str) -> None:
         delete = ("rm", "--force", self.parameters.name)
-        if not await self._try(action, *delete):  # Podman may find out only now that its process is gone
+        # Retry once, because Podman may notice only during the first attempt that the process is gone.
+        if not await self._try(action, *delete):
             await self._engine(action, *delete)
         if (state := await self._look(action)) is not None:
-            raise self.error(action, f"{self.parameters.name} was deleted, and is still {state.status}")
+            raise self.error(
+                action,
+                f"the container {self.parameters.name} still exists after deletion (state: {state.status})",
+            )
 
     async def _last_words(self) -> list[str]:
         lines = list[str]()
@@ -212,26 +242,29 @@ class ContainerKit(Kit[ContainerParameters]):
     async def _look(self, action: str) -> State | None:
         try:
             return await self._state()
-        except (CommandFailed, OSError, ValueError) as problem:
-            raise self.error(action, f"{self.parameters.engine} doesn't answer: {problem}") from problem
+        except (CommandFailed, OSError, ValueError) as error:
+            raise self.error(action, f"{self.parameters.engine} is not responding: {error}") from error
 
     async def _state(self) -> State | None:
-        """Raises what `look` raises."""
+        """Inspect the container and record the PID of its main process. Errors from the engine propagate."""
         state = await look(self.tools.run, self.parameters.engine, self.parameters.name)
         self._main = state.pid if state is not None and state.running else 0
         return state
 
     async def _try(self, action: str, *words: str) -> bool:
-        """The same where a failure says little: the container may have ended. What counts comes next."""
+        """Run an engine command and return whether it succeeded. A failure is only logged.
+
+        Use this where the container may already have exited, and a later step verifies the result.
+        """
         try:
             await self._engine(action, *words)
-        except KitError as problem:
-            self.tools.log(str(problem))
+        except KitError as error:
+            self.tools.log(str(error))
             return False
         return True
 
     async def _engine(self, action: str, *words: str) -> None:
         try:
             await self.tools.run(self.parameters.engine, *words, log=self.tools.log)
-        except (CommandFailed, OSError) as problem:
-            raise self.error(action, str(problem)) from problem
+        except (CommandFailed, OSError) as error:
+            raise self.error(action, str(error)) from error

@@ -1,1 +1,1 @@
-"""A database server on protected data: for the kits postgresql and mariadb."""
+"""Code that the `postgresql` and `mariadb` recovery kits share to run a database server on protected data."""

@@ -1,8 +1,8 @@
-"""What the kits of database servers have in common: how one is started, asked, waited for and ended.
+"""The base class of the database recovery kits, which starts, checks and stops a database server.
 
 Invariants:
-- a server that recovers is never ended for want of time while it goes on;
-- a server that refuses a connection, or that recovers, is no failure: it moves nothing.
+- Progress in a server's crash recovery extends the timeout of the restore, up to `timeouts.max_restore`.
+- A server that rejects the check query or is in crash recovery is reported as UNKNOWN and causes no failover.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same, Tools, WorksInPart
 from recovery_kits.databases.server import DatabaseServer, as_user
 
-UNSEEN_S = 1.0  # between the command that starts it and its first process
-AGAIN_S = 0.5  # between two questions of a check
-UNITS = Path("/etc/systemd/system")  # `systemctl enable` makes its links there
+UNSEEN_S = 1.0  # How long a starting server may have no process before it counts as exited.
+AGAIN_S = 0.5  # The delay between attempts of the check query.
+UNITS = Path("/etc/systemd/system")  # The directory in which `systemctl enable` creates its links.
 
 
 @dataclass(frozen=True, kw_only=True)
 class DatabaseParameters:
-    """What can be set of each of them."""
+    """The parameters of the `postgresql` and `mariadb` kits."""
 
     data: Annotated[
         Path,
@@ -39,28 +39,36 @@ class DatabaseParameters:
     config: Annotated[
         Path | None,
         Meta(
-            description="Its configuration file. Without: the one in `data`, else the system's, of which "
-            "each node has its own."
+            description="The server's configuration file. Defaults to the file in `data` if there is one, "
+            "and otherwise to the system's configuration, which is separate on each node."
         ),
     ] = None
     programs: Annotated[
         Path | None,
-        Meta(description="The folder of the server's program and its client; found by default."),
+        Meta(
+            description="The directory that contains the server and client executables. By default, it is "
+            "detected automatically."
+        ),
     ] = None
     user: Annotated[
-        str | None, Meta(description="The user that runs it; by default the owner of `data`.", min_length=1)
+        str | None,
+        Meta(description="The user that runs the server. Defaults to the owner of `data`.", min_length=1),
     ] = None
     port: Annotated[
-        int | None, Meta(description="Its port; without: the configuration's.", ge=1, le=65_535)
+        int | None,
+        Meta(description="The server's port. Defaults to the port in its configuration.", ge=1, le=65_535),
     ] = None
     query: Annotated[
-        str, Meta(description="What a check asks, as `user` on the local socket.", min_length=1)
+        str,
+        Meta(
+            description="The SQL query of the health check, run as `user` on the local socket.", min_length=1
+        ),
     ] = "SELECT 1"
     fast_within_ms: Annotated[
         int,
         Meta(
-            description="How long a clean stop may take; at most half of `limits.remove`. After that it is "
-            "ended at once, and recovers when it starts.",
+            description="How long a clean shutdown may take; at most half of `timeouts.remove` is used. "
+            "After that, the server is stopped immediately and runs crash recovery at its next start.",
             ge=0,
             le=3_600_000,
         ),
@@ -68,7 +76,7 @@ class DatabaseParameters:
 
 
 class Missing(Exception):
-    """What this node lacks, and what to do about it."""
+    """An error for a missing prerequisite of the database server on this node, with a suggested fix."""
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(problem)
@@ -77,18 +85,18 @@ class Missing(Exception):
 
 @dataclass(frozen=True)
 class Installation:
-    """What is on this node to run a server with."""
+    """The operating system user and files with which a database server runs on this node."""
 
     user: str
     home: str
 
     @property
     def environment(self) -> dict[str, str]:
-        """Of its commands."""
+        """Return the environment variables for the database server and its client commands."""
         return {"HOME": self.home}
 
     def needs(self) -> list[Same]:
-        """What another node must have alike to run the same server."""
+        """Return the items that must match on another node for it to run the same database server."""
         return [Same("user", self.user)]
 
 
@@ -96,15 +104,15 @@ Installed = TypeVar("Installed", bound=Installation)
 
 
 class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
-    """One server on data that moves."""
+    """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 
     brings, looks_at = (), ("files",)
     by_limits = True
     Parameters = DatabaseParameters
-    program: ClassVar[str]  # "PostgreSQL"
-    names: ClassVar[tuple[str, ...]]  # of its processes
-    title: ClassVar[str] = ""  # what its processes call themselves, but for the first one; "": there is one
-    logs: ClassVar[Path]  # where the distribution's own server has its log, if that folder exists
+    program: ClassVar[str]  # The product name, such as "PostgreSQL".
+    names: ClassVar[tuple[str, ...]]  # The possible names of the server's processes.
+    title: ClassVar[str] = ""  # The title prefix of child processes, or "" for a single-process server.
+    logs: ClassVar[Path]  # The distribution's log directory. If it is missing, the log is in `data`.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -115,99 +123,121 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
 
     @abstractmethod
     def _find(self) -> Installed:
-        """What it is started with; blocks for milliseconds. Raises Missing."""
+        """Locate the server's executables, configuration and user on this node.
+
+        Blocks for a few milliseconds. Raise `MissingPrerequisiteError` if any of them is missing.
+        """
 
     @abstractmethod
     async def _start(self, installed: Installed) -> None:
-        """Start it. Raises CommandFailed, OSError."""
+        """Start the database server in the background. Raise CommandFailed or OSError on failure."""
 
     @abstractmethod
     async def _refusal(self, installed: Installed, query: str) -> str | None:
-        """Why it doesn't answer this; "" if it does, None while it takes no connections at all."""
+        """Run `query` on the server, and return the error message, or "" if the query succeeds.
+
+        Return None if the server is not accepting connections at all.
+        """
 
     @abstractmethod
     async def _progress(self) -> str:
-        """What its recovery does; "" if it has done nothing since the last look."""
+        """Describe the server's crash recovery, or return "" if it has not advanced since the last call."""
 
     @abstractmethod
     async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Signals, each with the seconds that it has; after the last one the server is killed."""
+        """Return the signals that stop the server, in order, each with a timeout in seconds.
+
+        The server is killed if it is still running after the last timeout.
+        """
 
     @abstractmethod
     async def _findings(self, installed: Installed) -> list[Finding]:
-        """What would make it lose what it has acknowledged. Raises CommandFailed, OSError."""
+        """Return findings for settings that could lose committed transactions or break a failover.
+
+        May raise CommandFailed or OSError.
+        """
 
     @abstractmethod
     def _units(self) -> Sequence[str]:
-        """Patterns of the units by which a distribution starts such a server; blocks for milliseconds."""
+        """Return glob patterns for the systemd units with which distributions start this kind of server.
+
+        May block for a few milliseconds.
+        """
 
     @classmethod
     def touches(cls, parameters: DatabaseParameters) -> tuple[Thing, ...]:
-        """The data."""
+        """Return the data directory as the object that this resource manages on each node."""
         return (Thing(f"{cls.program} data {parameters.data}", local=True),)
 
     async def restore(self) -> None:
-        """Start it unless it runs, and return when it has recovered and answers."""
+        """Start the server unless it is running, and wait until it answers the check query."""
         try:
             installed = await asyncio.to_thread(self._find)
             if not await self.server.runs():
                 await self._start(installed)
             await self._until_ready(installed)
         except Missing as missing:
-            raise self.error("restore", f"{missing.problem}: {missing.remedy}") from missing
-        except (CommandFailed, OSError) as problem:
-            raise self.error("restore", str(problem)) from problem
+            raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
+        except (CommandFailed, OSError) as error:
+            raise self.error("restore", str(error)) from error
 
     async def remove(self) -> None:
-        """Stop it cleanly; kill it where that takes too long."""
+        """Shut the database server down cleanly, and kill it if the shutdown times out."""
         if not await self.server.processes():
             return
-        for number, within_s in await self._ways_to_stop():
+        for stop_signal, timeout_s in await self._ways_to_stop():
             if not await self.server.runs():
                 break
-            await self.server.send(number)
-            if await self.server.gone_within(within_s):
+            await self.server.send(stop_signal)
+            if await self.server.gone_within(timeout_s):
                 return
-            self.tools.log(f"it hasn't ended {within_s:g} s after {number.name}")
+            self.tools.log(f"{self.program} did not exit within {timeout_s:g} s of {stop_signal.name}")
         await self._kill("remove")
 
     async def force_remove(self) -> None:
-        """Kill all of its processes. What was acknowledged is in its log, and recovered when it starts."""
+        """Kill all server processes. Committed transactions are recovered from the log at the next start."""
         await self._kill("force-remove")
 
     async def quick_check(self) -> Check:
-        """Ask the query. What isn't answered is asked again until the check's own limit is over."""
+        """Run the check query on the database server.
+
+        While the server runs but neither accepts connections nor makes recovery progress, retry until the
+        agent's check timeout cancels this method.
+        """
         while await self.server.processes():
             try:
-                refusal = await self._refusal(await asyncio.to_thread(self._find), self.parameters.query)
-            except (Missing, CommandFailed, OSError) as problem:
-                return Check.unknown(f"it runs, and can't be asked: {problem}")
-            if refusal is not None:
-                return Check.unknown(_in_part(refusal)) if refusal else Check.ok()
+                query_error = await self._refusal(await asyncio.to_thread(self._find), self.parameters.query)
+            except (Missing, CommandFailed, OSError) as error:
+                return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
+            if query_error is not None:
+                return Check.unknown(_in_part(query_error)) if query_error else Check.ok()
             if progress := await self._progress():
-                return Check.unknown(f"it isn't ready: {progress}")
+                return Check.unknown(f"{self.program} is not ready yet: {progress}")
             await asyncio.sleep(AGAIN_S)
-        return Check.failed("it doesn't run")
+        return Check.failed(f"{self.program} is not running")
 
     async def validate(self) -> list[Finding]:
-        """This node can start it, nothing else does, and it keeps what it acknowledges."""
+        """Check that this node can start the server, that systemd does not, and that commits are durable."""
         return [*await self._validate_data(), *await asyncio.to_thread(self._enabled_units)]
 
     async def relies_on(self) -> list[Same]:
-        """Its programs, its user, and configuration that doesn't come along with the data."""
+        """Return the executable, user and configuration files outside `data` that all nodes must share."""
         try:
             needed = await asyncio.to_thread(lambda: self._find().needs())
-        except (Missing, OSError) as problem:
-            raise self.error("relies-on", str(problem)) from problem
-        return [each for each in needed if not Path(each.name).is_relative_to(self.parameters.data)]
+        except (Missing, OSError) as error:
+            raise self.error("relies-on", str(error)) from error
+        return [item for item in needed if not Path(item.name).is_relative_to(self.parameters.data)]
 
     def _enabled_units(self) -> list[Finding]:
-        """Notes, for a unit may be that of another server beside this one."""
+        """Return a note for each enabled systemd unit that starts this kind of database server at boot.
+
+        These are only notes, because the unit may belong to a different server on the same host.
+        """
         units = {link.name for pattern in self._units() for link in UNITS.glob(f"*.wants/{pattern}")}
         return [
             Finding(
-                f"{unit} starts a server at boot, which may take this one's data, port or socket",
-                f"unless it has its own of each: systemctl disable --now {unit}",
+                f"{unit} starts a database server at boot that may use this resource's data, port or socket",
+                f"unless that server has its own data, port and socket, run: systemctl disable --now {unit}",
                 note=True,
             )
             for unit in sorted(units)
@@ -215,56 +245,69 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
 
     async def _validate_data(self) -> list[Finding]:
         if not await asyncio.to_thread(self.parameters.data.exists):
-            return []  # it comes with the filesystem
+            return []  # The data is present only on the node where its filesystem is mounted.
         try:
             return await self._findings(await asyncio.to_thread(self._find))
         except Missing as missing:
             return [Finding(missing.problem, missing.remedy)]
-        except (CommandFailed, OSError) as problem:
-            return [Finding(f"its configuration can't be used: {problem}", "correct it")]
+        except (CommandFailed, OSError) as error:
+            return [
+                Finding(
+                    f"cannot load the {self.program} configuration: {error}", "correct the configuration file"
+                )
+            ]
 
     def _clean_stop_s(self) -> float:
         return min(self.parameters.fast_within_ms, self.tools.limits.remove_ms // 2) / 1_000
 
     async def _ask(self, installed: Installed, *client: str) -> str:
-        """Run a client as the server's user; what it complains of, "" if of nothing."""
+        """Run a client command as the server's user, and return its error output, or "" if it succeeds."""
         try:
             await self.tools.run(*as_user(installed.user), *client, env=installed.environment)
-        except CommandFailed as failed:
-            return failed.output.strip() or f"{client[0]} exited with {failed.code}"
+        except CommandFailed as error:
+            return error.output.strip() or f"{client[0]} exited with {error.code}"
         return ""
 
     async def _kill(self, action: str) -> None:
         try:
             await self.server.kill()
-        except OSError as problem:
-            raise self.error(action, str(problem)) from problem
+        except OSError as error:
+            raise self.error(action, str(error)) from error
 
     async def _until_ready(self, installed: Installed) -> None:
-        seen_s = time.monotonic()
+        """Wait until the server answers the check query, and report crash recovery progress in the meantime.
+
+        Raise KitError if the server exits, and `WorksInPart` if it accepts connections but rejects the query.
+        """
+        last_seen_s = time.monotonic()
         while True:
             if await self.server.processes():
-                seen_s = time.monotonic()
-            elif time.monotonic() - seen_s > UNSEEN_S:
+                last_seen_s = time.monotonic()
+            elif time.monotonic() - last_seen_s > UNSEEN_S:
                 raise self.error("restore", await self.server.last_words())
-            refusal = await self._refusal(installed, self.parameters.query)
-            if refusal == "":
+            query_error = await self._refusal(installed, self.parameters.query)
+            if query_error == "":
                 return
-            if refusal:
-                raise WorksInPart(self.tools.tag, "restore", _in_part(refusal))
+            if query_error:
+                raise WorksInPart(self.tools.tag, "restore", _in_part(query_error))
             if progress := await self._progress():
                 self.tools.progress(progress)
             await self.server.pause()
 
 
 def owner(data: Path, user: str | None) -> pwd.struct_passwd:
-    """That user, or else who owns the data. Raises Missing, OSError."""
+    """Return the passwd entry of `user`, or of the data directory's owner if `user` is None.
+
+    Raise `MissingPrerequisiteError` if the user does not exist, and OSError if the directory cannot be read.
+    """
     try:
         return pwd.getpwnam(user) if user else pwd.getpwuid(data.stat().st_uid)
-    except KeyError as unknown:
-        whom = user or f"who owns {data}"
-        raise Missing(f"this node has no user {whom}", "make it, with the same number") from unknown
+    except KeyError as error:
+        description = user or f"with the UID that owns {data}"
+        raise Missing(
+            f"this node has no user {description}", "create the user with the same UID as on the other nodes"
+        ) from error
 
 
 def _in_part(refusal: str) -> str:
-    return f"it takes connections, but not this one: {refusal}"
+    return f"the database server accepts connections but rejected the health check: {refusal}"

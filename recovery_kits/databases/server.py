@@ -1,12 +1,12 @@
-"""A database server on this machine: its processes, known by their data directory.
+"""Finds, starts and signals the processes of a database server, which are identified by their data directory.
 
 Invariants:
-- no pid file is believed: it comes along with the data, from a machine on which other processes had these
-  numbers. A server's processes are those of its name whose working directory is its data directory;
-- it is gone when none of them is left, those that lost their parent included, and the one that is about to
-  begin it: a busy machine may get to that after the action that started it was cut short;
-- it runs as its user, in the session of the action that started it: `su -` would have PAM begin another one,
-  and take the server out of its control group.
+- PID files are not trusted, because they move with the data from a host with different processes. A process
+  belongs to the server if it has one of the server's names and its working directory is the data directory.
+- The server counts as stopped only when none of its processes is left. This includes orphaned children, and
+  the launcher process, which on a busy host may start the server after the restore was cancelled.
+- The server runs as its own user without a PAM session. `su -` would open a new session and so move the
+  server out of the resource's control group.
 """
 
 from __future__ import annotations
@@ -26,73 +26,83 @@ from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process
 
-KILL_LIMIT_S = 10.0  # for the kernel to end what was killed
+KILL_LIMIT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_S = 0.1
-LOOKING_SHARE = 0.2  # of a processor, at most: a server that recovers needs the rest
+LOOKING_SHARE = 0.2  # The maximum share of one CPU for polling. Crash recovery needs the rest.
 _PROC = Path("/proc")
 _LAUNCHER = "setsid"
-_IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'  # by &, it would ignore SIGINT
-_LAST_BYTES, _LAST_LINES = 4_096, 3  # of a log, for an error
-_PREFIX = re.compile(  # a date and the like, before how bad it is
+# A process started with `&` would ignore SIGINT, so the shell uses `setsid --fork` instead.
+_IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'
+_LAST_BYTES, _LAST_LINES = 4_096, 3  # How much of the log's tail is included in an error message.
+_PREFIX = re.compile(  # The timestamp and other fields that precede the severity in a log line.
     r"^.*?(?=\b(?:LOG|WARNING|ERROR|FATAL|PANIC|HINT|DETAIL): |\[(?:Note|Warning|ERROR)\] )"
 )
 
 
 @dataclass
 class DatabaseServer:
-    """The processes with one of these names that work in `data`, and what they print."""
+    """A database server's log file and processes, which are identified by name and working directory."""
 
     names: Collection[str]
     data: Path
     log: Path
-    user: str | None = None  # who runs it; None: who owns the data
-    title: str = ""  # what the processes call themselves that the first one starts
-    seen: list[Process] = field(default_factory=list)  # when they were looked for last
-    begin: int = 0  # of the part of the log that it has written since it was started here
-    _look_s = 0.0  # the processor time that the last look took: it reads a file of each process there is
+    user: str | None = None  # The user that runs the server, or None for the owner of `data`.
+    title: str = ""  # The prefix of the child processes' titles, which the main process does not have.
+    seen: list[Process] = field(default_factory=list)  # The result of the last process scan.
+    begin: int = 0  # The size of the log file when this object last started the server.
+    _look_s = 0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
 
     async def start(self, run: Run, user: str, argv: Sequence[str], env: Mapping[str, str]) -> None:
-        """Start it in the background. Raises CommandFailed, OSError."""
+        """Start the server in the background, with its output in `log`.
+
+        May raise CommandFailed or OSError.
+        """
         self.begin = await asyncio.to_thread(_size, self.log)
         await run(*as_user(user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env)
 
     async def processes(self) -> list[Process]:
-        """Those there are now."""
+        """Scan for the server's processes and return them. The result is also stored in `last_scan`."""
         self.seen, self._look_s = await asyncio.to_thread(self._look)
         return self.seen
 
     async def pause(self) -> None:
-        """Between two looks."""
+        """Sleep between two process scans, long enough to keep their CPU usage below `MAX_SCAN_CPU_SHARE`."""
         await asyncio.sleep(max(POLL_S, self._look_s / LOOKING_SHARE))
 
     async def runs(self) -> bool:
-        """Whether the first process is there, and not just some that have outlived it."""
+        """Return whether the server's main process is running. Orphaned child processes do not count."""
         return any(map(self._is_first, await self.processes()))
 
     async def send(self, number: signal.Signals) -> None:
-        """Signal the first process, which takes signals for all."""
+        """Send a signal to the server's main process, which is responsible for stopping its children."""
         await asyncio.to_thread(self._send, number)
 
     async def gone_within(self, limit_s: float) -> bool:
-        """Wait for their end; False when one is left after that time."""
-        until = time.monotonic() + limit_s
+        """Wait until all server processes have exited. Return False if any remains after the timeout."""
+        deadline = time.monotonic() + limit_s
         while await self.processes():
-            if time.monotonic() >= until:
+            if time.monotonic() >= deadline:
                 return False
             await self.pause()
         return True
 
     async def kill(self) -> None:
-        """Kill all, and return when they are gone. Raises OSError: TimeoutError for what can't be ended."""
+        """Kill all server processes and wait until they exit.
+
+        Raise OSError, such as TimeoutError, on failure.
+        """
         await asyncio.to_thread(self._kill)
 
     async def last_words(self) -> str:
-        """What it printed last."""
-        return await asyncio.to_thread(last_lines, self.log, self.begin) or f"it has ended; see {self.log}"
+        """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
+        return (
+            await asyncio.to_thread(last_lines, self.log, self.begin)
+            or f"the database server exited without output; see {self.log}"
+        )
 
     def _look(self) -> tuple[list[Process], float]:
-        began_s = time.thread_time()
-        return [each for _, each in self._found()], time.thread_time() - began_s
+        started_s = time.thread_time()
+        return [process for _, process in self._found()], time.thread_time() - started_s
 
     def _found(self) -> list[tuple[str, Process]]:
         return processes.running_as((_LAUNCHER, *self.names), self._is_ours, self._users())
@@ -106,14 +116,14 @@ class DatabaseServer:
         return users
 
     def _send(self, number: signal.Signals) -> None:
-        for name, each in self._found():
-            if self._is_first(each):
-                processes.send(each, name, number)
+        for name, process in self._found():
+            if self._is_first(process):
+                processes.send(process, name, number)
 
     def _kill(self) -> None:
-        while found := self._found():  # again: one may have got another name meanwhile
-            for name, each in found:  # all, before one starts others
-                processes.send(each, name, signal.SIGKILL)
+        while found := self._found():  # Repeat, because a process may have changed its name with exec.
+            for name, process in found:  # Kill all of them first, so that none can fork replacements.
+                processes.send(process, name, signal.SIGKILL)
             for name in sorted({name for name, _ in found}):
                 processes.end(name, self._is_ours, KILL_LIMIT_S, self._users())
 
@@ -121,71 +131,86 @@ class DatabaseServer:
         return not (self.title and process.argv and process.argv[0].startswith(self.title))
 
     def _is_ours(self, process: Process) -> bool:
-        """By the directory itself: in a container, another one may have the same name."""
+        """Return whether a process runs in this server's data directory, or is about to change to it.
+
+        Directories are compared by inode, because a server in a container may use the same path for other
+        data.
+        """
         with suppress(OSError):
-            place = _PROC / str(process.pid) / "cwd"
-            if place.samefile(self.data):
+            cwd = _PROC / str(process.pid) / "cwd"
+            if cwd.samefile(self.data):
                 return True
-            # It is about to go there. `/` is where the agent's commands begin.
-            words = (word.rpartition("=")[2] for word in process.argv)
-            return place.samefile("/") and str(self.data) in words
+            # A server that is just starting is still in `/`, the working directory of the agent's commands.
+            arguments = (argument.rpartition("=")[2] for argument in process.argv)
+            return cwd.samefile("/") and str(self.data) in arguments
         return False
 
 
 def work_done(found: Collection[Process], unit_ms: int) -> int:
-    """A number that grows while these work: their CPU time in this unit, and the bytes they moved."""
+    """Return a counter that increases while the given processes are doing work.
+
+    It is the sum of their CPU time, in units of `unit_ms`, and the bytes that they have read and written.
+    """
     done = 0
-    for each in found:
+    for process in found:
         with suppress(OSError):
-            clock = ~each.pid << 3 | 2  # clock_getcpuclockid(3); proc(5) has hundredths of a second only
-            moved = (_PROC / str(each.pid) / "io").read_text().split()
-            done += time.clock_gettime_ns(clock) // (unit_ms * 1_000_000) + int(moved[1]) + int(moved[3])
+            # This is the clock ID of clock_getcpuclockid(3). proc(5) has a resolution of only 10 ms.
+            clock = ~process.pid << 3 | 2
+            io_fields = (_PROC / str(process.pid) / "io").read_text().split()
+            done += (
+                time.clock_gettime_ns(clock) // (unit_ms * 1_000_000) + int(io_fields[1]) + int(io_fields[3])
+            )
     return done
 
 
 def has_socket(process: Process, path: str) -> bool:
-    """Whether it has bound a Unix socket to this path; proc(5)."""
-    place = _PROC / str(process.pid)
+    """Return whether a process has a Unix socket that is bound to `path`, according to proc(5)."""
+    proc_dir = _PROC / str(process.pid)
     try:
-        rows = [line.split(None, 7) for line in (place / "net/unix").read_text(errors="replace").splitlines()]
+        rows = [
+            line.split(None, 7) for line in (proc_dir / "net/unix").read_text(errors="replace").splitlines()
+        ]
         sockets = {f"socket:[{row[6]}]" for row in rows if row[7:] == [path]}
-        for descriptor in (place / "fd").iterdir() if sockets else ():
-            with suppress(FileNotFoundError):  # it was closed meanwhile
+        for descriptor in (proc_dir / "fd").iterdir() if sockets else ():
+            with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
                 if str(descriptor.readlink()) in sockets:
                     return True
     except (FileNotFoundError, ProcessLookupError):
-        pass  # it has ended
+        pass  # The process has exited.
     return False
 
 
 def as_user(name: str) -> tuple[str, ...]:
-    """What comes before a command that this user shall run; nothing where we are that user."""
-    known = pwd.getpwnam(name)
-    if known.pw_uid == os.geteuid():
+    """Return the `setpriv` prefix that runs a command as the named user, or () for the current user."""
+    account = pwd.getpwnam(name)
+    if account.pw_uid == os.geteuid():
         return ()
-    return ("setpriv", f"--reuid={known.pw_uid}", f"--regid={known.pw_gid}", "--init-groups", "--")
+    return ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", "--")
 
 
 def make_folder(path: Path, user: str) -> None:
-    """Make a folder of this user's, such as one on a tmpfs that a boot has emptied."""
+    """Create a directory owned by `user` if it is missing, for example on a tmpfs after a reboot."""
     if path.is_dir():
         return
     path.mkdir(mode=0o755, parents=True, exist_ok=True)
     if os.geteuid() == 0:
-        known = pwd.getpwnam(user)
-        os.chown(path, known.pw_uid, known.pw_gid)
+        account = pwd.getpwnam(user)
+        os.chown(path, account.pw_uid, account.pw_gid)
 
 
 def last_lines(log: Path, begin: int = 0) -> str:
-    """The end of a log since that place, without dates; "" where there is none."""
+    """Return the last three lines of a log after the byte `offset`, without timestamps and joined by "; ".
+
+    Return "" if the log is empty or cannot be read.
+    """
     try:
         with log.open("rb") as file:
             file.seek(max(begin, _size(log) - _LAST_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    told = [_PREFIX.sub("", line).strip() for line in lines if line.strip()]
-    return "; ".join(told[-_LAST_LINES:])
+    messages = [_PREFIX.sub("", line).strip() for line in lines if line.strip()]
+    return "; ".join(messages[-_LAST_LINES:])
 
 
 def _size(path: Path) -> int:

@@ -1,4 +1,4 @@
-"""The `generic` kit: anything that scripts can start and stop."""
+"""The `generic` recovery kit, which manages any application through start, stop and check scripts."""
 
 from recovery_kits.generic.kit import GenericKit
 

@@ -1,7 +1,10 @@
-"""Scripts that start, stop, check and repair something: LifeKeeper's generic application contract.
+"""The `generic` recovery kit: runs scripts that follow LifeKeeper's generic application interface.
 
-Invariants: a script gets `-t TAG -i ID` (recover: `-d TAG -n ID`) and KAGE_* in its environment; exit
-code 0 is good, anything else is bad; what it prints goes to the journal line by line.
+Invariants:
+- A script receives the arguments `-t TAG -i ID` (the recover script: `-d TAG -n ID`) and the `KAGE_*`
+  environment variables.
+- Exit code 0 means success, and any other code means failure.
+- A script's output is written to the systemd journal line by line.
 """
 
 from __future__ import annotations
@@ -26,117 +29,151 @@ class GenericParameters:
     id: Annotated[
         str,
         Meta(
-            description="What the scripts know it by: passed as -i (recover: -n) and KAGE_ID. Two resources "
-            "under one script have two.",
+            description="The ID by which the scripts identify the application. It is passed as -i (-n for "
+            "`recover`) and as KAGE_ID. Resources that share a restore script need different IDs.",
             min_length=1,
         ),
     ]
-    restore: Annotated[Path, Meta(description="The script that starts it; 0 if it runs already.")]
-    remove: Annotated[Path, Meta(description="The script that stops it; 0 only when it is stopped.")]
+    restore: Annotated[
+        Path,
+        Meta(
+            description="The script that starts the application. It must exit with 0 if the application is "
+            "already running."
+        ),
+    ]
+    remove: Annotated[
+        Path,
+        Meta(
+            description="The script that stops the application. It must exit with 0 only after the "
+            "application has stopped."
+        ),
+    ]
     quick_check: Annotated[
         Path | None,
-        Meta(description="The script that checks whether it works. Without one nothing watches it (ISU)."),
+        Meta(
+            description="The script that checks whether the application works. Without it, the resource is "
+            "not monitored and has the state ISU (in service, unprotected)."
+        ),
     ] = None
     recover: Annotated[
         Path | None,
-        Meta(description="The script that repairs it in place. Without one a failure is a failover."),
+        Meta(
+            description="The script that repairs the application on the same node. Without it, a failure "
+            "leads directly to a failover."
+        ),
     ] = None
     force_remove: Annotated[
         Path | None,
-        Meta(description="The script that stops it by force after `remove` failed."),
+        Meta(description="The script that stops the application forcibly after `remove` has failed."),
     ] = None
     info: Annotated[
         str,
         Meta(
-            description="Extra text for the scripts, as KAGE_INFO. It isn't part of the resource's identity."
+            description="Additional text for the scripts, passed as KAGE_INFO. It is not part of the "
+            "resource's identity, so changing it does not restart the resource."
         ),
     ] = ""
 
     def scripts(self) -> dict[Path, str]:
-        """Those that are configured, each with the first parameter that names it."""
-        found = dict[Path, str]()
+        """Return the path of each configured script, mapped to the first parameter that refers to it."""
+        scripts = dict[Path, str]()
         for key in ("restore", "remove", "quick_check", "recover", "force_remove"):
             if (script := getattr(self, key)) is not None:
-                found.setdefault(script, key)
-        return found
+                scripts.setdefault(script, key)
+        return scripts
 
 
 class GenericKit(Kit[GenericParameters]):
-    """An application under scripts."""
+    """Manages an application through user-supplied restore, remove, quick check and recover scripts."""
 
     kind = "generic"
     brings, looks_at = ("disks",), ("files",)
-    summary = "anything that scripts can start, stop and check; LifeKeeper's scripts run unchanged"
+    summary = "any application with start, stop and check scripts, such as self-contained LifeKeeper scripts"
     Parameters = GenericParameters
 
     @classmethod
     def touches(cls, parameters: GenericParameters) -> tuple[Thing, ...]:
-        """What the script calls by that id; `info` says more of it, and may change while it runs."""
+        """Return the managed application, which is identified by the restore script and `id`.
+
+        `info` is excluded, so that it can change while the resource is in service.
+        """
         return (Thing(f"{parameters.restore} with id {parameters.id}", local=True),)
 
     @classmethod
     def can_check(cls, parameters: GenericParameters) -> bool:
-        """Only with a quick_check script."""
+        """Return whether the resource can be monitored, which requires a `quick_check` script."""
         return parameters.quick_check is not None
 
     @classmethod
     def can_recover(cls, parameters: GenericParameters) -> bool:
-        """Only with a recover script. Without one a failure is a failover, as in LifeKeeper."""
+        """Return whether a `recover` script is set.
+
+        Without one, a failure causes a failover, as in LifeKeeper.
+        """
         return parameters.recover is not None
 
     async def restore(self) -> None:
-        """Run the restore script."""
+        """Start the application by running its `restore` script."""
         await self._require(Action.RESTORE, self.parameters.restore)
 
     async def remove(self) -> None:
-        """Run the remove script."""
+        """Stop the application by running its `remove` script."""
         await self._require(Action.REMOVE, self.parameters.remove)
 
     async def force_remove(self) -> None:
-        """Run the force_remove script; without one, the remove script again."""
+        """Run the `force_remove` script, or run the `remove` script again if there is none."""
         await self._require(Action.FORCE_REMOVE, self.parameters.force_remove or self.parameters.remove)
 
     async def recover(self) -> None:
-        """Run the recover script."""
+        """Repair the application on this node by running its `recover` script."""
         if self.parameters.recover is None:
             raise self.error(
-                Action.RECOVER.value, "there is no recover script, so nothing can be repaired here"
+                Action.RECOVER.value,
+                "local recovery is not possible, because no recover script is configured",
             )
         await self._require(Action.RECOVER, self.parameters.recover)
 
     async def quick_check(self) -> Check:
-        """Run the quick_check script. Where the agent itself can't run anything, nobody could tell."""
+        """Run the `quick_check` script, and report FAILED if it is missing or exits with a nonzero code.
+
+        Report UNKNOWN if the agent cannot start a process, for example because it is out of memory.
+        """
         script = self.parameters.quick_check
         if script is None:
-            return Check.unknown("there is no quick_check script")
+            return Check.unknown("no quick_check script is configured")
         try:
             await self._run(Action.CHECK, script)
-        except CommandFailed as problem:
-            return Check.failed(str(problem))
-        except OSError as problem:
-            if problem.filename == str(script):  # it is missing
-                return Check.failed(await _explained(problem, script))
-            return Check.unknown(f"{script} can't be run: {problem}")
+        except CommandFailed as error:
+            return Check.failed(str(error))
+        except OSError as error:
+            if error.filename == str(script):  # The script or its interpreter is missing.
+                return Check.failed(await _explained(error, script))
+            return Check.unknown(f"cannot run {script}: {error}")
         return Check.ok()
 
     async def validate(self) -> list[Finding]:
-        """Each script can be run, and only its owner can change it."""
+        """Check that each script is executable and protected from changes by other users.
+
+        Also report a `quick_check` script that would stop the application.
+        """
         scripts = self.parameters.scripts()
-        found = [await asyncio.to_thread(script_findings, script, key) for script, key in scripts.items()]
-        mistaken = await asyncio.to_thread(_stopping_check, self.parameters)
-        return [*(finding for findings in found for finding in findings), *mistaken]
+        per_script = [
+            await asyncio.to_thread(script_findings, script, key) for script, key in scripts.items()
+        ]
+        check_findings = await asyncio.to_thread(_stopping_check, self.parameters)
+        return [*(finding for findings in per_script for finding in findings), *check_findings]
 
     async def relies_on(self) -> list[Same]:
-        """The scripts."""
+        """Return the configured scripts, which must be identical on every node."""
         return [Same("file", str(script)) for script in self.parameters.scripts()]
 
     async def _require(self, action: Action, script: Path) -> None:
         try:
             await self._run(action, script)
-        except (CommandFailed, OSError) as problem:
-            nothing_to_run = isinstance(problem, FileNotFoundError | PermissionError)
-            why = await _explained(problem, script)
-            raise self.error(action.value, why, missing=nothing_to_run) from problem
+        except (CommandFailed, OSError) as error:
+            not_runnable = isinstance(error, FileNotFoundError | PermissionError)
+            reason = await _explained(error, script)
+            raise self.error(action.value, reason, missing=not_runnable) from error
 
     async def _run(self, action: Action, script: Path) -> None:
         tag, id_ = self.tools.tag, self.parameters.id
@@ -153,23 +190,32 @@ class GenericKit(Kit[GenericParameters]):
 
 
 async def _explained(problem: Exception, script: Path) -> str:
-    """The kernel says of a script without its interpreter that the script is missing: say what is wrong."""
+    """Describe why a script failed.
+
+    The kernel reports a missing interpreter as a missing script, so inspect the `#!` line if the script
+    exists.
+    """
     if not isinstance(problem, FileNotFoundError) or not await asyncio.to_thread(script.exists):
         return str(problem)
     findings = await asyncio.to_thread(interpreter_findings, script)
-    return f"{findings[0].problem}: {findings[0].remedy}" if findings else str(problem)
+    return f"{findings[0].problem} (fix: {findings[0].remedy})" if findings else str(problem)
 
 
 def _stopping_check(parameters: GenericParameters) -> list[Finding]:
-    """A check that would stop what it looks at: by the script that stops it, whatever KAGE_ACTION says."""
+    """Report a `quick_check` script that is also a stop script and does not read KAGE_ACTION.
+
+    Such a script cannot distinguish the two actions, so every check would stop the application.
+    """
     script = parameters.quick_check
     if script is None or script not in (parameters.remove, parameters.force_remove):
         return []
     try:
         text = script.read_bytes()
     except OSError:
-        return []  # script_findings says why
+        return []  # `script_findings` reports an unreadable script.
     if not text.startswith(b"#!") or b"KAGE_ACTION" in text:
         return []
-    remedy = "name the script that checks whether it works, or have this one do what $KAGE_ACTION says"
-    return [Finding(f"`quick_check` is {script}, the script that stops it", remedy)]
+    remedy = "set `quick_check` to a health check script, or make this script act on $KAGE_ACTION"
+    return [
+        Finding(f"`quick_check` is set to {script}, which is the script that stops the application", remedy)
+    ]

@@ -1,6 +1,7 @@
-"""How each class of requests fares, from what HAProxy counts. Pure.
+"""Evaluates HAProxy's counters for each request class against the class's response time goal, without I/O.
 
-Keeps: people are told once that a class misses its goal, and only after five minutes of it.
+Invariant: a missed goal is reported once, and only on the basis of a full five-minute window.
+
 Source: HAProxy 2.6, management guide, section 9.3, "show table".
 """
 
@@ -16,83 +17,96 @@ from agent.config.schema.request_classes import ClassTable
 from recovery_kits.contract import PoolEvent
 from recovery_kits.haproxy.requests import UNCLASSED
 
-WINDOW_S = 300.0  # what "lately" is
-_STEP_S = 10.0  # between two counts that are kept
+WINDOW_S = 300.0  # The length of the sliding window over which goals are evaluated.
+_STEP_S = 10.0  # The minimum interval between stored samples of the counters.
 _COUNTS = re.compile(r"key=(\S+) .*gpc0=(\d+) gpc1=(\d+) gpc2=(\d+)")
 
 
 @dataclass(frozen=True)
 class RequestCounts:
-    """Of one class, since HAProxy's workers began."""
+    """HAProxy's counters for one request class, since HAProxy was last started or reloaded."""
 
     requests: int = 0
-    refused: int = 0  # at once, for a full queue
-    in_time: int = 0  # answered within its goal
+    refused: int = 0  # Requests rejected immediately because the queue was full.
+    in_time: int = 0  # Requests answered within the class's response time goal.
 
 
 @dataclass(frozen=True)
 class SeenClass:
-    """One class, as HAProxy sees it."""
+    """The settings and statistics of one request class. The field names appear in the API's pool reports."""
 
-    name: str  # "": all requests that are in none
+    name: str  # Empty for the requests that match no class.
     importance: int | None
     goal_ms: int | None
     requests: int
     refused: int
     in_time: int
-    lately_percent: int | None  # in time, of those that came lately; None: none came
+    lately_percent: int | None  # The share of on-time requests in the window, or None if there were none.
     goal_percentile: int = ClassTable.goal_percentile
-    is_late: bool = False  # it misses its goal
+    is_late: bool = False  # Whether the class is missing its response time goal.
 
 
 def read(told: str) -> Mapping[str, RequestCounts]:
-    """From the answer to `show table`."""
-    return {found[1]: RequestCounts(*map(int, found.groups()[1:])) for found in _COUNTS.finditer(told)}
+    """Parse the output of HAProxy's `show table` command into the counters of each request class."""
+    return {match[1]: RequestCounts(*map(int, match.groups()[1:])) for match in _COUNTS.finditer(told)}
 
 
 class Fared:
-    """Remembers what was counted a while ago."""
+    """Tracks the share of on-time requests of each request class over a sliding five-minute window."""
 
     def __init__(self) -> None:
         self._before = deque[tuple[float, Mapping[str, RequestCounts]]]()
         self._late = frozenset[str]()
 
     def see(self, pool: Pool, counts: Mapping[str, RequestCounts], at_s: float) -> Sequence[SeenClass]:
-        """Each class, in the order of the file; `at_s` never goes back."""
+        """Record the current counters, and return each request class's statistics in configuration order.
+
+        The last entry covers the requests that match no class. `now_s` must come from a monotonic clock.
+        """
         if self._before and _began_anew(self._before[-1][1], counts):
             self._before.clear()
         if not self._before or at_s - self._before[-1][0] >= _STEP_S:
             self._before.append((at_s, counts))
         while len(self._before) > 1 and at_s - self._before[1][0] >= WINDOW_S:
             self._before.popleft()
-        _, before = self._before[0]
-        settings = {each.name: each.settings for each in pool.classes}
-        seen = [
-            _class(name, about, counts.get(name, RequestCounts()), before.get(name, RequestCounts()))
-            for name, about in {**settings, UNCLASSED: None}.items()
+        _, oldest = self._before[0]
+        settings = {request_class.name: request_class.settings for request_class in pool.classes}
+        stats = [
+            _class(name, class_settings, counts.get(name, RequestCounts()), oldest.get(name, RequestCounts()))
+            for name, class_settings in {**settings, UNCLASSED: None}.items()
         ]
-        return [replace(each, is_late=_misses(each)) for each in seen] if self._knows(at_s) else seen
+        return (
+            [replace(class_stats, is_late=_misses(class_stats)) for class_stats in stats]
+            if self._knows(at_s)
+            else stats
+        )
 
     def _knows(self, at_s: float) -> bool:
-        """Has it watched for long enough?"""
+        """Return whether the stored samples cover the whole five-minute window."""
         return at_s - self._before[0][0] >= WINDOW_S
 
     def news(self, pool: str, classes: Sequence[SeenClass], at_s: float) -> Iterator[tuple[PoolEvent, str]]:
-        """What people are told of what was just seen."""
+        """Yield an event for each request class that starts or stops missing its response time goal."""
         if not self._knows(at_s):
             return
-        shares = {each.name: each.lately_percent for each in classes}
-        late = frozenset(each.name for each in classes if each.is_late)
-        before, self._late = self._late, late
-        for name in sorted(late - before):
-            requests = f"the last 5 minutes' requests of the class {name} for {pool}"
-            yield "class-late", f"of {requests}, {shares[name]} % were answered in time"
-        for name in sorted(before - late):
-            yield "class-in-time", f"requests of the class {name} for {pool} are answered in time again"
+        on_time_percent = {stats.name: stats.lately_percent for stats in classes}
+        late = frozenset(stats.name for stats in classes if stats.is_late)
+        previously_late, self._late = self._late, late
+        for name in sorted(late - previously_late):
+            requests = (
+                f"{on_time_percent[name]} % of its requests in the last 5 minutes were answered on time"
+            )
+            yield (
+                "class-late",
+                f"Request class {name} of {pool} is missing its response time goal: {requests}.",
+            )
+        for name in sorted(previously_late - late):
+            yield "class-in-time", f"Request class {name} of {pool} is meeting its response time goal again."
 
 
 def _began_anew(before: Mapping[str, RequestCounts], now: Mapping[str, RequestCounts]) -> bool:
-    return any(now.get(name, RequestCounts()).requests < each.requests for name, each in before.items())
+    """Return whether a request counter has decreased, which means that HAProxy was restarted or reloaded."""
+    return any(now.get(name, RequestCounts()).requests < counts.requests for name, counts in before.items())
 
 
 def _misses(seen: SeenClass) -> bool:
@@ -101,7 +115,7 @@ def _misses(seen: SeenClass) -> bool:
 
 
 def _class(name: str, settings: ClassTable | None, now: RequestCounts, before: RequestCounts) -> SeenClass:
-    came = now.requests - before.requests
+    recent_requests = now.requests - before.requests
     return SeenClass(
         name="" if name == UNCLASSED else name,
         importance=None if settings is None else settings.importance,
@@ -110,5 +124,7 @@ def _class(name: str, settings: ClassTable | None, now: RequestCounts, before: R
         requests=now.requests,
         refused=now.refused,
         in_time=now.in_time,
-        lately_percent=min(100, 100 * (now.in_time - before.in_time) // came) if came else None,
+        lately_percent=min(100, 100 * (now.in_time - before.in_time) // recent_requests)
+        if recent_requests
+        else None,
     )

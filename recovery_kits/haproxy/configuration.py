@@ -1,8 +1,11 @@
-"""HAProxy's configuration, written from cluster.toml. Pure.
+"""Generates haproxy.cfg from the settings in cluster.toml, without any I/O.
 
-Keeps:
-- the same parameters give the same text on every node, and a cookie means the same member on all of them;
-- whatever stands in the file is one word to HAProxy: nothing in it can become another directive.
+A pool becomes a `backend` section in HAProxy, and each of the pool's backends becomes a `server` line.
+
+Invariants:
+- The same parameters produce the same text on every node, so an affinity cookie identifies the same backend
+  on all nodes.
+- A value from cluster.toml is always a single argument to HAProxy and cannot inject another directive.
 """
 
 from __future__ import annotations
@@ -19,16 +22,16 @@ from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.quoting import quoted
 from recovery_kits.haproxy.weights import scale
 
-USER = "haproxy"  # as whom it serves, once it listens
-REPLACED_ENDS_S = 60  # a worker that a reload has replaced, even if its connections don't end
+USER = "haproxy"  # The user and group to which HAProxy drops privileges after it has bound its ports.
+REPLACED_ENDS_S = 60  # After a reload, an old worker process exits after this time, even with connections.
 _NOTHING = Path("/dev/null")
-_PEERS = "kagemusha"  # the section's name
-_PLAIN = 80  # the port that never speaks TLS
+_PEERS = "kagemusha"  # The name of the `peers` section.
+_PLAIN = 80  # The port that never uses TLS.
 _BALANCE = {
     "least-connections": "leastconn",
     "round-robin": "roundrobin",
     "client": "source",
-    "first-alive": "roundrobin",  # of one: the others are its backups
+    "first-alive": "roundrobin",  # Only the first server is active; the others are marked `backup`.
 }
 _CHECKS = {
     "ldap": "ldap-check",
@@ -42,53 +45,55 @@ _UNAVAILABLE = 503
 
 @dataclass(frozen=True)
 class ProxyPlace:
-    """Where HAProxy runs, and for whom."""
+    """The file paths and cluster identity of one HAProxy instance on this node."""
 
-    folder: Path  # of its own files
-    frontend: str  # its resource's tag
+    folder: Path  # The directory for this instance's generated files and sockets.
+    frontend: str  # The name of the frontend, which is the resource's tag.
     cluster: str = ""
-    peers: Mapping[str, str] = field(default_factory=dict)  # the hierarchy's nodes -> address
+    peers: Mapping[str, str] = field(default_factory=dict)  # The address of each node of the hierarchy.
 
     @property
     def configuration(self) -> Path:
-        """What it was started with, or told to load."""
+        """Return the path of the generated HAProxy configuration file."""
         return self.folder / "haproxy.cfg"
 
     @property
     def state(self) -> Path:
-        """What the members were like before a reload."""
+        """Return the path of the server state file, which preserves the backends' states across a reload."""
         return self.folder / "state"
 
     @property
     def key(self) -> Path:
-        """Certificate and key by which the other nodes' balancers know this one."""
+        """Return the path of the certificate and key with which this HAProxy authenticates to its peers."""
         return self.folder / "peer.pem"
 
     @property
     def trusted(self) -> Path:
-        """The certificates of all of them."""
+        """Return the path of the certificates that this HAProxy accepts from its peers on other nodes."""
         return self.folder / "peers.pem"
 
     @property
     def rules(self) -> Path:
-        """Which rules hold: a line for each."""
+        """Return the path of the HAProxy map file that lists each rule as "on" or "off"."""
         return self.folder / "rules"
 
     @property
     def runtime(self) -> Path:
-        """The socket by which it takes orders."""
+        """Return the path of the admin socket for HAProxy's Runtime API."""
         return self.folder / "orders"
 
     @property
     def master(self) -> Path:
-        """The socket of the process that replaces the workers."""
+        """Return the path of the socket of HAProxy's master process, which performs reloads."""
         return self.folder / "master"
 
 
 def write(parameters: HaproxyParameters, place: ProxyPlace, *, mark: str, with_files: bool = True) -> str:
-    """The whole file. `mark` is what the running HAProxy then says of itself.
+    """Return the complete text of haproxy.cfg.
 
-    Not `with_files`: it can be tried out where the kit has written nothing yet.
+    `fingerprint` is written as the `description`, which the running HAProxy reports in `show info`. If
+    `with_files` is False, the text does not refer to the kit's generated files, so it can be validated before
+    they exist.
     """
     pool = parameters.pool.settings
     return "\n".join(
@@ -105,7 +110,7 @@ def write(parameters: HaproxyParameters, place: ProxyPlace, *, mark: str, with_f
             ),
             f"frontend {place.frontend}",
             *_indented(_frontend(parameters, place.rules if with_files else _NOTHING)),
-            *(line for each in parameters.pool.with_others for line in _pool(each, parameters, place)),
+            *(line for served in parameters.pool.with_others for line in _pool(served, parameters, place)),
             "",
         ]
     )
@@ -133,31 +138,32 @@ def _defaults(pool: PoolTable) -> Iterator[str]:
     yield "load-server-state-from-file global"
     if pool.protocol == "http":
         yield "timeout http-request 10s"
-        yield "option idle-close-on-response"  # else a reload cuts clients that are about to ask again
+        # Otherwise a reload closes idle keep-alive connections just as their clients reuse them.
+        yield "option idle-close-on-response"
         yield "retry-on conn-failure empty-response"
 
 
 def _peers(parameters: HaproxyParameters, place: ProxyPlace, *, tls: bool) -> Iterator[str]:
     if tls:
-        how = f"ssl crt {quoted(place.key)} ca-file {quoted(place.trusted)} verify required"
-        yield f"default-bind {how}"
-        yield f"default-server {how}"
+        tls_options = f"ssl crt {quoted(place.key)} ca-file {quoted(place.trusted)} verify required"
+        yield f"default-bind {tls_options}"
+        yield f"default-server {tls_options}"
     for node, address in place.peers.items():
         yield f"peer {quoted(node)} {HostPort(address, parameters.peer_port)}"
 
 
 def _frontend(parameters: HaproxyParameters, switches: Path) -> Iterator[str]:
-    for each in parameters.listen:
-        yield " ".join(["bind", str(each), "transparent", *_how(each, parameters.certificates)])
+    for endpoint in parameters.listen:
+        yield " ".join(["bind", str(endpoint), "transparent", *_how(endpoint, parameters.certificates)])
     pool = parameters.pool
-    yield f"timeout client {max(each.settings.answer_within_ms for each in pool.with_others)}ms"
+    yield f"timeout client {max(served.settings.answer_within_ms for served in pool.with_others)}ms"
     if pool.settings.protocol == "http":
         yield from _error_pages(pool.settings)
         yield "option forwardfor"
         yield "http-request set-header X-Forwarded-Proto https if { ssl_fc }"
         yield "http-request deny deny_status 405 if { method TRACE CONNECT }"
         yield from requests.route(pool, switches)
-        yield "http-request disable-l7-retry unless METH_GET"  # HAProxy's word for GET and HEAD
+        yield "http-request disable-l7-retry unless METH_GET"  # METH_GET matches both GET and HEAD.
     for other in pool.others:
         yield f"use_backend {other.name} if {{ var(txn.pool) -m str {other.name} }}"
     yield f"default_backend {pool.name}"
@@ -171,14 +177,14 @@ def _how(at: HostPort, certificates: Path | None) -> Iterator[str]:
 
 
 def _pool(pool: Pool, parameters: HaproxyParameters, place: ProxyPlace) -> Iterator[str]:
-    """Its sections."""
-    given = pool.settings
+    """Yield the HAProxy sections for one pool: its request class counters, if any, and its `backend`."""
+    settings = pool.settings
     cookie = parameters.pool.cookie_of(pool)
     yield from requests.table(pool)
     yield f"backend {pool.name}"
     yield from _indented(requests.admit(pool))
-    yield from _indented(_affinity(given, cookie, f"{place.cluster}/{pool.name}"))
-    yield from _indented(_backend(given))
+    yield from _indented(_affinity(settings, cookie, f"{place.cluster}/{pool.name}"))
+    yield from _indented(_backend(settings))
 
 
 def _backend(pool: PoolTable) -> Iterator[str]:
@@ -187,15 +193,18 @@ def _backend(pool: PoolTable) -> Iterator[str]:
     yield from _error_pages(pool)
     yield f"balance {_BALANCE[pool.balance]}"
     if pool.balance == "client":
-        yield "hash-type consistent"  # the clients of the others stay where they are
+        yield "hash-type consistent"  # When one backend fails, the clients of the others are not remapped.
     yield from _check(pool)
     if pool.replace_errors:
         for status, file in pool.each_error_page().items():
             yield f"http-response return status {status} {_page(status, file)} if {{ status {status} }}"
     yield " ".join(["default-server", *_every_member(pool)])
-    for place, member in enumerate(pool.each_member()):
+    for position, backend in enumerate(pool.each_member()):
         yield " ".join(
-            [*_server(member, scale(pool)), *(["backup"] if place and pool.balance == "first-alive" else [])]
+            [
+                *_server(backend, scale(pool)),
+                *(["backup"] if position and pool.balance == "first-alive" else []),
+            ]
         )
 
 
@@ -205,8 +214,8 @@ def _error_pages(pool: PoolTable) -> Iterator[str]:
 
 
 def _page(status: int, file: Path) -> str:
-    again = " hdr Retry-After 30" if status == _UNAVAILABLE else ""
-    return f"content-type text/html file {quoted(file)} hdr Cache-Control no-store{again}"
+    retry_header = " hdr Retry-After 30" if status == _UNAVAILABLE else ""
+    return f"content-type text/html file {quoted(file)} hdr Cache-Control no-store{retry_header}"
 
 
 def _affinity(pool: PoolTable, cookie: str, cookie_key: str) -> Iterator[str]:
@@ -217,10 +226,10 @@ def _affinity(pool: PoolTable, cookie: str, cookie_key: str) -> Iterator[str]:
             yield "stick on src"
         else:
             yield f"stick on req.cook({cookie})"
-            yield f"stick store-response res.cook({cookie})"  # else no login would stay
+            yield f"stick store-response res.cook({cookie})"  # Learn the session cookie that a login sets.
     elif pool.affinity is not None:
-        how = "insert indirect nocache" if pool.affinity == "active" else "prefix"
-        yield f"cookie {cookie} {how} dynamic"
+        cookie_mode = "insert indirect nocache" if pool.affinity == "active" else "prefix"
+        yield f"cookie {cookie} {cookie_mode} dynamic"
         yield f"dynamic-cookie-key {quoted(cookie_key)}"
 
 

@@ -1,7 +1,9 @@
-"""Who is in a pool whose members EC2 knows by a tag, and who of them is leaving its Auto Scaling group.
+"""Discovers a pool's backends by EC2 tag, and tracks which of them are leaving their Auto Scaling group.
 
-Keeps: what was found last stays while AWS doesn't answer or knows nobody, through restarts as well; no
-takeover waits for AWS where somebody was found before.
+Invariants:
+- The last discovered list is stored on disk. It stays in use, also after a restart, while AWS is unreachable
+  or returns no instances.
+- A takeover does not wait for AWS if this node has discovered backends before.
 """
 
 from __future__ import annotations
@@ -21,25 +23,27 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Tools
 
 EVERY_S = 30.0
-IN_SERVICE, WAITS = "InService", "Terminating:Wait"  # lifecycle states of Auto Scaling
-_ELSEWHERE = "not in the group"  # with its tag: detached a moment ago, or in its warm pool
+IN_SERVICE, WAITS = "InService", "Terminating:Wait"  # Lifecycle states of Auto Scaling.
+# The stored state of an instance that has the group's tag but is not listed in the group, because it was just
+# detached or is in the warm pool.
+_ELSEWHERE = "not in the group"
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """A member, as AWS knows it."""
+    """A backend that was discovered in EC2, with its instance ID and Auto Scaling lifecycle state."""
 
-    at: str  # as the file would list it
+    at: str  # The address and port, in the format of the `members` key.
     instance: str
     state: str = IN_SERVICE
 
     @property
     def is_leaving(self) -> bool:
-        """It is to get no new clients."""
+        """Return whether the backend's instance is leaving its Auto Scaling group and should be drained."""
         return self.state != IN_SERVICE
 
 
 class Finder:
-    """Looks for the members of one pool; all of them are listed in the file where it has nothing to do."""
+    """Discovers the backends of one pool in AWS. It does nothing for a pool with a static `members` list."""
 
     def __init__(self, pool: Pool, tools: Tools) -> None:
         self._pool, self._tools = pool, tools
@@ -47,81 +51,113 @@ class Finder:
         self._next_s = 0.0
 
     async def look(self) -> None:
-        """Ask again if it is time, which may take as long as two calls do. Raises OSError."""
+        """Query AWS for the backends if the refresh interval has elapsed, and store any changes.
+
+        This makes up to two AWS calls. Raise OSError if the stored list cannot be read or written.
+        """
         if self._pool.settings.members_by is None or time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + EVERY_S
-        before = await asyncio.to_thread(self.found)
+        previous = await asyncio.to_thread(self.found)
         running = await self._running()
-        found = await self._in_group(running, before) if running and self._pool.settings.group else running
-        if found and found != before:
-            await asyncio.to_thread(replace_file, self._file, msgspec.json.encode(found))
-            told = (f"{name} ({each.state})" if each.is_leaving else name for name, each in found.items())
-            self._tools.log(f"members of {self._pool.name}: {', '.join(told)}")
+        discovered = (
+            await self._in_group(running, previous) if running and self._pool.settings.group else running
+        )
+        if discovered and discovered != previous:
+            await asyncio.to_thread(replace_file, self._file, msgspec.json.encode(discovered))
+            names = (
+                f"{name} ({backend.state})" if backend.is_leaving else name
+                for name, backend in discovered.items()
+            )
+            self._tools.log(f"discovered the backends of {self._pool.name}: {', '.join(names)}")
 
     def found(self) -> Mapping[str, Found]:
-        """By their names, as they were found last; none of a listed pool. Blocks, and raises OSError."""
+        """Return the last discovered backends by name, or {} if the pool has a static `members` list.
+
+        Performs blocking disk I/O and may raise OSError.
+        """
         return {} if self._pool.settings.members_by is None else _read(self._file)
 
     async def pool(self) -> Pool:
-        """With its members as they were found last; without any if nobody ever was. Raises OSError."""
-        given = self._pool.settings
-        if given.members_by is None:
+        """Return the pool with the last discovered backends as its static `members` list.
+
+        If no backends are stored, try to discover them first. If there are still none, return the pool
+        unchanged, without backends. May raise OSError.
+        """
+        settings = self._pool.settings
+        if settings.members_by is None:
             return self._pool
-        if not (found := await asyncio.to_thread(self.found)):
+        if not (discovered := await asyncio.to_thread(self.found)):
             await self.look()
-            found = await asyncio.to_thread(self.found)
-        if not found:
+            discovered = await asyncio.to_thread(self.found)
+        if not discovered:
             return self._pool
-        members = tuple(each.at for each in found.values())
-        return replace(self._pool, settings=replace(given, members=members, members_by=None, port=None))
+        members = tuple(backend.at for backend in discovered.values())
+        return replace(self._pool, settings=replace(settings, members=members, members_by=None, port=None))
 
     async def _running(self) -> dict[str, Found]:
-        """In an order that is the same on all nodes; nobody if EC2 doesn't answer."""
-        given = self._pool.settings
-        name, value = given.tag
+        """Return the running EC2 instances that have the pool's tag, or {} if the EC2 call fails.
+
+        The result is sorted by backend name, so that all nodes generate the same HAProxy configuration.
+        """
+        settings = self._pool.settings
+        name, value = settings.tag
         filters = [
             {"Name": f"tag:{name}", "Values": [value]},
             {"Name": "instance-state-name", "Values": ["running"]},
         ]
         try:
-            answer = await self._tools.aws.ec2("describe_instances", Filters=filters)
-        except AwsError as problem:
-            self._tools.log(f"the members of {self._pool.name} stay as they were: {problem}")
+            response = await self._tools.aws.ec2("describe_instances", Filters=filters)
+        except AwsError as error:
+            self._tools.log(
+                f"cannot discover the backends of {self._pool.name}; keeping the previous list: {error}"
+            )
             return {}
-        instances = [each for reservation in answer["Reservations"] for each in reservation["Instances"]]
-        found = dict[str, Found]()
-        for each in instances:
-            if address := each.get("PrivateIpAddress"):
-                at = HostPort(address, given.port or 0)
-                found[PoolMember(at).name] = Found(at=str(at), instance=each["InstanceId"])
-        return dict(sorted(found.items()))
+        instances = [
+            instance for reservation in response["Reservations"] for instance in reservation["Instances"]
+        ]
+        backends = dict[str, Found]()
+        for instance in instances:
+            if address := instance.get("PrivateIpAddress"):
+                endpoint = HostPort(address, settings.port or 0)
+                backends[PoolMember(endpoint).name] = Found(at=str(endpoint), instance=instance["InstanceId"])
+        return dict(sorted(backends.items()))
 
     async def _in_group(self, running: Mapping[str, Found], before: Mapping[str, Found]) -> dict[str, Found]:
-        """With their states; one that isn't in service yet is left out, one that isn't any more is not."""
-        known = {each.instance: each.state for each in before.values()}
+        """Return the `running` backends with their Auto Scaling lifecycle states.
+
+        A new instance is included only if it is `InService` or `Terminating:Wait`. An instance from
+        `previous` is included in any state, so that it can be drained. If the Auto Scaling call fails, known
+        instances keep their states and new ones count as `InService`.
+        """
+        known = {backend.instance: backend.state for backend in before.values()}
         try:
-            answer = await self._tools.aws.call(
+            response = await self._tools.aws.call(
                 "autoscaling",
                 "describe_auto_scaling_groups",
                 AutoScalingGroupNames=[self._pool.settings.group],
             )
-        except AwsError as problem:
-            self._tools.log(f"it is unknown which members leave {self._pool.name}: {problem}")
-            states = {each.instance: known.get(each.instance, IN_SERVICE) for each in running.values()}
+        except AwsError as error:
+            self._tools.log(
+                f"cannot determine which backends of {self._pool.name} are leaving their Auto Scaling "
+                f"group: {error}"
+            )
+            states = {
+                backend.instance: known.get(backend.instance, IN_SERVICE) for backend in running.values()
+            }
         else:
-            listed = [each for group in answer["AutoScalingGroups"] for each in group["Instances"]]
-            states = {each["InstanceId"]: each["LifecycleState"] for each in listed}
+            listed = [instance for group in response["AutoScalingGroups"] for instance in group["Instances"]]
+            states = {instance["InstanceId"]: instance["LifecycleState"] for instance in listed}
         return {
-            name: msgspec.structs.replace(each, state=state)
-            for name, each in running.items()
-            if (state := states.get(each.instance, _ELSEWHERE)) in (IN_SERVICE, WAITS)
-            or each.instance in known
+            name: msgspec.structs.replace(backend, state=state)
+            for name, backend in running.items()
+            if (state := states.get(backend.instance, _ELSEWHERE)) in (IN_SERVICE, WAITS)
+            or backend.instance in known
         }
 
 
 def _read(file: Path) -> dict[str, Found]:
     try:
         return msgspec.json.decode(file.read_bytes(), type=dict[str, Found])
-    except (FileNotFoundError, msgspec.DecodeError):  # the latter: it isn't ours
+    except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
         return {}

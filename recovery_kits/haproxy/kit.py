@@ -1,11 +1,12 @@
-"""A load balancer that runs on every node of its hierarchy, and takes connections where it is in service.
+"""The `haproxy` recovery kit: HAProxy runs on every node of a hierarchy but listens only on the active node.
 
 Invariants:
-- a takeover starts nothing: on a standby HAProxy runs, checks its members, and has its ports closed;
-- `remove` returns only when no port is open, and HAProxy is ended where that can't be told;
-- a change in the file or in a certificate replaces HAProxy's workers, which have a minute for the connections
-  that are open, and what HAProxy refuses changes nothing;
-- members that don't answer are no failure of the balancer: another node would find the same.
+- A takeover does not have to start HAProxy. On a standby it already runs and checks its backends, with its
+  ports closed.
+- `remove` returns only when all ports are closed. If that cannot be confirmed, HAProxy is killed.
+- A change to the configuration or to a certificate reloads HAProxy, and the old worker processes have one
+  minute to finish their connections. A configuration that HAProxy rejects is not applied.
+- Unhealthy backends are not a failure of the load balancer, because a failover would not repair them.
 """
 
 from __future__ import annotations
@@ -39,18 +40,19 @@ from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
 from recovery_kits.haproxy.setup import ProxySetup, files_of, setup_of
 from recovery_kits.linux.exhaustion import is_shortage
 
-LOOK_S = 1.0  # at members, and for a new certificate or page
-ANSWERS_WITHIN_S = 2.0  # to an order, before it is ended
-_TRY_OUT = f'printf %s "$1" | {PROGRAM} -c -L "$2" -f /dev/stdin'  # no disk that could hang
+LOOK_S = 1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
+ANSWERS_WITHIN_S = 2.0  # HAProxy is killed if it takes longer to respond while its ports are being switched.
+# The configuration is passed on stdin, so that the check does not depend on a disk that could hang.
+_TRY_OUT = f'printf %s "$1" | {PROGRAM} -c -L "$2" -f /dev/stdin'
 _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?: )?(.*)$", re.MULTILINE)
 
 
 class HaproxyKit(Kit[HaproxyParameters]):
-    """HAProxy for one pool, and for those to which rules send requests."""
+    """Runs HAProxy as the load balancer for one pool and for the pools to which rules route requests."""
 
     kind = "haproxy"
     brings, looks_at = (), ()
-    summary = "a load balancer: HAProxy, in front of a pool of members"
+    summary = "an HAProxy load balancer in front of a pool of backends"
     Parameters = HaproxyParameters
 
     def __init__(self, parameters: HaproxyParameters, tools: Tools) -> None:
@@ -63,79 +65,91 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
-        """The ports."""
-        own = [f"port {parameters.peer_port}"] if parameters.has_peers else []
+        """Return the TCP ports that this load balancer uses on each node, including any peer port."""
+        peer_ports = [f"port {parameters.peer_port}"] if parameters.has_peers else []
         ports = [
-            f"port {each.port}{'' if ip_address(each.host).is_unspecified else f' of {each.host}'}"
-            for each in parameters.listen
+            f"port {bind.port}{'' if ip_address(bind.host).is_unspecified else f' of {bind.host}'}"
+            for bind in parameters.listen
         ]
-        return tuple(Thing(each, local=True) for each in (*ports, *own))
+        return tuple(Thing(port, local=True) for port in (*ports, *peer_ports))
 
     @classmethod
     def permissions(cls, parameters: HaproxyParameters) -> tuple[Permission, ...]:
-        """AWS is asked about members alone."""
-        asks = any(each.settings.members_by is not None for each in parameters.pool.with_others)
-        find = Permission(why="FindMembers", actions=("ec2:DescribeInstances",))
-        return (find, *scale_in.permissions(parameters)) if asks else ()
+        """Return the IAM permissions for backend discovery and scale-in, if any pool uses them."""
+        uses_discovery = any(pool.settings.members_by is not None for pool in parameters.pool.with_others)
+        describe_instances = Permission(why="FindMembers", actions=("ec2:DescribeInstances",))
+        return (describe_instances, *scale_in.permissions(parameters)) if uses_discovery else ()
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:
-        """Classes are for requests that wait, above all."""
+        """Warn if request classes are configured without a queue, in which case they cannot prioritize."""
         pool = parameters.pool
         if not pool.classes or pool.settings.requests_at_once is not None:
             return ()
-        return (f"no request waits for {pool.name}, so its classes are only counted: set requests_at_once",)
+        return (
+            (
+                f"the pool {pool.name} has no request queue, so its request classes are counted but not "
+                "prioritized. Set max_concurrent_requests to enable the queue."
+            ),
+        )
 
     async def restore(self) -> None:
-        """Open the ports; HAProxy runs already, as a rule."""
+        """Open the load balancer's ports, after starting or reloading HAProxy if necessary.
+
+        Raise `WorksInPart` if HAProxy serves clients but could not load the current configuration.
+        """
         await self._end_if_it_hangs()
-        refused = None
+        config_error = None
         try:
             await self._bring_up_to_date("restore")
-        except KitError as problem:
-            refused = problem  # perhaps it runs by what it had before
+        except KitError as error:
+            config_error = error  # HAProxy may still be running with its previous configuration.
         try:
             opened = await self._proxy.open()
-        except OSError as problem:
-            raise refused or self.error("restore", f"HAProxy can't open its ports: {problem}") from problem
+        except OSError as error:
+            raise config_error or self.error("restore", f"cannot open HAProxy's ports: {error}") from error
         if not opened:
-            raise self.error("restore", "HAProxy hasn't opened its ports")
-        if refused is not None:
-            why = f"keeps its previous configuration: {refused.reason}"
-            raise WorksInPart(self.tools.tag, "restore", why)
+            raise self.error("restore", "HAProxy did not open all of the ports in `listen`")
+        if config_error is not None:
+            reason = f"HAProxy is still using its previous configuration: {config_error.reason}"
+            raise WorksInPart(self.tools.tag, "restore", reason)
 
     async def remove(self) -> None:
-        """Close the ports, and end the connections that are left. HAProxy goes on, as on every standby."""
+        """Close the ports and drop the remaining client connections. HAProxy keeps running as a standby.
+
+        If the ports cannot be confirmed closed, kill HAProxy.
+        """
         if not await self._closes():
             await self._end("remove")
         try:
             await self._proxy.drop_clients()
-        except (CommandFailed, OSError) as problem:  # they end with the address, or by themselves
-            self.tools.log(f"open connections couldn't be closed: {problem}")
+        except (CommandFailed, OSError) as error:
+            # This is not fatal: the connections time out, or break when the virtual IP address is removed.
+            self.tools.log(f"cannot close the remaining client connections: {error}")
 
     async def force_remove(self) -> None:
-        """End HAProxy."""
+        """Kill all HAProxy processes of this resource."""
         await self._end("force-remove")
 
     async def quick_check(self) -> Check:
-        """Whether HAProxy answers and has its ports open.
+        """Check that HAProxy responds on its admin socket and listens on all configured ports.
 
-        Waits for that as long as it takes: the agent's time limit is what tells a hang.
+        This method has no timeout of its own. The agent detects a hung HAProxy through the check timeout.
         """
         try:
             if await self._proxy.mark() is None:
-                return Check.failed("HAProxy doesn't run")
-        except OSError as problem:
-            health = Check.unknown if is_shortage(problem) else Check.failed
-            return health(f"HAProxy can't be asked: {problem}")
+                return Check.failed("HAProxy is not running")
+        except OSError as error:
+            health = Check.unknown if is_shortage(error) else Check.failed
+            return health(f"cannot query HAProxy on its admin socket: {error}")
         try:
             missing = sorted(map(str, await self._proxy.missing()))
-        except OSError as problem:
-            return Check.unknown(f"it is unknown which ports are open: {problem}")
-        return Check.failed(f"HAProxy doesn't listen on {', '.join(missing)}") if missing else Check.ok()
+        except OSError as error:
+            return Check.unknown(f"cannot determine whether HAProxy's ports are open: {error}")
+        return Check.failed(f"HAProxy is not listening on {', '.join(missing)}") if missing else Check.ok()
 
     async def recover(self) -> None:
-        """Open the ports again; if that isn't enough, start it anew."""
+        """Reopen the ports. If that fails, kill HAProxy and start it again."""
         try:
             await self.restore()
         except WorksInPart:
@@ -145,88 +159,96 @@ class HaproxyKit(Kit[HaproxyParameters]):
             await self.restore()
 
     async def attend(self) -> None:
-        """Take up what changes: the file's parameters, certificates, pages; let drained members go."""
+        """Keep the active HAProxy up to date until cancelled.
+
+        Each iteration discovers and polls the backends, completes the Auto Scaling lifecycle hooks of drained
+        instances, and reloads HAProxy if its configuration, certificates or error pages have changed.
+        """
         hooks = self._pools.hooks(self.parameters.lifecycle_hook)
         while True:
             await self._find("attend")
-            wanted, present = await self._compare("attend")
-            if present is not None:  # one that has ended is found by the next check
+            desired, running = await self._compare("attend")
+            if running is not None:  # If HAProxy has exited, the next quick check reports it.
                 with self._explained("attend"):
                     await self._pools.look(tell=True)
                     await self._pools.let_go(hooks)
-                if present != wanted.mark:  # last: while HAProxy refuses it, members are watched all the same
-                    await self._reload("attend", wanted)
-                    continue  # its new workers know nothing of what was found at run time
+                # Reload last, so that the backends are still polled while HAProxy rejects the configuration.
+                if running != desired.mark:
+                    await self._reload("attend", desired)
+                    continue  # Poll again immediately, because a reload loses the run-time settings.
             await asyncio.sleep(LOOK_S)
 
     async def stand_by(self) -> None:
-        """The same with closed ports; HAProxy is started if it doesn't run."""
-        opened = True  # perhaps: an earlier one was cut short
+        """Keep HAProxy running and up to date on a standby node, with its ports closed, until cancelled."""
+        may_be_open = True  # A previous call may have been cancelled before it closed the ports.
         while True:
             await self._find("stand-by")
-            opened |= await self._bring_up_to_date("stand-by")
-            if opened and not await self._closes():
+            may_be_open |= await self._bring_up_to_date("stand-by")
+            if may_be_open and not await self._closes():
                 await self._end("stand-by")
             else:
                 with self._explained("stand-by"):
                     await self._pools.look(tell=False)
-            opened = False
+            may_be_open = False
             await asyncio.sleep(LOOK_S)
 
     async def withdraw(self) -> None:
-        """End HAProxy, which stood by with closed ports."""
+        """Kill the standby HAProxy after the resource has been removed from this node's configuration."""
         await self._end("withdraw")
 
     async def validate(self) -> list[Finding]:
-        """HAProxy is here, and takes its configuration; the lifecycle hook is there."""
+        """Check the HAProxy installation, the generated configuration and the lifecycle hook."""
         if find_program(PROGRAM) is None:
-            return [Finding("haproxy isn't installed", "apt-get install haproxy")]
+            return [Finding("HAProxy is not installed", "apt-get install haproxy")]
         try:
             await self._try_out(
                 "validate", write(self.parameters, self._place, mark="none", with_files=False)
             )
-        except KitError as problem:
-            return [Finding(problem.reason, "correct it in cluster.toml, or make what is missing")]
+        except KitError as error:
+            return [Finding(error.reason, "correct the setting in cluster.toml, or create the missing file")]
         hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
         return [finding for hook in hooks for finding in await hook.findings()]
 
     async def reach(self) -> Mapping[str, bool]:
-        """Which members answer this node."""
+        """Return whether each backend passed its last health check from this node."""
         try:
-            members = await self._pools.reach()
-        except OSError as problem:
-            raise self.unanswered("reach", f"HAProxy can't be asked: {problem}") from problem
-        if members is None:
-            raise self.unanswered("reach", "HAProxy hasn't checked all members yet")
-        return members
+            backends = await self._pools.reach()
+        except OSError as error:
+            raise self.unanswered("reach", f"cannot query HAProxy on its admin socket: {error}") from error
+        if backends is None:
+            raise self.unanswered("reach", "HAProxy has not completed a health check of every backend yet")
+        return backends
 
     def details(self) -> Mapping[str, Any]:
-        """The pools, as this node's HAProxy saw them last."""
+        """Return the statistics of the pools from the last poll of this node's HAProxy."""
         return self._pools.details()
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
-        """Drain a member, or end that; switch a rule."""
+        """Start or end the draining of a backend, enable or disable a rule, or update a pool's placement."""
         if verb not in VERBS:
             return await super().control(verb, arguments)
         with self._explained(verb):
             return await self._pools.control(verb, arguments)
 
     async def relies_on(self) -> Sequence[Same]:
-        """The program, and what it reads."""
+        """Return the HAProxy executable, certificates and error pages, which must match on every node."""
         program = find_program(PROGRAM) or PROGRAM
         files = await asyncio.to_thread(lambda: list(files_of(self.parameters)))
-        return (Same("program", program), *(Same("file", str(each)) for each in files))
+        return (Same("program", program), *(Same("file", str(file)) for file in files))
 
     async def _bring_up_to_date(self, action: str) -> bool:
-        """Have HAProxy run by what the file says; True: it was started or reloaded, so its ports are open."""
-        wanted, present = await self._compare(action)
-        if present == wanted.mark:
+        """Start or reload HAProxy unless it already runs with the current configuration.
+
+        Return True if HAProxy was started or reloaded, either of which opens its ports.
+        """
+        desired, running = await self._compare(action)
+        if running == desired.mark:
             return False
-        if present is not None:
-            await self._reload(action, wanted)
+        if running is not None:
+            await self._reload(action, desired)
             return True
         with self._explained(action):
-            await self._proxy.start(wanted)
+            await self._proxy.start(desired)
         return True
 
     async def _find(self, action: str) -> None:
@@ -234,14 +256,16 @@ class HaproxyKit(Kit[HaproxyParameters]):
             await self._pools.find()
 
     async def _compare(self, action: str) -> tuple[ProxySetup, str | None]:
-        """What HAProxy is to run by, and the mark of what it runs by; None: it doesn't run."""
+        """Return the desired HAProxy setup and the running one's fingerprint (None if HAProxy is down)."""
         with self._explained(action):
             secrets = self.tools.secrets(self.kind)
             rules = await asyncio.to_thread(self._pools.rules)
-            listed = await self._pools.listed()  # it names no group, and HAProxy knows of no hook
-            parameters = replace(self.parameters, pool=listed, lifecycle_hook=None)
-            wanted = await asyncio.to_thread(setup_of, parameters, self._place, secrets, rules)
-            return wanted, await self._proxy.mark()
+            # The resolved pool lists its backends instead of naming an Auto Scaling group, so it would fail
+            # validation together with `lifecycle_hook`. HAProxy's configuration does not use the hook.
+            resolved_pool = await self._pools.listed()
+            parameters = replace(self.parameters, pool=resolved_pool, lifecycle_hook=None)
+            desired = await asyncio.to_thread(setup_of, parameters, self._place, secrets, rules)
+            return desired, await self._proxy.mark()
 
     async def _reload(self, action: str, setup: ProxySetup) -> None:
         with self._explained(action):
@@ -257,10 +281,13 @@ class HaproxyKit(Kit[HaproxyParameters]):
         except TimeoutError:
             await self._end("restore")
         except OSError:
-            pass  # whoever asks next says what is wrong
+            pass  # The next command to HAProxy reports this error.
 
     async def _closes(self) -> bool:
-        """Close the ports; False: nobody can tell, or HAProxy may be about to open them again."""
+        """Close HAProxy's ports, and return whether they are known to be closed and to stay closed.
+
+        Return False if HAProxy does not respond in time, or if a pending reload may reopen the ports.
+        """
         try:
             async with asyncio.timeout(ANSWERS_WITHIN_S):
                 return await self._proxy.is_settled() and await self._proxy.close()
@@ -272,23 +299,26 @@ class HaproxyKit(Kit[HaproxyParameters]):
             await self._proxy.end()
 
     async def _try_out(self, action: str, text: str) -> None:
-        """Raises KitError with what HAProxy has against it."""
+        """Validate a configuration with `haproxy -c`.
+
+        Raise KitError with HAProxy's message if it is invalid.
+        """
         with self._explained(action):
             await self.tools.run("sh", "-c", _TRY_OUT, "sh", text, self.tools.node)
 
     @contextmanager
     def _explained(self, action: str) -> Iterator[None]:
-        """Raises KitError in the place of what HAProxy and this machine say."""
+        """Convert a failed command or an OSError in the block into a KitError for `action`."""
         try:
             yield
-        except CommandFailed as problem:
-            raise self.error(action, _refusal(problem)) from problem
-        except OSError as problem:
-            missing = problem.filename == PROGRAM
-            raise self.error(action, f"HAProxy can't be run: {problem}", missing=missing) from problem
+        except CommandFailed as error:
+            raise self.error(action, _refusal(error)) from error
+        except OSError as error:
+            missing = error.filename == PROGRAM
+            raise self.error(action, f"cannot run or control HAProxy: {error}", missing=missing) from error
 
 
 def _refusal(problem: CommandFailed) -> str:
-    """The first thing that HAProxy names, without its own prefixes."""
-    found = _ALERT.search(problem.output)
-    return f"HAProxy refuses its configuration: {found[1]}" if found else str(problem)
+    """Describe a failed HAProxy command by the first alert in its output, without HAProxy's log prefixes."""
+    alert = _ALERT.search(problem.output)
+    return f"HAProxy rejected its configuration: {alert[1]}" if alert else str(problem)

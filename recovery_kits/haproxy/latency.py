@@ -1,7 +1,7 @@
-"""How long a member took to answer since the last look, from HAProxy's slow average. Pure.
+"""Recovers a backend's mean response time between two polls from HAProxy's moving average, without I/O.
 
-Source: HAProxy 2.6, `stream_update_time_stats`: a plain mean of the first 512 requests; from then on each new
-one replaces a 512th of it.
+Source: HAProxy 2.6, `stream_update_time_stats`. The average is an arithmetic mean for the first 512 requests,
+and after that an exponential moving average in which each new request has a weight of 1/512.
 """
 
 from __future__ import annotations
@@ -11,41 +11,45 @@ from dataclasses import dataclass
 from recovery_kits.haproxy.members import SeenMember
 
 _WINDOW = 512
-_ENOUGH = 50  # requests; HAProxy rounds to milliseconds, so of fewer nobody can tell
-_ERRORS = 0.1  # of them
+_ENOUGH = 50  # HAProxy rounds its average to milliseconds, so fewer requests give no usable estimate.
+_ERRORS = 0.1  # A backend counts as failing if more than this fraction of its responses are errors.
 
 
 @dataclass(frozen=True)
 class Counted:
-    """What HAProxy has counted of a member since its workers began."""
+    """A snapshot of HAProxy's counters for one backend, which restart at zero on every reload."""
 
     answered: int = 0
-    errors: int = 0  # answered with a status of 5xx
-    begins_ms: int = 0  # on average
+    errors: int = 0  # The number of responses with a 5xx status.
+    begins_ms: int = 0  # HAProxy's moving average of the time until a response begins.
 
     @classmethod
     def of(cls, seen: SeenMember) -> Counted:
-        """At this look."""
+        """Take a snapshot of the counters in a backend's current statistics."""
         return cls(seen.total - seen.under_way, seen.errors, seen.begins_ms)
 
     def has_enough_since(self, before: Counted) -> bool:
-        """Can it be told how long those between took?"""
+        """Return whether enough requests have completed since `before` to estimate their response time."""
         return self.answered - before.answered >= _ENOUGH
 
     def errs_since(self, before: Counted) -> bool:
-        """Were many of those between errors?"""
+        """Return whether more than 10 % of the requests completed since `before` received a 5xx status."""
         return self.errors - before.errors > _ERRORS * (self.answered - before.answered)
 
     def took_ms(self, before: Counted) -> float:
-        """The mean of those between, of which there are enough."""
-        plain = min(self.answered, _WINDOW) - min(before.answered, _WINDOW)
-        left = (1 - 1 / _WINDOW) ** (self.answered - before.answered - plain)  # of what was there
-        return max(0.0, (self._sum() - before._sum() * left) / (plain * left + _WINDOW * (1 - left)))
+        """Estimate the mean response time, in milliseconds, of the requests completed since `before`.
+
+        The caller must check `has_enough_since` first.
+        """
+        unweighted = min(self.answered, _WINDOW) - min(before.answered, _WINDOW)
+        # This fraction of the earlier sum remains in the moving average.
+        decay = (1 - 1 / _WINDOW) ** (self.answered - before.answered - unweighted)
+        return max(0.0, (self._sum() - before._sum() * decay) / (unweighted * decay + _WINDOW * (1 - decay)))
 
     def _sum(self) -> float:
-        return max(0.0, self.begins_ms - 0.5) * min(self.answered, _WINDOW)  # it is rounded up
+        return max(0.0, self.begins_ms - 0.5) * min(self.answered, _WINDOW)  # HAProxy rounds the average up.
 
 
 def since(before: Counted | None, now: Counted) -> Counted:
-    """Where to count from: HAProxy begins anew when it is loaded."""
+    """Return the snapshot to measure from: `before`, or `now` if there is none or the counters were reset."""
     return now if before is None or now.answered < before.answered else before

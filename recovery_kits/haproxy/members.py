@@ -1,6 +1,9 @@
-"""What HAProxy says of a pool's members, what of it is news, and what it has to be told. Pure.
+"""Parses HAProxy's backend statistics, and derives events and drain commands from them, without I/O.
 
-Keeps: one event for each change, in order, the pool's after its member's; none for what an operator wants.
+Invariants:
+- Each change of health produces one event, and a pool's event follows the events of its backends.
+- A backend that is drained on purpose is not reported as down.
+
 Source: HAProxy 2.6, management guide, section 9.1, "Statistics and monitoring".
 """
 
@@ -15,60 +18,76 @@ from typing import Literal
 from recovery_kits.contract import PoolEvent
 
 MemberState = Literal["up", "down", "closing", "draining", "drained"]
-_STATES: dict[str, MemberState] = {  # the first word of its status
+_STATES: dict[str, MemberState] = {  # Keyed by the first word of HAProxy's `status` column.
     "UP": "up",
-    "no": "up",  # "no check"
+    "no": "up",  # The status is "no check".
     "DOWN": "down",
     "NOLB": "closing",
     "DRAIN": "draining",
     "MAINT": "drained",
 }
-_SECTIONS = {"FRONTEND", "BACKEND"}  # rows of their own; a resource may be called as its pool is
-_ANSWERED = {"L4OK", "L6OK", "L7OK", "L7OKC"}
+# The `svname` values of summary rows. Both can occur for one pool, because a frontend may have the same name.
+_SECTIONS = {"FRONTEND", "BACKEND"}
+_ANSWERED = {"L4OK", "L6OK", "L7OK", "L7OKC"}  # The `check_status` values of a passed health check.
 
 
 @dataclass(frozen=True)
 class SeenMember:
-    """One member, as HAProxy sees it."""
+    """The state and statistics of one backend in HAProxy.
+
+    The field names appear in the API's pool reports.
+    """
 
     name: str
     state: MemberState
-    weight: int  # as in the file
-    under_way: int  # requests
-    total: int  # of them, since HAProxy began
-    answer_ms: int  # on average, of the last 1,024
-    begins_ms: int  # the same until the answer begins, without the time in the queue; 0: it isn't HTTP
-    why: str = ""  # of one that is down
-    weight_percent: int = 100  # of its weight, as it does
-    at_once: int = 0  # the most requests that it gets at a time; 0: as many as come
-    errors: int = 0  # of `total`, answered with a status of 5xx
-    waiting: int = 0  # requests of clients that belong to it
-    user_weight: int = 0  # as HAProxy was told
-    answers: bool = False  # its last check; a new one is "up" before its first
+    weight: int  # HAProxy's effective weight. With dynamic weights, reports show the configured one instead.
+    under_way: int  # Requests in flight.
+    total: int  # Requests since HAProxy was last started or reloaded.
+    answer_ms: int  # The mean total time of the last 1,024 requests.
+    begins_ms: int  # The mean time until a response begins, without queue time. 0 if the pool is not HTTP.
+    why: str = ""  # The result of the failed health check, if the backend is down.
+    weight_percent: int = 100  # The percentage of the configured weight that is in effect.
+    at_once: int = 0  # The limit on concurrent requests, or 0 for no limit.
+    errors: int = 0  # The number of requests in `total` that received a 5xx status.
+    waiting: int = 0  # Queued requests that session affinity binds to this backend.
+    user_weight: int = 0  # The weight that was last set in HAProxy, by its configuration or by a command.
+    answers: bool = False  # Whether the last health check passed. A new backend is "up" before its first one.
 
 
 @dataclass(frozen=True)
 class SeenPool:
-    """A pool, as HAProxy sees it; nothing is known before the first look."""
+    """The backends and the queue length of one pool in HAProxy. The defaults apply before the first poll."""
 
     members: tuple[SeenMember, ...] = ()
-    waiting: int = 0  # requests in the queue
+    waiting: int = 0  # The number of requests in the pool's queue.
 
 
 def read(pool: str, told: str, drains: Mapping[str, MemberState]) -> SeenPool:
-    """From the answer to `show stat`. A member that is to be drained may be stopped: it isn't down."""
+    """Parse the statistics of one pool from the output of HAProxy's `show stat` command.
+
+    A backend in `drains` that is down is reported as "drained", because it may have been stopped on purpose.
+    """
     rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
     members = tuple(_member(row, drains) for row in rows if row["svname"] not in _SECTIONS)
     return SeenPool(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
 
 
 def with_replaced(pool: str, seen: SeenPool, told: Sequence[str]) -> SeenPool:
-    """With the requests that workers from before a reload have under way, by their `show stat`."""
-    earlier = Counter[str]()
-    for answer in told:
-        if answer.startswith("# pxname") and answer.endswith("\n\n"):  # else that worker has ended meanwhile
-            earlier.update({each.name: each.under_way for each in read(pool, answer, {}).members})
-    members = (replace(each, under_way=each.under_way + earlier[each.name]) for each in seen.members)
+    """Add the in-flight requests of HAProxy's old worker processes to a pool's statistics.
+
+    `outputs` holds the `show stat` output of each worker process that a reload has replaced.
+    """
+    old_in_flight = Counter[str]()
+    for output in told:
+        # The output is incomplete if the old worker process has exited in the meantime.
+        if output.startswith("# pxname") and output.endswith("\n\n"):
+            old_in_flight.update(
+                {backend.name: backend.under_way for backend in read(pool, output, {}).members}
+            )
+    members = (
+        replace(backend, under_way=backend.under_way + old_in_flight[backend.name])
+        for backend in seen.members
+    )
     return replace(seen, members=tuple(members))
 
 
@@ -76,7 +95,7 @@ def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMe
     state = _STATES.get(row["status"].partition(" ")[0], "down")
     if state == "down" and row["svname"] in drains:
         state = "drained"
-    why = ": ".join(filter(None, (row["check_desc"], row["last_chk"]))) if state == "down" else ""
+    down_reason = ": ".join(filter(None, (row["check_desc"], row["last_chk"]))) if state == "down" else ""
     return SeenMember(
         name=row["svname"],
         state=state,
@@ -85,7 +104,7 @@ def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMe
         total=_number(row["stot"]),
         answer_ms=_number(row["ttime"]),
         begins_ms=_number(row["rtime"]),
-        why=why,
+        why=down_reason,
         at_once=_number(row["slim"]),
         errors=_number(row["hrsp_5xx"]),
         waiting=_number(row["qcur"]),
@@ -95,7 +114,7 @@ def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMe
 
 
 def _last_check(row: Mapping[str, str]) -> str:
-    return row["check_status"].removeprefix("* ")  # the next one is under way
+    return row["check_status"].removeprefix("* ")  # The prefix marks a check that is in progress.
 
 
 def _number(text: str) -> int:
@@ -103,67 +122,81 @@ def _number(text: str) -> int:
 
 
 def reached(pool: str, told: str) -> Mapping[str, bool] | None:
-    """Which members answered their last check, from `show stat`; None: some weren't checked yet.
+    """Return whether each backend passed its last health check, according to HAProxy's `show stat` output.
 
-    Without those that aren't checked, such as a drained one. One failed check counts, though a member is "up"
-    until the third.
+    Return None if HAProxy does not know the pool or has not checked every backend yet. Backends that HAProxy
+    does not check, such as drained ones, are omitted. One failed check counts as a failure, although HAProxy
+    keeps a backend "up" until the third.
     """
     rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
     checks = {row["svname"]: _last_check(row) for row in rows if row["check_status"]}
-    watched = {row["svname"] for row in rows if not row["status"].startswith("MAINT")}
+    monitored = {row["svname"] for row in rows if not row["status"].startswith("MAINT")}
     if not rows or "INI" in checks.values():
         return None
-    return {name: check in _ANSWERED for name, check in checks.items() if name in watched}
+    return {name: check in _ANSWERED for name, check in checks.items() if name in monitored}
 
 
 def as_known(before: SeenPool, now: SeenPool) -> SeenPool:
-    """As people know it: who was down and is drained doesn't work yet."""
-    down = {each.name: each for each in before.members if each.state == "down"}
+    """Return `current` for event reporting: a backend that was down and is now drained still counts as down.
+
+    Draining a failed backend therefore does not produce a recovery event.
+    """
+    down = {backend.name: backend for backend in before.members if backend.state == "down"}
     members = (
-        replace(each, state="down", why=down[each.name].why)
-        if each.name in down and each.state == "drained"
-        else each
-        for each in now.members
+        replace(backend, state="down", why=down[backend.name].why)
+        if backend.name in down and backend.state == "drained"
+        else backend
+        for backend in now.members
     )
     return replace(now, members=tuple(members))
 
 
 def news(pool: str, before: SeenPool, now: SeenPool) -> Iterator[tuple[PoolEvent, str]]:
-    """What people are told; who wasn't seen before counts as up."""
-    were_down = {each.name for each in before.members if each.state == "down"}
-    down = {each.name: each for each in now.members if each.state == "down"}
-    serves, served = not _is_down(now), not _is_down(before)
-    left = f"{_working(now)} of {len(now.members)} work"
-    for name, member in down.items():
+    """Yield an event for each backend, and then for the pool, that has gone down or come back up.
+
+    A backend that is absent from `previous` counts as having been up.
+    """
+    were_down = {backend.name for backend in before.members if backend.state == "down"}
+    down = {backend.name: backend for backend in now.members if backend.state == "down"}
+    is_up, was_up = not _is_down(now), not _is_down(before)
+    summary = f"{_working(now)} of {len(now.members)} backends are healthy"
+    for name, backend in down.items():
         if name not in were_down:
-            yield "member-down", f"{name} of {pool} gets no requests ({member.why}); {left}"
-    for each in now.members:
-        if each.name in were_down and each.name not in down:
-            yield "member-up", f"{each.name} of {pool} works again; {left}"
-    if served and not serves:
-        yield "pool-down", f"no member of {pool} works: clients get an error, or the sorry page"
-    elif serves and not served:
-        yield "pool-up", f"{pool} answers again; {left}"
+            yield (
+                "member-down",
+                f"Backend {name} of {pool} is down and receives no requests ({backend.why}); {summary}.",
+            )
+    for backend in now.members:
+        if backend.name in were_down and backend.name not in down:
+            yield "member-up", f"Backend {backend.name} of {pool} is up again; {summary}."
+    if was_up and not is_up:
+        yield "pool-down", f"{pool} is down: {summary}. Clients receive an error or the sorry page."
+    elif is_up and not was_up:
+        yield "pool-up", f"{pool} is up again: {summary}."
 
 
 def _working(seen: SeenPool) -> int:
-    """One that is drained may be stopped, as is the member of a worker without an instance."""
-    return sum(each.state not in {"down", "drained"} for each in seen.members)
+    """Count the backends that are neither down nor drained.
+
+    A drained backend does not count because it may be stopped, as on a node where a managed pool has no
+    instance.
+    """
+    return sum(backend.state not in {"down", "drained"} for backend in seen.members)
 
 
 def _is_down(seen: SeenPool) -> bool:
-    return not _working(seen) and any(each.state == "down" for each in seen.members)
+    return not _working(seen) and any(backend.state == "down" for backend in seen.members)
 
 
 def orders(pool: str, seen: SeenPool, drains: Mapping[str, MemberState]) -> Sequence[str]:
-    """What HAProxy is told so that those members, and no others, are drained."""
-    found = list[str]()
-    for each in seen.members:
-        wanted = drains.get(each.name)
-        if wanted is None and each.state in {"draining", "drained"}:
-            found.append(f"set server {pool}/{each.name} state ready")
-        elif wanted is not None and each.state != wanted:
-            found.append(
-                f"set server {pool}/{each.name} state {'drain' if wanted == 'draining' else 'maint'}"
+    """Return the HAProxy commands that drain the backends in `drains` and return all others to service."""
+    commands = list[str]()
+    for backend in seen.members:
+        desired = drains.get(backend.name)
+        if desired is None and backend.state in {"draining", "drained"}:
+            commands.append(f"set server {pool}/{backend.name} state ready")
+        elif desired is not None and backend.state != desired:
+            commands.append(
+                f"set server {pool}/{backend.name} state {'drain' if desired == 'draining' else 'maint'}"
             )
-    return found
+    return commands

@@ -1,7 +1,8 @@
-"""What operators have asked for at run time, such as a member that is drained.
+"""Persistent run-time overrides of a load balancer's configuration, such as an operator's drain of a backend.
 
-Keeps: it is on disk before anybody is told that it was done, so no restart of anything undoes it; what was
-asked for a time ends by itself.
+Invariants:
+- An override is on disk before it is acknowledged, so no restart undoes it.
+- An override with a time limit expires automatically.
 """
 
 from __future__ import annotations
@@ -18,40 +19,50 @@ from agent.system.atomic_file import replace_file
 
 
 class Wish(msgspec.Struct, frozen=True, kw_only=True):
-    """One of them."""
+    """Base class of a run-time override of a load balancer's configuration, with an optional expiry time."""
 
-    until: float | None = None  # seconds since the epoch; None: until an operator ends it
+    until: float | None = None  # The expiry time in seconds since the epoch, or None for no expiry.
 
 
 W = TypeVar("W", bound=Wish)
 
 
 class Wishes(Generic[W]):
-    """Those of one kind, by what they are about. Everything blocks, and raises OSError."""
+    """Stores the overrides of one kind in a JSON file, keyed by the name of the backend, rule or pool.
+
+    Methods may block on disk I/O and raise OSError.
+    """
 
     def __init__(self, file: Path, kind: type[W]) -> None:
         self._file, self._kind = file, kind
         self._all: dict[str, W] | None = None
-        self._using_file = threading.RLock()  # several orders may be under way, each in a thread
+        self._using_file = threading.RLock()  # Concurrent commands run in different threads.
 
     def all(self) -> Mapping[str, W]:
-        """Those that hold now."""
-        known, now = self._read() if self._all is None else self._all, time.time()
-        return {name: each for name, each in known.items() if each.until is None or each.until > now}
+        """Return the overrides that have not expired."""
+        stored, now = self._read() if self._all is None else self._all, time.time()
+        return {
+            name: override
+            for name, override in stored.items()
+            if override.until is None or override.until > now
+        }
 
     def keep(self, name: str, wish: W | None) -> None:
-        """On disk when it returns; None: it is over."""
+        """Store the override for `name`, or delete it if `override` is None.
+
+        The change is on disk on return.
+        """
         with self._using_file:
-            wishes = {other: each for other, each in self.all().items() if other != name}
+            overrides = {other: stored for other, stored in self.all().items() if other != name}
             if wish is not None:
-                wishes[name] = wish
-            replace_file(self._file, msgspec.json.encode(wishes))
-            self._all = wishes
+                overrides[name] = wish
+            replace_file(self._file, msgspec.json.encode(overrides))
+            self._all = overrides
 
     def _read(self) -> dict[str, W]:
         with self._using_file:
             try:
                 self._all = msgspec.json.decode(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
-            except (FileNotFoundError, msgspec.DecodeError):  # the latter: it isn't ours
+            except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
                 self._all = {}
             return self._all

@@ -1,4 +1,4 @@
-"""What cluster.toml says of a load balancer; its pool has a table of its own, [pool.NAME]."""
+"""The `haproxy` kit's parameters in cluster.toml. The backends are configured separately, in [pool.NAME]."""
 
 from __future__ import annotations
 
@@ -21,54 +21,56 @@ class HaproxyParameters:
     listen: Annotated[
         tuple[HostPort, ...],
         Meta(
-            description="Where clients connect: the virtual address with each port. 0.0.0.0 stands for all "
-            "addresses of the node.",
+            description="The addresses on which the load balancer accepts clients: the virtual IP address "
+            "with each port. Use 0.0.0.0 for all addresses of the node.",
             min_length=1,
         ),
     ]
     pool: Annotated[
-        Pool, Meta(description="The pool whose members answer them, unless a rule names another pool.")
+        Pool,
+        Meta(description="The pool whose backends serve the requests, unless a rule selects another pool."),
     ]
     certificates: Annotated[
         Path | None,
         Meta(
-            description="A PEM file with certificate and key, or a folder of them: every port but 80 then "
-            "speaks TLS. A renewed one is loaded within seconds."
+            description="A PEM file with a certificate and its private key, or a directory of such files. If "
+            "this is set, every port except 80 uses TLS. A renewed certificate is loaded within seconds."
         ),
     ] = None
 
     peer_port: Annotated[
         int,
         Meta(
-            description="The TCP port by which the balancers tell each other, over TLS, which client is at "
-            "which member: for `affinity` `passive` and `client`.",
+            description="The TCP port on which the load balancers of the nodes synchronize their "
+            "client-to-backend mappings over TLS. It is used only if `affinity` is `passive` or `client`.",
             ge=1,
             le=65_535,
         ),
     ] = 7410
     lifecycle_hook: Annotated[
-        Annotated[str, Meta(title="a hook's name", pattern=r"^[A-Za-z0-9_/-]{1,255}\Z")] | None,
+        Annotated[str, Meta(title="a lifecycle hook name", pattern=r"^[A-Za-z0-9_/-]{1,255}\Z")] | None,
         Meta(
-            description="A hook of the pool's Auto Scaling group, for instances that terminate. This "
-            "balancer completes it once the member is drained; give each balancer one of its own.",
+            description="The name of a termination lifecycle hook of the pool's Auto Scaling group. The load "
+            "balancer completes the hook once the instance's backend is drained. Give each load balancer "
+            "its own hook.",
             examples=["lb-web"],
         ),
     ] = None
 
     @property
     def has_peers(self) -> bool:
-        """Do the balancers tell each other which client is at which member?"""
-        return any(each.settings.is_remembered for each in self.pool.with_others)
+        """Return whether the nodes' load balancers must synchronize their client-to-backend mappings."""
+        return any(pool.settings.is_remembered for pool in self.pool.with_others)
 
     def __post_init__(self) -> None:
-        if self.lifecycle_hook is not None and not any(each.settings.group for each in self.pool.with_others):
-            raise BadParameter("lifecycle_hook", 'needs a pool with members_by = "group:NAME"')
-        for each in self.listen:
+        if self.lifecycle_hook is not None and not any(pool.settings.group for pool in self.pool.with_others):
+            raise BadParameter("lifecycle_hook", 'requires a pool with members_by = "group:NAME"')
+        for endpoint in self.listen:
             try:
-                ip_address(each.host)
-            except ValueError as problem:
+                ip_address(endpoint.host)
+            except ValueError as error:
                 raise BadParameter(
-                    "listen", f"write an address in place of the name {each.host}"
-                ) from problem
+                    "listen", f"expected an IP address, but got the host name {endpoint.host}"
+                ) from error
         if len(set(self.listen)) < len(self.listen):
-            raise BadParameter("listen", "an address and port is there twice; keep one of them")
+            raise BadParameter("listen", "the same address and port is listed twice. Remove the duplicate.")

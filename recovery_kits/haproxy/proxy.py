@@ -1,9 +1,11 @@
-"""One HAProxy on this node: its processes, its sockets, and the ports that it listens on.
+"""Controls one HAProxy instance on this node: its processes, admin sockets and listening ports.
 
-Keeps:
-- one order a connection, with its end in it: HAProxy would wait for the rest of a line for ever;
-- what it was started with says so (`mark`), so nobody trusts a file that it may not have read;
-- where it can't be told what it does, it is ended: then it certainly does nothing.
+Invariants:
+- Each command uses its own connection, which is half-closed after the command. HAProxy would otherwise wait
+  indefinitely for the rest of an incomplete line.
+- The running configuration is identified by the fingerprint that HAProxy reports, and not by the file on
+  disk, which HAProxy may not have loaded.
+- If HAProxy's state cannot be determined, the kit kills HAProxy, which guarantees that it serves no clients.
 """
 
 from __future__ import annotations
@@ -29,58 +31,63 @@ _END_LIMIT_S = 5.0
 _RELOAD_LIMIT_S = 10.0
 _REPLACED_LIMIT_S = 1.0
 _LOOK_S = 0.02
-_TRIES = 3  # HAProxy 2.6 says that a port is closed, and answers on it, about once in 800 times
-_NO_STATE = "1\n"  # the file's version, and no member
-_MARK = re.compile(r"^description: (.*)$", re.MULTILINE)  # in its answer
-_WRITTEN = re.compile(r"^    description '(.*)'$", re.MULTILINE)  # in the file
+# In about 1 of 800 attempts, HAProxy 2.6 reports a port as closed but still accepts connections on it.
+_TRIES = 3
+_NO_STATE = "1\n"  # An empty server state file, which contains only the format version.
+_MARK = re.compile(r"^description: (.*)$", re.MULTILINE)  # The fingerprint in `show info` output.
+_WRITTEN = re.compile(r"^    description '(.*)'$", re.MULTILINE)  # The fingerprint in haproxy.cfg.
 _WORKER = re.compile(r"^(\d+)\s+worker\s", re.MULTILINE)
 
 
 class Proxy:
-    """HAProxy with one frontend. Its orders raise OSError where it doesn't answer."""
+    """Controls an HAProxy instance with one frontend. Commands raise OSError if HAProxy is unreachable."""
 
     def __init__(self, place: ProxyPlace, ports: Collection[HostPort], tools: Tools) -> None:
         self._place, self._tools = place, tools
         self._ports = frozenset(ports)
 
     async def mark(self) -> str | None:
-        """Of the configuration that it runs with; None: it doesn't run."""
+        """Return the fingerprint of HAProxy's running configuration, or None if HAProxy is not running."""
         try:
-            told = await self.order("show info")
+            info = await self.order("show info")
         except (FileNotFoundError, ConnectionRefusedError, ConnectionResetError):
             return None
-        found = _MARK.search(told)
-        return found[1] if found else ""
+        match = _MARK.search(info)
+        return match[1] if match else ""
 
     async def order(self, line: str) -> str:
-        """Have it done by the worker that serves; what it answers."""
+        """Send a Runtime API command to HAProxy's current worker process, and return the response."""
         return await _tell(self._place.runtime, line)
 
     async def order_replaced(self, line: str) -> list[str]:
-        """Have it done by the workers that reloads have replaced, which end with their last connection.
+        """Send a Runtime API command to each old HAProxy worker process, and return the responses.
 
-        What they answer; nothing of those that can't be asked, as amid a reload.
+        An old worker process was replaced by a reload and exits when its last connection closes. Processes
+        that cannot be reached, for example during a reload, are omitted from the result.
         """
-        master, told = self._place.master, list[str]()
+        master, responses = self._place.master, list[str]()
         with suppress(OSError):
             async with asyncio.timeout(_REPLACED_LIMIT_S):
-                _, _, replaced = (await _tell(master, "show proc")).partition("# old workers")
-                for process in _WORKER.findall(replaced):
-                    told.append(await _tell(master, f"@!{process} {line}"))
-        return told
+                _, _, old_workers = (await _tell(master, "show proc")).partition("# old workers")
+                for pid in _WORKER.findall(old_workers):
+                    responses.append(await _tell(master, f"@!{pid} {line}"))
+        return responses
 
     async def start(self, setup: ProxySetup) -> None:
-        """Return when it listens. Raises CommandFailed, with HAProxy's reasons, and OSError."""
-        await self.end()  # one that doesn't answer any more
+        """Start HAProxy with `setup`, and return once it is listening.
+
+        Raise CommandFailed with HAProxy's error output if it does not start, or OSError on a system error.
+        """
+        await self.end()  # An unresponsive instance may still be running.
         await self.prepare(setup)
         await asyncio.to_thread(self._write, setup, _NO_STATE)
-        place = self._place
-        master = f"{place.master},mode,600,level,admin"
-        argv = (PROGRAM, "-W", "-D", "-L", self._tools.node, "-f", str(place.configuration), "-S", master)
+        instance = self._place
+        master = f"{instance.master},mode,600,level,admin"
+        argv = (PROGRAM, "-W", "-D", "-L", self._tools.node, "-f", str(instance.configuration), "-S", master)
         await self._tools.start(*argv)
 
     async def prepare(self, setup: ProxySetup) -> None:
-        """Write what its configuration names; raises OSError."""
+        """Write the auxiliary files that the configuration in `setup` refers to. Raise OSError on failure."""
 
         def work() -> None:
             for file, text in setup.files.items():
@@ -89,50 +96,61 @@ class Proxy:
         await asyncio.to_thread(work)
 
     async def reload(self, setup: ProxySetup) -> None:
-        """Replace the workers without losing a connection; returns when the new ones serve, and listen.
+        """Reload HAProxy without dropping connections, and return once its new worker process is listening.
 
-        What was prepared has to be there.
-        Raises TimeoutError when they don't come: those before go on.
+        The caller must call `write_auxiliary_files` first. Raise TimeoutError if the new worker process does
+        not start, in which case the previous one keeps serving.
         """
         state = await self.order("show servers state")
         await asyncio.to_thread(self._write, setup, state)
         await _tell(self._place.master, "reload")
         async with asyncio.timeout(_RELOAD_LIMIT_S):
-            while await self.mark() != setup.mark:  # noqa: ASYNC110 (it tells nobody)
+            while await self.mark() != setup.mark:  # noqa: ASYNC110 (HAProxy does not signal a reload)
                 await asyncio.sleep(_LOOK_S)
 
     async def end(self) -> None:
-        """Kill all its processes, and return when they are gone; raises OSError."""
+        """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
         configuration = str(self._place.configuration)
         await asyncio.to_thread(
-            processes.end, PROGRAM, lambda each: configuration in each.argv, _END_LIMIT_S, _users()
+            processes.end, PROGRAM, lambda process: configuration in process.argv, _END_LIMIT_S, _users()
         )
 
     async def open(self) -> bool:
-        """Listen; False: it doesn't on every port."""
+        """Enable the frontend, and return whether HAProxy is now listening on all of its ports."""
         return await self._turn("enable", "disable", frozenset())
 
     async def close(self) -> bool:
-        """Listen no more; False: it does."""
+        """Disable the frontend, and return whether all of its ports are now closed."""
         return await self._turn("disable", "enable", self._ports)
 
     async def missing(self) -> frozenset[HostPort]:
-        """The ports that nobody listens on; raises OSError."""
+        """Return the configured ports on which no process is listening. Raise OSError if that is unknown."""
         return self._ports - await asyncio.to_thread(listening, self._ports)
 
     async def drop_clients(self) -> None:
-        """End the connections that were open when it closed. Raises CommandFailed and OSError."""
-        for each in self._ports:
-            everywhere = ip_address(each.host).is_unspecified
-            which = ("sport", "=", f":{each.port}") if everywhere else ("src", str(each))
-            await self._tools.run("ss", "--kill", "--tcp", "--no-header", *which)
+        """Kill the client connections that remain after the ports were closed, using `ss --kill`.
+
+        Raise CommandFailed or OSError on failure.
+        """
+        for endpoint in self._ports:
+            is_wildcard = ip_address(endpoint.host).is_unspecified
+            socket_filter = ("sport", "=", f":{endpoint.port}") if is_wildcard else ("src", str(endpoint))
+            await self._tools.run("ss", "--kill", "--tcp", "--no-header", *socket_filter)
 
     async def is_settled(self) -> bool:
-        """Does it run by the file that it was told to read last? Else it may be about to."""
-        mark = await self.mark()
-        return mark is not None and mark == await asyncio.to_thread(self._last)
+        """Return whether HAProxy is running the configuration file that was written last.
+
+        False means that HAProxy is not running, or that a reload may be pending.
+        """
+        fingerprint = await self.mark()
+        return fingerprint is not None and fingerprint == await asyncio.to_thread(self._last)
 
     async def _turn(self, order: str, opposite: str, missing: Collection[HostPort]) -> bool:
+        """Enable or disable the frontend until exactly `expected_closed` is closed.
+
+        Return whether that worked. Each retry first sends the opposite command, because HAProxy may already
+        consider the frontend to be in the requested state.
+        """
         for attempt in range(_TRIES):
             if attempt:
                 await self.order(f"{opposite} frontend {self._place.frontend}")
@@ -142,8 +160,8 @@ class Proxy:
         return False
 
     def _last(self) -> str | None:
-        found = _WRITTEN.search(self._place.configuration.read_text())
-        return found[1] if found else None
+        match = _WRITTEN.search(self._place.configuration.read_text())
+        return match[1] if match else None
 
     def _write(self, setup: ProxySetup, state: str) -> None:
         self._place.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -152,13 +170,14 @@ class Proxy:
 
 
 def _users() -> list[int]:
-    """As whom its workers go on."""
+    """Return the UID of HAProxy's worker processes in a list, or [] if the haproxy user does not exist."""
     with suppress(KeyError):
         return [pwd.getpwnam(USER).pw_uid]
     return []
 
 
 async def _tell(socket: Path, line: str) -> str:
+    """Send one command to an HAProxy admin socket, and return the complete response."""
     reader, writer = await asyncio.open_unix_connection(socket)
     try:
         writer.write(f"{line}\n".encode())

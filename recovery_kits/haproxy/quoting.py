@@ -1,4 +1,4 @@
-"""How a text stands in HAProxy's configuration.
+"""Quoting of values in HAProxy's configuration file.
 
 Source: HAProxy 2.6, configuration manual, section 2.2.
 """
@@ -7,6 +7,6 @@ from __future__ import annotations
 
 
 def quoted(text: object) -> str:
-    """One word, whatever is in it."""
+    """Quote a value so that HAProxy's configuration parser reads it as one literal argument."""
     inner = str(text).replace("'", "'\\''")
     return f"'{inner}'"

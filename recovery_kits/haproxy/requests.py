@@ -1,6 +1,7 @@
-"""What HAProxy does with a request before a member gets it: rules, classes, the queue. Pure.
+"""Generates the HAProxy directives that apply rules, request classes and queueing to HTTP requests.
 
-Keeps: what is counted of a class is every request of it, answered or not.
+Invariant: the request counter of a class includes every request of that class, even one that gets no
+response.
 """
 
 from __future__ import annotations
@@ -12,27 +13,30 @@ from agent.config.schema.balancer_pools import Pool
 from agent.config.schema.rules import Rule
 from recovery_kits.haproxy.quoting import quoted
 
-UNCLASSED = "-"  # the class of all others; no name in the file can be this
-_LAST_TURN = 8  # of those
-_LATEST_MS = 260_000  # HAProxy tells the order of requests that are due within twice as long
+UNCLASSED = "-"  # The class of requests that match no class. No configured class can have this name.
+_LAST_TURN = 8  # The priority of requests that match no class.
+_LATEST_MS = 260_000  # HAProxy orders queued requests correctly only within about twice this time span.
 _SORRY = "return status 503 default-errorfiles"
 _REFUSE = f"http-request {_SORRY}"
 
 
 def table(pool: Pool) -> Iterator[str]:
-    """A section that counts by class: requests, those refused, those answered in time."""
+    """Yield the HAProxy section whose stick table counts total, rejected and on-time requests per class."""
     if pool.classes:
         yield f"backend {counts_of(pool)}"
         yield "    stick-table type string len 64 size 1k store gpc(3)"
 
 
 def counts_of(pool: Pool) -> str:
-    """The name of that section; no pool can have it."""
+    """Return the name of the stick table with a pool's request class counters. No pool can have this name."""
     return f"{pool.name}:classes"
 
 
 def route(pool: Pool, switches: Path) -> Iterator[str]:
-    """In the frontend: the first rule that fits answers a request, or chooses its pool."""
+    """Yield the frontend directives for a pool's rules.
+
+    The first enabled rule that matches a request either responds to it or selects the pool that serves it.
+    """
     unless_routed = ""
     for rule in pool.rules:
         *conditions, action = _rule(rule, pool, switches)
@@ -42,7 +46,7 @@ def route(pool: Pool, switches: Path) -> Iterator[str]:
 
 
 def admit(pool: Pool) -> Iterator[str]:
-    """In a pool's backend: a request's class, and its place in the queue."""
+    """Yield the directives for a pool's `backend` section that classify, queue and reject requests."""
     if pool.classes:
         yield from _classify(pool)
     if pool.settings.requests_at_once is not None and pool.settings.protocol == "http":
@@ -50,27 +54,28 @@ def admit(pool: Pool) -> Iterator[str]:
 
 
 def _rule(rule: Rule, pool: Pool, switches: Path) -> Iterator[str]:
-    given = rule.settings
-    lines = {
-        "paths": [_path(each) for each in given.paths],
-        "hosts": [f"req.hdr(host),host_only -i {each}" for each in given.hosts],
-        "methods": [f"method {each}" for each in given.methods],
-        "clients": [f"src {each}" for each in given.clients],
-        "busy": [] if given.busy_above is None else [f"be_conn({pool.name}) gt {given.busy_above}"],
+    """Yield the ACLs for a rule's conditions, followed by the `http-request` directive for its response."""
+    settings = rule.settings
+    conditions = {
+        "paths": [_path(path) for path in settings.paths],
+        "hosts": [f"req.hdr(host),host_only -i {host}" for host in settings.hosts],
+        "methods": [f"method {method}" for method in settings.methods],
+        "clients": [f"src {network}" for network in settings.clients],
+        "busy": [] if settings.busy_above is None else [f"be_conn({pool.name}) gt {settings.busy_above}"],
     }
-    for what, tests in lines.items():
+    for key, tests in conditions.items():
         for test in tests:
-            yield f"acl {rule.name}:{what} {test}"  # those of one name are joined by "or"
-    word, _, value = given.answer.partition(" ")
-    has_page = word == "status" and int(value) in pool.settings.each_error_page()
+            yield f"acl {rule.name}:{key} {test}"  # HAProxy combines ACLs of the same name with OR.
+    kind, _, value = settings.answer.partition(" ")
+    has_page = kind == "status" and int(value) in pool.settings.each_error_page()
     action = {
         "sorry": _SORRY,
         "status": f"return status {value}{' default-errorfiles' if has_page else ''}",
         "pool": f"set-var(txn.pool) str({value})",
         "redirect": f"redirect location {quoted(value.replace('%', '%%'))}",
-    }[word]
-    fits = " ".join(f"{rule.name}:{what}" for what, tests in lines.items() if tests)
-    yield f"http-request {action} if {{ str({rule.name}),map({switches},off) on }} {fits}".rstrip()
+    }[kind]
+    acl_names = " ".join(f"{rule.name}:{key}" for key, tests in conditions.items() if tests)
+    yield f"http-request {action} if {{ str({rule.name}),map({switches},off) on }} {acl_names}".rstrip()
 
 
 def _path(pattern: str) -> str:
@@ -78,22 +83,26 @@ def _path(pattern: str) -> str:
 
 
 def _classify(pool: Pool) -> Iterator[str]:
-    """A request's turn is 0 (first) to 8 (last)."""
-    within_ms = pool.settings.queue_within_ms
+    """Yield the directives that assign each request its class, priority and deadline, and count it.
+
+    The priority (`txn.turn`) ranges from 0, which is served first, to 8, which is served last.
+    """
+    queue_timeout_ms = pool.settings.queue_within_ms
     yield "http-request set-var(txn.begun) date(0,ms)"
     yield f"http-request set-var(txn.class) str({UNCLASSED})"
     yield f"http-request set-var(txn.turn) int({_LAST_TURN})"
-    yield f"http-request set-var(txn.due) int({min(within_ms, _LATEST_MS)})"
-    for each in reversed(pool.classes):  # the first one's word is the last
-        for path in each.settings.paths:
-            yield f"acl class:{each.name} {_path(path)}"
-        due_ms = min(each.settings.goal_ms or within_ms, _LATEST_MS)
-        for what, value in (
-            ("class", f"str({each.name})"),
-            ("turn", f"int({each.settings.importance})"),
+    yield f"http-request set-var(txn.due) int({min(queue_timeout_ms, _LATEST_MS)})"
+    # The last match overwrites the others, so the first class wins.
+    for request_class in reversed(pool.classes):
+        for path in request_class.settings.paths:
+            yield f"acl class:{request_class.name} {_path(path)}"
+        due_ms = min(request_class.settings.goal_ms or queue_timeout_ms, _LATEST_MS)
+        for variable, value in (
+            ("class", f"str({request_class.name})"),
+            ("turn", f"int({request_class.settings.importance})"),
             ("due", f"int({due_ms})"),
         ):
-            yield f"http-request set-var(txn.{what}) {value} if class:{each.name}"
+            yield f"http-request set-var(txn.{variable}) {value} if class:{request_class.name}"
     yield f"http-request track-sc0 var(txn.class) table {counts_of(pool)}"
     yield "http-request sc-inc-gpc(0,0)"
     yield "http-response set-var(txn.late) date(0,ms),sub(txn.begun),sub(txn.due)"
@@ -101,13 +110,17 @@ def _classify(pool: Pool) -> Iterator[str]:
 
 
 def _queue(pool: Pool) -> Iterator[str]:
-    """Who waits, who comes first, and who is turned away."""
-    given = pool.settings
+    """Yield the directives that order the queue by priority and reject requests when it is too full.
+
+    With request classes, each priority level gives up one eighth of the queue, so the least important
+    requests are rejected first.
+    """
+    settings = pool.settings
     if not pool.classes:
-        yield f"{_REFUSE} if {{ queue({pool.name}) ge {given.queue_most} }}"
+        yield f"{_REFUSE} if {{ queue({pool.name}) ge {settings.queue_most} }}"
         return
-    yield f"http-request set-var(txn.turn) int(0) if {{ rand(100) lt {given.guarantee} }}"
-    fill = f"queue({pool.name}),mul({_LAST_TURN}),div({given.queue_most}),add(txn.turn)"
+    yield f"http-request set-var(txn.turn) int(0) if {{ rand(100) lt {settings.guarantee} }}"
+    fill = f"queue({pool.name}),mul({_LAST_TURN}),div({settings.queue_most}),add(txn.turn)"
     yield f"http-request set-var(txn.fill) {fill}"
     full = f"{{ var(txn.fill) -m int gt {_LAST_TURN} }}"
     yield f"http-request sc-inc-gpc(1,0) if {full}"

@@ -1,6 +1,7 @@
-"""The pools of one balancer, and the rules that choose among them: what HAProxy is told while it runs.
+"""Manages the run-time state of one load balancer's pools and rules through HAProxy's Runtime API.
 
-Keeps: what an operator has asked for holds on every node, through restarts of HAProxy, agent and machine.
+Invariant: an operator's drain or rule override is stored on each node that receives it, and survives a
+restart of HAProxy, the agent or the host.
 """
 
 from __future__ import annotations
@@ -28,112 +29,136 @@ VERBS = ("drain", "end-drain", "rule", PLACED)
 
 
 class Switch(Wish, frozen=True, kw_only=True):
-    """A rule holds or doesn't, whatever the file says."""
+    """An operator's override that enables or disables a rule, regardless of the configuration."""
 
     on: bool
 
 
 class ServedPools:
-    """On this node. Everything raises OSError where HAProxy or the disk doesn't answer."""
+    """The pools and rules that one load balancer serves on this node.
+
+    Methods raise OSError if HAProxy is unreachable or a state file cannot be accessed.
+    """
 
     def __init__(self, pool: Pool, place: ProxyPlace, proxy: Proxy, tools: Tools) -> None:
         self._pool, self._place, self._proxy, self._tools = pool, place, proxy, tools
-        folder, name = tools.site.state_dir / "haproxy", f"{tools.tag}.json"
-        self._drains = Wishes(folder / "drains" / name, Drain)  # a member is drained in each of its pools
-        self._switches = Wishes(folder / "rules" / name, Switch)
-        placed = Wishes(folder / "placed" / name, Placed)
+        directory, name = tools.site.state_dir / "haproxy", f"{tools.tag}.json"
+        # One store serves all pools, because a backend is drained in every pool that contains it.
+        self._drains = Wishes(directory / "drains" / name, Drain)
+        self._switches = Wishes(directory / "rules" / name, Switch)
+        placements = Wishes(directory / "placed" / name, Placed)
         self._watches = {
-            each.name: PoolWatch(each, proxy, tools, drains=self._drains, placed=placed)
-            for each in pool.with_others
+            served.name: PoolWatch(served, proxy, tools, drains=self._drains, placed=placements)
+            for served in pool.with_others
         }
         self._rules: Mapping[str, bool] = {}
 
     def rules(self) -> Mapping[str, bool]:
-        """Which hold now; blocks."""
-        switches = self._switches.all()
+        """Return whether each rule is enabled now, including operator overrides. May block on disk I/O."""
+        overrides = self._switches.all()
         now = datetime.now(UTC)
-        given = {rule.name: rule.settings.holds(now) for rule in self._pool.rules}
-        return given | {name: each.on for name, each in switches.items() if name in given}
+        configured = {rule.name: rule.settings.holds(now) for rule in self._pool.rules}
+        return configured | {name: override.on for name, override in overrides.items() if name in configured}
 
     async def find(self) -> None:
-        """Ask AWS for members, where it knows them and it is time."""
-        for each in self._watches.values():
-            await each.finder.look()
+        """Refresh the backends of each pool that uses AWS discovery, if its refresh interval has elapsed."""
+        for monitor in self._watches.values():
+            await monitor.finder.look()
 
     async def listed(self) -> Pool:
-        """The balancer's pool and the others, with their members as they were found last."""
-        first, *others = [await each.finder.pool() for each in self._watches.values()]
+        """Return the load balancer's main pool and its other pools, with the last discovered backends."""
+        first, *others = [await monitor.finder.pool() for monitor in self._watches.values()]
         return replace(first, others=tuple(others))
 
     async def look(self, *, tell: bool) -> None:
-        """See what the members are like. `tell`: clients come here, so people hear what has changed."""
-        for each in self._watches.values():
-            await each.look(tell=tell)
+        """Poll every pool, and apply drains, weights, concurrency limits and rule states to HAProxy.
+
+        If `emit_events` is true, also emit events for health changes. Only the active load balancer does so.
+        """
+        for monitor in self._watches.values():
+            await monitor.look(tell=tell)
         if self._pool.rules:
             await self._switch(await asyncio.to_thread(self.rules))
 
     def hooks(self, name: str | None) -> Mapping[str, Hook]:
-        """The lifecycle hook of that name in each Auto Scaling group; several pools may share a group."""
-        pools = [each.settings for each in self._pool.with_others if each.settings.group]
-        with_affinity = {each.group for each in pools if each.affinity}
+        """Create a handler for the lifecycle hook `name` in each Auto Scaling group, keyed by group name.
+
+        Several pools may share a group. Return {} if `name` is None.
+        """
+        pools = [pool.settings for pool in self._pool.with_others if pool.settings.group]
+        with_affinity = {settings.group for settings in pools if settings.affinity}
         return {
-            each.group: Hook(name, each.group, self._tools, has_affinity=each.group in with_affinity)
-            for each in pools
+            settings.group: Hook(
+                name, settings.group, self._tools, has_affinity=settings.group in with_affinity
+            )
+            for settings in pools
             if name
         }
 
     async def let_go(self, hooks: Mapping[str, Hook]) -> None:
-        """Complete them for instances whose members are drained."""
+        """Complete the lifecycle hooks of terminating instances whose backends have been drained."""
         for group, hook in hooks.items():
-            members = list[tuple[Found, SeenMember]]()
+            backends = list[tuple[Found, SeenMember]]()
             for pool in self._pool.with_others:
                 if pool.settings.group == group:
-                    watch = self._watches[pool.name]
-                    found = await asyncio.to_thread(watch.finder.found)
-                    members += [(found[each.name], each) for each in watch.members if each.name in found]
-            await hook.look(members)
+                    monitor = self._watches[pool.name]
+                    discovered = await asyncio.to_thread(monitor.finder.found)
+                    backends += [
+                        (discovered[stats.name], stats)
+                        for stats in monitor.members
+                        if stats.name in discovered
+                    ]
+            await hook.look(backends)
 
     async def reach(self) -> Mapping[str, bool] | None:
-        """Which members answer this node's checks, in any of their pools; None: it isn't known yet."""
-        answering = dict[str, bool]()
-        for each in self._watches.values():
-            if (members := await each.reach()) is None:
+        """Return whether each backend passed its last health check from this node in any of its pools.
+
+        Return None if HAProxy has not checked every backend yet.
+        """
+        reachable = dict[str, bool]()
+        for monitor in self._watches.values():
+            if (results := await monitor.reach()) is None:
                 return None
-            answering |= {name: answers or answering.get(name, False) for name, answers in members.items()}
-        return answering
+            reachable |= {name: passed or reachable.get(name, False) for name, passed in results.items()}
+        return reachable
 
     def details(self) -> Mapping[str, Any]:
-        """As they were seen last."""
-        first, *others = (each.details() for each in self._watches.values())
+        """Return the statistics of all pools and the states of the rules, as of the last poll."""
+        first, *others = (monitor.details() for monitor in self._watches.values())
         return {**first, "rules": self._rules, "others": others}
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
-        """Do one of VERBS for `name`; says what was done, or what the members are like."""
+        """Execute one of the control commands in `VERBS`, and return a confirmation for the operator.
+
+        `arguments["name"]` is the backend or rule. For `PLACED`, which the coordinator of managed pools
+        sends, it lists the backends that have an instance, and the result is the pool's statistics as JSON.
+        """
         name, for_s = arguments["name"], arguments.get("for_s")
         until = None if for_s is None else time.time() + float(for_s)
         if verb == PLACED:
             pool = arguments.get("pool", self._pool.name)
             if pool not in self._watches:
-                raise OSError(f"this node's configuration sends no request to the pool {pool}")
+                raise OSError(f"the load balancer on {self._tools.node} does not serve the pool {pool}")
             unknown = tuple(arguments.get("unknown", "").split())
             await self._watches[pool].place(Placed(members=tuple(name.split()), unknown=unknown, until=until))
             return json.dumps(self._watches[pool].details())
         if verb == "rule":
             on = arguments["on"] == "yes"
             await asyncio.to_thread(self._switches.keep, name, Switch(on=on, until=until))
-            done = f"the rule {name} is {'on' if on else 'off'}"
+            confirmation = f"rule {name} is now {'on' if on else 'off'}"
         else:
             drain = Drain(now=arguments.get("now") == "yes", until=until) if verb == "drain" else None
             await asyncio.to_thread(self._drains.keep, name, drain)
-            done = f"{name} gets {'no new clients' if drain else 'requests again'}"
+            confirmation = f"backend {name} receives {'no new clients' if drain else 'requests again'}"
         if await self._proxy.mark() is not None:
             await self.look(tell=False)
-        return done
+        return confirmation
 
     async def _switch(self, wanted: Mapping[str, bool]) -> None:
-        shown = (await self._proxy.order(f"show map {self._place.rules}")).splitlines()
-        holds = dict(line.split()[1:3] for line in shown if line)  # "0x55d0c3a1 closed off"
+        """Enable or disable rules in HAProxy's rule map so that it matches `desired`, without a reload."""
+        lines = (await self._proxy.order(f"show map {self._place.rules}")).splitlines()
+        current = dict(line.split()[1:3] for line in lines if line)  # A line is "0x55d0c3a1 closed off".
         for name, on in wanted.items():
-            if holds.get(name) != (word := "on" if on else "off"):
-                await self._proxy.order(f"set map {self._place.rules} {name} {word}")
+            if current.get(name) != (value := "on" if on else "off"):
+                await self._proxy.order(f"set map {self._place.rules} {name} {value}")
         self._rules = wanted

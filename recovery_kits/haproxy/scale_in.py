@@ -1,9 +1,11 @@
-"""Members that their Auto Scaling group takes away: who is drained, and when an instance may end.
+"""Handles Auto Scaling scale-in: drains leaving instances, then completes their lifecycle hook.
 
-Keeps:
-- the last members that work are neither drained nor let go: the hook's own time limit ends them;
-- only the hook that the file names is completed, only by the balancer in service, and only once the
-  instance has had no request in any pool for a while. Where that isn't certain, the time begins again.
+Invariants:
+- Leaving backends are neither drained nor released while no other backend is healthy. The hook's own timeout
+  terminates their instances.
+- Only the configured hook is completed, and only by the active load balancer.
+- A hook is completed only after the instance has had no request in any pool for an idle period. If a request
+  may have been missed, the idle period starts again.
 """
 
 from __future__ import annotations
@@ -20,95 +22,123 @@ from recovery_kits.haproxy.discovery import WAITS, Found
 from recovery_kits.haproxy.members import SeenMember
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
-QUIET_S: float = REPLACED_ENDS_S  # a worker that a reload has replaced may not tell of its requests
-SESSION_IDLE_S = 600.0  # with affinity: then its clients are taken to have gone
+# The idle period before an instance is released. It equals the maximum lifetime of an HAProxy worker process
+# that a reload has replaced, whose requests may be missing from the statistics.
+QUIET_S: float = REPLACED_ENDS_S
+SESSION_IDLE_S = 600.0  # The idle period with session affinity, after which the sessions count as ended.
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 _GROUP = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"
-_NOTHING_WAITS = "ValidationError"  # the hook was completed before, its time is over, or there is none
+# The AWS error code if the lifecycle action was already completed, has timed out or does not exist.
+_NOTHING_WAITS = "ValidationError"
 
 
 def to_drain(members: Sequence[SeenMember], found: Mapping[str, Found], drained: Collection[str]) -> set[str]:
-    """Those that leave, or have left; `drained`: who gets no clients for other reasons."""
+    """Return the backends to drain because they are leaving their Auto Scaling group or are no longer in EC2.
+
+    `drained` names the backends that are drained for other reasons. Return an empty set if no other healthy
+    backend would remain to accept new clients.
+    """
     if not found:
         return set()
-    leaving = {each.name for each in members if each.name not in found or found[each.name].is_leaving}
-    others = [each for each in members if each.name not in leaving and each.name not in drained]
-    return leaving if any(each.answers and each.state != "closing" for each in others) else set()
+    leaving = {
+        backend.name for backend in members if backend.name not in found or found[backend.name].is_leaving
+    }
+    remaining = [
+        backend for backend in members if backend.name not in leaving and backend.name not in drained
+    ]
+    return leaving if any(backend.answers and backend.state != "closing" for backend in remaining) else set()
 
 
 def permissions(parameters: HaproxyParameters) -> Iterator[Permission]:
-    """What Auto Scaling is asked and told."""
-    groups = [each.settings.group for each in parameters.pool.with_others if each.settings.group]
+    """Yield the IAM permissions to read the pools' Auto Scaling groups and complete the lifecycle hook."""
+    groups = [pool.settings.group for pool in parameters.pool.with_others if pool.settings.group]
     if groups:
         yield Permission(why="FindMembers", actions=("autoscaling:DescribeAutoScalingGroups",))
     if parameters.lifecycle_hook is not None:
         yield Permission(why="FindMembers", actions=("autoscaling:DescribeLifecycleHooks",))
         actions = ("autoscaling:CompleteLifecycleAction",)
         yield Permission(
-            why="LetMembersGo", actions=actions, resources=tuple(f"{_GROUP}{each}" for each in groups)
+            why="LetMembersGo", actions=actions, resources=tuple(f"{_GROUP}{group}" for group in groups)
         )
 
 
 class _Quiet(NamedTuple):
-    totals: tuple[int, ...]  # of its members' requests, since HAProxy's last reload
-    since_s: float
+    """The period during which the backends of one instance have received no requests."""
+
+    totals: tuple[int, ...]  # The request count of each backend since HAProxy's last reload.
+    since_s: float  # The start of the period, in monotonic seconds.
 
 
 class Hook:
-    """One balancer's lifecycle hook in one group. Make another one after a break in `look`."""
+    """Completes one load balancer's termination lifecycle hook in one Auto Scaling group.
+
+    Idle periods are valid only while `poll` is called regularly, so create a new object after an
+    interruption.
+    """
 
     def __init__(self, name: str, group: str, tools: Tools, *, has_affinity: bool) -> None:
         self._name, self._group, self._tools, self._has_affinity = name, group, tools, has_affinity
-        self._quiet: dict[str, _Quiet] = {}  # by instance, as the next
-        self._done = set[str]()
-        self._again_s = 0.0
+        self._quiet: dict[str, _Quiet] = {}  # Keyed by instance ID.
+        self._done = set[str]()  # The instances whose lifecycle action needs no further call.
+        self._again_s = 0.0  # The earliest monotonic time for another call after a failure.
 
     async def look(self, members: Sequence[tuple[Found, SeenMember]]) -> None:
-        """Let the first instance go that is done; it may take as long as a call does.
+        """Update the idle periods, and complete the hook for at most one sufficiently idle instance.
 
-        `members`: of all pools that this group is behind.
+        `backends` must contain the backends of all pools that use this Auto Scaling group. Makes at most one
+        AWS call.
         """
         now = time.monotonic()
         waiting = {
-            found.instance: [each for its, each in members if its.instance == found.instance]
-            for found, _ in members
-            if found.state == WAITS
+            discovered.instance: [stats for other, stats in members if other.instance == discovered.instance]
+            for discovered, _ in members
+            if discovered.state == WAITS
         }
         self._done &= waiting.keys()
         idle = {
-            instance: tuple(each.total for each in its)
-            for instance, its in waiting.items()
-            if all(map(_is_idle, its)) and instance not in self._done
+            instance: tuple(backend.total for backend in instance_backends)
+            for instance, instance_backends in waiting.items()
+            if all(map(_is_idle, instance_backends)) and instance not in self._done
         }
         self._quiet = {
-            instance: quiet
-            if (quiet := self._quiet.get(instance)) is not None and quiet.totals == totals
+            instance: period
+            if (period := self._quiet.get(instance)) is not None and period.totals == totals
             else _Quiet(totals, now)
             for instance, totals in idle.items()
         }
         due = [
-            each for each, quiet in self._quiet.items() if now - quiet.since_s >= self._needs_s(waiting[each])
+            instance
+            for instance, period in self._quiet.items()
+            if now - period.since_s >= self._needs_s(waiting[instance])
         ]
         if due and now >= self._again_s:
             await self._complete(due[0], waiting[due[0]][0].name)
 
     async def findings(self) -> list[Finding]:
-        """What is wrong with it. Clients are served all the same, so these are notes."""
+        """Check that the lifecycle hook exists and that its timeout is long enough for a drain.
+
+        All findings are notes, because the load balancer serves clients without the hook.
+        """
         group = self._group
         try:
-            answer = await self._tools.aws.call(
+            response = await self._tools.aws.call(
                 "autoscaling", "describe_lifecycle_hooks", AutoScalingGroupName=group
             )
-        except AwsError as problem:
-            remedy = problem.step or "see that `members_by` names the group, and that Auto Scaling answers"
-            return [Finding(str(problem), remedy, certain=not problem.unanswered, note=True)]
-        hooks = {each["LifecycleHookName"]: each for each in answer["LifecycleHooks"]}
+        except AwsError as error:
+            remedy = error.step or (
+                "check that `members_by` names the group and that the Auto Scaling API is reachable"
+            )
+            return [Finding(str(error), remedy, certain=not error.unanswered, note=True)]
+        hooks = {entry["LifecycleHookName"]: entry for entry in response["LifecycleHooks"]}
         hook = hooks.get(self._name, {})
-        least_s = round(discovery.EVERY_S + (SESSION_IDLE_S if self._has_affinity else QUIET_S))
+        min_timeout_s = round(discovery.EVERY_S + (SESSION_IDLE_S if self._has_affinity else QUIET_S))
         if hook.get("LifecycleTransition") != _TERMINATING:
-            wrong = f"the group {group} has no hook {self._name} for instances that terminate"
-        elif hook["HeartbeatTimeout"] < least_s:
-            wrong = f"the hook {self._name} waits {hook['HeartbeatTimeout']} s, and a drain takes {least_s} s"
+            problem = f"the Auto Scaling group {group} has no termination lifecycle hook named {self._name}"
+        elif hook["HeartbeatTimeout"] < min_timeout_s:
+            problem = (
+                f"the lifecycle hook {self._name} times out after {hook['HeartbeatTimeout']} s, but draining "
+                f"a backend can take {min_timeout_s} s"
+            )
         else:
             return []
         remedy = (
@@ -116,12 +146,14 @@ class Hook:
             f"{self._name} --lifecycle-transition {_TERMINATING} --heartbeat-timeout 1800 "
             "--default-result CONTINUE"
         )
-        return [Finding(wrong, remedy, note=True)]
+        return [Finding(problem, remedy, note=True)]
 
     def _needs_s(self, members: Sequence[SeenMember]) -> float:
-        """For how long those of one instance have to have no request."""
-        keeps_clients = self._has_affinity and any(each.state in {"draining", "closing"} for each in members)
-        return SESSION_IDLE_S if keeps_clients else QUIET_S
+        """Return how many seconds the backends of one instance must be idle before the hook is completed."""
+        may_have_sessions = self._has_affinity and any(
+            backend.state in {"draining", "closing"} for backend in members
+        )
+        return SESSION_IDLE_S if may_have_sessions else QUIET_S
 
     async def _complete(self, instance: str, member: str) -> None:
         try:
@@ -132,15 +164,17 @@ class Hook:
                 AutoScalingGroupName=self._group,
                 LifecycleHookName=self._name,
                 InstanceId=instance,
-                LifecycleActionResult="CONTINUE",  # ABANDON would skip the group's other hooks
+                LifecycleActionResult="CONTINUE",  # ABANDON would skip the group's other lifecycle hooks.
             )
-        except AwsError as problem:
-            self._tools.log(f"{member} is drained, but its group can't be notified: {problem}")
-            if problem.code != _NOTHING_WAITS:
+        except AwsError as error:
+            self._tools.log(f"backend {member} is drained, but completing its lifecycle hook failed: {error}")
+            if error.code != _NOTHING_WAITS:
                 self._again_s = time.monotonic() + discovery.EVERY_S
                 return
         else:
-            self._tools.log(f"{member} is drained: {instance} may end")
+            self._tools.log(
+                f"backend {member} is drained; completed the lifecycle hook so that {instance} can terminate"
+            )
         self._done.add(instance)
 
 

@@ -1,7 +1,9 @@
-"""What a node's HAProxy is to run by: its configuration, with the files that it needs besides.
+"""Builds everything that HAProxy needs on a node: the configuration, its auxiliary files and a fingerprint.
 
-Keeps: the mark stands for all of that but the rules' switches, so a renewed certificate or page is a change,
-as another member is; balancers tell each other nothing in the clear.
+Invariants:
+- The fingerprint covers the configuration and the files that it refers to, except for the on/off states of
+  the rules. A renewed certificate or error page therefore causes a reload, just as a new backend does.
+- Load balancers on different nodes never communicate without TLS.
 """
 
 from __future__ import annotations
@@ -16,40 +18,53 @@ from recovery_kits.haproxy.configuration import ProxyPlace, write
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 
-_MARK = "its mark"  # in its place, where the text begins
-_credentials = functools.lru_cache(maxsize=2)(credentials)  # asked for each second
+_MARK = "its mark"  # Stands in for the fingerprint while the text is hashed, so changing it causes a reload.
+# Cached because the setup is rebuilt every second.
+_credentials = functools.lru_cache(maxsize=2)(credentials)
 
 
 @dataclass(frozen=True)
 class ProxySetup:
-    """One that can be started."""
+    """A complete HAProxy configuration with its fingerprint and auxiliary files, ready to be loaded."""
 
     text: str
-    mark: str  # what HAProxy says of itself when it runs by this
-    files: Mapping[Path, str] = field(default_factory=dict, repr=False)  # that it reads
+    mark: str  # The fingerprint that HAProxy reports while it runs this configuration.
+    files: Mapping[Path, str] = field(default_factory=dict, repr=False)  # Auxiliary files: path -> contents.
 
 
 def setup_of(
     parameters: HaproxyParameters, place: ProxyPlace, secrets: tuple[bytes, ...], rules: Mapping[str, bool]
 ) -> ProxySetup:
-    """Looks at files, which blocks. `secrets`: see `Tools.secrets`. `rules`: which hold. Raises OSError."""
+    """Build the HAProxy setup for the current parameters. Performs blocking disk I/O and may raise OSError.
+
+    `secrets` comes from `Tools.secrets` and yields the TLS credentials for HAProxy's peers on other nodes.
+    `rules` maps each rule's name to whether it is enabled.
+    """
     files = {place.rules: "".join(f"{name} {'on' if on else 'off'}\n" for name, on in rules.items())}
     if parameters.has_peers:
         if not secrets:
-            raise OSError("there is no cluster key here, so balancers can't speak to each other")
-        own = _credentials(secrets)
-        files |= {place.key: own.certificate + own.private_key, place.trusted: own.trusted}
-    read = [(str(each), each.stat().st_mtime_ns) for each in files_of(parameters)]
+            raise OSError(
+                "the cluster key is unavailable, so the load balancers cannot synchronize session affinity"
+            )
+        peer_credentials = _credentials(secrets)
+        files |= {
+            place.key: peer_credentials.certificate + peer_credentials.private_key,
+            place.trusted: peer_credentials.trusted,
+        }
+    modified_times = [(str(file), file.stat().st_mtime_ns) for file in files_of(parameters)]
     text = write(parameters, place, mark=_MARK)
-    told = f"{text}{read}{files.get(place.trusted)}"
-    mark = hashlib.sha256(told.encode()).hexdigest()[:16]
-    return ProxySetup(text.replace(_MARK, mark, 1), mark, files)
+    hashed = f"{text}{modified_times}{files.get(place.trusted)}"
+    fingerprint = hashlib.sha256(hashed.encode()).hexdigest()[:16]
+    return ProxySetup(text.replace(_MARK, fingerprint, 1), fingerprint, files)
 
 
 def files_of(parameters: HaproxyParameters) -> Iterator[Path]:
-    """What an operator has put there for HAProxy to read, as far as it is there; blocks."""
-    pools = [each.settings for each in parameters.pool.with_others]
-    of_pools = (file for pool in pools for file in (pool.tls_authority, *pool.each_error_page().values()))
-    for each in (parameters.certificates, *of_pools):
-        if each is not None and each.exists():
-            yield from sorted(file for file in each.iterdir() if file.is_file()) if each.is_dir() else [each]
+    """Yield the operator's certificates, CA files and error pages that HAProxy reads, if they exist.
+
+    A directory is expanded to the files in it. Performs blocking disk I/O.
+    """
+    pools = [pool.settings for pool in parameters.pool.with_others]
+    pool_files = (file for pool in pools for file in (pool.tls_authority, *pool.each_error_page().values()))
+    for path in (parameters.certificates, *pool_files):
+        if path is not None and path.exists():
+            yield from sorted(file for file in path.iterdir() if file.is_file()) if path.is_dir() else [path]

@@ -1,4 +1,4 @@
-"""Looks at one pool through HAProxy, and has it drain the members that are to get no new clients."""
+"""Monitors one pool through HAProxy, and drains the backends that should receive no new clients."""
 
 from __future__ import annotations
 
@@ -34,20 +34,23 @@ from recovery_kits.sdk.tools import Tools
 
 
 class Drain(Wish, frozen=True, kw_only=True):
-    """A member gets no new clients."""
+    """An operator's override that stops new clients from being sent to a backend."""
 
-    now: bool = False  # those that it has go elsewhere at once
+    now: bool = False  # If True, the backend's existing clients are also moved to other backends immediately.
 
 
 class Placed(Wish, frozen=True, kw_only=True):
-    """The cluster runs instances on these members, and on no others."""
+    """The backends of a managed pool on which the cluster runs instances. All other backends are drained."""
 
     members: tuple[str, ...]
-    unknown: tuple[str, ...] = ()  # of these: their workers were never heard
+    unknown: tuple[str, ...] = ()  # The subset of `members` whose worker nodes have not reported yet.
 
 
 class PoolWatch:
-    """One pool on this node. Everything raises OSError where HAProxy or the disk doesn't answer."""
+    """Polls one pool in this node's HAProxy, applies drains, weights and limits, and emits the pool's events.
+
+    Methods raise OSError if HAProxy is unreachable or a state file cannot be accessed.
+    """
 
     def __init__(
         self, pool: Pool, proxy: Proxy, tools: Tools, *, drains: Wishes[Drain], placed: Wishes[Placed]
@@ -56,102 +59,126 @@ class PoolWatch:
         self._drains, self._placed = drains, placed
         self.finder = Finder(pool, tools)
         self._seen = SeenPool()
-        self._replaced: Sequence[str] = ()  # what workers from before a reload told then
-        self._known = SeenPool()  # as people know it
-        self._answered = set[str]()  # members that did at some time
+        self._replaced: Sequence[str] = ()  # The `show stat` outputs of HAProxy's old worker processes.
+        self._known = SeenPool()  # The pool's state as of the last computed events.
+        self._answered = set[str]()  # The backends that have passed a health check at least once.
         self._fared = Fared()
         self._classes: Sequence[SeenClass] = ()
         self._weights = Weights(pool) if pool.settings.weights == "dynamic" else None
         self._limits = PoolLimits(pool) if pool.settings.requests_at_once == "auto" else None
 
     async def look(self, *, tell: bool) -> None:
-        """See what the members are like. `tell`: clients come here, so people hear what has changed."""
+        """Poll the pool, and apply drains, dynamic weights and concurrency limits to HAProxy.
+
+        If `emit_events` is true, also emit events for changes in the health of backends and request classes.
+        """
         if not await self._drain():
-            return  # the pool has another name since, and HAProxy hasn't taken that up yet
+            return  # The pool was renamed, and HAProxy has not loaded the new configuration yet.
         await self._adapt(time.monotonic())
-        name, before, self._known = self._pool.name, self._known, as_known(self._known, self._seen)
-        told = list(news(name, before, self._known))
+        name, previous, self._known = self._pool.name, self._known, as_known(self._known, self._seen)
+        events = list(news(name, previous, self._known))
         if self._pool.classes:
-            counted = await self._proxy.order(f"show table {counts_of(self._pool)}")
+            table_output = await self._proxy.order(f"show table {counts_of(self._pool)}")
             now = time.monotonic()
-            self._classes = self._fared.see(self._pool, read_counts(counted), now)
-            told += self._fared.news(name, self._classes, now)
-        for event, text in told if tell else ():
+            self._classes = self._fared.see(self._pool, read_counts(table_output), now)
+            events += self._fared.news(name, self._classes, now)
+        for event, text in events if tell else ():
             self._tools.tell_pool(event, text)
 
     async def _drain(self) -> bool:
-        """Have HAProxy drain whom it should, and see what the members are like then; False: it has none."""
-        name, told = self._pool.name, await self._proxy.order("show stat")
-        found = read(name, told, {})  # one that is down is told too: it may come back at any moment
-        drains = await asyncio.to_thread(self._drained, found.members)
-        if ordered := orders(name, found, drains):
-            for order in ordered:
-                await self._proxy.order(order)
-            told = await self._proxy.order("show stat")  # whom it sent there meanwhile
-        seen = read(name, told, drains)
-        if seen.members:
-            self._seen, self._replaced = seen, await self._proxy.order_replaced("show stat")
-        return bool(seen.members)
+        """Apply the desired drains to HAProxy, and store the pool's resulting statistics.
+
+        Return False if HAProxy has no backends for the pool.
+        """
+        name, output = self._pool.name, await self._proxy.order("show stat")
+        # Pass no drains, so that a backend that is down gets a drain command too. It may recover at any time.
+        before_drain = read(name, output, {})
+        drains = await asyncio.to_thread(self._drained, before_drain.members)
+        if commands := orders(name, before_drain, drains):
+            for command in commands:
+                await self._proxy.order(command)
+            output = await self._proxy.order("show stat")  # Include requests that arrived before the drain.
+        stats = read(name, output, drains)
+        if stats.members:
+            self._seen, self._replaced = stats, await self._proxy.order_replaced("show stat")
+        return bool(stats.members)
 
     async def _adapt(self, now_s: float) -> None:
-        """Have members get as much as they can do."""
-        told = list[str]()
+        """Adjust the backends' dynamic weights and concurrency limits in HAProxy, if the pool uses them."""
+        commands = list[str]()
         if self._weights is not None:
-            told += self._weights.orders(self._seen.members, now_s)
+            commands += self._weights.orders(self._seen.members, now_s)
         if self._limits is not None:
-            told += self._limits.orders(self._seen, now_s)
-        for order in told:
-            await self._proxy.order(order)
+            commands += self._limits.orders(self._seen, now_s)
+        for command in commands:
+            await self._proxy.order(command)
 
     async def reach(self) -> Mapping[str, bool] | None:
-        """Which members answer this node's checks; None: it isn't known yet."""
+        """Return whether each backend passed its last health check, or None if that is not known yet."""
         return reached(self._pool.name, await self._proxy.order("show stat"))
 
     @property
     def members(self) -> Sequence[SeenMember]:
-        """As they were seen last."""
+        """Return the backends' statistics from the last poll, including old HAProxy processes' requests."""
         return with_replaced(self._pool.name, self._seen, self._replaced).members
 
     def details(self) -> Mapping[str, Any]:
-        """As it was seen last."""
-        classes = [asdict(each) for each in self._classes]
-        seen = replace(self._seen, members=tuple(self.members))
+        """Return the statistics of the pool's backends and request classes from the last poll."""
+        classes = [asdict(class_stats) for class_stats in self._classes]
+        stats = replace(self._seen, members=tuple(self.members))
         if self._weights is not None:
-            seen = replace(seen, members=tuple(map(self._weights.shown, seen.members)))
-        return {"pool": self._pool.name, "classes": classes, **asdict(seen)}
+            stats = replace(stats, members=tuple(map(self._weights.shown, stats.members)))
+        return {"pool": self._pool.name, "classes": classes, **asdict(stats)}
 
     async def place(self, placed: Placed) -> None:
-        """Send clients to these members alone."""
+        """Store a managed pool's placement, and drain the backends that have no instance."""
         await asyncio.to_thread(self._write_down, placed)
         if await self._proxy.mark() is not None:
             await self._drain()
 
     def _write_down(self, placed: Placed) -> None:
-        """Write it down, unless the same is there, and holds long enough."""
-        known = self._placed.all().get(self._pool.name)
+        """Store a placement on disk, unless an identical one remains valid for at least half as long."""
+        stored = self._placed.all().get(self._pool.name)
         assert placed.until is not None, placed
-        soon = (placed.until + time.time()) / 2
-        is_same = known is not None and (known.members, known.unknown) == (placed.members, placed.unknown)
-        if known is None or not is_same or (known.until or 0) < soon:
+        halfway = (placed.until + time.time()) / 2
+        is_same = stored is not None and (stored.members, stored.unknown) == (placed.members, placed.unknown)
+        if stored is None or not is_same or (stored.until or 0) < halfway:
             self._placed.keep(self._pool.name, placed)
 
     def _drained(self, members: Sequence[SeenMember]) -> Mapping[str, MemberState]:
-        elsewhere = self._without_instance(members)
-        asked = self._drains.all().items()
-        resting = self._pool.settings.drained_at(datetime.now(UTC))
-        drains: dict[str, MemberState] = dict.fromkeys([*elsewhere, *resting], "draining")
-        drains |= {name: "drained" if each.now else "draining" for name, each in asked}
+        """Return the desired state, "draining" or "drained", of each backend that should get no new clients.
+
+        A backend is drained if it has no instance, is in a scheduled drain window, was drained by an
+        operator, or is leaving its Auto Scaling group.
+        """
+        unplaced = self._without_instance(members)
+        requested = self._drains.all().items()
+        scheduled = self._pool.settings.drained_at(datetime.now(UTC))
+        drains: dict[str, MemberState] = dict.fromkeys([*unplaced, *scheduled], "draining")
+        drains |= {name: "drained" if drain.now else "draining" for name, drain in requested}
         leaving: dict[str, MemberState] = dict.fromkeys(
             to_drain(members, self.finder.found(), drains), "draining"
         )
         return leaving | drains
 
     def _without_instance(self, members: Sequence[SeenMember]) -> list[str]:
-        """As whoever plans says. Where that isn't known: those that have never answered."""
-        placed = self._placed.all().get(self._pool.name)
-        self._answered |= {each.name for each in members if each.answers}
-        silent = [each.name for each in members if each.state == "down" and each.name not in self._answered]
-        if placed is None:
-            return silent if self._pool.is_placed else []
-        others = [each.name for each in self._pool.settings.each_member() if each.name not in placed.members]
-        return [*others, *(name for name in silent if name in placed.unknown)]
+        """Return the backends of a managed pool on which no instance runs, according to the stored placement.
+
+        If the placement is missing or unknown for a backend, assume that the backend has no instance if it is
+        down and has never passed a health check.
+        """
+        placement = self._placed.all().get(self._pool.name)
+        self._answered |= {backend.name for backend in members if backend.answers}
+        never_healthy = [
+            backend.name
+            for backend in members
+            if backend.state == "down" and backend.name not in self._answered
+        ]
+        if placement is None:
+            return never_healthy if self._pool.is_placed else []
+        unplaced = [
+            backend.name
+            for backend in self._pool.settings.each_member()
+            if backend.name not in placement.members
+        ]
+        return [*unplaced, *(name for name in never_healthy if name in placement.unknown)]

@@ -1,4 +1,4 @@
-"""An answer to a load balancer's health check; see README.md beside this file."""
+"""The `lb-health` recovery kit, which answers load balancer health checks. See README.md."""
 
 from recovery_kits.lb_health.kit import LbHealthKit, LbHealthParameters
 

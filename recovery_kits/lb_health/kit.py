@@ -1,9 +1,12 @@
-"""An answer to a load balancer's health check, given only where the hierarchy is in service.
+"""The `lb-health` recovery kit: answers a load balancer's health checks only on the active node.
 
 Invariants:
-- in service here means that a responder of this resource has this port; `attend` puts a changed path right;
-- `remove` returns only when none is left, whatever its parameters were; nothing here needs AWS;
-- the agent's event loop serves no stranger: the responder is a process of its own, which outlives the agent.
+- The resource is in service on a node if its responder process listens on the configured address and port. If
+  only the path has changed, `attend` restarts the responder with the new path.
+- `remove` returns only when no responder of the resource is left, whatever parameters it was started with.
+- No action needs AWS.
+- The agent's event loop never serves untrusted clients. The responder is a separate process, which keeps
+  running when the agent exits.
 """
 
 from __future__ import annotations
@@ -28,23 +31,23 @@ from recovery_kits.linux.exhaustion import is_shortage
 from recovery_kits.linux.processes import FLAGS
 
 T = TypeVar("T")
-END_LIMIT_S = 5.0  # for a killed process to be gone
-EVERYWHERE = "0.0.0.0"  # noqa: S104 (which of its addresses a load balancer asks is AWS's affair)
-_LOOPBACK = {EVERYWHERE: "127.0.0.1", "::": "::1"}  # where to reach who listens everywhere
+END_LIMIT_S = 5.0  # How long to wait for a killed responder to exit.
+EVERYWHERE = "0.0.0.0"  # noqa: S104 (AWS decides which of the node's addresses the load balancer probes)
+_LOOPBACK = {EVERYWHERE: "127.0.0.1", "::": "::1"}  # The address at which to probe each wildcard address.
 
 
 @dataclass(frozen=True, kw_only=True)
 class LbHealthParameters:
-    """[hierarchy.….resource.…] with kit = "lb-health"."""
+    """The `lb-health` kit's parameters."""
 
     port: Annotated[
-        int, Meta(description="The port that the target group's health check asks.", ge=1, le=65_535)
+        int, Meta(description="The port to which the target group sends its health checks.", ge=1, le=65_535)
     ]
     path: Annotated[
         str | None,
         Meta(
-            description="What an HTTP health check asks for: answered with 200. Without it connecting is the "
-            "answer, as a TCP health check wants it.",
+            description="The path of the HTTP health check, which is answered with status 200. Omit it for a "
+            "TCP health check, which only opens a connection.",
             pattern=r"^/[!-~]*\Z",
             examples=["/health"],
         ),
@@ -52,36 +55,39 @@ class LbHealthParameters:
     address: Annotated[
         IPv4Address | IPv6Address | None,
         Meta(
-            description="The address to listen on, which the load balancer asks; without it all of the "
-            "node's IPv4 addresses."
+            description="The address on which to listen for health checks. Defaults to all IPv4 addresses of "
+            "the node."
         ),
     ] = None
 
 
 class LbHealthKit(Kit[LbHealthParameters]):
-    """A port that answers, e.g. GET /health on 8081."""
+    """Runs a process that answers load balancer health checks, for example GET /health on port 8081."""
 
     kind = "lb-health"
     brings, looks_at = (), ("network devices",)
-    summary = "an answer to a load balancer's health check where the hierarchy is in service"
+    summary = "answers a load balancer's health checks on the node where the hierarchy is in service"
     Parameters: ClassVar[type[Any]] = LbHealthParameters
     is_application = False
 
     def __init__(self, parameters: LbHealthParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        # The loop's threads may all be waiting for DNS. One, so that what was cut short is over before the
-        # next action begins.
+        # Use a dedicated executor, because the default one may be busy with DNS lookups. A single thread
+        # ensures that the work of a cancelled action finishes before that of the next action starts.
         self._thread = ThreadPoolExecutor(1, self.kind)
 
     @classmethod
     def touches(cls, parameters: LbHealthParameters) -> tuple[Thing, ...]:
-        """The port."""
+        """Return the TCP port on which the health check responder listens, which is local to each node."""
         return (
             Thing(f"port {parameters.port}{f' of {at}' if (at := parameters.address) else ''}", local=True),
         )
 
     async def restore(self) -> None:
-        """Have the responder listening; KitError when it can't, e.g. since another has the port."""
+        """Start the responder unless it already runs with the current parameters.
+
+        Raise KitError if the responder cannot listen, for example because another process uses the port.
+        """
         if await self._present() == self._duty:
             return
         await self._end("restore")
@@ -94,81 +100,93 @@ class LbHealthKit(Kit[LbHealthParameters]):
             raise self.error("restore", str(error)) from error
 
     async def remove(self) -> None:
-        """End the responder; needs no network."""
+        """Kill this resource's responder and wait until it has exited. This needs no network access."""
         await self._end("remove")
 
     async def quick_check(self) -> Check:
-        """Whether the responder is there and answers as it would answer the load balancer.
+        """Check that the responder is running, and probe it in the same way as the load balancer does.
 
-        Waits for that as long as it takes: the agent's time limit is what tells a hang.
+        This method has no timeout of its own. The agent detects a hung responder through the check timeout.
         """
-        duty = await self._present()
-        if duty is None:
-            return Check.failed(f"Kagemusha's responder doesn't listen on port {self.parameters.port}")
+        config = await self._present()
+        if config is None:
+            return Check.failed(f"the health check responder is not listening on port {self.parameters.port}")
         try:
-            answer = await _ask(duty)
+            response = await _ask(config)
         except OSError as error:
             health = Check.unknown if is_shortage(error) else Check.failed
-            return health(f"port {duty.port} doesn't answer: {error.strerror or error}")
-        if duty.path is not None and b" 200 " not in answer.partition(b"\r\n")[0]:
-            return Check.failed(f"port {duty.port} answers {answer[:40]!r}")
+            return health(
+                f"cannot reach the health check responder on port {config.port}: {error.strerror or error}"
+            )
+        if config.path is not None and b" 200 " not in response.partition(b"\r\n")[0]:
+            return Check.failed(
+                f"the health check on port {config.port} did not return status 200: {response[:40]!r}"
+            )
         return Check.ok()
 
     async def attend(self) -> None:
-        """Have the right path answered where another one was configured when it was restored."""
+        """Restart the responder if the configured `path` has changed since the responder was started."""
         if await self._present() not in (None, self._duty):
             await self.restore()
 
     async def validate(self) -> list[Finding]:
-        """Whether the port can be had, or is this resource's already."""
-        duty, tag = self._duty, self.tools.tag
-        ours = await self._in_thread(lambda: processes.with_tag(tag))
-        if any(each.duty and each.duty.port == duty.port for each in ours):
+        """Check that the port is free, or is already used by this resource's own responder."""
+        config, tag = self._duty, self.tools.tag
+        own_responders = await self._in_thread(lambda: processes.with_tag(tag))
+        if any(responder.duty and responder.duty.port == config.port for responder in own_responders):
             return []
-        family = socket.AF_INET6 if ":" in duty.address else socket.AF_INET
-        with socket.socket(family) as trial:
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        family = socket.AF_INET6 if ":" in config.address else socket.AF_INET
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                trial.bind((duty.address, duty.port))  # it isn't listened on: nobody can connect
+                probe.bind((config.address, config.port))  # Without listen(), no client can connect.
             except OSError as error:
-                why = os.strerror(error.errno or 0)
-                problem = f"can't listen on {duty.address} port {duty.port}: {why}"
+                reason = os.strerror(error.errno or 0)
+                problem = f"cannot listen on {config.address} port {config.port}: {reason}"
                 return [
                     Finding(
-                        problem, f"`ss -ltnp sport = :{duty.port}` shows which process does; or set address"
+                        problem,
+                        f"run `ss -ltnp sport = :{config.port}` to find the process that uses the port, or "
+                        "set `address`",
                     )
                 ]
         return []
 
     @property
     def _owner(self) -> str:
-        """The name of this resource's responder, unique on this machine."""
+        """Return the owner ID that identifies this resource's responder process.
+
+        It is unique on this host.
+        """
         return str(self.tools.site.runtime_dir / self.kind / self.tools.tag)
 
     @property
     def _duty(self) -> ResponderDuty:
-        wanted = self.parameters
-        return ResponderDuty(str(wanted.address or EVERYWHERE), wanted.port, wanted.path)
+        parameters = self.parameters
+        return ResponderDuty(str(parameters.address or EVERYWHERE), parameters.port, parameters.path)
 
     async def _present(self) -> ResponderDuty | None:
-        """What the responder on this port does; its path may be one that was configured before."""
-        for each in await self._in_thread(lambda: processes.responders(self._owner)):
-            if each.duty and replace(each.duty, path=self.parameters.path) == self._duty:
-                return each.duty
+        """Return the settings of this resource's responder on the configured address and port, or None.
+
+        The responder's path may differ from the configured one.
+        """
+        for responder in await self._in_thread(lambda: processes.responders(self._owner)):
+            if responder.duty and replace(responder.duty, path=self.parameters.path) == self._duty:
+                return responder.duty
         return None
 
     async def _end(self, action: str) -> None:
         try:
             await self._in_thread(lambda: processes.end(self._owner, END_LIMIT_S))
         except OSError as error:
-            raise self.error(action, f"the responder can't be stopped: {error}") from error
+            raise self.error(action, f"cannot stop the health check responder: {error}") from error
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
 async def _ask(duty: ResponderDuty) -> bytes:
-    """Do what the load balancer does; what was answered. Raises OSError."""
+    """Send one health check to the responder and return the start of its response. May raise OSError."""
     host = _LOOPBACK.get(duty.address, duty.address)
     reader, writer = await asyncio.open_connection(host, duty.port)
     try:

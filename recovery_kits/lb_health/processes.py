@@ -1,6 +1,6 @@
-"""The responders on this machine, and their certain end; see recovery_kits/linux/processes.py.
+"""Finds and kills the health check responders on this host, using recovery_kits/linux/processes.py.
 
-All of it blocks, for milliseconds and `end` for its limit: call it in a thread.
+Call these functions in a worker thread. They block for a few milliseconds, and `kill` for up to its timeout.
 """
 
 from __future__ import annotations
@@ -18,28 +18,35 @@ PROGRAM = Path(responder.__file__)
 
 @dataclass(frozen=True)
 class Responder:
-    """One process, and what it does."""
+    """A running health check responder process, with the owner ID and settings from its command line."""
 
     pid: int
     owner: str
-    duty: ResponderDuty | None  # None: it is written in another way than ours
+    duty: ResponderDuty | None  # None if the settings are in an unknown format.
 
 
 def responders(owner: str) -> list[Responder]:
-    """Those of one owner; an owner's name is unique on this machine."""
-    found = map(_read, processes.running(responder.NAME, lambda each: _is_of(each, owner)))
-    return [each for each in found if each is not None]
+    """Return the running responders that were started with the given owner ID (one ID per resource)."""
+    found = map(_read, processes.running(responder.NAME, lambda process: _is_of(process, owner)))
+    return [entry for entry in found if entry is not None]
 
 
 def with_tag(tag: str) -> list[Responder]:
-    """Those of a resource, whichever agent's or command's they are: each has a folder of its own."""
-    found = map(_read, processes.running(responder.NAME, lambda _each: True))
-    return [each for each in found if each is not None and Path(each.owner).name == tag]
+    """Return the running responders of the resource `tag`, regardless of which process started them.
+
+    An agent and a `kage` command use different runtime directories, and so different owner IDs for the same
+    tag.
+    """
+    found = map(_read, processes.running(responder.NAME, lambda _process: True))
+    return [entry for entry in found if entry is not None and Path(entry.owner).name == tag]
 
 
 def end(owner: str, limit_s: float) -> None:
-    """Kill all of an owner's, and return when they are gone; raises as `processes.end`."""
-    processes.end(responder.NAME, lambda each: _is_of(each, owner), limit_s)
+    """Kill all responders with the given owner ID, and wait until they have exited.
+
+    Raise TimeoutError if one outlives the timeout, or PermissionError if one belongs to another user.
+    """
+    processes.end(responder.NAME, lambda process: _is_of(process, owner), limit_s)
 
 
 def _is_of(process: Process, owner: str) -> bool:
@@ -48,8 +55,8 @@ def _is_of(process: Process, owner: str) -> bool:
 
 
 def _read(process: Process) -> Responder | None:
-    """The responder that this process is, or None."""
+    """Parse a process's command line as that of a responder. Return None if it is a different program."""
     match process.argv:
-        case [_, *flags, script, owner, duty] if (*flags, Path(script).name) == (*FLAGS, PROGRAM.name):
-            return Responder(process.pid, owner, ResponderDuty.read(duty))
+        case [_, *flags, script, owner, config_json] if (*flags, Path(script).name) == (*FLAGS, PROGRAM.name):
+            return Responder(process.pid, owner, ResponderDuty.read(config_json))
     return None

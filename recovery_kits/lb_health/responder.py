@@ -1,14 +1,16 @@
-"""Answers health checks on one port: a process of its own, so that strangers never meet the agent's loop.
+"""A standalone process that answers health checks on one port, isolated from the agent's event loop.
 
-Keeps:
-- whoever connects is given PATIENCE_S and LONGEST_REQUEST bytes; MOST connections are open at a time, and
-  one more closes the oldest: who holds connections keeps no load balancer out;
-- what isn't a request is closed without a word;
-- it outlives the agent, for what is in service goes on without one: an agent that restarts finds it.
+Usage: `python -I -S responder.py OWNER CONFIG`, where OWNER identifies the resource and CONFIG is JSON. The
+command exits with 0 once the port is open, and the server continues as a daemon in its own session. It
+imports only the standard library, so an upgrade of the agent does not affect it.
 
-A program: `python -I -S responder.py OWNER DUTY`, the duty in JSON. It ends with 0 when it listens, and goes
-on in a session of its own. It needs the standard library alone: an agent that is being replaced takes
-nothing away from it.
+Invariants:
+- A client may use at most `REQUEST_TIMEOUT_S` seconds and `MAX_REQUEST_BYTES` bytes for its request.
+- At most `MAX_CONNECTIONS` connections are open, and a new one closes the oldest. A client that holds
+  connections open therefore cannot lock out the load balancer.
+- A connection that does not send a valid HTTP request is closed without a response.
+- The responder outlives the agent, because resources stay in service without one. A restarted agent finds it
+  by its process name, file name and arguments, so these must not change between releases.
 """
 
 from __future__ import annotations
@@ -22,30 +24,33 @@ import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-MOST = 64  # connections at a time; a load balancer has one or two for each of its zones
+MOST = 64  # A load balancer needs one or two connections for each of its Availability Zones.
 PATIENCE_S = 3.0
-LONGEST_REQUEST = 4_096  # bytes, up to the empty line
+LONGEST_REQUEST = 4_096  # The limit for the request line and headers.
 _REQUEST = re.compile(rb"(GET|HEAD|OPTIONS) (/[!-~]*) HTTP/1\.[01]\r\n")
-_PROXY_2 = b"\r\n\r\n\0\r\nQUIT\n"  # how a PROXY header of version 2 begins
-_WAITING = 16  # connections that aren't accepted yet
-NAME = "lb-health"  # of the process, in /proc/PID/comm
+_PROXY_2 = b"\r\n\r\n\0\r\nQUIT\n"  # The signature of a PROXY protocol version 2 header.
+_WAITING = 16  # The listen backlog.
+NAME = "lb-health"  # The process name in /proc/PID/comm.
 
 
 @dataclass(frozen=True)
 class ResponderDuty:
-    """What a responder does, as its command line says it."""
+    """The settings of a health check responder.
 
-    address: str  # to listen on
+    They are passed as JSON, so the field names must not change.
+    """
+
+    address: str  # The address to listen on.
     port: int
-    path: str | None  # that is answered with 200; None: connecting is all that is asked
+    path: str | None  # The path that is answered with status 200, or None for TCP health checks.
 
     def text(self) -> str:
-        """For the command line."""
+        """Serialize the settings as JSON for the responder's command line."""
         return json.dumps(asdict(self))
 
     @classmethod
     def read(cls, text: str) -> ResponderDuty | None:
-        """What `text` wrote, or None."""
+        """Parse responder settings from the JSON on a command line. Return None if the text is invalid."""
         try:
             return cls(**json.loads(text))
         except (ValueError, TypeError):
@@ -53,14 +58,14 @@ class ResponderDuty:
 
 
 class ProbeServer:
-    """Serves whoever connects."""
+    """Handles health check connections, with limits on their number and duration."""
 
     def __init__(self, path: str | None) -> None:
         self._path = path
-        self._open: dict[asyncio.WriteTransport, None] = {}  # the oldest first
+        self._open: dict[asyncio.WriteTransport, None] = {}  # An ordered set, oldest first.
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer one connection, and close it."""
+        """Answer one health check connection, and close it."""
         if len(self._open) >= MOST:
             oldest = next(iter(self._open))
             del self._open[oldest]
@@ -78,64 +83,67 @@ class ProbeServer:
 
 
 async def _head(reader: asyncio.StreamReader) -> bytes:
-    """A request's head, without the PROXY header that a load balancer may put before it.
+    """Read an HTTP request's line and headers, skipping any PROXY protocol header from the load balancer.
 
     Source: "The PROXY protocol, versions 1 & 2", sections 2.1 and 2.2.
     """
-    begin = await reader.readexactly(len(_PROXY_2))  # no request is as short
-    if begin == _PROXY_2:
+    prefix = await reader.readexactly(len(_PROXY_2))  # Every valid request is longer than this.
+    if prefix == _PROXY_2:
         await reader.readexactly(2)
         await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-        begin = b""
-    elif begin.startswith(b"PROXY "):
+        prefix = b""
+    elif prefix.startswith(b"PROXY "):
         await reader.readuntil(b"\r\n")
-        begin = b""
-    return begin if b"\r\n\r\n" in begin else begin + await reader.readuntil(b"\r\n\r\n")
+        prefix = b""
+    return prefix if b"\r\n\r\n" in prefix else prefix + await reader.readuntil(b"\r\n\r\n")
 
 
 def reply(head: bytes, path: str) -> bytes:
-    """The answer to a request's head: 200 for that path, 404 for others, nothing to what is no request."""
+    """Build the HTTP response to a health check: 200 for `path`, and 404 for any other path.
+
+    Return b"" if `head` is not an HTTP/1 GET, HEAD or OPTIONS request.
+    """
     request = _REQUEST.match(head)
     if request is None:
         return b""
-    method, wanted = request.groups()
-    right = wanted == path.encode()
-    status, body = ("200 OK", b"in service\n") if right else ("404 Not Found", b"not here\n")
-    said = (
+    method, requested_path = request.groups()
+    matches = requested_path == path.encode()
+    status, body = ("200 OK", b"in service\n") if matches else ("404 Not Found", b"not here\n")
+    headers = (
         f"HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\n"
         "Cache-Control: no-store\r\nConnection: close\r\n\r\n"
     )
-    return said.encode() + (b"" if method == b"HEAD" else body)
+    return headers.encode() + (b"" if method == b"HEAD" else body)
 
 
 def listen(duty: ResponderDuty) -> socket.socket:
-    """The listening socket; raises OSError."""
+    """Create the responder's listening socket. Raise OSError if the address or port is unavailable."""
     family = socket.AF_INET6 if ":" in duty.address else socket.AF_INET
     return socket.create_server((duty.address, duty.port), family=family, backlog=_WAITING)
 
 
 async def serve(duty: ResponderDuty, listener: socket.socket) -> None:
-    """Serve until killed."""
-    door = ProbeServer(duty.path)
-    server = await asyncio.start_server(door.serve, sock=listener, limit=LONGEST_REQUEST, backlog=_WAITING)
+    """Answer health checks on `listener` until the process is killed."""
+    handler = ProbeServer(duty.path)
+    server = await asyncio.start_server(handler.serve, sock=listener, limit=LONGEST_REQUEST, backlog=_WAITING)
     await server.serve_forever()
 
 
 def main(_owner: str, text: str) -> None:
-    """Listen, or end with the reason on stderr."""
-    duty = ResponderDuty(**json.loads(text))
+    """Open the port and fork the server into the background, or exit with the error on stderr."""
+    config = ResponderDuty(**json.loads(text))
     Path("/proc/self/comm").write_text(NAME)
     try:
-        listener = listen(duty)
+        listener = listen(config)
     except OSError as error:
-        sys.exit(f"{duty.address} port {duty.port}: {os.strerror(error.errno or 0)}")
+        sys.exit(f"cannot listen on {config.address} port {config.port}: {os.strerror(error.errno or 0)}")
     if os.fork():
         return
     os.setsid()
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    for standard in (0, 1, 2):
-        os.dup2(nowhere, standard)
-    asyncio.run(serve(duty, listener))
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for descriptor in (0, 1, 2):
+        os.dup2(devnull, descriptor)
+    asyncio.run(serve(config, listener))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The `link` kit: what a node must reach to run a hierarchy; see README.md beside this file."""
+"""The `link` recovery kit, which probes the hosts that a hierarchy needs. See README.md in this directory."""
 
 from recovery_kits.link.kit import LinkKit, LinkParameters
 

@@ -1,9 +1,11 @@
-"""What the applications of a hierarchy need of others, counted on every node that may run it.
+"""The `link` recovery kit: probes the TCP ports that a hierarchy needs from every node that may run it.
 
 Invariants:
-- it starts and stops nothing: in service here is a mark in the agent's runtime folder, gone with the machine;
-- who doesn't answer fails no check, for another node may not reach it either: it is an alarm, and whether to
-  move is for agent/core/policy/reachability.py, which knows what the other nodes reach.
+- The kit starts and stops nothing. "In service" is only a marker file in the agent's runtime directory, which
+  a reboot removes.
+- An unreachable target raises an alarm but does not fail the check, because other nodes may not reach it
+  either. agent/core/policy/reachability.py compares the nodes' results and decides whether to move the
+  hierarchy.
 """
 
 from __future__ import annotations
@@ -29,8 +31,8 @@ class LinkParameters:
     reach: Annotated[
         tuple[HostPort, ...],
         Meta(
-            description="What the applications need of other machines: a TCP port of each, by which a node "
-            "counts what it reaches.",
+            description="The TCP ports of other hosts that the applications depend on. Each node counts how "
+            "many of them it can connect to.",
             min_length=1,
             examples=[["10.0.3.21:8080", "db.example.com:5432"]],
         ),
@@ -38,70 +40,78 @@ class LinkParameters:
 
     def __post_init__(self) -> None:
         if len(set(self.reach)) < len(self.reach):
-            raise BadParameter("reach", "a host and port is there twice; keep one of them")
+            raise BadParameter("reach", "the same host and port is listed twice. Remove the duplicate.")
 
 
 class LinkKit(Kit[LinkParameters]):
-    """The ways from this node to some ports."""
+    """Monitors whether this node can connect to a list of TCP ports on other hosts."""
 
     kind = "link"
     brings, looks_at = (), ()
-    summary = "moves a hierarchy to a node that reaches more of what it needs"
+    summary = "moves a hierarchy to a node that can reach more of the hosts that it depends on"
     Parameters = LinkParameters
     is_application = False
 
     def __init__(self, parameters: LinkParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._mark = tools.site.runtime_dir / self.kind / tools.tag
-        self._targets = [LinkTarget(each) for each in parameters.reach]
+        self._targets = [LinkTarget(endpoint) for endpoint in parameters.reach]
 
     @classmethod
     def can_recover(cls, parameters: LinkParameters) -> bool:  # noqa: ARG003
-        """Nothing here can be repaired."""
+        """Return False, because a lost network connection cannot be repaired by a local recovery."""
         return False
 
     @classmethod
     def touches(cls, parameters: LinkParameters) -> tuple[Thing, ...]:  # noqa: ARG003
-        """Nothing: it only looks."""
+        """Return no managed objects, because this kit only probes other hosts."""
         return ()
 
     async def restore(self) -> None:
-        """Remember that it is in service here."""
+        """Create the marker file that records that the resource is in service on this node."""
         try:
             self._mark.parent.mkdir(parents=True, exist_ok=True)
             self._mark.touch()
-        except OSError as problem:
-            raise self.error("restore", str(problem)) from problem
+        except OSError as error:
+            raise self.error("restore", f"cannot create the in-service marker file: {error}") from error
 
     async def remove(self) -> None:
-        """Forget that."""
+        """Delete the marker file that records that the resource is in service on this node."""
         try:
             self._mark.unlink(missing_ok=True)
-        except OSError as problem:
-            raise self.error("remove", str(problem)) from problem
+        except OSError as error:
+            raise self.error("remove", f"cannot delete the in-service marker file: {error}") from error
 
     async def quick_check(self) -> Check:
-        """UNKNOWN while something can't be connected to."""
+        """Probe the targets, and report UNKNOWN if any is unreachable.
+
+        Fail only if the marker file is missing.
+        """
         if not self._mark.exists():
-            return Check.failed("it isn't in service here")
-        silent = await self._silent()
-        return Check.unknown(f"no connection to {', '.join(silent)}") if silent else Check.ok()
+            return Check.failed("the resource is not in service on this node")
+        unreachable = await self._silent()
+        return Check.unknown(f"cannot connect to {', '.join(unreachable)}") if unreachable else Check.ok()
 
     async def reach(self) -> Mapping[str, bool]:
-        """Which ports can be connected to."""
-        answers = await asyncio.gather(*(each.answers() for each in self._targets), return_exceptions=True)
-        found = dict[str, bool]()
-        for target, answer in zip(self._targets, answers, strict=True):
-            if isinstance(answer, BaseException):
-                raise self.unanswered("reach", f"{target.at}: {answer}") from answer
-            found[str(target.at)] = answer
-        return found
+        """Probe all targets concurrently, and return whether each accepts a TCP connection.
+
+        Raise `Unanswered` if a target cannot be probed, for example because its name was never resolved.
+        """
+        results = await asyncio.gather(
+            *(target.answers() for target in self._targets), return_exceptions=True
+        )
+        reachable = dict[str, bool]()
+        for target, result in zip(self._targets, results, strict=True):
+            if isinstance(result, BaseException):
+                raise self.unanswered("reach", f"cannot probe {target.at}: {result}") from result
+            reachable[str(target.at)] = result
+        return reachable
 
     async def validate(self) -> list[Finding]:
-        """What can't be connected to now: it may be down, or a wrong port."""
-        silent = await self._silent()
-        remedy = "correct `reach`, or allow this node's connections"
-        return [Finding(f"no connection to {each}", remedy, note=True) for each in silent]
+        """Return a note for each unreachable target, which may be down or configured with the wrong port."""
+        unreachable = await self._silent()
+        remedy = "correct the entry in `reach`, or allow connections to it from this node"
+        return [Finding(f"cannot connect to {target}", remedy, note=True) for target in unreachable]
 
     async def _silent(self) -> list[str]:
-        return [name for name, answers in (await self.reach()).items() if not answers]
+        return [name for name, is_reachable in (await self.reach()).items() if not is_reachable]

@@ -1,7 +1,9 @@
-"""Whether a TCP port of another machine can be connected to.
+"""Probes whether a TCP port on another host accepts connections.
 
-Keeps: an answer within CONNECT_S, and LOOK_UP_S where a name has to be looked up; what this machine lacks,
-such as descriptors or a name service, is an error and not a "no".
+Invariants:
+- A probe finishes within `CONNECT_TIMEOUT_S`, plus `RESOLVE_TIMEOUT_S` if a host name must be resolved.
+- A local problem, such as a lack of file descriptors or a name that was never resolved, raises an error and
+  does not count as an unreachable target.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ LOOK_UP_S = 1.0
 
 
 class LinkTarget:
-    """One port. It remembers a name's last address: the name service may be at the dead end, too."""
+    """One TCP port to probe on another host.
+
+    The last resolved address is cached, because a network failure may cut off the DNS server as well.
+    """
 
     def __init__(self, at: HostPort) -> None:
         self.at = at
@@ -27,29 +32,33 @@ class LinkTarget:
         self._address = at.host if _is_address(at.host) else ""
 
     async def answers(self) -> bool:
-        """Does a connection come about? Raises OSError where that can't be tried."""
+        """Return whether the target accepts a TCP connection. Raise OSError if it cannot be probed at all."""
         address = await self._look_up()
         try:
             async with asyncio.timeout(CONNECT_S):
                 _, writer = await asyncio.open_connection(address, self.at.port)
-        except OSError as problem:  # TimeoutError is one
-            if is_shortage(problem):
+        except OSError as error:  # This includes TimeoutError.
+            if is_shortage(error):
                 raise
             return False
         writer.transport.abort()
         return True
 
     async def _look_up(self) -> str:
+        """Resolve the target's host name.
+
+        On failure, return the cached address, or raise OSError without one.
+        """
         host, port = self.at.host, self.at.port
         if host == self._address:
             return host
         try:
-            found = await self._names.do(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            addresses = await self._names.do(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except OSError:
             if not self._address:
                 raise
         else:
-            self._address = str(found[0][4][0])
+            self._address = str(addresses[0][4][0])
         return self._address
 
 

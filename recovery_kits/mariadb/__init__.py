@@ -1,4 +1,4 @@
-"""The `mariadb` kit: one MariaDB server on protected data."""
+"""The `mariadb` recovery kit, which runs one MariaDB server whose data moves with the hierarchy."""
 
 from recovery_kits.mariadb.kit import MariadbKit
 

@@ -1,4 +1,4 @@
-"""Where MariaDB is on this node, and how it is configured; `find` blocks for milliseconds."""
+"""Locates MariaDB's executables and configuration on this node."""
 
 from __future__ import annotations
 
@@ -13,62 +13,71 @@ from recovery_kits.databases.server import as_user
 
 FOLDERS = (Path("/usr/sbin"), Path("/usr/libexec"), Path("/usr/bin"))
 SERVERS, CLIENTS = ("mariadbd", "mysqld"), ("mariadb", "mysql")
-SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # below /etc
+SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # Relative to /etc.
 
 
 @dataclass(frozen=True)
 class MariadbInstallation(Installation):
-    """The server with all that tells it from others, and a client."""
+    """The command line that starts one MariaDB server, with its client executable and configuration file."""
 
     command: tuple[str, ...]
     client: str
-    config: Path | None  # None: the system's
+    config: Path | None  # None if the server uses the system's configuration files.
 
     def needs(self) -> list[Same]:
-        """With the server's program, and the files of its configuration."""
-        system = (each for pattern in SYSTEM_CONFIGS for each in sorted(Path("/etc").glob(pattern)))
-        named = [Same("file", str(each)) for each in ([self.config] if self.config else system)]
-        return [*super().needs(), Same("program", self.command[0]), *named]
+        """Return the user, server executable and configuration files, which must match on every node."""
+        system = (path for pattern in SYSTEM_CONFIGS for path in sorted(Path("/etc").glob(pattern)))
+        config_files = [Same("file", str(path)) for path in ([self.config] if self.config else system)]
+        return [*super().needs(), Same("program", self.command[0]), *config_files]
 
     async def settings(self, run: Run) -> Mapping[str, str]:
-        """Its configuration as it reads it itself, names with hyphens. Raises CommandFailed, OSError."""
-        told = await run(*as_user(self.user), *self.command, "--verbose", "--help")
-        pairs = (line.split(None, 1) for line in told.splitlines())
+        """Return the server's effective settings from `mariadbd --verbose --help`, with hyphenated names.
+
+        May raise CommandFailed or OSError.
+        """
+        output = await run(*as_user(self.user), *self.command, "--verbose", "--help")
+        pairs = (line.split(None, 1) for line in output.splitlines())
         return {pair[0]: pair[1].strip() for pair in pairs if len(pair) == 2}
 
 
 def find(given: DatabaseParameters) -> MariadbInstallation:
-    """Raises Missing, OSError."""
+    """Locate the MariaDB server, client and configuration file for a resource. Blocks for a few milliseconds.
+
+    Raise `MissingPrerequisiteError` if the data, user or executables are missing, or OSError on an I/O error.
+    """
     data = given.data
     if not (data / "mysql").is_dir():
-        raise Missing(f"{data} has no MariaDB data", "correct `data`, or make it: mariadb-install-db")
-    runner = owner(data, given.user)
-    folders = (given.programs,) if given.programs else FOLDERS
-    server, client = _first(SERVERS, folders), _first(CLIENTS, folders)
+        raise Missing(
+            f"{data} is not a MariaDB data directory",
+            "correct `data`, or initialize it with mariadb-install-db",
+        )
+    account = owner(data, given.user)
+    directories = (given.programs,) if given.programs else FOLDERS
+    server, client = _first(SERVERS, directories), _first(CLIENTS, directories)
     if not server or not client:
         raise Missing(
-            f"MariaDB's server and client aren't in {' or '.join(map(str, folders))}",
+            f"cannot find the MariaDB server and client in {' or '.join(map(str, directories))}",
             "install mariadb-server, or set `programs`",
         )
-    own = data / "my.cnf"
-    file = given.config or (own if own.exists() else None)
+    data_config = data / "my.cnf"
+    file = given.config or (data_config if data_config.exists() else None)
     command = [server, *([f"--defaults-file={file}"] if file else []), f"--datadir={data}"]
     command += [f"--port={given.port}"] if given.port else []
-    return MariadbInstallation(runner.pw_name, runner.pw_dir, tuple(command), client, file)
+    return MariadbInstallation(account.pw_name, account.pw_dir, tuple(command), client, file)
 
 
 def series(version: str) -> tuple[int, ...]:
-    """(10, 11) of `10.11.18-MariaDB`; () of what is no version."""
-    found = re.match(r"(\d+)\.(\d+)\.", version)
-    return tuple(map(int, found.groups())) if found else ()
+    """Return a version's release series, such as (10, 11) for `10.11.18-MariaDB`, or () if it is invalid."""
+    match = re.match(r"(\d+)\.(\d+)\.", version)
+    return tuple(map(int, match.groups())) if match else ()
 
 
 def written_by(data: Path) -> str:
-    """The version that has made the data, or has upgraded it last; "" where it doesn't say."""
-    told = (each.read_text(errors="replace").strip("\0\n") for each in data.glob("m*_upgrade_info"))
-    return max(told, key=series, default="")
+    """Return the MariaDB version that created or last upgraded a data directory, or "" if unknown."""
+    versions = (file.read_text(errors="replace").strip("\0\n") for file in data.glob("m*_upgrade_info"))
+    return max(versions, key=series, default="")
 
 
 def _first(names: Sequence[str], folders: Sequence[Path]) -> str:
-    places = (folder / name for name in names for folder in folders)
-    return next((str(each) for each in places if each.exists()), "")
+    candidates = (directory / name for name in names for directory in folders)
+    return next((str(path) for path in candidates if path.exists()), "")

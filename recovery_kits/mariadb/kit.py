@@ -1,9 +1,11 @@
-"""One MariaDB server on protected data; what it keeps besides this: recovery_kits/databases/kit.py.
+"""The `mariadb` recovery kit: runs one MariaDB server whose data moves with the hierarchy.
 
-Invariants:
-- no pid file is believed, and mysqld_safe isn't used: it starts a server again that was killed;
-- an answer counts only from the server of this data: another one may have the same socket;
-- a server that is to be removed while it recovers is killed: it would heed SIGTERM only at the end.
+Invariants, in addition to those in recovery_kits/databases/kit.py:
+- PID files are not trusted. mysqld_safe is not used, because it restarts a server that was killed.
+- The check query is sent only to a socket that this server owns, because another server may use the same
+  path.
+- A server that must be removed during crash recovery is killed, because it would handle SIGTERM only
+  afterwards.
 """
 
 from __future__ import annotations
@@ -22,25 +24,26 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.mariadb.installation import MariadbInstallation, find, series, written_by
 from recovery_kits.mariadb.validation import findings
 
-LOOK_S = 1.0  # between two looks at what a recovery has done …
-LEAST_DONE = 4  # … by which it counts as going on: milliseconds, or bytes. An idle server does less
-ANSWER_S = 2  # for the first word to a connection
-_BY_SERVER = re.compile(r"ERROR [134]\d{3}\b")  # the 2000s and 5000s are the client's own: nobody answered
+LOOK_S = 1.0  # The minimum interval between measurements of crash recovery progress.
+LEAST_DONE = 4  # The CPU milliseconds plus I/O bytes that count as progress. An idle server does less.
+ANSWER_S = 2  # How long the client waits for the server's greeting.
+# Error codes from the server. Codes in the 2000s and 5000s come from the client and mean no response.
+_BY_SERVER = re.compile(r"ERROR [134]\d{3}\b")
 
 
 class MariadbKit(DatabaseKit[MariadbInstallation]):
-    """A server such as Debian's mariadb.service, on data that moves."""
+    """Runs a MariaDB server on a data directory that moves between nodes, in place of mariadb.service."""
 
     kind = "mariadb"
-    summary = "a MariaDB server on protected data"
+    summary = "a MariaDB server whose data is on a protected filesystem"
     program, names = "MariaDB", ("mariadbd", "mysqld")
-    logs = Path("/var/log/mysql")  # Debian's
+    logs = Path("/var/log/mysql")  # Debian's log directory.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._done, self._looked_s = 0, 0.0  # what the server had done by then
+        self._done, self._looked_s = 0, 0.0  # The server's work counter, and when it was last read.
         self._socket = ""
-        self._listener: Process | None = None  # who was found to have it
+        self._listener: Process | None = None  # The server process that was found to own the socket.
 
     def _find(self) -> MariadbInstallation:
         return find(self.parameters)
@@ -49,38 +52,44 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
         return "mariadb.service", "mariadb.socket", "mariadb@*.service", "mysql.service", "mysqld.service"
 
     async def _start(self, installed: MariadbInstallation) -> None:
-        sockets = (self.parameters.data / await self._socket_of(installed)).parent
-        await asyncio.to_thread(make_folder, sockets, installed.user)
+        socket_dir = (self.parameters.data / await self._socket_of(installed)).parent
+        await asyncio.to_thread(make_folder, socket_dir, installed.user)
         await self.server.start(self.tools.start, installed.user, installed.command, installed.environment)
 
     async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Cleanly, if it answers connections at all; one that recovers, or hangs, doesn't."""
+        """Return SIGTERM for a clean shutdown, or no signals if the server is not accepting connections.
+
+        A server that is in crash recovery or hung is therefore killed immediately.
+        """
         try:
             async with asyncio.timeout(2 * ANSWER_S):
-                refusal = await self._refusal(await asyncio.to_thread(self._find), "SELECT 1")
-        except (Missing, CommandFailed, OSError):  # a timeout, too
-            refusal = ""  # nobody can tell
-        return () if refusal is None else ((signal.SIGTERM, self._clean_stop_s()),)
+                query_error = await self._refusal(await asyncio.to_thread(self._find), "SELECT 1")
+        except (Missing, CommandFailed, OSError):  # This includes TimeoutError.
+            query_error = ""  # The server's state is unknown, so try a clean shutdown.
+        return () if query_error is None else ((signal.SIGTERM, self._clean_stop_s()),)
 
     async def _refusal(self, installed: MariadbInstallation, query: str) -> str | None:
         socket = await self._socket_of(installed)
         if not await self._listens(socket):
             return None
-        where = (f"--socket={self.parameters.data / socket}", f"--user={installed.user}")
-        how = ("--skip-ssl", f"--connect-timeout={ANSWER_S}", "--batch", "--execute", query)
-        why = await self._ask(installed, installed.client, "--no-defaults", *where, *how)
-        return why if not why or _BY_SERVER.search(why) else None
+        connection = (f"--socket={self.parameters.data / socket}", f"--user={installed.user}")
+        options = ("--skip-ssl", f"--connect-timeout={ANSWER_S}", "--batch", "--execute", query)
+        error = await self._ask(installed, installed.client, "--no-defaults", *connection, *options)
+        return error if not error or _BY_SERVER.search(error) else None
 
     async def _listens(self, socket: str) -> bool:
-        """Whether the socket is this server's own; looked up once for each of its lives."""
-        seen = self.server.seen
-        if self._listener not in seen:
-            own = (each for each in seen if has_socket(each, socket))
-            self._listener = await asyncio.to_thread(next, own, None)
+        """Return whether a process of this server owns the Unix socket. The result is cached per process."""
+        server_processes = self.server.seen
+        if self._listener not in server_processes:
+            owners = (process for process in server_processes if has_socket(process, socket))
+            self._listener = await asyncio.to_thread(next, owners, None)
         return self._listener is not None
 
     async def _progress(self) -> str:
-        """The last line of its log, if it has worked since the last look, at least a second ago."""
+        """Return the server's last log line if the server has done work since the last measurement.
+
+        Return "" if it has not, or if the last measurement was less than a second ago.
+        """
         if time.monotonic() - self._looked_s < LOOK_S:
             return ""
         self._looked_s = time.monotonic()
@@ -92,22 +101,29 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
     async def _findings(self, installed: MariadbInstallation) -> list[Finding]:
         settings = await installed.settings(self.tools.run)
         unsafe = await asyncio.to_thread(lambda: list(findings(self.parameters.data, settings)))
-        theirs = await asyncio.to_thread(written_by, self.parameters.data)
-        return [*unsafe, *_other_version(theirs, settings.get("version", ""))]
+        version_of_data = await asyncio.to_thread(written_by, self.parameters.data)
+        return [*unsafe, *_other_version(version_of_data, settings.get("version", ""))]
 
     async def _socket_of(self, installed: MariadbInstallation) -> str:
-        """Where it listens, seen from its data; asked once, as it takes a while."""
+        """Return the server's socket path, which may be relative to `data`.
+
+        It is cached because the lookup is slow.
+        """
         if not self._socket:
             self._socket = (await installed.settings(self.tools.run)).get("socket", "")
         return self._socket
 
 
 def _other_version(of_data: str, of_server: str) -> list[Finding]:
-    """A server takes the data of earlier series, and not of later ones."""
+    """Report a mismatch between the release series of the data and that of this node's server.
+
+    Older data produces only a note, because a server can read the data of earlier series but not of later
+    ones.
+    """
     data, server = series(of_data), series(of_server)
     if not data or not server or data == server:
         return []
-    problem = f"the data is of {of_data}, and this node's server is {of_server}"
+    problem = f"the data was written by version {of_data}, but this node's server is version {of_server}"
     if data > server:
-        return [Finding(problem, "install the data's version")]
-    return [Finding(problem, "install that on every node, then run mariadb-upgrade", note=True)]
+        return [Finding(problem, "install the MariaDB version that wrote the data")]
+    return [Finding(problem, "install the newer version on every node, then run mariadb-upgrade", note=True)]

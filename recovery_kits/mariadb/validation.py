@@ -1,4 +1,4 @@
-"""What would make MariaDB lose what it has acknowledged, or keep it from starting on another node.
+"""Finds MariaDB settings that could lose committed transactions or prevent a start on another node.
 
 Source: MariaDB's manual, "Binary Log Group Commit and InnoDB Flushing Performance".
 """
@@ -12,30 +12,37 @@ from pathlib import Path
 from recovery_kits.contract import Finding
 
 _FLUSH = "innodb-flush-log-at-trx-commit"
-_SAFE = {_FLUSH: ("1", "3"), "innodb-doublewrite": ("ON", "TRUE")}  # 10.x says TRUE, 11.x says ON
+_SAFE = {_FLUSH: ("1", "3"), "innodb-doublewrite": ("ON", "TRUE")}  # 10.x reports TRUE; 11.x reports ON.
 _UNSET = "(No default value)"
-_LOSS = "a crash may lose what was acknowledged"
-_NEEDED = "after a crash another node may not start without it"
+_LOSS = "a crash may lose committed transactions"
+_NEEDED = "another node may be unable to start the server after a crash"
 
 
 def findings(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
-    """By what the server says of its configuration. Blocks; raises OSError."""
+    """Yield a finding for each unsafe value in the server's effective settings.
+
+    Performs blocking disk I/O and may raise OSError.
+    """
     for name, safe in _SAFE.items():
         if settings.get(name, safe[0]) not in safe:
-            yield Finding(f"{name} is {settings[name]}: {_LOSS}", f"set it to {safe[0]}")
+            yield Finding(f"{name} is {settings[name]}, so {_LOSS}", f"set {name} to {safe[0]}")
     if settings.get("log-bin", _UNSET) != _UNSET:
         yield from _binary_log(data, settings)
 
 
 def _binary_log(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
-    """With one, InnoDB only prepares a commit on disk: a recovery learns from this log what was committed."""
+    """Yield findings for a binary log that is not durable or would not be available after a failover.
+
+    With a binary log, InnoDB only prepares a transaction on disk, and crash recovery reads the binary log to
+    learn whether the transaction was committed.
+    """
     if settings.get(_FLUSH) == "1" and settings.get("sync-binlog") != "1":
-        yield Finding(f"log-bin is set, and sync-binlog isn't 1: {_LOSS}", "set sync-binlog to 1")
+        yield Finding(f"log-bin is set and sync-binlog is not 1, so {_LOSS}", "set sync-binlog to 1")
     log = data / settings["log-bin"]
     if log.name == f"{socket.gethostname().partition('.')[0]}-bin":
-        problem = f"the binary log {log.name} is named after this machine: {_NEEDED}"
-        yield Finding(problem, "give it a name that is the same on every node: log-bin = binlog")
+        problem = f"the binary log {log.name} is named after this host, so {_NEEDED}"
+        yield Finding(problem, "give the log the same name on every node, for example: log-bin = binlog")
     if (device := log.parent.stat().st_dev) != data.stat().st_dev:
-        problem = f"the binary log {log} isn't on the filesystem of the data: {_NEEDED}"
+        problem = f"the binary log {log} is not on the same filesystem as the data, so {_NEEDED}"
         may_move = device != Path("/").stat().st_dev
-        yield Finding(problem, "keep it on a filesystem that moves with the data", note=may_move)
+        yield Finding(problem, "put the log on a filesystem that moves with the data", note=may_move)

@@ -1,4 +1,4 @@
-"""The `ocf` kit: Pacemaker's resource agents, for single servers."""
+"""The `ocf` recovery kit, which runs Pacemaker's OCF resource agents as single-instance resources."""
 
 from recovery_kits.ocf.kit import OcfKit
 

@@ -1,7 +1,10 @@
-"""Resource agents as OCF has them: where they are, how one is called, and what it answers.
+"""Locates and runs OCF resource agents, and interprets their exit codes.
 
-Keeps: an agent is told what Pacemaker would tell it of a single resource, and nothing of clones, promoted
-roles and notifications; what it prints for people is kept apart from what it answers.
+Invariants:
+- An OCF agent receives the environment that Pacemaker provides for a primitive resource, without the
+  variables for clones, promoted roles and notifications.
+- The outcome of an action is its exit code. The OCF agent's output is used only for logs and error messages.
+
 Source: "OCF Resource Agent API" 1.1, ClusterLabs/OCF-spec.
 """
 
@@ -16,17 +19,18 @@ from pathlib import Path
 from recovery_kits.contract import CommandFailed, Run
 
 ROOT = Path("/usr/lib/ocf")
-STATE = Path("/run/resource-agents")  # theirs; their package makes it at boot, and not on installation
+# The OCF agents' state directory. Their package creates it at boot, but not during installation.
+STATE = Path("/run/resource-agents")
 GOOD, NOT_INSTALLED, NOT_RUNNING = 0, 5, 7
-DEGRADED = (190, 191)  # it serves, and is likely to fail soon
+DEGRADED = (190, 191)  # The service is running but is likely to fail soon.
 _MEANINGS = {
     GOOD: "success",
-    1: "a failure",
-    2: "wrong arguments: its configuration",
-    3: "an action that it doesn't have",
-    4: "no permission: its configuration",
+    1: "generic error",
+    2: "invalid arguments; check the resource's configuration",
+    3: "action not implemented",
+    4: "insufficient permissions; check the resource's configuration",
     NOT_INSTALLED: "not installed on this node",
-    6: "wrong parameters: its configuration",
+    6: "invalid parameters; check the resource's configuration",
     NOT_RUNNING: "not running",
     8: "running in a promoted role",
     9: "failed in a promoted role",
@@ -34,47 +38,50 @@ _MEANINGS = {
 }
 _REASON, _ERROR = "ocf-exit-reason:", "ERROR: "
 
-Value = str | int | bool  # of a parameter
+Value = str | int | bool  # The value of an OCF agent's parameter.
 
 
 @dataclass(frozen=True)
 class OcfAgent:
-    """One agent, such as heartbeat:nginx."""
+    """An OCF resource agent, identified by its provider and name, such as heartbeat:nginx."""
 
     provider: str
     name: str
 
     @property
     def path(self) -> Path:
-        """Its program."""
+        """Return the path of the OCF agent's executable."""
         return ROOT / "resource.d" / self.provider / self.name
 
     def __str__(self) -> str:
-        """As the TOML has it."""
+        """Return `provider:name`, the form in which cluster.toml refers to an OCF agent."""
         return f"{self.provider}:{self.name}"
 
 
 @dataclass(frozen=True)
 class OcfAnswer:
-    """How an action of an agent ended."""
+    """The result of one action of an OCF agent."""
 
     action: str
-    code: int  # negative for a signal
-    said: str = ""  # why, in the agent's own words
+    code: int  # The exit code, or the negated number of the signal that killed the OCF agent.
+    said: str = ""  # The failure reason that the OCF agent printed, if any.
 
     def __str__(self) -> str:
-        """`no such file nginx.conf (monitor: 5, not installed on this node)`."""
+        """Format the result, such as `no such file nginx.conf (monitor: exit code 7, not running)`."""
         if self.code < 0:
-            meaning = f"ended by signal {-self.code}"
+            meaning = f"killed by signal {-self.code}"
         else:
-            meaning = f"{self.code}, {_MEANINGS.get(self.code, 'no code of OCF')}"
+            meaning = f"exit code {self.code}, {_MEANINGS.get(self.code, 'not defined by OCF')}"
         return f"{self.said} ({self.action}: {meaning})" if self.said else f"{self.action}: {meaning}"
 
 
 def installed() -> list[OcfAgent]:
-    """Those on this node, by name; touches the disk."""
-    found = (ROOT / "resource.d").glob("*/*")
-    return [OcfAgent(each.parent.name, each.name) for each in sorted(found) if _is_agent(each)]
+    """Return the OCF agents installed on this node, sorted by provider and name.
+
+    Performs blocking disk I/O.
+    """
+    paths = (ROOT / "resource.d").glob("*/*")
+    return [OcfAgent(path.parent.name, path.name) for path in sorted(paths) if _is_agent(path)]
 
 
 def _is_agent(path: Path) -> bool:
@@ -89,19 +96,20 @@ async def call(
     tag: str = "",
     parameters: Mapping[str, Value] | None = None,
     limit_ms: int,
-    interval_ms: int = 0,  # 0: a probe, which may well find nothing
+    interval_ms: int = 0,  # 0 marks a probe, for which "not running" is a normal result.
     level: int = 0,
     log: Callable[[str], None] | None = None,
 ) -> OcfAnswer:
-    """Have an agent do something. Raises OSError where it can't be run.
+    """Run one action of an OCF agent and return its result. Raise OSError if the agent cannot be executed.
 
-    One that is ended, since its time is over, leaves the last error that it printed as a note: some go on
-    waiting for a server that has long said why it doesn't start.
+    If the call is cancelled, for example by a timeout, the last error that the OCF agent printed is attached
+    to the exception as a note. Some OCF agents keep waiting for a server that has already reported why it
+    cannot start.
     """
     _make_state()
     errors = deque[str](maxlen=1)
 
-    def hear(line: str) -> None:
+    def on_output(line: str) -> None:
         errors.extend([reason] if (reason := _reason(line)) else [])
         if log is not None:
             log(line)
@@ -117,23 +125,23 @@ async def call(
         "OCF_RESKEY_CRM_meta_timeout": str(limit_ms),
         "OCF_RESKEY_CRM_meta_interval": str(interval_ms),
         "HA_RSCTMP": str(STATE),
-        "HA_LOGFACILITY": "none",  # to stderr, and so to the journal
+        "HA_LOGFACILITY": "none",  # Log to stderr, which is forwarded to the journal.
         "HA_debug": "0",
         **{f"OCF_RESKEY_{name}": _written(value) for name, value in (parameters or {}).items()},
     }
     try:
-        await run(str(agent.path), action, env=environment, log=hear)
+        await run(str(agent.path), action, env=environment, log=on_output)
     except CommandFailed as failure:
         return OcfAnswer(action, failure.code, _reason(failure.output))
-    except asyncio.CancelledError as ended:
+    except asyncio.CancelledError as cancelled:
         for error in errors:
-            ended.add_note(f"its last error: {error}")
+            cancelled.add_note(f"last error from the OCF agent: {error}")
         raise
     return OcfAnswer(action, GOOD)
 
 
 def _make_state() -> None:
-    """Make the folder on the tmpfs, as its package would at boot."""
+    """Create the OCF agents' state directory under /run if it is missing, as their package does at boot."""
     if not STATE.exists():
         STATE.mkdir(exist_ok=True)
         STATE.chmod(0o1755)
@@ -144,9 +152,9 @@ def _written(value: Value) -> str:
 
 
 def _reason(output: str) -> str:
-    """What it gives as the reason; else its last line of an error."""
-    for mark in (_REASON, _ERROR):
-        said = [line.partition(mark)[2].strip() for line in output.splitlines() if mark in line]
-        if said:
-            return said[-1]
+    """Extract the last `ocf-exit-reason` from an OCF agent's output, or else its last ERROR line, or ""."""
+    for prefix in (_REASON, _ERROR):
+        reasons = [line.partition(prefix)[2].strip() for line in output.splitlines() if prefix in line]
+        if reasons:
+            return reasons[-1]
     return ""

@@ -1,8 +1,9 @@
-"""An application under an OCF resource agent, as Pacemaker runs them, without Pacemaker.
+"""The `ocf` recovery kit: manages an application through an OCF resource agent, without Pacemaker.
 
-Invariants: it is in service when `monitor` says so after `start`, and out of service when a probe says so
-after `stop`: neither is believed alone; what a stopped server has left running is ended; an agent that can't
-be run says nothing about its application.
+Invariants:
+- The exit code of `start` or `stop` is never trusted alone. A `monitor` action must confirm the new state.
+- Processes that remain after `stop` are killed.
+- If this node cannot start any process, the application's health is UNKNOWN rather than FAILED.
 """
 
 from __future__ import annotations
@@ -20,98 +21,113 @@ from recovery_kits.ocf.agents import DEGRADED, GOOD, NOT_INSTALLED, NOT_RUNNING,
 from recovery_kits.ocf.metadata import Metadata, Undescribed, describe
 from recovery_kits.ocf.parameters import IN_OUR_KITS, SERVES_ALONE, OcfParameters
 
-CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # there where all of the machine uses it
+CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # Exists if the host uses only cgroup v2.
 
 
 class OcfKit(Kit[OcfParameters]):
-    """A single server under an agent such as heartbeat:nginx."""
+    """Manages a single-instance service through an OCF resource agent, such as heartbeat:nginx."""
 
     kind = "ocf"
     looks_at = ("files",)
     by_limits = True
-    summary = "an application with an OCF resource agent, as Pacemaker uses them"
+    summary = "an application that is managed by an OCF resource agent, as used by Pacemaker"
     Parameters = OcfParameters
 
     @classmethod
     def touches(cls, parameters: OcfParameters) -> tuple[Thing, ...]:
-        """The server that the agent runs by these parameters; which of them name it only the agent knows."""
-        known = {name: value for name, value in parameters.parameters.items() if "pass" not in name}  # words
-        given = ", ".join(f"{name} {value}" for name, value in sorted(known.items()))
-        return (Thing(f"ocf:{parameters.which}{' with ' if given else ''}{given}", local=True),)
+        """Return the managed service, which is identified by the OCF agent and its parameters.
+
+        Only the OCF agent knows which parameters identify the service, so all are included except passwords.
+        """
+        public = {name: value for name, value in parameters.parameters.items() if "pass" not in name}
+        listed = ", ".join(f"{name} {value}" for name, value in sorted(public.items()))
+        return (Thing(f"ocf:{parameters.which}{' with ' if listed else ''}{listed}", local=True),)
 
     @classmethod
     def notes(cls, parameters: OcfParameters) -> Sequence[str]:
-        """Where a kit of ours does the same."""
-        ours = IN_OUR_KITS.get(parameters.which.name)
+        """Suggest the built-in recovery kit that does the same job as the configured OCF agent, if any."""
+        built_in = IN_OUR_KITS.get(parameters.which.name)
         return (
             ()
-            if ours is None
-            else (f'ocf:{parameters.which}: kit = "{ours}" does the same without an agent',)
+            if built_in is None
+            else (
+                f'the built-in kit = "{built_in}" can replace ocf:{parameters.which} and needs no OCF agent',
+            )
         )
 
     async def restore(self) -> None:
-        """Start it, and see that it serves."""
+        """Run the OCF agent's `start` action, and confirm with `monitor` that the service is running."""
         await self._start("restore", self.tools.limits.restore_ms)
 
     async def remove(self) -> None:
-        """Stop it, and see that it doesn't run."""
+        """Run the OCF agent's `stop` action, and confirm with `monitor` that the service has stopped."""
         await self._stop("remove", self.tools.limits.remove_ms)
 
     async def force_remove(self) -> None:
-        """Stop it again; what counts is what a probe finds, for `stop` may have looked too soon."""
+        """Run `stop` again, kill any remaining processes, and confirm the stop with `monitor`.
+
+        The exit code of `stop` is ignored, because the OCF agent may have checked before the service had
+        exited.
+        """
         await self._act("force-remove", "stop", self.tools.limits.remove_ms)
         await self._end_what_is_left()
         await self._require_stopped("force-remove")
 
     async def recover(self) -> None:
-        """Stop it, then start it."""
+        """Stop and then start the service, giving each OCF action half of the recover timeout."""
         half_ms = self.tools.limits.recover_ms // 2
         await self._stop("recover", half_ms)
         await self._start("recover", half_ms)
 
     async def quick_check(self) -> Check:
-        """Ask `monitor`."""
+        """Run the OCF agent's `monitor` action. Raise `WorksInPart` if it reports a degraded service."""
         try:
-            found = await self._call("monitor", self.tools.limits.check_ms, again=True)
-        except OSError as problem:
-            if problem.filename == str(self.parameters.which.path):
-                return Check.failed(str(problem))
-            return Check.unknown(f"the agent can't be run: {problem}")
-        if found.code in DEGRADED:
-            raise WorksInPart(self.tools.tag, "quick-check", str(found))
-        return Check.ok() if found.code == GOOD else Check.failed(str(found))
+            result = await self._call("monitor", self.tools.limits.check_ms, again=True)
+        except OSError as error:
+            if error.filename == str(self.parameters.which.path):
+                return Check.failed(str(error))
+            return Check.unknown(f"cannot run the OCF agent: {error}")
+        if result.code in DEGRADED:
+            raise WorksInPart(self.tools.tag, "quick-check", str(result))
+        return Check.ok() if result.code == GOOD else Check.failed(str(result))
 
     async def relies_on(self) -> list[Same]:
-        """The agent."""
+        """Return the OCF agent's executable, whose version must match on every node."""
         return [Same("program", str(self.parameters.which.path))]
 
     async def validate(self) -> list[Finding]:
-        """The agent is here, safe to run, fit for a single server, and has these parameters."""
-        which = self.parameters.which
-        if not await asyncio.to_thread(which.path.exists):
-            remedy = "install the package that has it, or correct `agent`: kage kit list shows what is here"
-            return [Finding(f"there is no {which.path}", remedy)]
-        if unsafe := await asyncio.to_thread(script_findings, which.path, "agent"):
+        """Check that the OCF agent is installed, is safe to run, and suits the configured resource.
+
+        This covers promoted roles, parameter names, recommended timeouts and the agent's own `validate-all`
+        action.
+        """
+        agent = self.parameters.which
+        if not await asyncio.to_thread(agent.path.exists):
+            remedy = "install the package that provides it, or correct `agent` (see `kage kit list`)"
+            return [Finding(f"the OCF agent {agent.path} does not exist", remedy)]
+        if unsafe := await asyncio.to_thread(script_findings, agent.path, "agent"):
             return unsafe
         try:
-            metadata = await describe(self.tools.run, which)
-        except (Undescribed, OSError) as problem:
-            return [Finding(str(problem), f"{which.path} meta-data shows it", certain=False)]
-        found = [*self._unfit(metadata), *self._hasty(metadata), *await self._its_own(metadata)]
+            metadata = await describe(self.tools.run, agent)
+        except (Undescribed, OSError) as error:
+            return [Finding(str(error), f"run `{agent.path} meta-data` to see the error", certain=False)]
+        findings = [*self._unfit(metadata), *self._hasty(metadata), *await self._its_own(metadata)]
         if not await asyncio.to_thread(CGROUP_V2.exists):
-            lacks = "this machine has no cgroup v2: what a stop leaves running isn't ended"
-            found.append(Finding(lacks, "boot it with systemd.unified_cgroup_hierarchy=1", note=True))
-        return found
+            problem = "this host does not use cgroup v2, so processes that remain after a stop are not killed"
+            findings.append(
+                Finding(problem, "boot the host with systemd.unified_cgroup_hierarchy=1", note=True)
+            )
+        return findings
 
     async def _start(self, action: str, within_ms: int) -> None:
         started = await self._act(action, "start", within_ms)
         if started.code != GOOD:
             raise self.error(action, str(started))
-        found = await self._act(action, "monitor", self.tools.limits.check_ms, again=True)
-        if found.code in DEGRADED:
-            raise WorksInPart(self.tools.tag, action, str(found))
-        if found.code != GOOD:
-            raise self.error(action, f"start succeeded, but {found}")
+        monitored = await self._act(action, "monitor", self.tools.limits.check_ms, again=True)
+        if monitored.code in DEGRADED:
+            raise WorksInPart(self.tools.tag, action, str(monitored))
+        if monitored.code != GOOD:
+            raise self.error(action, f"start succeeded, but the service is not healthy: {monitored}")
 
     async def _stop(self, action: str, within_ms: int) -> None:
         stopped = await self._act(action, "stop", within_ms)
@@ -121,26 +137,35 @@ class OcfKit(Kit[OcfParameters]):
         await self._end_what_is_left()
 
     async def _end_what_is_left(self) -> None:
-        """Such as workers whose master was killed: they go on serving, and keep the address."""
+        """Kill the processes that remain in the resource's control group after `stop`.
+
+        An example is the workers of a killed master process, which keep serving clients and holding the port.
+        """
         if self.tools.group is not None:
             for process in await self.tools.group.end():
-                self.tools.log(f"was left running, and is ended: {process}")
+                self.tools.log(f"terminated a process that was still running after the stop: {process}")
 
     async def _require_stopped(self, action: str) -> None:
-        found = await self._act(action, "monitor", self.tools.limits.check_ms)
-        if found.code not in {NOT_RUNNING, NOT_INSTALLED}:
-            raise self.error(action, f"it isn't stopped: {found}")
+        result = await self._act(action, "monitor", self.tools.limits.check_ms)
+        if result.code not in {NOT_RUNNING, NOT_INSTALLED}:
+            raise self.error(action, f"cannot confirm that the service has stopped: {result}")
 
     async def _act(self, action: str, verb: str, within_ms: int, *, again: bool = False) -> OcfAnswer:
-        """Have the agent do something for an action of the resource."""
+        """Run the OCF action `verb` as part of the resource's `action`.
+
+        Raise KitError if it cannot be executed.
+        """
         try:
             return await self._call(verb, within_ms, again=again)
-        except OSError as problem:
-            missing = isinstance(problem, FileNotFoundError | PermissionError)
-            raise self.error(action, f"the agent can't be run: {problem}", missing=missing) from problem
+        except OSError as error:
+            missing = isinstance(error, FileNotFoundError | PermissionError)
+            raise self.error(action, f"cannot run the OCF agent: {error}", missing=missing) from error
 
     async def _call(self, verb: str, within_ms: int, *, again: bool = False) -> OcfAnswer:
-        """Call the agent; `again` is a monitor of what should run, any other is a probe. Raises OSError."""
+        """Run the OCF action `verb` with this resource's parameters. Raise OSError if it cannot be executed.
+
+        `recurring` marks a `monitor` of a service that should be running. Any other `monitor` is a probe.
+        """
         return await agents.call(
             self.tools.start if verb == "start" else self.tools.run,
             self.parameters.which,
@@ -148,50 +173,61 @@ class OcfKit(Kit[OcfParameters]):
             tag=self.tools.tag,
             parameters=self.parameters.parameters,
             limit_ms=within_ms,
-            interval_ms=self.default_check_interval_ms if again else 0,  # agents ask only whether it is 0
+            # OCF agents only test whether the interval is 0.
+            interval_ms=self.default_check_interval_ms if again else 0,
             level=self.parameters.check_level if again else 0,
             log=None if verb == "monitor" else self.tools.log,
         )
 
     def _unfit(self, metadata: Metadata) -> Iterator[Finding]:
-        which, given = self.parameters.which, self.parameters.parameters
-        if "promote" in metadata.advised_ms and which.name not in SERVES_ALONE and not self.parameters.single:
+        """Yield findings for an OCF agent that needs a promoted role, and for incorrect parameters."""
+        agent, configured = self.parameters.which, self.parameters.parameters
+        if "promote" in metadata.advised_ms and agent.name not in SERVES_ALONE and not self.parameters.single:
             yield Finding(
-                f"ocf:{which} needs a promoted role, which Kagemusha doesn't give: it would start and never "
-                "serve",
-                "use another agent or kit; or set `single = true` if it serves after its start alone",
+                f"ocf:{agent} needs a promoted role, which Kagemusha does not support, so the service would "
+                "start but never serve clients",
+                "use another OCF agent or kit, or set `single = true` if the service works without promotion",
             )
-        known = [each.name for each in metadata.parameters]
-        for each in metadata.parameters:
-            if each.required and not each.default and each.name not in given:
+        known = [parameter.name for parameter in metadata.parameters]
+        for parameter in metadata.parameters:
+            if parameter.required and not parameter.default and parameter.name not in configured:
                 yield Finding(
-                    f"ocf:{which} needs the parameter {each.name}: {each.summary}",
-                    f'write parameters = {{ {each.name} = "…" }}',
+                    f"ocf:{agent} requires the parameter {parameter.name}: {parameter.summary}",
+                    f'set parameters = {{ {parameter.name} = "…" }}',
                 )
-        for name in given:
+        for name in configured:
             if name not in known:
-                near = difflib.get_close_matches(name, known, n=1)
-                remedy = f"did you mean {near[0]}?" if near else f"kage kit show {which} lists those it has"
-                yield Finding(f"ocf:{which} has no parameter {name}", remedy)
+                similar = difflib.get_close_matches(name, known, n=1)
+                remedy = (
+                    f"did you mean {similar[0]}?"
+                    if similar
+                    else f"run `kage kit show {agent}` to list its parameters"
+                )
+                yield Finding(f"ocf:{agent} has no parameter named {name}", remedy)
 
     def _hasty(self, metadata: Metadata) -> Iterator[Finding]:
-        below = metadata.below(self.tools.limits, self.parameters.check_level)
-        for key, (limit_ms, advised_ms) in below.items():
+        """Yield a note for each timeout of the resource that is shorter than the OCF agent recommends."""
+        too_short = metadata.below(self.tools.limits, self.parameters.check_level)
+        for key, (timeout_ms, recommended_ms) in too_short.items():
             yield Finding(
-                f"limits.{key} is {limit_ms / 1_000:g}s, and the agent advises {advised_ms / 1_000:g}s",
-                f'write limits = {{ {key} = "{advised_ms / 1_000:g}s" }}',
+                f"timeouts.{key} is {timeout_ms / 1_000:g}s, but the OCF agent recommends at least "
+                f"{recommended_ms / 1_000:g}s",
+                f'set timeouts = {{ {key} = "{recommended_ms / 1_000:g}s" }}',
                 note=True,
             )
 
     async def _its_own(self, metadata: Metadata) -> list[Finding]:
-        """What `validate-all` says, where it can know: some complain of a server that works."""
+        """Run the OCF agent's `validate-all` action, if it has one and all paths in the parameters exist.
+
+        A failure is only a note, because some OCF agents reject configurations that work.
+        """
         if "validate-all" not in metadata.advised_ms or not await asyncio.to_thread(self._files_are_here):
             return []
-        said = await self._act("validate", "validate-all", self.tools.limits.check_ms)
-        if said.code == GOOD:
+        result = await self._act("validate", "validate-all", self.tools.limits.check_ms)
+        if result.code == GOOD:
             return []
-        return [Finding(str(said), "try whether it works", note=True)]
+        return [Finding(str(result), "test whether the service works despite this error", note=True)]
 
     def _files_are_here(self) -> bool:
-        paths = [each for each in self.parameters.parameters.values() if str(each).startswith("/")]
-        return all(Path(str(each)).exists() for each in paths)
+        paths = [value for value in self.parameters.parameters.values() if str(value).startswith("/")]
+        return all(Path(str(path)).exists() for path in paths)

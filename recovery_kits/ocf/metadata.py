@@ -1,4 +1,4 @@
-"""What an OCF agent says of itself: its parameters, actions, and how long it advises each to take."""
+"""Reads an OCF agent's metadata: its parameters, its actions and their recommended timeouts."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.ocf.agents import ROOT, OcfAgent
 
 _UNITS_MS = {"": 1_000, "s": 1_000, "sec": 1_000, "ms": 1, "m": 60_000, "min": 60_000, "h": 3_600_000}
-_read = dict[tuple[str, int, int], "Metadata"]()  # by path, size and time: some agents take seconds to tell
+# Keyed by path, size and modification time. Some OCF agents take seconds to print their metadata.
+_read = dict[tuple[str, int, int], "Metadata"]()
 
 
 class Undescribed(Exception):
-    """An agent doesn't describe itself as OCF wants it."""
+    """An error for an OCF agent whose `meta-data` action fails or prints invalid metadata."""
 
 
 @dataclass(frozen=True)
 class Described:
-    """One parameter."""
+    """One parameter of an OCF agent, as declared in the agent's metadata."""
 
     name: str
     summary: str
@@ -32,58 +33,69 @@ class Described:
 
 @dataclass(frozen=True)
 class Metadata:
-    """All that is used of it here."""
+    """The parts of an OCF agent's metadata that Kagemusha uses."""
 
     summary: str
     parameters: tuple[Described, ...]
-    advised_ms: Mapping[str, int]  # action -> how long it should have at least; `monitor@10` for a level
-    levels: tuple[int, ...]  # of checks, beside 0
+    # The minimum timeout of each action. `monitor` has one key per check level, such as "monitor@10".
+    advised_ms: Mapping[str, int]
+    levels: tuple[int, ...]  # The supported check levels other than 0.
 
     def limits(self, level: int = 0) -> Mapping[str, int]:
-        """What it advises for each of a resource's limits, by their TOML keys; in milliseconds."""
+        """Return the OCF agent's recommended timeouts in milliseconds, keyed as in the `timeouts` table."""
         start, stop = (self.advised_ms.get(action, 0) for action in ("start", "stop"))
         check = self.advised_ms.get(f"monitor@{level}", 0)
         return {"restore": start, "remove": stop, "quick_check": check, "recover": start + stop}
 
     def below(self, limits: Limits, level: int = 0) -> Mapping[str, tuple[int, int]]:
-        """Which limits are below the advised ones: key -> (limit, advised)."""
-        ours = {
+        """Return (configured, recommended) milliseconds for each timeout that is shorter than recommended."""
+        configured = {
             "restore": limits.restore_ms,
             "remove": limits.remove_ms,
             "quick_check": limits.check_ms,
             "recover": limits.recover_ms,
         }
-        return {key: (ours[key], most) for key, most in self.limits(level).items() if ours[key] < most}
+        return {
+            key: (configured[key], minimum)
+            for key, minimum in self.limits(level).items()
+            if configured[key] < minimum
+        }
 
 
 async def describe(run: Run, agent: OcfAgent) -> Metadata:
-    """Ask an agent. Raises Undescribed, and OSError where it can't be run."""
+    """Run an OCF agent's `meta-data` action and return the parsed result, which is cached.
+
+    Raise `MetadataError` if the action fails or its output is invalid, and OSError if it cannot be executed.
+    """
     status = await asyncio.to_thread(agent.path.stat)
     key = (str(agent.path), status.st_size, status.st_mtime_ns)
     if key not in _read:
         try:
-            told = await run(
+            output = await run(
                 str(agent.path), "meta-data", env={"OCF_ROOT": str(ROOT), "HA_LOGFACILITY": "none"}
             )
-            _read[key] = parse(told)
-        except (CommandFailed, Xml.ParseError, ValueError) as problem:
-            raise Undescribed(f"{agent} doesn't describe itself: {problem}") from problem
+            _read[key] = parse(output)
+        except (CommandFailed, Xml.ParseError, ValueError) as error:
+            raise Undescribed(f"cannot read the metadata of the OCF agent {agent}: {error}") from error
     return _read[key]
 
 
 def parse(text: str) -> Metadata:
-    """Read the XML that `meta-data` prints; raises ParseError, or ValueError for a wrong number."""
-    root = Xml.fromstring(text.encode())  # noqa: S314 (whoever wrote the agent runs as root anyway)
-    advised, levels = dict[str, int](), set[int]()
+    """Parse the XML that `meta-data` prints.
+
+    Raise ParseError for invalid XML, or ValueError for a bad number.
+    """
+    root = Xml.fromstring(text.encode())  # noqa: S314 (the XML comes from a program that runs as root anyway)
+    recommended, levels = dict[str, int](), set[int]()
     for action in root.iterfind("actions/action"):
-        name, within_ms = action.get("name", ""), _milliseconds(action.get("timeout", "0"))
+        name, timeout_ms = action.get("name", ""), _milliseconds(action.get("timeout", "0"))
         if name == "monitor":
             level = int(action.get("depth", "0"))
             levels.add(level)
             name = f"monitor@{level}"
-        advised[name] = max(within_ms, advised.get(name, 0))
-    parameters = tuple(_parameter(each) for each in root.iterfind("parameters/parameter"))
-    return Metadata(_words(root.findtext("shortdesc")), parameters, advised, tuple(sorted(levels - {0})))
+        recommended[name] = max(timeout_ms, recommended.get(name, 0))
+    parameters = tuple(_parameter(element) for element in root.iterfind("parameters/parameter"))
+    return Metadata(_words(root.findtext("shortdesc")), parameters, recommended, tuple(sorted(levels - {0})))
 
 
 def _parameter(element: Xml.Element) -> Described:
@@ -101,7 +113,7 @@ def _words(text: str | None) -> str:
 
 
 def _milliseconds(text: str) -> int:
-    found = re.fullmatch(r"(\d+)\s*([a-z]*)", text.strip().lower())
-    if found is None or found[2] not in _UNITS_MS:
-        raise ValueError(f"{text!r} is no time")
-    return int(found[1]) * _UNITS_MS[found[2]]
+    match = re.fullmatch(r"(\d+)\s*([a-z]*)", text.strip().lower())
+    if match is None or match[2] not in _UNITS_MS:
+        raise ValueError(f"{text!r} is not a valid duration")
+    return int(match[1]) * _UNITS_MS[match[2]]

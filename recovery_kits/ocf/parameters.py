@@ -1,4 +1,4 @@
-"""The `ocf` kit's parameters, and which agents can't do without Pacemaker."""
+"""The `ocf` kit's parameters, and the lists of OCF agents that need special treatment."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from recovery_kits.ocf.agents import OcfAgent, Value
 
-# They read or write what all of Pacemaker's nodes know, or report on Pacemaker itself.
+# These OCF agents read or write Pacemaker's cluster-wide state, or report on Pacemaker itself.
 _OF_PACEMAKER = (
     *("rabbitmq-cluster", "ClusterMon", "pingd", "SysInfo", "ethmonitor"),
     *("NodeUtilization", "azure-events", "azure-events-az"),
 )
-SERVES_ALONE = ("pgsql", "redis", "mysql", "db2", "SAPInstance")  # though they know promoted roles, too
-IN_OUR_KITS = {
+# These OCF agents support a promoted role, but also work as a single instance without promotion.
+SERVES_ALONE = ("pgsql", "redis", "mysql", "db2", "SAPInstance")
+IN_OUR_KITS = {  # The built-in recovery kit that can replace each OCF agent.
     "IPaddr2": "ip",
     "Filesystem": "filesystem",
     "exportfs": "nfs",
@@ -31,7 +32,7 @@ IN_OUR_KITS = {
     "mysql": "mariadb",
 }
 
-Given = Annotated[Value, Meta(title="a string, a whole number, true or false")]
+Given = Annotated[Value, Meta(title="a string, an integer, true or false")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,38 +43,47 @@ class OcfParameters:
         str,
         Meta(
             title="provider:name",
-            description="The agent; `kage kit list` shows those of this node.",
+            description="The OCF resource agent. `kage kit list` shows the agents installed on this node.",
             pattern=r"^(ocf:)?[A-Za-z0-9_][A-Za-z0-9_.-]*:[A-Za-z0-9_][A-Za-z0-9_.-]*\Z",
             examples=["heartbeat:nginx"],
         ),
     ]
     parameters: Annotated[
         Mapping[str, Given],
-        Meta(description="The agent's own; `kage kit show AGENT` lists them."),
+        Meta(description="The parameters to pass to the OCF agent. `kage kit show AGENT` lists them."),
     ] = field(default_factory=dict)
     check_level: Annotated[
-        int, Meta(description="How thorough `monitor` is, where the agent has levels.", ge=0, le=1_000)
+        int,
+        Meta(
+            description="The depth of the `monitor` action (OCF_CHECK_LEVEL), if the OCF agent supports "
+            "several levels.",
+            ge=0,
+            le=1_000,
+        ),
     ] = 0
     single: Annotated[
         bool,
-        Meta(description="Use an agent with promoted roles that serves after `start` alone."),
+        Meta(
+            description="Allow an OCF agent that has a promoted role. Set this only if the service works "
+            "after `start`, without being promoted."
+        ),
     ] = False
 
     @property
     def which(self) -> OcfAgent:
-        """The agent."""
+        """Return the OCF agent that the `agent` parameter names."""
         provider, name = self.agent.removeprefix("ocf:").split(":")
         return OcfAgent(provider, name)
 
     def __post_init__(self) -> None:
-        """Refuse what can't work on any node."""
-        which = self.which
-        if which.name in _OF_PACEMAKER or (which.provider == "pacemaker" and which.name != "Dummy"):
-            raise BadParameter("agent", f"ocf:{which} works through Pacemaker, which isn't here")
+        """Reject OCF agents that need Pacemaker, invalid parameter names, and `pgsql` in replication mode."""
+        agent = self.which
+        if agent.name in _OF_PACEMAKER or (agent.provider == "pacemaker" and agent.name != "Dummy"):
+            raise BadParameter("agent", f"ocf:{agent} cannot be used, because it depends on Pacemaker")
         for name in self.parameters:
             if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) or name.startswith("CRM_meta_"):
-                raise BadParameter("parameters", f'no agent has a parameter "{name}"')
+                raise BadParameter("parameters", f'"{name}" is not a valid name for an OCF agent parameter')
         mode = self.parameters.get("rep_mode", "none")
-        if which.name == "pgsql" and mode != "none":
-            wrong = f'rep_mode = "{mode}" needs a promoted role'
-            raise BadParameter("parameters", f"{wrong}: leave it out, and put the data on a mirror")
+        if agent.name == "pgsql" and mode != "none":
+            problem = f'rep_mode = "{mode}" needs a promoted role, which Kagemusha does not support'
+            raise BadParameter("parameters", f"{problem}. Remove rep_mode, and put the data on a mirror.")

@@ -1,4 +1,4 @@
-"""The `postgresql` kit: one PostgreSQL server on protected data."""
+"""The `postgresql` recovery kit, which runs one PostgreSQL server whose data moves with the hierarchy."""
 
 from recovery_kits.postgresql.kit import PostgresqlKit
 

@@ -1,4 +1,4 @@
-"""Where PostgreSQL is on this node, and how it is configured; all of it blocks for milliseconds."""
+"""Locates PostgreSQL's executables and configuration on this node. Functions block for a few milliseconds."""
 
 from __future__ import annotations
 
@@ -13,52 +13,61 @@ PROGRAMS = (
     "/usr/lib/postgresql/{}/bin",
     "/usr/pgsql-{}/bin",
     "/usr/bin",
-)  # Debian, PGDG's RPMs, Amazon Linux
-CONFIGS = Path("/etc/postgresql")  # Debian keeps them there, by version and name
+)  # The directories used by Debian, the PGDG RPMs and Amazon Linux.
+CONFIGS = Path("/etc/postgresql")  # Debian stores configurations here, by version and cluster name.
 _DATA = re.compile(r"^\s*data_directory\s*=?\s*'([^']*)'", re.MULTILINE)
 
 
 @dataclass(frozen=True)
 class PostgresqlInstallation(Installation):
-    """Of the version that has written the data."""
+    """The executables and configuration of the PostgreSQL major version that created a data directory."""
 
-    version: str  # the major one: "15"
+    version: str  # The major version, such as "15".
     programs: Path
     config: Path
 
     def needs(self) -> list[Same]:
-        """With the server's program, and the files beside its configuration."""
+        """Return the user, server executable and configuration files, which must match on every node."""
         files = [
             self.config,
             *self.config.parent.glob("pg_*.conf"),
             *self.config.parent.glob("conf.d/*.conf"),
         ]
-        named = [Same("file", str(each)) for each in sorted(files)]
-        return [*super().needs(), Same("program", str(self.programs / "postgres")), *named]
+        config_files = [Same("file", str(file)) for file in sorted(files)]
+        return [*super().needs(), Same("program", str(self.programs / "postgres")), *config_files]
 
 
 def find(data: Path, programs: Path | None, config: Path | None, user: str | None) -> PostgresqlInstallation:
-    """By what the data says. Raises Missing."""
+    """Locate the PostgreSQL installation that matches the version in the data directory's PG_VERSION file.
+
+    Raise `MissingPrerequisiteError` if the data, user, executables or configuration file are missing.
+    """
     try:
         version = (data / "PG_VERSION").read_text().strip()
-        runner = owner(data, user)
-    except OSError as problem:
-        raise Missing(f"{data} has no PostgreSQL data: {problem.strerror}", "correct `data`") from problem
-    places = [programs] if programs else [Path(each.format(version)) for each in PROGRAMS]
-    found = next((each for each in places if (each / "postgres").exists()), None)
-    if found is None:
+        account = owner(data, user)
+    except OSError as error:
         raise Missing(
-            f"PostgreSQL {version} isn't in {' or '.join(map(str, places))}",
-            f"install that version (Debian: postgresql-{version}), or set `programs`",
+            f"{data} is not a PostgreSQL data directory: {error.strerror}", "correct `data`"
+        ) from error
+    candidates = [programs] if programs else [Path(directory.format(version)) for directory in PROGRAMS]
+    bin_dir = next((directory for directory in candidates if (directory / "postgres").exists()), None)
+    if bin_dir is None:
+        raise Missing(
+            f"cannot find PostgreSQL {version} in {' or '.join(map(str, candidates))}",
+            f"install that version (Debian package: postgresql-{version}), or set `programs`",
         )
     config = config or _config(data, version)
-    return PostgresqlInstallation(runner.pw_name, runner.pw_dir, version, found, config)
+    return PostgresqlInstallation(account.pw_name, account.pw_dir, version, bin_dir, config)
 
 
 def units() -> tuple[str, ...]:
-    """Debian's postgresql.service is none of them: it starts only the clusters whose start.conf says so."""
-    own = ("postgresql-[0-9]*.service", "postgresql@*.service")
-    return own if CONFIGS.is_dir() else (*own, "postgresql.service")
+    """Return glob patterns for the systemd units that start a PostgreSQL server.
+
+    On Debian, postgresql.service is excluded, because it starts only the clusters that their start.conf
+    selects.
+    """
+    patterns = ("postgresql-[0-9]*.service", "postgresql@*.service")
+    return patterns if CONFIGS.is_dir() else (*patterns, "postgresql.service")
 
 
 def _config(data: Path, version: str) -> Path:
@@ -67,15 +76,15 @@ def _config(data: Path, version: str) -> Path:
     if (path := debians_config(data, version)) is not None:
         return path
     raise Missing(
-        f"there is no postgresql.conf in {data}, and none in {CONFIGS / version} is for it",
-        "set `config`, best to a file on the protected filesystem",
+        f"{data} contains no postgresql.conf, and none in {CONFIGS / version} refers to that data directory",
+        "set `config`, preferably to a file on the protected filesystem",
     )
 
 
 def debians_config(data: Path, version: str) -> Path | None:
-    """The one that Debian's own tools would start a server on this data with."""
+    """Return the postgresql.conf in /etc/postgresql that Debian's tools would use for `data`, or None."""
     for path in sorted((CONFIGS / version).glob("*/postgresql.conf")):
-        named = _DATA.search(path.read_text(errors="replace"))
-        if named is not None and Path(named[1]) == data:
+        match = _DATA.search(path.read_text(errors="replace"))
+        if match is not None and Path(match[1]) == data:
             return path
     return None

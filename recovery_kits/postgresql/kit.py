@@ -1,7 +1,9 @@
-"""One PostgreSQL server on protected data; what it keeps besides this: recovery_kits/databases/kit.py.
+"""The `postgresql` recovery kit: runs one PostgreSQL server whose data moves with the hierarchy.
 
-Invariant: postmaster.pid is removed before a start, once none of the data's own processes is left: it comes
-along with the data, and names a process of the machine that it was written on. So is the socket's lock.
+Invariants, in addition to those in recovery_kits/databases/kit.py:
+- Before a start, postmaster.pid is deleted, but only once no process of this server is left. The file moves
+  with the data, so its PID refers to the host on which it was written.
+- A stale lock file of the server's socket is deleted at the same time.
 """
 
 from __future__ import annotations
@@ -21,98 +23,112 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find, units
 from recovery_kits.postgresql.validation import findings
 
-IMMEDIATE_S = 5.0  # for a server to end without a checkpoint
-LOCKING_S = 1.0  # for a server that has just made its socket's lock to write into it
+IMMEDIATE_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
+LOCKING_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
 TITLE = "postgres: "
-# Debian has it below /run. Without it a server starts all the same, counts nothing, and so vacuums nothing.
+# The versions that need `stats_temp_directory`, which Debian places under /run. If the directory is missing,
+# the server starts but collects no statistics, so autovacuum does nothing.
 _WITH_STATISTICS_FOLDER = ("12", "13", "14")
 
 
 @dataclass(frozen=True)
 class Running:
-    """A server, as its own postmaster.pid says that it is."""
+    """The connection details and status that a running PostgreSQL server has written to postmaster.pid."""
 
     port: str
-    host: str  # the folder of its socket; an address where it has none
+    host: str  # The socket directory, or a listen address if the server has no Unix socket.
     status: str  # "starting" | "stopping" | "ready" | "standby"
 
 
 class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
-    """A server such as Debian's postgresql@15-main, on data that moves."""
+    """Runs a PostgreSQL server on a data directory that moves between nodes, in place of its systemd unit."""
 
     kind = "postgresql"
-    summary = "a PostgreSQL server on protected data"
+    summary = "a PostgreSQL server whose data is on a protected filesystem"
     program, title = "PostgreSQL", TITLE
-    names = ("postgres", "postmaster")  # up to 15 the units of RPMs start it by the latter
-    logs = Path("/var/log/postgresql")  # Debian's, which it also rotates
+    names = ("postgres", "postmaster")  # Up to version 15, the RPMs' units start it as postmaster.
+    logs = Path("/var/log/postgresql")  # Debian's log directory, whose files Debian also rotates.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._done = 0  # what the recovering processes had done when it was looked at last
+        self._done = 0  # The work counter of the crash recovery processes at the last measurement.
 
     def _find(self) -> PostgresqlInstallation:
-        given = self.parameters
-        return find(given.data, given.programs, given.config, given.user)
+        parameters = self.parameters
+        return find(parameters.data, parameters.programs, parameters.config, parameters.user)
 
     def _units(self) -> Sequence[str]:
         return units()
 
     async def _start(self, installed: PostgresqlInstallation) -> None:
-        await self._kill("restore")  # those whose parent was killed still use the data
+        await self._kill("restore")  # Children of a killed postmaster may still be using the data.
         data = self.parameters.data
         if await asyncio.to_thread((data / "standby.signal").exists):
-            raise self.error("restore", "it follows another server: delete standby.signal in its data")
+            raise self.error(
+                "restore",
+                "the server is configured as a streaming standby of another server. Delete standby.signal in "
+                "its data directory.",
+            )
         await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)
         command = [str(installed.programs / "postgres"), "-D", str(data)]
         command += ["-c", f"config_file={installed.config}", "-c", f"data_directory={data}"]
         command += ["-p", str(self.parameters.port)] if self.parameters.port else []
-        ask = (*as_user(installed.user), *command, "-C")
-        folders = await self.tools.run(*ask, "unix_socket_directories", env=installed.environment)
-        for folder in folders.split(","):
-            if folder.strip().startswith("/"):
-                await asyncio.to_thread(_make_ready, Path(folder.strip()), data, installed.user)
+        show_setting = (*as_user(installed.user), *command, "-C")
+        directories = await self.tools.run(
+            *show_setting, "unix_socket_directories", env=installed.environment
+        )
+        for directory in directories.split(","):
+            if directory.strip().startswith("/"):
+                await asyncio.to_thread(_make_ready, Path(directory.strip()), data, installed.user)
         if installed.version in _WITH_STATISTICS_FOLDER:
-            folder = await self.tools.run(*ask, "stats_temp_directory", env=installed.environment)
-            await asyncio.to_thread(make_folder, data / folder.strip(), installed.user)
+            directory = await self.tools.run(*show_setting, "stats_temp_directory", env=installed.environment)
+            await asyncio.to_thread(make_folder, data / directory.strip(), installed.user)
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
 
     async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Cleanly, then without a checkpoint."""
+        """Return the signals for a fast shutdown and then an immediate shutdown, each with its timeout."""
         immediate_s = min(IMMEDIATE_S, self.tools.limits.remove_ms / 4_000)
         return (signal.SIGINT, self._clean_stop_s()), (signal.SIGQUIT, immediate_s)
 
     async def _refusal(self, installed: PostgresqlInstallation, query: str) -> str | None:
-        running = await asyncio.to_thread(_told, self.parameters.data, self.server.seen)
-        if running is None or running.status not in {"ready", "standby"}:
+        postmaster = await asyncio.to_thread(_told, self.parameters.data, self.server.seen)
+        if postmaster is None or postmaster.status not in {"ready", "standby"}:
             return None
-        where = ("-h", running.host, "-p", running.port)
-        who = ("-U", installed.user, "-d", "postgres")
-        why = await self._ask(installed, str(installed.programs / "psql"), *where, *who, "-XwAtqc", query)
-        # It may have no more connections, or know no such user; or else it takes none at all.
-        if why and await self._ask(installed, str(installed.programs / "pg_isready"), "-q", *where):
+        connection = ("-h", postmaster.host, "-p", postmaster.port)
+        login = ("-U", installed.user, "-d", "postgres")
+        error = await self._ask(
+            installed, str(installed.programs / "psql"), *connection, *login, "-XwAtqc", query
+        )
+        # pg_isready distinguishes a rejected connection (too many clients, unknown role) from a server that
+        # accepts no connections at all.
+        if error and await self._ask(installed, str(installed.programs / "pg_isready"), "-q", *connection):
             return None
-        return why
+        return error
 
     async def _progress(self) -> str:
-        """Such as `startup recovering 00000001000000000000000A`: its process tells that itself."""
-        found = [each for each in self.server.seen if _recovers(each)]
-        before, self._done = self._done, work_done(found, unit_ms=10)
+        """Return the title of PostgreSQL's recovery process if it has done work since the last call, or "".
+
+        An example is `startup recovering 00000001000000000000000A`.
+        """
+        recovering = [process for process in self.server.seen if _recovers(process)]
+        before, self._done = self._done, work_done(recovering, unit_ms=10)
         if self._done <= before:
             return ""
-        return found[0].argv[0].removeprefix(TITLE).strip()
+        return recovering[0].argv[0].removeprefix(TITLE).strip()
 
     async def _findings(self, installed: PostgresqlInstallation) -> list[Finding]:
         return await findings(self.tools.run, self.parameters.data, installed)
 
 
 def _make_ready(sockets: Path, data: Path, user: str) -> None:
-    """Make the folder of its socket, and take away the lock of a server on this data that was killed.
+    """Create a socket directory, and delete the lock files that a killed server on `data` left in it.
 
-    One that was killed while it made the lock has left it empty, and no server starts beside that.
+    A lock file that stays empty is also deleted. It comes from a server that was killed while creating the
+    file, and it would prevent any server from starting.
     """
     make_folder(sockets, user)
     for lock in sockets.glob(".s.PGSQL.*.lock"):
-        with suppress(FileNotFoundError):  # another server's, which has ended meanwhile
+        with suppress(FileNotFoundError):  # The lock belonged to another server, which has exited.
             if not lock.stat().st_size:
                 time.sleep(LOCKING_S)
             if not (lines := lock.read_text().splitlines()) or lines[1:2] == [str(data)]:
@@ -120,16 +136,23 @@ def _make_ready(sockets: Path, data: Path, user: str) -> None:
 
 
 def _recovers(process: Process) -> bool:
-    """One that brings the data up to date; others begin and end for each client that is sent away."""
+    """Return whether a PostgreSQL process is performing crash recovery.
+
+    Other processes must not count as progress, because the server forks one for each client that it rejects.
+    """
     title = process.argv[0] if process.argv else ""
-    return title.startswith(TITLE) and ("startup" in title or "performing" in title)  # a checkpoint at last
+    # "performing" is in the title of the checkpointer during the end-of-recovery checkpoint.
+    return title.startswith(TITLE) and ("startup" in title or "performing" in title)
 
 
 def _told(data: Path, found: Collection[Process]) -> Running | None:
-    """What postmaster.pid says, if one of these has written it."""
+    """Parse postmaster.pid.
+
+    Return None if it is missing or incomplete, or names none of `server_processes`.
+    """
     try:
         lines = (data / "postmaster.pid").read_text().splitlines()
-        if len(lines) < 8 or int(lines[0]) not in [each.pid for each in found]:
+        if len(lines) < 8 or int(lines[0]) not in [process.pid for process in found]:
             return None
     except (OSError, ValueError):
         return None

@@ -1,4 +1,4 @@
-"""The `systemd` kit: a unit."""
+"""The `systemd` recovery kit, which starts, stops and monitors one systemd unit."""
 
 from recovery_kits.systemd.kit import SystemdKit
 

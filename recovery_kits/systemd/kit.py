@@ -1,7 +1,8 @@
-"""A systemd unit, started and stopped through systemctl.
+"""The `systemd` recovery kit: starts, stops and monitors one systemd unit through systemctl.
 
-Invariants: when systemd can't be asked the answer is UNKNOWN, never FAILED; `remove` returns only when
-systemd says that the unit is inactive.
+Invariants:
+- If systemd cannot be queried, the check result is UNKNOWN and never FAILED.
+- `remove` returns only when systemd reports that the unit is stopped.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from agent.core.model import Thing
 from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Same
 
-_SEE = "; journalctl -u {} shows why"
+_SEE = "; for details, run `journalctl -u {}`"
 _STATES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy")
-_RESTARTING = frozenset({"auto-restart", "auto-restart-queued"})  # the latter: systemd 254 and later
+_RESTARTING = frozenset({"auto-restart", "auto-restart-queued"})  # systemd 254 added the second state.
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
 _RELIES_ON = "FragmentPath,DropInPaths,ExecStart,User,Group"
 
@@ -32,7 +33,8 @@ class SystemdParameters:
     unit: Annotated[
         str,
         Meta(
-            description="The unit's name with its suffix. It must not be enabled: Kagemusha starts it.",
+            description="The name of the unit, including its suffix. The unit must not be enabled, because "
+            "Kagemusha decides where it starts.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path|slice|scope|swap)$",
             examples=["postgresql@15-main.service"],
         ),
@@ -41,49 +43,49 @@ class SystemdParameters:
 
 @dataclass(frozen=True)
 class Unit:
-    """What systemd says of a unit."""
+    """The state of a systemd unit, as reported by `systemctl show`."""
 
     load: str
     active: str
     sub: str
     result: str
-    file: str  # "enabled", "disabled", "static", …
-    triggers: str  # the names of the sockets, timers and paths that start it
+    file: str  # The UnitFileState, such as "enabled", "disabled" or "static".
+    triggers: str  # The socket, timer and path units that can start this unit, separated by spaces.
 
     @property
     def stopped(self) -> bool:
-        """Nothing of it runs, or systemd doesn't know it."""
+        """Return whether the unit is inactive or failed. systemd reports an unknown unit as inactive."""
         return self.active in {"inactive", "failed"}
 
     def __str__(self) -> str:
-        """`failed (failed, exit-code)`."""
+        """Format the unit's state for messages, for example `failed (failed, exit-code)`."""
         return f"{self.active} ({self.sub}{'' if self.result in {'', 'success'} else f', {self.result}'})"
 
 
 class SystemdKit(Kit[SystemdParameters]):
-    """A unit, e.g. postgresql@15-main.service."""
+    """Manages one systemd unit, such as postgresql@15-main.service, as a resource."""
 
     kind = "systemd"
     brings, looks_at = ("disks",), ("files",)
     summary = "a systemd unit"
     Parameters = SystemdParameters
-    _main = 0  # the number of the unit's main process, when systemd was last asked
+    _main = 0  # The PID of the unit's main process at the last query, or 0.
 
     @classmethod
     def touches(cls, parameters: SystemdParameters) -> tuple[Thing, ...]:
-        """The unit."""
+        """Return the systemd unit as the object that this resource manages on each node."""
         return (Thing(f"unit {parameters.unit}", local=True),)
 
     async def restore(self) -> None:
-        """Start the unit, and see that it stays up for its first moment."""
+        """Start the unit unless it is active, and verify that it has not failed immediately."""
         await self._up("restore", "start")
 
     async def recover(self) -> None:
-        """Restart the unit."""
+        """Restart the systemd unit, and verify that it has not failed immediately after restarting."""
         await self._up("recover", "restart")
 
     async def remove(self) -> None:
-        """Stop the unit."""
+        """Stop the systemd unit, and verify that it is stopped."""
         unit = await self._unit("remove")
         if unit.load != "loaded" and unit.stopped:
             return
@@ -91,68 +93,72 @@ class SystemdKit(Kit[SystemdParameters]):
         await self._require_stopped("remove")
 
     async def force_remove(self) -> None:
-        """Kill every process of the unit, then stop it."""
+        """Send SIGKILL to every process of the unit, then stop the unit and verify that it is stopped."""
         if (await self._unit("force-remove")).stopped:
             return
         try:
             await self._systemctl("force-remove", "kill", "--signal=SIGKILL")
-        except KitError as problem:  # it may have ended by itself just now: what counts comes next
-            self.tools.log(str(problem))
+        except KitError as error:  # The unit may have just exited. The final state is verified below.
+            self.tools.log(str(error))
         await self._systemctl("force-remove", "stop")
         await self._require_stopped("force-remove")
 
     async def quick_check(self) -> Check:
-        """Ask systemd for the unit's state."""
+        """Derive the resource's health from the unit's state, or report UNKNOWN if the query fails."""
         try:
             unit = await self._show()
-        except (CommandFailed, OSError, ValueError) as problem:
-            return Check.unknown(f"systemd doesn't answer: {problem}")
+        except (CommandFailed, OSError, ValueError) as error:
+            return Check.unknown(f"cannot query systemd: {error}")
         return _judge(self.parameters.unit, unit)
 
     def processes(self) -> Collection[int]:
-        """The unit's main process."""
+        """Return the PID of the unit's main process, if it had one at the last query."""
         return (self._main,) if self._main else ()
 
     async def validate(self) -> list[Finding]:
-        """The unit exists and doesn't start by itself."""
+        """Check that the unit can be loaded, and that neither it nor a unit that triggers it is enabled."""
         name = self.parameters.unit
         if find_program("systemctl") is None:
-            return [Finding("there is no systemctl", "this node doesn't run systemd: use the generic kit")]
+            return [
+                Finding("systemctl is not installed", "use the generic kit on nodes that do not run systemd")
+            ]
         unit = await self._unit("validate")
         if unit.load == "not-found":
-            return [Finding(f"there is no unit {name}", "install its package, or correct `unit`")]
+            return [Finding(f"the unit {name} does not exist", "install its package, or correct `unit`")]
         if unit.load == "masked":
             return [Finding(f"{name} is masked", f"systemctl unmask {name}")]
         if unit.load != "loaded":
-            return [Finding(f"{name} can't be loaded: {unit.load}", f"systemctl status {name}")]
+            return [Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {name}")]
         if unit.file in _ENABLED:
             return [Finding(f"{name} starts automatically at boot", f"systemctl disable {name}")]
         return [
-            Finding(f"{each} can start {name} on every node", f"systemctl disable --now {each}")
-            for each in unit.triggers.split()
-            if (await self._unit("validate", each)).file in _ENABLED
+            Finding(
+                f"{trigger} is enabled and can start {name} on any node", f"systemctl disable --now {trigger}"
+            )
+            for trigger in unit.triggers.split()
+            if (await self._unit("validate", trigger)).file in _ENABLED
         ]
 
     async def relies_on(self) -> list[Same]:
-        """The unit's files, its program, and whom it runs as."""
-        shown = await self.tools.run(
+        """Return the unit's files, executable, user and group, which must match on every node."""
+        output = await self.tools.run(
             "systemctl", "show", f"--property={_RELIES_ON}", "--", self.parameters.unit
         )
-        said = dict(line.partition("=")[::2] for line in shown.splitlines())
-        files = [said.get("FragmentPath", ""), *said.get("DropInPaths", "").split()]
-        program = re.search(r"path=([^ ;]+)", said.get("ExecStart", ""))
-        found = [Same("file", each) for each in files if each]
-        found += [Same("program", program[1])] if program else []
-        whom = [Same("user", said.get("User", "")), Same("group", said.get("Group", ""))]
-        return found + [each for each in whom if each.name and not each.name.isdigit()]
+        properties = dict(line.partition("=")[::2] for line in output.splitlines())
+        files = [properties.get("FragmentPath", ""), *properties.get("DropInPaths", "").split()]
+        program = re.search(r"path=([^ ;]+)", properties.get("ExecStart", ""))
+        requirements = [Same("file", file) for file in files if file]
+        requirements += [Same("program", program[1])] if program else []
+        accounts = [Same("user", properties.get("User", "")), Same("group", properties.get("Group", ""))]
+        return requirements + [account for account in accounts if account.name and not account.name.isdigit()]
 
     async def _up(self, action: str, verb: str) -> None:
         unit = await self._unit(action)
         if verb == "start" and unit.active == "active":
             return
         if unit.load == "not-found":
-            raise self.error(action, f"there is no unit {self.parameters.unit}", missing=True)
-        if unit.active == "failed":  # else its start limit may refuse to start it
+            raise self.error(action, f"the unit {self.parameters.unit} does not exist", missing=True)
+        if unit.active == "failed":  # Without a reset, systemd's start rate limit may block the start.
             await self._systemctl(action, "reset-failed")
         await self._systemctl(action, verb)
         check = _judge(self.parameters.unit, await self._unit(action))
@@ -162,7 +168,7 @@ class SystemdKit(Kit[SystemdParameters]):
     async def _require_stopped(self, action: str) -> None:
         unit = await self._unit(action)
         if not unit.stopped:
-            raise self.error(action, f"{self.parameters.unit} was stopped, but is {unit}")
+            raise self.error(action, f"systemctl stop succeeded, but {self.parameters.unit} is still {unit}")
 
     async def _systemctl(self, action: str, verb: str, *options: str) -> None:
         try:
@@ -175,36 +181,39 @@ class SystemdKit(Kit[SystemdParameters]):
                 self.parameters.unit,
                 log=self.tools.log,
             )
-        except (CommandFailed, OSError) as problem:
-            raise self.error(action, f"systemctl {verb}: {problem}") from problem
+        except (CommandFailed, OSError) as error:
+            raise self.error(action, f"systemctl {verb}: {error}") from error
 
     async def _unit(self, action: str, other: str | None = None) -> Unit:
         try:
             return await self._show(other)
-        except (CommandFailed, OSError, ValueError) as problem:
-            raise self.error(action, f"systemd doesn't answer: {problem}") from problem
+        except (CommandFailed, OSError, ValueError) as error:
+            raise self.error(action, f"cannot query systemd: {error}") from error
 
     async def _show(self, other: str | None = None) -> Unit:
-        """This unit or another; raises CommandFailed, OSError, or ValueError for a strange answer."""
+        """Query the state of this resource's unit, or of the unit named `other`.
+
+        Raise CommandFailed or OSError if systemctl fails, and ValueError if its output has no state.
+        """
         name = other or self.parameters.unit
-        shown = await self.tools.run(
+        output = await self.tools.run(
             "systemctl", "show", f"--property={','.join(_STATES)},MainPID", "--", name
         )
-        said = dict(line.partition("=")[::2] for line in shown.splitlines())
-        if not said.get("LoadState") or not said.get("ActiveState"):
-            raise ValueError(f"an answer without states: {shown.strip()!r}")
+        properties = dict(line.partition("=")[::2] for line in output.splitlines())
+        if not properties.get("LoadState") or not properties.get("ActiveState"):
+            raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
         if other is None:
-            self._main = int(said.get("MainPID") or 0)
-        return Unit(*(said.get(each, "") for each in _STATES))
+            self._main = int(properties.get("MainPID") or 0)
+        return Unit(*(properties.get(key, "") for key in _STATES))
 
 
 def _judge(name: str, unit: Unit) -> Check:
     if unit.load == "not-found":
-        return Check.failed(f"there is no unit {name}")
-    if unit.active in {"active", "reloading", "refreshing"}:  # it serves while it reloads
+        return Check.failed(f"the unit {name} does not exist")
+    if unit.active in {"active", "reloading", "refreshing"}:  # A unit keeps serving while it reloads.
         return Check.ok()
-    if unit.sub in _RESTARTING:  # a crash loop must not look like a start for ever
-        return Check.failed(f"{name} has ended, and systemd is about to restart it{_SEE.format(name)}")
+    if unit.sub in _RESTARTING:  # A crash loop must not be mistaken for an endless start.
+        return Check.failed(f"{name} exited, and systemd is about to restart it{_SEE.format(name)}")
     if unit.active == "activating":
         return Check.unknown(f"{name} is {unit}")
     return Check.failed(f"{name} is {unit}{_SEE.format(name) if unit.active == 'failed' else ''}")
