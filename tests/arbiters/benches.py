@@ -1,4 +1,6 @@
-"""One view of each place where an arbiter can keep its records, for tests that hold for all of them."""
+"""Harnesses with a common interface for each arbiter backend (DynamoDB, S3, in-memory), for tests that apply
+to all.
+"""
 
 from __future__ import annotations
 
@@ -22,44 +24,52 @@ if TYPE_CHECKING:
 CLUSTER = "garoon"
 TABLE, BUCKET = "kagemusha", "example-kagemusha"
 Opened = dict[tuple[str, str], ConditionalArbiter]
-PATIENT_S = 20.0  # the limit of a whole call: no machine is as slow
-REQUEST_S = 1.0  # how long one request of it is waited for, where something hangs
-SLOW_S = 3.0  # longer than that
+PATIENT_S = 20.0  # A timeout that no call reaches, even on a slow host.
+REQUEST_S = 1.0  # The timeout for tests in which a request hangs.
+SLOW_S = 3.0  # A response delay that exceeds the short timeout.
 
 
 class Bench(Protocol):
-    """A place for records, and what can be done to it from outside."""
+    """An arbiter backend under test, with fault injection and direct access to its stored documents."""
 
     async def arbiter(self, node: int = 0) -> ConditionalArbiter:
-        """The arbiter of one node, ready, and patient: nothing is to hang."""
+        """Return the arbiter client of node number `node`, ready for use and with long timeouts."""
 
     async def impatient(self) -> ConditionalArbiter:
-        """Another one, that gives a request up after REQUEST_S."""
+        """Return a separate arbiter client whose individual requests time out after `SHORT_TIMEOUT_S`."""
 
     async def brief(self) -> ConditionalArbiter:
-        """Another one, whose whole call has REQUEST_S."""
+        """Return a separate arbiter client whose calls, including all their requests, time out after
+        `SHORT_TIMEOUT_S`.
+        """
 
     def trouble(self, call: Call, trouble: Trouble, left: int | None = 1) -> None:
-        """Let the next `left` requests of this kind (None: all) go so."""
+        """Inject a fault into the next `left` reads or writes, or into all of them if `left` is None."""
 
     def heal(self) -> None:
-        """All goes well again."""
+        """Remove all injected faults."""
 
     def calls(self) -> list[Call]:
-        """Every request that came, oldest first."""
+        """Return the kind ("read" or "write") of every request that the backend has received, oldest
+        first.
+        """
 
     async def late_writes_arrive(self) -> None:
-        """Return when every write that is under way has been applied or refused."""
+        """Release the delayed writes, and wait until the backend has applied or rejected every write in
+        flight.
+        """
 
     def stored(self, name: str) -> bytes | None:
-        """The document as it lies there."""
+        """Return the raw content of the stored document, or None if the document does not exist."""
 
     def put_by_hand(self, name: str, content: bytes | None) -> None:
-        """Put a document there past the arbiter; None: delete it."""
+        """Store a document directly, bypassing the arbiter client. If `content` is None, delete the
+        document.
+        """
 
 
 class ScriptedBench:
-    """In memory."""
+    """The harness for the in-memory arbiter backend."""
 
     def __init__(self) -> None:
         self._store = ScriptedStore()
@@ -86,26 +96,26 @@ class ScriptedBench:
 
 
 class AwsBench:
-    """In DynamoDB or S3, over HTTP."""
+    """The base class of the DynamoDB and S3 harnesses, which call the fake AWS server over HTTP."""
 
-    read: str  # the operations, as the journal calls them
+    read: str  # The operation names as they appear in the server's journal.
     write: str
-    codes: ClassVar[dict[Trouble, tuple[int, str]]]  # HTTP status and code of the service's answer
+    codes: ClassVar[dict[Trouble, tuple[int, str]]]  # The HTTP status and error code for each fault.
     parameters: DynamoDbParameters | S3Parameters
 
     def __init__(self, server: AwsServer, opened: Opened) -> None:
         self._server, self._opened = server, opened
-        self._client: Any = None  # boto3's, of the service
-        self._done = 0  # writes that AWS has applied or refused
+        self._client: Any = None  # The boto3 client of the service.
+        self._done = 0  # The number of writes that the server has applied or rejected.
         self.make_place()
         server._app.applied = self._count
 
     def make_place(self) -> None:
-        """The table, the bucket."""
+        """Create the DynamoDB table or the S3 bucket."""
         raise NotImplementedError
 
     def store(self, aws: AwsSession) -> DocumentStore:
-        """What an arbiter uses."""
+        """Return the document store through which an arbiter client accesses this backend."""
         raise NotImplementedError
 
     async def arbiter(self, node: int = 0) -> ConditionalArbiter:
@@ -147,7 +157,7 @@ class AwsBench:
     async def late_writes_arrive(self) -> None:
         self._server.control.release_late()
         async with asyncio.timeout(20):
-            while self._done < self._sent():  # noqa: ASYNC110 (it tells nobody)
+            while self._done < self._sent():  # noqa: ASYNC110 (there is no event to wait for)
                 await asyncio.sleep(0.05)
 
     def close(self) -> None:
@@ -156,30 +166,34 @@ class AwsBench:
         self._client.close()
 
     async def _open(self, name: str, limit_s: float, request_s: float) -> ConditionalArbiter:
-        """Made once for all tests: loading a client takes longer than one of them."""
-        which = (self.read, name)
-        if which not in self._opened:
-            patience_ms = round(request_s * 1_000)
-            aws = AwsSession(REGION, connect_timeout_ms=patience_ms, read_timeout_ms=patience_ms)
-            self._opened[which] = ConditionalArbiter(self.store(aws), limit_s=limit_s)
-            await self._opened[which].warm_up()
-        return self._opened[which]
+        """Return the arbiter client called `name`. All tests share it, because creating a client takes longer
+        than a test.
+        """
+        key = (self.read, name)
+        if key not in self._opened:
+            request_timeout_ms = round(request_s * 1_000)
+            aws = AwsSession(
+                REGION, connect_timeout_ms=request_timeout_ms, read_timeout_ms=request_timeout_ms
+            )
+            self._opened[key] = ConditionalArbiter(self.store(aws), limit_s=limit_s)
+            await self._opened[key].warm_up()
+        return self._opened[key]
 
     def _is_read(self, operation: str) -> bool:
         raise NotImplementedError
 
     def _sent(self) -> int:
-        """How many writes were or will be applied or refused."""
-        ways = ("none", "drop-after", "late")
+        """Return the number of writes that have reached moto or will reach it."""
+        delivered_faults = ("none", "drop-after", "late")
         journal = self._server.control.journal()
-        return sum(call.fault in ways and not self._is_read(call.operation) for call in journal)
+        return sum(call.fault in delivered_faults and not self._is_read(call.operation) for call in journal)
 
     def _count(self, operation: str) -> None:
         self._done += not self._is_read(operation)
 
 
 class DynamoDbBench(AwsBench):
-    """A table."""
+    """The harness for an arbiter in a DynamoDB table."""
 
     read, write = "dynamodb:GetItem", "dynamodb:PutItem"
     parameters = DynamoDbParameters(table=TABLE)
@@ -221,7 +235,7 @@ class DynamoDbBench(AwsBench):
 
 
 class S3Bench(AwsBench):
-    """A bucket."""
+    """The harness for an arbiter in an S3 bucket."""
 
     read, write = f"s3:GET /{BUCKET}/*", f"s3:PUT /{BUCKET}/*"
     parameters = S3Parameters(bucket=BUCKET, region=REGION)

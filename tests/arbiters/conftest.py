@@ -20,7 +20,7 @@ def runner() -> Iterator[asyncio.Runner]:
 
 @pytest.fixture(scope="session")
 def opened(runner: asyncio.Runner) -> Iterator[Opened]:
-    """The arbiters that the tests share."""
+    """Yield the cache of arbiter clients that all tests share."""
     opened: Opened = {}
     yield opened
     for arbiter in opened.values():
@@ -48,6 +48,6 @@ def scripted() -> ScriptedBench:
 
 @pytest.fixture(params=["dynamodb", "s3", "scripted"])
 def bench(request: pytest.FixtureRequest) -> Bench:
-    """Each place in turn: what holds for one holds for all."""
+    """Return the harness of each arbiter backend in turn, so that the test runs against all backends."""
     made: Bench = request.getfixturevalue(request.param)
     return made

@@ -1,4 +1,4 @@
-"""An arbiter in memory that goes wrong as its script says; everything else is the real one's code."""
+"""An in-memory document store with scripted faults, and the real arbiter implementation on top of it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from agent.arbiters.store import Mismatch
 from agent.aws.errors import AwsError, AwsFault
 
 Call = Literal["read", "write"]
-LIMIT_S = 1.5  # of a call
+LIMIT_S = 1.5  # The default timeout of an arbiter call.
 
 
 class Trouble(Enum):
-    """What can happen to one request."""
+    """A fault that can be injected into one request to the arbiter's store."""
 
     THROTTLED = "refused: too many requests"
     BROKEN = "answered with a server error, not applied"
@@ -60,7 +60,7 @@ class _Write:
 
 
 class ScriptedStore:
-    """Keeps documents in memory; `trouble` scripts what happens to the next requests."""
+    """An in-memory `DocumentStore` whose requests fail as scripted with `inject_fault`."""
 
     def __init__(self, *, keeps_conditions: bool = True) -> None:
         self.documents = dict[str, bytes]()
@@ -69,31 +69,35 @@ class ScriptedStore:
         self._keeps_conditions = keeps_conditions
 
     def trouble(self, call: Call, trouble: Trouble, left: int | None = 1) -> None:
-        """Let the next `left` requests of this kind (None: all) go so."""
+        """Inject a fault into the next `left` reads or writes, or into all of them if `left` is None."""
         self._script.append(_Entry(call, trouble, left))
 
     def heal(self) -> None:
-        """Forget the script; late writes stay on their way."""
+        """Remove all injected faults. Writes that have already been delayed remain pending."""
         self._script.clear()
 
     def apply_late_writes(self) -> None:
-        """Let the writes arrive that were LATE."""
+        """Deliver the writes that a `LATE` fault delayed, and apply those whose version condition still
+        holds.
+        """
         arriving, self._late = self._late, []
         for write in arriving:
             if self._fits(write):
                 self.documents[write.name] = write.content
 
     async def get(self, name: str) -> tuple[bytes, Version] | None:
-        """The document and its version."""
+        """Return the document and its version, or None if the document does not exist."""
         trouble = self._begin("read")
         await self._end(trouble)
         content = self.documents.get(name)
         return None if content is None else (content, _version(content))
 
     async def put(self, name: str, content: bytes, expected: Version | None) -> Version:
-        """Write if the version is the expected one; raises Mismatch."""
+        """Store the document if its current version is `expected`, and otherwise raise
+        `VersionMismatchError`.
+        """
         write, trouble = _Write(name, content, expected), self._begin("write")
-        await asyncio.sleep(0)  # others may come first
+        await asyncio.sleep(0)  # Yield to the event loop so that concurrent writes can race.
         if trouble is Trouble.LATE:
             self._late.append(write)
         if trouble is None or trouble in _APPLIED:
@@ -104,22 +108,22 @@ class ScriptedStore:
         return _version(content)
 
     def place(self, name: str) -> str:
-        """Where the document is, in words."""
+        """Return a description of the document's location for use in messages."""
         return f"the test's document {name}"
 
     def step(self, error: AwsError) -> str:
-        """What could be done."""
+        """Return a placeholder remedy for `error`."""
         return f"mend the script: {error.code}"
 
     async def load(self) -> None:
-        """Nothing to load."""
+        """Do nothing, because this store has no client to load."""
 
     def close(self) -> None:
-        """Nothing to let go."""
+        """Do nothing, because this store holds no resources."""
 
     def _fits(self, write: _Write) -> bool:
-        there = self.documents.get(write.name)
-        version = None if there is None else _version(there)
+        current = self.documents.get(write.name)
+        version = None if current is None else _version(current)
         return version == write.expected or not self._keeps_conditions
 
     def _begin(self, call: Call) -> Trouble | None:
@@ -133,14 +137,14 @@ class ScriptedStore:
 
     async def _end(self, trouble: Trouble | None) -> None:
         if trouble in SILENT:
-            await asyncio.Event().wait()  # until the caller's patience ends
+            await asyncio.Event().wait()  # Block until the caller's timeout cancels the request.
         if trouble is not None:
             kind, code = _RAISED[trouble]
             raise AwsError(kind, "Scripted", code, text="as the script says")
 
 
 class ScriptedArbiter(ConditionalArbiter):
-    """An arbiter over a ScriptedStore; several may share one."""
+    """The real arbiter implementation on a `ScriptedStore`. Several arbiters can share one store."""
 
     def __init__(self, store: ScriptedStore | None = None, *, limit_s: float = LIMIT_S) -> None:
         self.store = store or ScriptedStore()

@@ -1,4 +1,4 @@
-"""Records to write."""
+"""A factory for the vote records that the arbiter tests write."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _numbers = itertools.count(1)
 
 
 def record(voted_for: NodeId | None = NODE_A, term: int = 1, hierarchy: HierarchyId = HIERARCHY) -> Record:
-    """A vote, under a nonce that was never used."""
+    """Return a vote record with a unique nonce."""
     register = Register(
         hierarchy=hierarchy, term=term, revision=term + 3, owner=NODE_A, in_sync=(NODE_A, NODE_B)
     )

@@ -1,4 +1,6 @@
-"""Two clusters of one name at one arbiter find each other out by their marks; one cluster finds nothing."""
+"""Tests that cluster fingerprints reveal two clusters with the same name on one arbiter, without false
+alarms.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ OLD, NEW, OTHERS = bytes([1] * KEY_BYTES), bytes([2] * KEY_BYTES), bytes([3] * K
 
 
 class Looker:
-    """An agent that looks when it is told to."""
+    """One agent's name collision check, which polls the arbiter only when the test calls `poll`."""
 
     def __init__(self, home: Path, store: ScriptedStore, *keys: bytes, second: bool = False) -> None:
         home.mkdir(exist_ok=True)
@@ -45,7 +47,7 @@ class Looker:
         self._keyring.become(Keyring(keys))
 
     async def look(self) -> str:
-        """What `kage status` warns of then."""
+        """Poll the arbiter once and return the warning that `kage status` would show, or an empty string."""
         await self._one.look(self._arbiter)
         return in_english(self._one.namesake.warning) if self._one.namesake else ""
 
@@ -55,15 +57,13 @@ def store() -> ScriptedStore:
     return ScriptedStore()
 
 
-def test_two_running_clusters_of_one_name_are_told_on_both_with_both_ones_nodes(
-    tmp_path: Path, store: ScriptedStore
-) -> None:
+def test_name_collision_raises_alarm_on_both_running_clusters(tmp_path: Path, store: ScriptedStore) -> None:
     store.documents[PROBE] = BY_FIRST_RELEASE
 
     async def scene() -> None:
         ours, theirs = Looker(tmp_path / "1", store, OLD), Looker(tmp_path / "2", store, OTHERS)
         assert [await ours.look() for _ in range(2)] == ["", ""]
-        assert await theirs.look() == ""  # we may be gone
+        assert await theirs.look() == ""  # The first cluster might no longer exist.
         for each in (ours, theirs, ours):
             await each.look()
         for each in (ours, theirs):
@@ -71,7 +71,7 @@ def test_two_running_clusters_of_one_name_are_told_on_both_with_both_ones_nodes(
             assert in_english(alarm.phrase) == await each.look()
             assert fields(alarm, "namesake-runs")["name"] == "inside"
             assert in_english(alarm.phrase).count("a (127.92.1.1), b (127.92.1.2)") == 2
-        for _ in range(SETTLED + 3):  # they got a name of their own
+        for _ in range(SETTLED + 3):  # The other cluster has been renamed and stops writing.
             await ours.look()
         assert await ours.look() == ""
         assert [each.severity.value for each in ours.notices] == ["alarm", "info"]
@@ -79,9 +79,7 @@ def test_two_running_clusters_of_one_name_are_told_on_both_with_both_ones_nodes(
     asyncio.run(scene())
 
 
-def test_a_cluster_in_the_place_of_one_that_is_gone_is_never_warned(
-    tmp_path: Path, store: ScriptedStore
-) -> None:
+def test_cluster_replacing_deleted_cluster_gets_no_warning(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
         await Looker(tmp_path / "1", store, OTHERS).look()
         nodes = [Looker(tmp_path / "2", store, OLD, second=second) for second in (False, True)]
@@ -94,7 +92,7 @@ def test_a_cluster_in_the_place_of_one_that_is_gone_is_never_warned(
     asyncio.run(scene())
 
 
-def test_a_rotation_of_the_key_makes_no_other_cluster(tmp_path: Path, store: ScriptedStore) -> None:
+def test_key_rotation_is_not_reported_as_name_collision(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
         nodes = [Looker(tmp_path / "1", store, OLD, second=second) for second in (False, True)]
         for keys in ((OLD, NEW), (NEW, OLD), (NEW,)):
@@ -106,7 +104,7 @@ def test_a_rotation_of_the_key_makes_no_other_cluster(tmp_path: Path, store: Scr
     asyncio.run(scene())
 
 
-def test_an_agent_goes_on_looking_when_the_arbiter_was_away(
+def test_collision_check_keeps_polling_after_arbiter_errors(
     tmp_path: Path, store: ScriptedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(name_collision, "FIRST_S", 0)
@@ -126,7 +124,7 @@ def test_an_agent_goes_on_looking_when_the_arbiter_was_away(
     assert store.calls[:3] == ["read"] * 3
 
 
-def test_one_cluster_alone_writes_once(tmp_path: Path, store: ScriptedStore) -> None:
+def test_single_cluster_writes_its_fingerprint_only_once(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
         one = Looker(tmp_path, store, OLD)
         for _ in range(SETTLED + 3):
@@ -139,7 +137,7 @@ def test_one_cluster_alone_writes_once(tmp_path: Path, store: ScriptedStore) -> 
     asyncio.run(scene())
 
 
-def test_a_node_that_was_replaced_is_of_the_same_cluster_and_a_copy_of_all_elsewhere_is_not() -> None:
+def test_cloned_cluster_is_name_collision_but_replaced_node_is_not() -> None:
     ours = ClusterMark(("aa",), {"a": ("10.0.1.1", "10.0.2.1"), "b": ("10.0.1.2",)})
     replaced = ClusterMark(("aa",), {"a": ("10.0.1.9",), "b": ("10.0.1.2",)})
     copy = ClusterMark(("aa",), {"a": ("10.9.1.1",), "b": ("10.9.1.2",)})
@@ -150,15 +148,13 @@ def test_a_node_that_was_replaced_is_of_the_same_cluster_and_a_copy_of_all_elsew
     assert "a (10.9.1.1), b (10.9.1.2)" in in_english(found.problem)
 
 
-def test_marks_are_kept_in_every_place_and_replaced_only_by_who_read_them(
-    runner: asyncio.Runner, bench: Bench
-) -> None:
+def test_stored_fingerprints_survive_stale_write_and_validation(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         one = await bench.arbiter(0)
         _, version = await one.marks()
         mine = Marks(newest=ClusterMark(("aa",), {"a": ("10.0.1.1",)}))
         await one.leave(mine, version)
-        await one.leave(Marks(), version)  # too late
+        await one.leave(Marks(), version)  # The version is stale, so this write has no effect.
         assert (await one.marks())[0] == mine
         assert await one.validate() == []
         assert (await one.marks())[0] == mine
@@ -167,6 +163,6 @@ def test_marks_are_kept_in_every_place_and_replaced_only_by_who_read_them(
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"newest": 1}', b"\xff", BY_FIRST_RELEASE])
-def test_what_is_no_mark_counts_as_none(content: bytes) -> None:
+def test_unreadable_fingerprint_document_decodes_as_empty(content: bytes) -> None:
     assert decode_marks(content) == Marks()
     assert decode_marks(encode_marks(Marks())) == Marks()

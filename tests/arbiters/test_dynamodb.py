@@ -1,4 +1,4 @@
-"""What holds for DynamoDB alone."""
+"""Tests of behavior that is specific to the DynamoDB arbiter."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from tests.arbiters.records import HIERARCHY, record
 from tests.aws_server import AwsServer, Rule
 
 
-def test_every_read_asks_for_consistency(
+def test_dynamodb_read_requests_strong_consistency(
     runner: asyncio.Runner, aws_server: AwsServer, dynamodb: DynamoDbBench
 ) -> None:
-    """moto is consistent anyway; AWS, unasked, may show what was there a second ago."""
+    """Without `ConsistentRead`, DynamoDB may return stale data. moto is always consistent, so the test uses a
+    fault rule that matches the flag.
+    """
 
     async def scene() -> None:
         arbiter = await dynamodb.arbiter()
@@ -29,10 +31,12 @@ def test_every_read_asks_for_consistency(
     runner.run(scene())
 
 
-def test_an_item_that_was_edited_by_hand_is_refused(
+def test_read_rejects_manually_edited_item(
     runner: asyncio.Runner, aws_server: AwsServer, dynamodb: DynamoDbBench
 ) -> None:
-    """Its version is still that of the document before: a write that rests on that one would succeed."""
+    """An edited item keeps the version of its previous content, so a write based on that content would
+    succeed.
+    """
 
     async def scene() -> None:
         arbiter = await dynamodb.arbiter()

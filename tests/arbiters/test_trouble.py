@@ -1,4 +1,6 @@
-"""Requests that are lost, late, throttled, refused: what a node is told, and what the arbiter then holds."""
+"""Tests of lost, delayed, throttled and rejected arbiter requests: the caller's result and the stored
+record.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from tests.arbiters.benches import Bench
 from tests.arbiters.fake import SILENT, Call, Trouble
 from tests.arbiters.records import HIERARCHY, NODE_A, NODE_B, record
 
-WELL_BEYOND_S = 30.0  # no call takes as long, and a fault that hangs takes ten times as long
+WELL_BEYOND_S = 30.0  # Longer than any call should take, and a tenth of the duration of a hang fault.
 
 first_and_next = pytest.mark.parametrize("first", [True, False], ids=["first", "next"])
 
@@ -20,13 +22,17 @@ first_and_next = pytest.mark.parametrize("first", [True, False], ids=["first", "
 async def begin(
     bench: Bench, trouble: Trouble | None = None, *, first: bool = False
 ) -> tuple[ConditionalArbiter, Version | None]:
-    """A node's arbiter, and the version that it has just read; impatient only if no answer will come."""
+    """Return an arbiter client and the record's current version, after writing an initial record unless
+    `first` is set.
+
+    The client has a short request timeout only if the fault prevents a response.
+    """
     version = None if first else await (await bench.arbiter()).write(HIERARCHY, record(NODE_B), None)
     return await (bench.impatient() if trouble in SILENT else bench.arbiter(1)), version
 
 
 async def held(bench: Bench) -> Record | None:
-    """What somebody finds who reads later, when all goes well again."""
+    """Remove all injected faults and return the record that the arbiter stores."""
     bench.heal()
     found = await (await bench.arbiter()).read(HIERARCHY)
     return found and found[0]
@@ -34,7 +40,7 @@ async def held(bench: Bench) -> Record | None:
 
 @first_and_next
 @pytest.mark.parametrize("trouble", [Trouble.LOST_AFTER, Trouble.SLOW_ANSWER], ids=lambda each: each.name)
-def test_a_write_that_was_made_though_its_answer_got_lost_is_found_out(
+def test_applied_write_with_lost_response_succeeds_after_read_back(
     runner: asyncio.Runner, bench: Bench, first: bool, trouble: Trouble
 ) -> None:
     async def scene() -> None:
@@ -43,7 +49,8 @@ def test_a_write_that_was_made_though_its_answer_got_lost_is_found_out(
         bench.trouble("write", trouble)
         version = await arbiter.write(HIERARCHY, vote, version)
         assert await held(bench) == vote
-        await (await bench.arbiter()).write(HIERARCHY, record(NODE_A, term=2), version)  # it can be renewed
+        # The returned version is valid for a renewal.
+        await (await bench.arbiter()).write(HIERARCHY, record(NODE_A, term=2), version)
 
     runner.run(scene())
 
@@ -54,7 +61,7 @@ def test_a_write_that_was_made_though_its_answer_got_lost_is_found_out(
     [Trouble.LOST_BEFORE, Trouble.BROKEN, Trouble.CONTENDED, Trouble.HANG],
     ids=lambda each: each.name,
 )
-def test_a_write_that_nobody_answered_and_that_isnt_there_may_yet_be_made(
+def test_unanswered_unapplied_write_is_reported_as_possibly_pending(
     runner: asyncio.Runner, bench: Bench, first: bool, trouble: Trouble
 ) -> None:
     async def scene() -> None:
@@ -63,7 +70,7 @@ def test_a_write_that_nobody_answered_and_that_isnt_there_may_yet_be_made(
         bench.trouble("write", trouble)
         with pytest.raises(ArbiterUnanswered, match="may still arrive"):
             await arbiter.write(HIERARCHY, record(NODE_A, term=2), version)
-        assert bench.calls()[sent + 0 :] == ["write", "read"]  # looked up, and not tried again
+        assert bench.calls()[sent + 0 :] == ["write", "read"]  # The write is read back but not retried.
         assert await held(bench) == before
         await (await bench.arbiter()).write(HIERARCHY, record(NODE_A, term=2), version)
 
@@ -71,7 +78,7 @@ def test_a_write_that_nobody_answered_and_that_isnt_there_may_yet_be_made(
 
 
 @first_and_next
-def test_a_write_that_arrives_after_its_writer_gave_up_is_seen_later(
+def test_write_arriving_after_timeout_is_visible_to_later_read(
     runner: asyncio.Runner, bench: Bench, first: bool
 ) -> None:
     async def scene() -> None:
@@ -88,7 +95,7 @@ def test_a_write_that_arrives_after_its_writer_gave_up_is_seen_later(
 
 
 @first_and_next
-def test_a_write_that_arrives_late_replaces_nobody_who_wrote_meanwhile(
+def test_late_write_does_not_overwrite_newer_record(
     runner: asyncio.Runner, bench: Bench, first: bool
 ) -> None:
     async def scene() -> None:
@@ -107,7 +114,7 @@ def test_a_write_that_arrives_late_replaces_nobody_who_wrote_meanwhile(
 @pytest.mark.parametrize(
     "trouble", [Trouble.LOST_BEFORE, Trouble.BROKEN, Trouble.CONTENDED], ids=lambda each: each.name
 )
-def test_a_write_that_nobody_answered_is_a_conflict_if_another_one_is_there(
+def test_unanswered_write_is_conflict_if_another_record_is_stored(
     runner: asyncio.Runner, bench: Bench, trouble: Trouble
 ) -> None:
     async def scene() -> None:
@@ -123,7 +130,7 @@ def test_a_write_that_nobody_answered_is_a_conflict_if_another_one_is_there(
 
 
 @pytest.mark.parametrize("trouble", [None, Trouble.LOST_AFTER], ids=["refused", "lost"])
-def test_who_cant_look_up_what_became_of_a_write_knows_nothing(
+def test_write_reports_arbiter_unavailable_if_read_back_fails(
     runner: asyncio.Runner, bench: Bench, trouble: Trouble | None
 ) -> None:
     async def scene() -> None:
@@ -138,7 +145,7 @@ def test_who_cant_look_up_what_became_of_a_write_knows_nothing(
 
 
 @pytest.mark.parametrize("call", ["read", "write"])
-def test_a_throttled_request_is_unanswered_and_asks_for_nothing_more(
+def test_throttled_request_reports_unavailable_without_further_requests(
     runner: asyncio.Runner, bench: Bench, call: Call
 ) -> None:
     async def scene() -> None:
@@ -156,7 +163,7 @@ def test_a_throttled_request_is_unanswered_and_asks_for_nothing_more(
 @pytest.mark.parametrize(
     "trouble", [Trouble.BROKEN, Trouble.LOST_BEFORE, Trouble.HANG], ids=lambda each: each.name
 )
-def test_a_read_that_fails_is_unanswered_and_not_tried_again(
+def test_failed_read_reports_unavailable_without_retry(
     runner: asyncio.Runner, bench: Bench, trouble: Trouble
 ) -> None:
     async def scene() -> None:
@@ -170,7 +177,7 @@ def test_a_read_that_fails_is_unanswered_and_not_tried_again(
     runner.run(scene())
 
 
-def test_no_call_outlasts_its_limit_though_nothing_is_answered(runner: asyncio.Runner, bench: Bench) -> None:
+def test_calls_time_out_when_all_requests_hang(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         _arbiter, version = await begin(bench)
         arbiter = await bench.brief()
@@ -184,14 +191,14 @@ def test_no_call_outlasts_its_limit_though_nothing_is_answered(runner: asyncio.R
     runner.run(scene())
 
 
-def test_a_call_that_is_cancelled_leaves_an_arbiter_that_works(runner: asyncio.Runner, bench: Bench) -> None:
+def test_arbiter_remains_usable_after_cancelled_write(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiter, version = await begin(bench, Trouble.HANG)
         bench.trouble("write", Trouble.HANG)
         sent = len(bench.calls())
         call = asyncio.create_task(arbiter.write(HIERARCHY, record(), version))
         async with asyncio.timeout(WELL_BEYOND_S):
-            while len(bench.calls()) == sent:  # noqa: ASYNC110 (it tells nobody)
+            while len(bench.calls()) == sent:  # noqa: ASYNC110 (there is no event to wait for)
                 await asyncio.sleep(0.01)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -203,7 +210,7 @@ def test_a_call_that_is_cancelled_leaves_an_arbiter_that_works(runner: asyncio.R
 
 @pytest.mark.parametrize("trouble", [Trouble.DENIED, Trouble.GONE], ids=lambda each: each.name)
 @pytest.mark.parametrize("call", ["read", "write"])
-def test_what_an_operator_must_mend_is_refused(
+def test_denied_access_or_missing_backend_raises_refusal_with_remedy(
     runner: asyncio.Runner, bench: Bench, call: Call, trouble: Trouble
 ) -> None:
     async def scene() -> None:

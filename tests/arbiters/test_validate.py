@@ -1,4 +1,6 @@
-"""`validate`, which `kage check` shows: what would keep the arbiter from working is found in advance."""
+"""Tests of the arbiter's `validate`, through which `kage check` reports problems in advance, and of
+`open_arbiter`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ from tests.aws_server import REGION, AwsServer
 LIST_OBJECTS = f"s3:ListBucket on {BUCKET}: without it S3 doesn't say that an object is missing"
 
 
-def test_an_arbiter_that_works_has_no_findings_and_keeps_its_records(
+def test_validate_of_healthy_arbiter_finds_nothing_and_preserves_records(
     runner: asyncio.Runner, bench: Bench
 ) -> None:
     async def scene() -> None:
@@ -41,15 +43,17 @@ def test_an_arbiter_that_works_has_no_findings_and_keeps_its_records(
     runner.run(scene())
 
 
-def test_a_place_that_doesnt_keep_conditions_is_found(runner: asyncio.Runner) -> None:
-    """Such as an older S3 look-alike: two nodes would both believe they have the vote."""
+def test_validate_detects_store_that_ignores_write_conditions(runner: asyncio.Runner) -> None:
+    """On such a store, for example an older S3-compatible service, two nodes could both believe that they
+    hold the vote.
+    """
     [finding] = runner.run(ScriptedArbiter(ScriptedStore(keeps_conditions=False)).validate())
     assert "against the condition" in finding.problem
 
 
 @pytest.mark.parametrize("call", ["read", "write"])
 @pytest.mark.parametrize("trouble", list(Trouble), ids=lambda each: each.name)
-def test_each_trouble_is_a_finding_and_nothing_is_raised(
+def test_validate_reports_each_fault_as_finding_without_raising(
     runner: asyncio.Runner, call: Call, trouble: Trouble
 ) -> None:
     arbiter = ScriptedArbiter(limit_s=0.05)
@@ -72,7 +76,7 @@ def test_each_trouble_is_a_finding_and_nothing_is_raised(
         ("s3", "write", f"give the node's role s3:PutObject on {BUCKET}/kagemusha/*"),
     ],
 )
-def test_the_missing_permission_is_named(
+def test_remedy_names_missing_iam_permission(
     runner: asyncio.Runner, request: pytest.FixtureRequest, place: str, call: Call, says: str
 ) -> None:
     async def scene(bench: AwsBench) -> None:
@@ -95,7 +99,7 @@ def test_the_missing_permission_is_named(
     ],
     ids=["dynamodb", "s3"],
 )
-def test_a_missing_table_or_bucket_is_named(
+def test_remedy_names_missing_table_or_bucket(
     runner: asyncio.Runner, aws_server: AwsServer, parameters: DynamoDbParameters | S3Parameters, says: str
 ) -> None:
     async def scene() -> None:
@@ -110,7 +114,7 @@ def test_a_missing_table_or_bucket_is_named(
     runner.run(scene())
 
 
-def test_votes_are_asked_for_in_threads_of_their_own(runner: asyncio.Runner, aws_server: AwsServer) -> None:
+def test_vote_requests_run_in_dedicated_threads(runner: asyncio.Runner, aws_server: AwsServer) -> None:
     preceding = list[str]()
 
     async def scene() -> None:
@@ -123,7 +127,7 @@ def test_votes_are_asked_for_in_threads_of_their_own(runner: asyncio.Runner, aws
         )
         with closing(opened) as arbiter:
             await arbiter.warm_up()
-            assert preceding == []  # loading may take its time
+            assert preceding == []  # Client creation is not urgent, so it does not use the vote threads.
             with pytest.raises(ArbiterRefused):
                 await arbiter.read(HIERARCHY)
 
@@ -134,11 +138,13 @@ def test_votes_are_asked_for_in_threads_of_their_own(runner: asyncio.Runner, aws
 @pytest.mark.parametrize(
     ("dead_after_ms", "seconds"), [(300, 0.2), (2_000, 2 / 3), (10_000, 10 / 3), (60_000, 5)]
 )
-def test_a_call_may_take_a_third_of_dead_after_within_bounds(dead_after_ms: int, seconds: float) -> None:
+def test_call_timeout_is_third_of_dead_after_within_bounds(dead_after_ms: int, seconds: float) -> None:
     assert limit_s(dead_after_ms) == pytest.approx(seconds)
 
 
-def test_a_table_with_another_key_is_named(runner: asyncio.Runner, aws_server: AwsServer) -> None:
+def test_validate_detects_table_with_wrong_partition_key(
+    runner: asyncio.Runner, aws_server: AwsServer
+) -> None:
     with closing(aws_server.dynamodb()) as client:
         client.create_table(
             TableName="of-another-kind",
@@ -159,7 +165,7 @@ def test_a_table_with_another_key_is_named(runner: asyncio.Runner, aws_server: A
 @pytest.mark.parametrize(
     "parameters", [DynamoDbParameters(table=TABLE), S3Parameters(bucket=BUCKET)], ids=["dynamodb", "s3"]
 )
-def test_nobody_listening_is_unanswered(
+def test_refused_connection_reports_arbiter_unavailable(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     monkeypatch: pytest.MonkeyPatch,
@@ -181,7 +187,7 @@ def test_nobody_listening_is_unanswered(
 
 
 @pytest.mark.parametrize("place", ["dynamodb", "s3"])
-def test_clusters_share_a_place_and_see_nothing_of_each_other(
+def test_clusters_sharing_table_or_bucket_have_separate_records(
     runner: asyncio.Runner, request: pytest.FixtureRequest, place: str
 ) -> None:
     bench: AwsBench = request.getfixturevalue(place)

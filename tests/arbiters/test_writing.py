@@ -1,4 +1,4 @@
-"""Reading and writing the vote, while every request is answered."""
+"""Tests of reading and conditionally writing the arbiter's vote record when no request fails."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ OTHERS = Register(hierarchy=HierarchyId("other"))
 
 @pytest.fixture
 def eager_threads() -> Iterator[None]:
-    """Let threads interrupt each other a thousand times more often than usual."""
+    """Make the interpreter switch threads a thousand times more often than usual, to provoke races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(5e-6)
     yield
     sys.setswitchinterval(before)
 
 
-def test_who_writes_first_and_then_reads_finds_just_that(runner: asyncio.Runner, bench: Bench) -> None:
+def test_first_write_is_read_back_by_all_nodes(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         one, other = await bench.arbiter(0), await bench.arbiter(1)
         assert await one.read(HIERARCHY) is None
@@ -41,7 +41,7 @@ def test_who_writes_first_and_then_reads_finds_just_that(runner: asyncio.Runner,
     runner.run(scene())
 
 
-def test_a_vote_can_be_released_and_given_to_another(runner: asyncio.Runner, bench: Bench) -> None:
+def test_vote_can_be_released_and_granted_to_another_node(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiter = await bench.arbiter()
         version = await arbiter.write(HIERARCHY, record(NODE_A, term=1), None)
@@ -53,8 +53,10 @@ def test_a_vote_can_be_released_and_given_to_another(runner: asyncio.Runner, ben
     runner.run(scene())
 
 
-def test_a_renewal_changes_the_version_and_nothing_else(runner: asyncio.Runner, bench: Bench) -> None:
-    """So others see that the vote is in use, and a write that rests on an older reading fails."""
+def test_renewal_changes_version_and_invalidates_older_versions(runner: asyncio.Runner, bench: Bench) -> None:
+    """The new version shows other nodes that the vote is in use, and makes a write based on an older read
+    fail.
+    """
 
     async def scene() -> None:
         arbiter, vote = await bench.arbiter(), record(NODE_A)
@@ -72,7 +74,9 @@ def test_a_renewal_changes_the_version_and_nothing_else(runner: asyncio.Runner, 
 
 
 async def race(arbiters: Sequence[Arbiter], hierarchy: HierarchyId, expected: Version | None) -> Version:
-    """Write at the same time from several nodes; the winner's version."""
+    """Write concurrently from all `arbiters`, assert that exactly one write succeeds, and return its
+    version.
+    """
     votes = [record(NODE_A, hierarchy=hierarchy) for _ in arbiters]
     writes = [arbiter.write(hierarchy, vote, expected) for arbiter, vote in zip(arbiters, votes, strict=True)]
     outcomes = await asyncio.gather(*writes, return_exceptions=True)
@@ -88,7 +92,7 @@ async def race(arbiters: Sequence[Arbiter], hierarchy: HierarchyId, expected: Ve
 
 
 @pytest.mark.usefixtures("eager_threads")
-def test_of_racing_first_writers_exactly_one_wins(runner: asyncio.Runner, bench: Bench) -> None:
+def test_concurrent_creates_have_exactly_one_winner(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiters = [await bench.arbiter(node) for node in range(WRITERS)]
         for number in range(ROUNDS):
@@ -98,7 +102,7 @@ def test_of_racing_first_writers_exactly_one_wins(runner: asyncio.Runner, bench:
 
 
 @pytest.mark.usefixtures("eager_threads")
-def test_of_racing_successors_exactly_one_wins(runner: asyncio.Runner, bench: Bench) -> None:
+def test_concurrent_updates_have_exactly_one_winner(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiters, version = [await bench.arbiter(node) for node in range(WRITERS)], None
         for _ in range(ROUNDS):
@@ -107,7 +111,7 @@ def test_of_racing_successors_exactly_one_wins(runner: asyncio.Runner, bench: Be
     runner.run(scene())
 
 
-def test_a_conflict_carries_what_is_there_and_changes_nothing(runner: asyncio.Runner, bench: Bench) -> None:
+def test_conflict_reports_stored_record_and_leaves_it_unchanged(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         one, other = await bench.arbiter(0), await bench.arbiter(1)
         held = record(NODE_A)
@@ -121,7 +125,7 @@ def test_a_conflict_carries_what_is_there_and_changes_nothing(runner: asyncio.Ru
     runner.run(scene())
 
 
-def test_a_record_that_was_deleted_is_a_conflict_too(runner: asyncio.Runner, bench: Bench) -> None:
+def test_update_of_deleted_record_is_conflict(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiter = await bench.arbiter()
         version = await arbiter.write(HIERARCHY, record(), None)
@@ -134,7 +138,7 @@ def test_a_record_that_was_deleted_is_a_conflict_too(runner: asyncio.Runner, ben
     runner.run(scene())
 
 
-def test_hierarchies_have_a_vote_each(runner: asyncio.Runner, bench: Bench) -> None:
+def test_each_hierarchy_has_separate_vote_record(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiter, second = await bench.arbiter(), HierarchyId("reports")
         votes = [record(NODE_A), record(NODE_B, hierarchy=second)]
@@ -160,7 +164,7 @@ def test_hierarchies_have_a_vote_each(runner: asyncio.Runner, bench: Bench) -> N
     ],
     ids=["empty", "no-json", "list", "no-record", "cut", "wrong-type", "deep", "newer", "foreign"],
 )
-def test_a_record_that_cant_be_read_is_refused_and_never_overwritten(
+def test_unreadable_record_is_rejected_and_never_overwritten(
     runner: asyncio.Runner, bench: Bench, content: bytes, says: str
 ) -> None:
     async def scene() -> None:
@@ -179,12 +183,10 @@ def test_a_record_that_cant_be_read_is_refused_and_never_overwritten(
     runner.run(scene())
 
 
-def test_a_read_is_one_request_and_so_is_a_write_that_is_answered(
-    runner: asyncio.Runner, bench: Bench
-) -> None:
+def test_read_and_successful_write_each_take_one_request(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         arbiter = await bench.arbiter()
-        assert list(bench.calls()) == []  # getting ready asks nothing
+        assert list(bench.calls()) == []  # Warming up the client sends no request.
         await arbiter.read(HIERARCHY)
         version = await arbiter.write(HIERARCHY, record(), None)
         await arbiter.write(HIERARCHY, record(), version)

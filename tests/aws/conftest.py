@@ -14,9 +14,9 @@ from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, wo
 
 __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
 
-# Of sessions whose calls are answered: a busy machine may take its time.
+# Generous timeouts for sessions whose calls should get a response, because the test host may be busy.
 PATIENCE: dict[str, Any] = {"connect_timeout_ms": 30_000, "read_timeout_ms": 30_000}
-LOOPBACK_MAC = "00:00:00:00:00:00"  # every machine has this link
+LOOPBACK_MAC = "00:00:00:00:00:00"  # The MAC address of `lo`, which exists on every host.
 
 
 @pytest.fixture
@@ -27,7 +27,9 @@ def runner() -> Iterator[asyncio.Runner]:
 
 @pytest.fixture
 def session(aws_server: AwsServer) -> Iterator[AwsSession]:
-    """On the test server, or on another where a test asks for that first."""
+    """Yield an AWS session that calls the fake AWS server, unless the test overrides the endpoint before its
+    first call.
+    """
     with closing(AwsSession(REGION, **PATIENCE)) as session:
         yield session
 
@@ -49,6 +51,8 @@ def imds(only_loopback: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Metad
 
 @pytest.fixture
 def impatient(aws_server: AwsServer) -> Iterator[AwsSession]:
-    """Yet more patient than this process's garbage collector is slow: 0.4 s were seen."""
+    """Yield an AWS session with short timeouts. The read timeout still exceeds garbage collection pauses (up
+    to 0.4 s).
+    """
     with closing(AwsSession(REGION, connect_timeout_ms=300, read_timeout_ms=1_000)) as session:
         yield session

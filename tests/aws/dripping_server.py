@@ -8,7 +8,10 @@ from contextlib import closing, suppress
 
 
 class Dripping:
-    """A server that answers each connection with `answer`, a byte at a time, and ends with `with`."""
+    """A TCP server that sends a fixed response on each connection, one byte every `every_s` seconds.
+
+    Use it as a context manager.
+    """
 
     def __init__(self, answer: bytes, every_s: float) -> None:
         self._answer, self._every_s, self._stop = answer, every_s, threading.Event()
@@ -28,7 +31,7 @@ class Dripping:
         self._listener.close()
 
     def _accept(self) -> None:
-        with suppress(OSError):  # shut down
+        with suppress(OSError):  # `accept` fails once the listener is shut down.
             while True:
                 connection, _ = self._listener.accept()
                 self._threads.append(threading.Thread(target=self._drip, args=(connection,)))

@@ -1,4 +1,9 @@
-"""EC2 has no compare-and-set: what changes something is sent while this node may act, and once."""
+"""Tests that a mutating EC2 request is sent only while the node has authority to act, and is never
+retransmitted.
+
+EC2 has no compare-and-swap, so the session must check the authority itself immediately before it sends a
+request.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ ROUTE = {
 
 
 class Brief:
-    """An authority that is over once it has been asked `times` times."""
+    """A fake authority that expires after it has been checked `times` times."""
 
     def __init__(self, times: int) -> None:
         self.times, self.asked = times, 0
@@ -38,18 +43,22 @@ class Brief:
 
 
 class Recorder(ThreadingTCPServer):
-    """An EC2 that says yes, and tells how much of each request arrived; ends with `with`."""
+    """A fake EC2 endpoint that accepts every request and records its arrival. Use it as a context manager.
 
-    daemon_threads = False  # ending joins them
+    It counts the request headers and stores each complete body, so that a test can detect a partly sent
+    request.
+    """
+
+    daemon_threads = False  # Closing the server joins non-daemon threads.
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Recording)
         self.heads = 0
         self.bodies: list[bytes] = []
-        self.answers_left = 1_000  # then a request ends its connection
+        self.answers_left = 1_000  # At zero, the server closes the connection instead of responding.
         self.keeps_connections = True
         self._connections = set[socket.socket]()
-        self.closed = threading.Event()  # a connection, by this side
+        self.closed = threading.Event()  # Set when the server has closed a connection.
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self._thread = threading.Thread(target=self.serve_forever, kwargs={"poll_interval": 0.05})
 
@@ -60,7 +69,8 @@ class Recorder(ThreadingTCPServer):
     def __exit__(self, *_: object) -> None:
         self.shutdown()
         self._thread.join()
-        for connection in tuple(self._connections):  # a session's pool keeps some until it is collected
+        # A session's connection pool keeps connections open until it is garbage collected.
+        for connection in tuple(self._connections):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
         self.server_close()
@@ -99,7 +109,9 @@ class _Recording(StreamRequestHandler):
                 return
 
     def _head(self) -> int | None:
-        """The length of the body that follows; None at the end of the connection."""
+        """Read the request headers and return the Content-Length, or None if the client has closed the
+        connection.
+        """
         length = None
         while line := self.rfile.readline().strip():
             if line.lower().startswith(b"content-length:"):
@@ -128,7 +140,7 @@ def refusal(runner: asyncio.Runner, session: AwsSession, authority: Authority) -
 @pytest.mark.parametrize(
     "operation", ["replace_route", "create_route", "stop_instances", "assign_ipv6_addresses"]
 )
-def test_to_forget_the_authority_is_our_own_mistake(
+def test_mutating_call_without_authority_argument_raises_type_error(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession, operation: str
 ) -> None:
     for call in (session.ec2(operation), session.call("ec2", operation)):
@@ -137,12 +149,14 @@ def test_to_forget_the_authority_is_our_own_mistake(
     assert recorder.heads == 0
 
 
-def test_reading_needs_none(runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession) -> None:
+def test_read_only_call_needs_no_authority(
+    runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
+) -> None:
     runner.run(session.ec2("describe_route_tables"))
     assert [call.operation for call in aws_server.control.journal()] == ["ec2:DescribeRouteTables"]
 
 
-def test_a_change_by_an_authority_that_lasts_arrives_whole(
+def test_mutating_call_with_valid_authority_is_sent_completely(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
     for _ in range(2):
@@ -152,27 +166,27 @@ def test_a_change_by_an_authority_that_lasts_arrives_whole(
     assert b"RouteTableId=rtb-0123456789abcdef0" in recorder.bodies[0]
 
 
-def test_nothing_goes_out_once_authority_is_over(
+def test_nothing_is_sent_after_authority_expires(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
     error = refusal(runner, session, Brief(0))
     assert recorder.heads == 0
-    assert error.unanswered  # a kit tells nobody that its resource failed
-    assert not error.passing  # and doesn't try again
+    assert error.unanswered  # A kit therefore does not report its resource as failed.
+    assert not error.passing  # A kit therefore does not retry.
 
 
-def test_authority_that_ends_while_the_connection_is_made_is_noticed(
+def test_body_is_withheld_if_authority_expires_while_connecting(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
-    """The head of the request is out by then; without its body it asks for nothing."""
+    """The request headers have already been sent at that point, but they have no effect without the body."""
     refusal(runner, session, Brief(1))
     assert recorder.closed.wait(LIMIT_S)
     assert (recorder.heads, recorder.bodies) == (1, [])
-    change(runner, session, ALWAYS)  # on a connection of its own
+    change(runner, session, ALWAYS)  # This request uses a new connection.
     assert len(recorder.bodies) == 1
 
 
-def test_a_request_on_a_connection_that_breaks_is_not_sent_again(
+def test_request_is_not_resent_after_connection_breaks(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
     recorder.answers_left = 1
@@ -182,10 +196,10 @@ def test_a_request_on_a_connection_that_breaks_is_not_sent_again(
         change(runner, session, authority)
     assert caught.value.kind is AwsFault.NETWORK
     assert len(recorder.bodies) == 2
-    assert authority.asked == 2  # before the connection and before the body; no more tries
+    assert authority.asked == 2  # One check before connecting, one before the body, and no retry.
 
 
-def test_a_kept_connection_that_the_server_has_closed_is_opened_anew_and_authority_asked_then(
+def test_authority_is_rechecked_after_reopening_closed_keepalive_connection(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
     recorder.keeps_connections = False
@@ -197,7 +211,7 @@ def test_a_kept_connection_that_the_server_has_closed_is_opened_anew_and_authori
     assert len(recorder.bodies) == 2
 
 
-def test_calls_at_the_same_time_ask_each_its_own_authority(
+def test_concurrent_calls_each_check_their_own_authority(
     runner: asyncio.Runner, recorder: Recorder, session: AwsSession
 ) -> None:
     async def scene() -> list[object]:
@@ -211,7 +225,9 @@ def test_calls_at_the_same_time_ask_each_its_own_authority(
 
 
 class Suspended:
-    """An authority that its node's freezing keeps from being told; it is over when the node goes on."""
+    """A fake authority that simulates a frozen node: the check blocks until `resumed` is set and then reports
+    expiry.
+    """
 
     def __init__(self) -> None:
         self.goes_on = threading.Event()
@@ -221,7 +237,7 @@ class Suspended:
         return 0
 
 
-def test_a_thread_that_outlives_its_caller_sends_nothing_later(
+def test_thread_of_timed_out_call_sends_nothing_after_authority_expires(
     runner: asyncio.Runner, recorder: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     frozen = Suspended()
@@ -236,10 +252,10 @@ def test_a_thread_that_outlives_its_caller_sends_nothing_later(
         runner.run(until_idle(session))
     assert recorder.heads == 0
     gc.collect()
-    assert caplog.text == ""  # asyncio would tell of an error that nobody took
+    assert caplog.text == ""  # asyncio would log an exception that was never retrieved.
 
 
 async def until_idle(session: AwsSession) -> None:
     async with asyncio.timeout(LIMIT_S):
-        while session.under_way:  # noqa: ASYNC110 (it tells nobody)
+        while session.under_way:  # noqa: ASYNC110 (there is no event to wait for)
             await asyncio.sleep(0.01)

@@ -1,4 +1,6 @@
-"""The client reads botocore's own models, only faster."""
+"""Tests that the agent's faster model loader yields the same service models and endpoints as botocore's
+loader.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,12 @@ DATA = Path(botocore.__file__).parent / "data"
 
 
 @pytest.mark.parametrize("name", ["ec2/2016-11-15/service-2", "partitions", "endpoints", "no-such-file"])
-def test_models_are_read_as_botocore_reads_them(name: str) -> None:
+def test_model_file_loader_matches_botocore_loader(name: str) -> None:
     path = str(DATA / name)
     assert ModelFiles().load_file(path) == JSONFileLoader().load_file(path)
 
 
-def test_ec2s_model_is_botocores_but_for_texts_for_people() -> None:
+def test_ec2_model_matches_botocore_except_for_documentation() -> None:
     ours, full = (
         each.get_component("data_loader").load_service_model("ec2", "service-2")
         for each in (new_session(), Session())
@@ -39,7 +41,7 @@ def _without_texts(model: object) -> object:
     return {key: _without_texts(each) for key, each in model.items() if key != "documentation"}
 
 
-def test_each_service_has_the_endpoints_that_botocore_knows() -> None:
+def test_endpoints_of_each_service_match_botocore() -> None:
     ours, full = (_endpoints(session) for session in (new_session(), Session()))
     services = [full[1].get_service_model(each).endpoint_prefix for each in get_args(Service)]
     for name in services:

@@ -1,4 +1,6 @@
-"""Credentials are renewed beside the calls; a call takes what is kept for as long as that lasts."""
+"""Tests of the credential cache: renewal is separate from calls, which use the cached credentials until they
+expire.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,11 @@ LIFE_S = 3_600
 
 
 class Issuer:
-    """Gives credentials of an hour, numbered; `away` or `refusing` on demand."""
+    """A fake credential provider with its own clock that issues numbered credentials, each valid for one
+    hour.
+
+    Set `unreachable` to simulate a timeout, or `refusing` to simulate an instance without credentials.
+    """
 
     def __init__(self) -> None:
         self.now, self.issued, self.away, self.refusing = BEGIN, 0, False, False
@@ -53,25 +59,25 @@ def kept(issuer: Issuer) -> KeptCredentials:
 
 
 def key(kept: KeptCredentials) -> str:
-    """A call's."""
+    """Return the access key ID that a call would be signed with."""
     return str(kept.get_frozen_credentials().access_key)
 
 
 def due(kept: KeptCredentials) -> bool:
-    """Told anew each time, which mypy can't know of an attribute."""
+    """Return whether the credentials need renewal. A function call keeps mypy from narrowing the changing
+    property.
+    """
     return kept.due
 
 
-def test_a_call_asks_nobody_until_the_very_end(issuer: Issuer, kept: KeptCredentials) -> None:
+def test_calls_use_cached_credentials_until_expiry(issuer: Issuer, kept: KeptCredentials) -> None:
     assert key(kept) == "AKIA1"
     issuer.wait(LIFE_S - 1)
     issuer.away = True
     assert (key(kept), issuer.issued) == ("AKIA1", 1)
 
 
-def test_they_are_due_a_quarter_of_an_hour_before_their_end_and_then_renewed_once(
-    issuer: Issuer, kept: KeptCredentials
-) -> None:
+def test_credentials_are_renewed_once_15_minutes_before_expiry(issuer: Issuer, kept: KeptCredentials) -> None:
     assert not due(kept), "nobody has wanted any yet"
     key(kept)
     issuer.wait(LIFE_S - RENEW_BEFORE_S - 1)
@@ -92,7 +98,7 @@ def refusing(issuer: Issuer) -> None:
 
 
 @pytest.mark.parametrize(("trouble", "kind"), [(away, AwsFault.NETWORK), (refusing, AwsFault.AUTH)])
-def test_old_ones_serve_until_they_end_while_none_can_be_had(
+def test_cached_credentials_are_used_until_expiry_while_renewal_fails(
     issuer: Issuer, kept: KeptCredentials, trouble: Callable[[Issuer], None], kind: AwsFault
 ) -> None:
     key(kept)
@@ -110,8 +116,10 @@ def test_old_ones_serve_until_they_end_while_none_can_be_had(
     assert key(kept) == "AKIA2"
 
 
-def test_new_ones_that_have_ended_already_fail_the_call_alone(issuer: Issuer) -> None:
-    """botocore raises a RuntimeError for them: the clock is ahead, or ECS's or EKS's agent is behind."""
+def test_already_expired_new_credentials_raise_inconclusive_aws_error(issuer: Issuer) -> None:
+    """botocore raises `RuntimeError` in this case, which occurs if the clock is ahead or the ECS or EKS agent
+    lags.
+    """
 
     def refresh() -> dict[str, str]:
         return {"access_key": "a", "secret_key": "b", "token": "c", "expiry_time": BEGIN.isoformat()}
@@ -127,10 +135,14 @@ def test_new_ones_that_have_ended_already_fail_the_call_alone(issuer: Issuer) ->
 @pytest.mark.parametrize(
     ("role", "then"), [(None, "AKIA2"), ("arn:aws:iam::123456789012:role/other", "AKIA1")]
 )
-def test_those_of_an_instances_new_role_are_taken_within_minutes(
+def test_only_instance_role_credentials_are_reloaded_after_five_minutes(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch, role: str | None, then: str
 ) -> None:
-    """Those of a deleted role have hours left, and are refused. An assumed role is another matter."""
+    """The credentials of a deleted instance role are rejected hours before they expire, so they are reloaded
+    early.
+
+    The credentials of an assumed role are not reloaded early.
+    """
 
     def now_s() -> float:
         return issuer.now.timestamp()
@@ -146,12 +158,12 @@ def test_those_of_an_instances_new_role_are_taken_within_minutes(
     assert (key(kept), due(kept)) == (then, False)
 
 
-def test_credentials_without_an_end_do_not_end_soon() -> None:
+def test_static_credentials_do_not_need_refresh() -> None:
     kept = KeptCredentials(lambda: Credentials("AKIA", "hush"))
     assert key(kept) == "AKIA"
     assert not due(kept)
 
 
-def test_no_secret_is_shown(issuer: Issuer, kept: KeptCredentials) -> None:
+def test_credentials_repr_hides_secret(issuer: Issuer, kept: KeptCredentials) -> None:
     key(kept)
     assert "hush" not in repr(kept)

@@ -1,4 +1,6 @@
-"""Proxies, VPC endpoints, FIPS and dual stack are taken from the environment, as AWS's own tools do."""
+"""Tests that the session reads proxy, VPC endpoint, FIPS and dual-stack settings from the environment, like
+the AWS CLI.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,10 @@ PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 
 
 class Proxy(ThreadingHTTPServer):
-    """Forwards plain HTTP, and refuses tunnels: it is told where they were to lead. Ends with `with`."""
+    """An HTTP proxy that forwards plain HTTP, rejects CONNECT, and records the target of each request.
+
+    Use it as a context manager.
+    """
 
     daemon_threads = True
 
@@ -62,8 +67,8 @@ class _Proxying(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(content)
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 (its name there)
-        """Say nothing."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 (the base class's name)
+        """Suppress request logging."""
 
 
 @pytest.fixture
@@ -79,7 +84,7 @@ def endpoint(runner: asyncio.Runner, session: AwsSession, service: Service) -> s
     return runner.run(session.load(service)).endpoint
 
 
-def test_calls_go_through_the_proxy_and_changes_arrive(
+def test_mutating_call_reaches_aws_through_http_proxy(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     proxy: Proxy,
@@ -100,7 +105,7 @@ def test_calls_go_through_the_proxy_and_changes_arrive(
     assert len(aws_server.control.journal("ec2:ReplaceRoute")) == 1
 
 
-def test_over_tls_a_tunnel_is_asked_for_and_its_refusal_is_no_answer(
+def test_rejected_https_proxy_tunnel_is_network_error(
     runner: asyncio.Runner, proxy: Proxy, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("AWS_ENDPOINT_URL")
@@ -111,7 +116,7 @@ def test_over_tls_a_tunnel_is_asked_for_and_its_refusal_is_no_answer(
     assert proxy.asked == [f"CONNECT ec2.{REGION}.amazonaws.com:443"]
 
 
-def test_what_no_proxy_names_is_asked_directly(
+def test_host_listed_in_no_proxy_bypasses_proxy(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     proxy: Proxy,
@@ -125,7 +130,7 @@ def test_what_no_proxy_names_is_asked_directly(
     assert len(aws_server.control.journal("ec2:DescribeVpcs")) == 1
 
 
-def test_a_vpc_endpoint_of_one_service_goes_before_that_of_all(
+def test_service_endpoint_url_overrides_global_endpoint_url(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "https://all.example")
@@ -143,7 +148,7 @@ def test_a_vpc_endpoint_of_one_service_goes_before_that_of_all(
         ("AWS_USE_DUALSTACK_ENDPOINT", REGION, f"https://ec2.{REGION}.api.aws"),
     ],
 )
-def test_fips_and_dual_stack_endpoints_are_taken_where_asked_for(
+def test_environment_selects_fips_and_dual_stack_endpoints(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     monkeypatch: pytest.MonkeyPatch,
@@ -158,10 +163,8 @@ def test_fips_and_dual_stack_endpoints_are_taken_where_asked_for(
 
 
 @pytest.mark.parametrize("mode", ["IPv4", "IPv6", "ipv6"])
-def test_identity_and_credentials_come_from_the_same_metadata_service(
-    monkeypatch: pytest.MonkeyPatch, mode: str
-) -> None:
-    """Only its address is compared: nothing is asked."""
+def test_imds_url_matches_botocore_in_each_endpoint_mode(monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    """The test only compares the URLs and sends no request."""
     monkeypatch.delenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", raising=False)
     monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", mode)
     botocores = IMDSFetcher(config={"ec2_metadata_service_endpoint_mode": mode.lower()}).get_base_url()

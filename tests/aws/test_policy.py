@@ -1,4 +1,6 @@
-"""How permissions become one document: exactly what was asked for, merged, and always the same."""
+"""Tests that permissions are merged into a deterministic IAM policy that grants exactly what was
+requested.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +42,15 @@ def pairs(policy: dict[str, Any]) -> set[tuple[str, str]]:
         ("us-iso-west-1", "aws-iso"),
         ("us-isob-east-1", "aws-iso-b"),
         ("eu-isoe-west-1", "aws-iso-e"),
-        ("eu-somewhere-9", "aws"),  # later than botocore's list
+        ("eu-somewhere-9", "aws"),  # A region that is newer than botocore's list.
         ("*", "aws"),
     ],
 )
-def test_arns_are_of_the_regions_partition(region: str, partition: str) -> None:
+def test_arn_uses_partition_of_region(region: str, partition: str) -> None:
     assert Home(region=region).fill("arn:{partition}:s3:::b") == f"arn:{partition}:s3:::b"
 
 
-def test_nothing_is_widened() -> None:
+def test_merging_permissions_grants_no_extra_action_resource_pairs() -> None:
     start = "arn:aws-cn:x:cn-north-1:123456789012:r/"
     assert pairs(document([MOVE, MORE], HOME)) == {
         ("ec2:A", f"{start}1"),
@@ -57,18 +59,18 @@ def test_nothing_is_widened() -> None:
     }
 
 
-def test_what_may_be_done_anywhere_names_no_place_beside_it() -> None:
+def test_wildcard_resource_subsumes_specific_resources() -> None:
     anywhere = Permission(why="All", actions=("ec2:A",))
     assert pairs(document([MORE, anywhere], HOME)) == {("ec2:A", "*")}
 
 
-def test_looks_become_one_statement() -> None:
+def test_read_only_permissions_merge_into_one_statement() -> None:
     (statement,) = document([SEE, LOOK], HOME)["Statement"]
     actions = ["ec2:DescribeA", "ec2:DescribeB", "route53:GetChange"]
     assert statement == {"Sid": "Look", "Effect": "Allow", "Action": actions, "Resource": ["*"]}
 
 
-def test_a_condition_stays_with_its_own_actions() -> None:
+def test_conditional_permission_gets_separate_statement() -> None:
     first, second = document([IF, Permission(why="If", actions=("ec2:A",), resources=("arn:r",))], HOME)[
         "Statement"
     ]
@@ -78,10 +80,10 @@ def test_a_condition_stays_with_its_own_actions() -> None:
     assert (first["Sid"], second["Sid"]) == ("If", "If2")
 
 
-def test_the_order_of_what_is_asked_for_does_not_matter() -> None:
+def test_policy_is_independent_of_permission_order() -> None:
     every = [document(each, HOME) for each in itertools.permutations((MOVE, MORE, SEE, LOOK, IF))]
     assert all(each == every[0] for each in every)
 
 
-def test_its_length_is_counted_as_iam_does() -> None:
+def test_policy_size_excludes_whitespace() -> None:
     assert size({"Version": "2012-10-17", "Statement": []}) == len('{"Version":"2012-10-17","Statement":[]}')

@@ -1,4 +1,6 @@
-"""A limit of our own on calls to AWS, which a fault in one kit mustn't make everybody's."""
+"""Tests of the client-side rate limit, which keeps one faulty kit from causing AWS to throttle all other
+callers.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from recovery_kits.contract import ALWAYS
 from tests.aws.conftest import PATIENCE
 from tests.aws_server import REGION, AwsServer, World
 
-SLOW = Rate(burst=3, per_s=0.1)  # the fourth would wait for ten seconds
+SLOW = Rate(burst=3, per_s=0.1)  # The fourth call would have to wait for ten seconds.
 
 
 class Clock:
@@ -25,20 +27,20 @@ class Clock:
         return self.at_s
 
 
-def test_a_burst_passes_and_then_so_many_a_second() -> None:
+def test_token_bucket_allows_burst_then_paces_calls() -> None:
     bucket = Bucket(Rate(burst=2, per_s=4.0), clock := Clock())
     assert [bucket.take(2.0) for _ in range(5)] == [0.0, 0.0, 0.25, 0.5, 0.75]
     clock.at_s += 1.0
     assert bucket.take(2.0) == 0.0
 
 
-def test_it_fills_up_to_its_burst_and_no_further() -> None:
+def test_token_bucket_refills_only_up_to_burst_size() -> None:
     bucket = Bucket(Rate(burst=2, per_s=4.0), clock := Clock())
     clock.at_s += 3_600.0
     assert [bucket.take(0.0) for _ in range(3)] == [0.0, 0.0, None]
 
 
-def test_who_would_wait_too_long_takes_nothing() -> None:
+def test_rejected_take_consumes_no_token() -> None:
     bucket = Bucket(Rate(burst=1, per_s=1.0), clock := Clock())
     bucket.take(0.0)
     assert [bucket.take(0.5) for _ in range(100)] == [None] * 100
@@ -52,7 +54,7 @@ def session(aws_server: AwsServer) -> Iterator[AwsSession]:
         yield session
 
 
-def test_too_many_reads_are_refused_here_and_changes_go_on(
+def test_excess_reads_are_throttled_locally_without_blocking_writes(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, world: World
 ) -> None:
     async def scene() -> list[object]:
@@ -75,10 +77,8 @@ def test_too_many_reads_are_refused_here_and_changes_go_on(
     assert journal == ["ec2:DescribeRouteTables"] * 3 + ["ec2:ReplaceRoute"]
 
 
-def test_route_53s_reads_and_changes_share_one_for_its_limit_is_the_accounts(
-    runner: asyncio.Runner, aws_server: AwsServer
-) -> None:
-    assert ROUTE53.per_s <= 10 / 5  # of the ten calls a second that all nodes of all clusters have
+def test_route53_reads_and_writes_share_one_rate_limit(runner: asyncio.Runner, aws_server: AwsServer) -> None:
+    assert ROUTE53.per_s <= 10 / 5  # All nodes of all clusters in the account share ten calls per second.
     with closing(AwsSession(REGION, route53=SLOW, **PATIENCE)) as session:
         for _ in range(3):
             runner.run(session.call("route53", "list_hosted_zones"))
@@ -90,7 +90,7 @@ def test_route_53s_reads_and_changes_share_one_for_its_limit_is_the_accounts(
             )
 
 
-def test_each_service_has_its_own_and_a_vote_has_none(
+def test_rate_limit_is_per_service_and_exempts_dynamodb(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     async def scene() -> None:
@@ -104,7 +104,7 @@ def test_each_service_has_its_own_and_a_vote_has_none(
     assert len(aws_server.control.journal("dynamodb:ListTables")) == 10
 
 
-def test_a_short_wait_is_waited_for(
+def test_call_waits_for_token_when_delay_is_short(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     async def scene(quick: AwsSession) -> None:
@@ -115,4 +115,4 @@ def test_a_short_wait_is_waited_for(
         runner.run(scene(quick))
     calls = [call.at_s for call in aws_server.control.journal("ec2:DescribeVpcs")]
     assert len(calls) == 5
-    assert calls[-1] - calls[0] >= 3 / 20  # four waits of a twentieth, the clocks' steps allowed for
+    assert calls[-1] - calls[0] >= 3 / 20  # Four waits of 1/20 s, less a margin for clock granularity.

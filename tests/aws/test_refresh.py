@@ -1,4 +1,6 @@
-"""What a session has done beside its calls: credentials renewed, a new interface found."""
+"""Tests of the session's background refresher, which renews credentials and detects newly attached
+interfaces.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ LIMIT_S = 20.0
 def session(
     aws_server: AwsServer, imds: MetadataServer, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[AwsSession]:
-    """One whose credentials come from IMDS, are always due, and that looks fifty times a second."""
+    """Yield a session that polls every 20 ms and whose credentials come from IMDS and always need renewal."""
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     monkeypatch.setattr(upkeep_module, "LOOK_EVERY_S", 0.02)
@@ -34,7 +36,8 @@ def session(
     issue(imds, "ASIA1")
     with closing(AwsSession(REGION, **PATIENCE)) as session:
         yield session
-    for threads in {session._threads, session._callers}:  # else one asks on, and not this test's IMDS
+    # A leftover thread would otherwise query an IMDS endpoint other than this test's fake.
+    for threads in {session._threads, session._callers}:
         threads.shutdown(wait=True)
 
 
@@ -53,7 +56,7 @@ async def calls_until_signed_by(session: AwsSession, aws_server: AwsServer, key:
             await asyncio.sleep(0.02)
 
 
-def test_credentials_are_renewed_while_nobody_calls_and_calls_take_the_new_ones(
+def test_credentials_are_renewed_while_idle_and_used_by_later_calls(
     runner: asyncio.Runner, aws_server: AwsServer, imds: MetadataServer, session: AwsSession
 ) -> None:
     async def scene() -> None:
@@ -67,7 +70,7 @@ def test_credentials_are_renewed_while_nobody_calls_and_calls_take_the_new_ones(
     runner.run(scene())
 
 
-def test_while_imds_is_away_the_old_ones_serve_and_it_is_told_once(
+def test_imds_outage_keeps_cached_credentials_and_logs_one_warning(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     imds: MetadataServer,
@@ -94,10 +97,10 @@ def test_while_imds_is_away_the_old_ones_serve_and_it_is_told_once(
     assert "hush" not in caplog.text
 
 
-def test_an_interface_that_is_attached_is_found_without_a_restart(
+def test_newly_attached_interface_is_detected_without_restart(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And also where IMDS hears of it later than the kernel."""
+    """The interface is found even if IMDS lists it later than the kernel does."""
     links = frozenset({"00:00:00:00:00:00"})
     monkeypatch.setattr(session_module, "links", lambda: links)
 
@@ -115,7 +118,7 @@ def test_an_interface_that_is_attached_is_found_without_a_restart(
     runner.run(scene())
 
 
-def test_as_long_as_no_link_changes_this_machine_is_read_once(
+def test_identity_is_not_reread_while_links_are_unchanged(
     runner: asyncio.Runner, aws_server: AwsServer, imds: MetadataServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
@@ -138,7 +141,7 @@ def test_as_long_as_no_link_changes_this_machine_is_read_once(
         runner.run(scene(session))
 
 
-def test_a_moment_without_descriptors_does_not_end_it(
+def test_refresher_survives_file_descriptor_exhaustion(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
@@ -160,7 +163,9 @@ def test_a_moment_without_descriptors_does_not_end_it(
     runner.run(scene())
 
 
-def test_it_ends_with_its_session(runner: asyncio.Runner, imds: MetadataServer, session: AwsSession) -> None:
+def test_refresher_stops_when_session_closes(
+    runner: asyncio.Runner, imds: MetadataServer, session: AwsSession
+) -> None:
     async def scene() -> None:
         await session.load("ec2")
         session.close()

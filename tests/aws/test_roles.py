@@ -1,4 +1,4 @@
-"""Calls as another role: its credentials, kept apart from the node's own, and named where they fail."""
+"""Tests of calls under an assumed role: each role has its own credentials, and errors name the role."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def failure(runner: asyncio.Runner, session: AwsSession) -> AwsError:
     return caught.value
 
 
-def test_a_role_is_assumed_once_with_the_nodes_credentials_and_called_as_with_its_own(
+def test_role_is_assumed_once_and_its_credentials_sign_calls(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     for role in (NETWORK, NETWORK, None, DNS):
@@ -48,14 +48,14 @@ def test_a_role_is_assumed_once_with_the_nodes_credentials_and_called_as_with_it
     assert len({call.key for call in calls}) == 3
 
 
-def test_cloudtrail_is_told_who_called(
+def test_role_session_name_identifies_cluster_and_node(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     who = runner.run(session.call("sts", "get_caller_identity", role=NETWORK))
     assert who["Arn"] == "arn:aws:sts::123456789012:assumed-role/network/demo-cluster-db-01"
 
 
-def test_a_role_that_may_not_be_assumed_is_named_with_what_mends_it(
+def test_denied_assume_role_error_names_role_and_remedy(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     aws_server.control.set_faults(
@@ -65,10 +65,10 @@ def test_a_role_that_may_not_be_assumed_is_named_with_what_mends_it(
     assert (error.kind, error.operation, error.role) == (AwsFault.AUTH, "AssumeRole", NETWORK)
     assert f"AssumeRole as {NETWORK}: AccessDenied" in str(error)
     assert "sts:AssumeRole on that role" in error.step
-    look(runner, session, NETWORK)  # given the right since
+    look(runner, session, NETWORK)  # The call succeeds once the permission has been granted.
 
 
-def test_what_a_role_may_not_do_is_asked_of_that_role(
+def test_permission_error_recommends_granting_action_to_assumed_role(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     aws_server.control.set_faults(
@@ -87,7 +87,7 @@ def test_what_a_role_may_not_do_is_asked_of_that_role(
         (Rule(operation="sts:*", fault="drop-before"), AwsFault.NETWORK),
     ],
 )
-def test_without_sts_nobody_can_tell(
+def test_sts_outage_is_transient_error(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, rule: Rule, kind: AwsFault
 ) -> None:
     aws_server.control.set_faults(rule)

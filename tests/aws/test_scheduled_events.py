@@ -1,4 +1,4 @@
-"""What the metadata service announces, in the words of EC2's user guide."""
+"""Tests of reading scheduled events and Spot interruptions from IMDS, in the format of the EC2 user guide."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def announce(imds: MetadataServer, *scheduled: dict[str, str], spot: str = "") -
     imds.profile = replace(imds.profile, announced=pages)
 
 
-def test_reboots_and_spot_interruptions_are_read_and_what_is_over_is_not(imds: MetadataServer) -> None:
+def test_reads_reboots_and_spot_interruptions_but_skips_completed_events(imds: MetadataServer) -> None:
     assert read_announcements() == ()
     announce(
         imds,
@@ -40,7 +40,7 @@ def test_reboots_and_spot_interruptions_are_read_and_what_is_over_is_not(imds: M
     assert (spot.code, spot.begins) == ("spot-terminate", at)
 
 
-def test_what_can_not_be_read_is_no_announcement_and_no_silence(imds: MetadataServer) -> None:
+def test_malformed_scheduled_event_raises_error(imds: MetadataServer) -> None:
     announce(imds, {"State": "active"})
     with pytest.raises(AwsError, match="can't be read"):
         read_announcements()

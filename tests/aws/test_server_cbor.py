@@ -1,4 +1,6 @@
-"""The test server understands CloudWatch's newer protocol, as Terraform's provider speaks it."""
+"""Tests that the fake AWS server supports CloudWatch's CBOR protocol, which the Terraform AWS provider
+uses.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ def call(server: AwsServer, operation: str, **asked: object) -> dict[str, Any]:
         return found
 
 
-def test_an_alarm_is_made_and_told_of_and_an_unknown_dashboard_is_an_error(aws_server: AwsServer) -> None:
+def test_cbor_requests_round_trip_alarm_and_return_errors(aws_server: AwsServer) -> None:
     alarm = {
         "AlarmName": "silent",
         "Namespace": "Kagemusha",

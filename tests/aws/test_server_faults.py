@@ -1,4 +1,6 @@
-"""The test server keeps its promises: else no test on it proves anything."""
+"""Tests of the fake AWS server itself: atomic writes, fault injection, the journal and the patches to
+moto.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ DESTINATION = "10.1.0.10/32"
 
 @contextmanager
 def eager_threads() -> Iterator[None]:
-    """Let threads interrupt each other a thousand times more often than usual."""
+    """Make the interpreter switch threads a thousand times more often than usual, to provoke races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(5e-6)
     try:
@@ -44,13 +46,15 @@ def session() -> boto3.Session:
 
 
 def impatient(session: boto3.Session, server: AwsServer) -> EC2Client:
-    """A client that waits 0.3 s for an answer and never tries again."""
+    """Return an EC2 client with a read timeout of 0.3 s and no retries."""
     config = Config(read_timeout=0.3, retries={"total_max_attempts": 1})
     return session.client("ec2", endpoint_url=server.url, config=config)
 
 
 def until_it_came(server: AwsServer, operation: str) -> None:
-    """A busy machine may take longer for that than its caller waits for the answer."""
+    """Wait until `operation` is in the journal. On a busy host, the client may time out before the request
+    arrives.
+    """
     wait_until(lambda: server.control.journal(operation))
 
 
@@ -61,7 +65,7 @@ def target_of(server: AwsServer, table: str) -> str | None:
     return found[0].get("NetworkInterfaceId") if found else None
 
 
-def test_a_race_for_one_conditional_write_has_exactly_one_winner(aws_server: AwsServer) -> None:
+def test_concurrent_conditional_writes_have_exactly_one_winner(aws_server: AwsServer) -> None:
     with closing(aws_server.dynamodb()) as client, ThreadPoolExecutor(2) as pool, eager_threads():
         client.create_table(
             TableName="votes",
@@ -88,7 +92,7 @@ def test_a_race_for_one_conditional_write_has_exactly_one_winner(aws_server: Aws
             assert sorted(each.result() for each in both) == [False, True], turn
 
 
-def test_a_throttle_ends_after_so_many_calls(aws_server: AwsServer) -> None:
+def test_throttle_rule_expires_after_given_number_of_calls(aws_server: AwsServer) -> None:
     aws_server.control.set_faults(throttle("ec2:Describe*", left=2))
     with closing(aws_server.ec2()) as client:
         for _ in range(2):
@@ -98,7 +102,7 @@ def test_a_throttle_ends_after_so_many_calls(aws_server: AwsServer) -> None:
     assert [rule.left for rule in aws_server.control.faults()] == [0]
 
 
-def test_a_rule_for_one_access_key_leaves_other_nodes_alone(aws_server: AwsServer) -> None:
+def test_rule_for_one_access_key_does_not_affect_other_keys(aws_server: AwsServer) -> None:
     aws_server.control.set_faults(Rule(key="AKIA1", fault="error", status=403, code="UnauthorizedOperation"))
     with closing(aws_server.ec2("AKIA1")) as cut_off, closing(aws_server.ec2("AKIA2")) as other:
         with pytest.raises(ClientError, match="UnauthorizedOperation"):
@@ -116,7 +120,7 @@ def test_a_rule_for_one_access_key_leaves_other_nodes_alone(aws_server: AwsServe
     ],
     ids=["drop-before", "drop-after", "hang", "late-reply"],
 )
-def test_a_lost_call_was_applied_or_not_as_its_rule_says(
+def test_fault_type_determines_whether_unanswered_call_is_applied(
     aws_server: AwsServer,
     world: World,
     session: boto3.Session,
@@ -139,7 +143,7 @@ def test_a_lost_call_was_applied_or_not_as_its_rule_says(
     assert [call.fault for call in aws_server.control.journal("ec2:DeleteRoute")] == [rule.fault]
 
 
-def test_a_late_call_is_applied_when_it_is_released(
+def test_late_call_is_applied_only_after_release(
     aws_server: AwsServer, world: World, session: boto3.Session
 ) -> None:
     aws_server.control.set_faults(Rule(operation="ec2:DeleteRoute", fault="late"))
@@ -151,7 +155,7 @@ def test_a_late_call_is_applied_when_it_is_released(
     wait_until(lambda: target_of(aws_server, world.route_tables[0]) is None)
 
 
-def test_a_call_that_waits_holds_up_no_other(aws_server: AwsServer, session: boto3.Session) -> None:
+def test_hanging_call_does_not_block_other_calls(aws_server: AwsServer, session: boto3.Session) -> None:
     aws_server.control.set_faults(Rule(operation="ec2:DescribeVpcs", fault="hang"))
     with (
         closing(impatient(session, aws_server)) as client,
@@ -165,7 +169,7 @@ def test_a_call_that_waits_holds_up_no_other(aws_server: AwsServer, session: bot
             hanging.result()
 
 
-def test_delays_add_to_the_first_fault_that_matches(aws_server: AwsServer) -> None:
+def test_first_matching_fault_applies_despite_earlier_latency_rule(aws_server: AwsServer) -> None:
     aws_server.control.set_faults(
         latency(0.01), throttle("ec2:DescribeVpcs", left=1), Rule(fault="hang", left=0)
     )
@@ -176,7 +180,7 @@ def test_delays_add_to_the_first_fault_that_matches(aws_server: AwsServer) -> No
     assert [call.fault for call in aws_server.control.journal()] == ["error", "none"]
 
 
-def test_the_journal_tells_who_called_what_in_order(aws_server: AwsServer) -> None:
+def test_journal_records_access_key_and_operation_in_order(aws_server: AwsServer) -> None:
     with closing(aws_server.ec2("AKIA1")) as one, closing(aws_server.ec2("AKIA2")) as two:
         one.describe_vpcs()
         two.describe_subnets()
@@ -189,14 +193,14 @@ def test_the_journal_tells_who_called_what_in_order(aws_server: AwsServer) -> No
 
 
 @pytest.mark.parametrize("body", ['[{"fault": "explode"}]', '[{"operatoin": "*"}]', "{"])
-def test_a_rule_that_would_do_nothing_is_refused(aws_server: AwsServer, body: str) -> None:
+def test_invalid_fault_rule_is_rejected(aws_server: AwsServer, body: str) -> None:
     with pytest.raises(HTTPError, match="400") as refusal:
         urlopen(Request(f"{aws_server.url}/_test/faults", body.encode()), timeout=5)
     with closing(refusal.value) as answer:
         assert json.load(answer)["error"]
 
 
-def test_a_second_route_to_one_destination_is_refused(aws_server: AwsServer, world: World) -> None:
+def test_create_route_rejects_duplicate_destination(aws_server: AwsServer, world: World) -> None:
     second = world.node("db-02").interfaces[0].id
     with closing(aws_server.ec2()) as client, pytest.raises(ClientError, match="RouteAlreadyExists"):
         client.create_route(
@@ -207,7 +211,7 @@ def test_a_second_route_to_one_destination_is_refused(aws_server: AwsServer, wor
     assert target_of(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
 
 
-def test_an_unknown_interface_leaves_the_route_as_it_was(aws_server: AwsServer, world: World) -> None:
+def test_replace_route_with_unknown_eni_leaves_route_unchanged(aws_server: AwsServer, world: World) -> None:
     with closing(aws_server.ec2()) as client, pytest.raises(ClientError, match=r"InterfaceID\.NotFound"):
         client.replace_route(
             RouteTableId=world.route_tables[0],
@@ -217,7 +221,7 @@ def test_an_unknown_interface_leaves_the_route_as_it_was(aws_server: AwsServer, 
     assert target_of(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
 
 
-def test_a_route_to_a_stopped_node_is_a_blackhole(aws_server: AwsServer, world: World) -> None:
+def test_route_to_stopped_instance_is_blackhole(aws_server: AwsServer, world: World) -> None:
     node = world.node("db-01")
     with closing(aws_server.ec2()) as client:
         client.stop_instances(InstanceIds=[node.instance_id])
@@ -226,7 +230,7 @@ def test_a_route_to_a_stopped_node_is_a_blackhole(aws_server: AwsServer, world: 
     assert (route["State"], route["InstanceId"]) == ("blackhole", node.instance_id)
 
 
-def test_a_policy_for_one_route_table_permits_no_other(
+def test_iam_policy_for_one_route_table_denies_other_tables(
     aws_server: AwsServer, world: World, session: boto3.Session
 ) -> None:
     arn = f"arn:aws:ec2:{REGION}:123456789012:route-table/{world.route_tables[0]}"
@@ -261,9 +265,7 @@ def set_iam(server: AwsServer, calls_until_enforced: str) -> None:
     urlopen(Request(url, calls_until_enforced.encode(), plain), timeout=5).close()
 
 
-def test_a_stale_call_is_answered_from_what_there_was_at_the_mark(
-    aws_server: AwsServer, world: World
-) -> None:
+def test_stale_fault_serves_read_from_snapshot(aws_server: AwsServer, world: World) -> None:
     table = world.route_tables[0]
     before = target_of(aws_server, table)
     with closing(aws_server.ec2()) as client:

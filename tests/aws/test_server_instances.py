@@ -1,4 +1,6 @@
-"""What the test server says of instances and their ENIs, as AWS does; Terraform plans by it."""
+"""Tests that the fake AWS server describes instances and their ENIs as AWS does, which Terraform plans depend
+on.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def run(ec2: EC2Client, *interfaces: InstanceNetworkInterfaceSpecificationTypeDe
     return made["Instances"][0]["InstanceId"]
 
 
-def test_an_instance_s_groups_and_checks_are_those_of_its_first_interface(
+def test_instance_shares_security_groups_and_source_dest_check_with_primary_eni(
     ec2: EC2Client, subnet: str
 ) -> None:
     one, two, three = (group_of(ec2, subnet, name) for name in ("one", "two", "three"))
@@ -66,14 +68,14 @@ def test_an_instance_s_groups_and_checks_are_those_of_its_first_interface(
     assert told() == ([three], [three], [two], False)
 
 
-def test_new_interfaces_get_each_address_once_and_none_that_aws_keeps(ec2: EC2Client, subnet: str) -> None:
+def test_new_enis_get_unique_unreserved_addresses(ec2: EC2Client, subnet: str) -> None:
     (found,) = ec2.describe_subnets(SubnetIds=[subnet])["Subnets"]
     small = ec2.create_subnet(VpcId=found["VpcId"], CidrBlock="10.0.2.0/28")["Subnet"]["SubnetId"]
     made = [ec2.create_network_interface(SubnetId=small)["NetworkInterface"] for _ in range(11)]
     assert {each["PrivateIpAddress"] for each in made} == {f"10.0.2.{last}" for last in range(4, 15)}
 
 
-def test_what_was_made_with_an_instance_goes_with_it_and_nothing_else(ec2: EC2Client, subnet: str) -> None:
+def test_only_implicitly_created_enis_are_deleted_with_their_owner(ec2: EC2Client, subnet: str) -> None:
     instance = run(ec2, {"SubnetId": subnet, "Groups": [group_of(ec2, subnet, "one")]})
     second = ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"]["NetworkInterfaceId"]
     ec2.attach_network_interface(NetworkInterfaceId=second, InstanceId=instance, DeviceIndex=1)
@@ -86,7 +88,7 @@ def test_what_was_made_with_an_instance_goes_with_it_and_nothing_else(ec2: EC2Cl
     assert left["NetworkInterfaceId"] == second
 
 
-def test_interfaces_that_an_instance_was_given_are_free_when_it_is_gone(ec2: EC2Client, subnet: str) -> None:
+def test_preexisting_enis_become_available_after_instance_terminates(ec2: EC2Client, subnet: str) -> None:
     given = [ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"] for _ in range(2)]
     one, two = (each["NetworkInterfaceId"] for each in given)
     instance = run(ec2, {"NetworkInterfaceId": one}, {"NetworkInterfaceId": two})
@@ -100,7 +102,7 @@ def test_interfaces_that_an_instance_was_given_are_free_when_it_is_gone(ec2: EC2
     assert told["State"]["Name"] == "terminated"
 
 
-def test_an_instance_has_the_interfaces_that_its_launch_template_names(ec2: EC2Client, subnet: str) -> None:
+def test_instance_gets_enis_specified_by_launch_template(ec2: EC2Client, subnet: str) -> None:
     made = [ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"] for _ in range(2)]
     wanted = [each["NetworkInterfaceId"] for each in made]
     template = ec2.create_launch_template(
@@ -122,4 +124,4 @@ def test_an_instance_has_the_interfaces_that_its_launch_template_names(ec2: EC2C
     (version,) = ec2.describe_launch_template_versions(LaunchTemplateId=template["LaunchTemplateId"])[
         "LaunchTemplateVersions"
     ]
-    assert "TagSpecifications" not in version["LaunchTemplateData"]  # these are the template's own
+    assert "TagSpecifications" not in version["LaunchTemplateData"]  # The tags belong to the template itself.

@@ -1,4 +1,4 @@
-"""The IMDS of the test server is as strict as the real one with version 2 required."""
+"""Tests that the fake instance metadata service is as strict as the real service with IMDSv2 required."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ def status(imds: MetadataServer, path: str, method: str = "GET", **headers: str)
         return answer.code
 
 
-def test_nothing_is_told_without_a_token(imds: MetadataServer) -> None:
+def test_imds_rejects_request_without_valid_token(imds: MetadataServer) -> None:
     assert status(imds, "/latest/meta-data/instance-id") == 401
     assert status(imds, "/latest/meta-data/instance-id", token="made up") == 401
 
 
 @pytest.mark.parametrize("ttl", ["", "0", "21601", "soon"])
-def test_a_token_is_given_for_up_to_six_hours(imds: MetadataServer, ttl: str) -> None:
+def test_imds_rejects_invalid_token_ttl(imds: MetadataServer, ttl: str) -> None:
     assert status(imds, "/latest/api/token", "PUT", token_ttl_seconds=ttl) == 400
 
 
-def test_identity_interfaces_and_credentials_are_told(imds: MetadataServer) -> None:
+def test_imds_serves_interfaces_and_role_credentials(imds: MetadataServer) -> None:
     token = ask(imds, "/latest/api/token", "PUT", token_ttl_seconds="60")
     macs = ask(imds, "/latest/meta-data/network/interfaces/macs/", token=token).split()
     assert macs == ["02:00:00:00:00:01/", "02:00:00:00:00:02/", f"{LEFT}/"]
@@ -63,7 +63,7 @@ def test_identity_interfaces_and_credentials_are_told(imds: MetadataServer) -> N
     assert status(imds, "/latest/meta-data/spot", token=token) == 404
 
 
-def test_one_nodes_metadata_goes_down_and_comes_back(aws_server: AwsServer, world: World) -> None:
+def test_imds_outage_affects_one_node_and_is_reversible(aws_server: AwsServer, world: World) -> None:
     first, second = (aws_server.add_metadata(world.profile(name)) for name in ("db-01", "db-02"))
     aws_server.control.metadata_down(first.profile.instance_id, down=True)
     assert status(first, "/latest/api/token", "PUT", token_ttl_seconds="60") == 503

@@ -1,4 +1,6 @@
-"""The test server as a process of its own, as the demo and the cluster tests run it."""
+"""Tests of the fake AWS server as a standalone process, which is how the demo and the cluster tests run
+it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ import msgspec
 from tests.aws_server import Control, Profile, Rule, World
 
 
-def test_it_seeds_serves_metadata_and_ends_when_told(tmp_path: Path) -> None:
+def test_server_process_seeds_cluster_starts_imds_and_exits_on_sigterm(tmp_path: Path) -> None:
     profile = Profile(instance_id="i-0c", availability_zone="a", region="r", interfaces={"02:": "eni-0c"})
     file = tmp_path / "witness.json"
     file.write_text(json.dumps(asdict(profile)))

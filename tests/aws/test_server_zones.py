@@ -1,4 +1,6 @@
-"""What the test server says of private DNS zones, as AWS does; Terraform plans by it."""
+"""Tests that the fake AWS server describes private hosted zones as AWS does, which Terraform plans depend
+on.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ import boto3
 from tests.aws_server import REGION, AwsServer, World
 
 
-def test_a_zone_made_within_a_vpc_is_private_and_names_it(aws_server: AwsServer, world: World) -> None:
+def test_hosted_zone_created_with_vpc_is_private_and_lists_vpc(aws_server: AwsServer, world: World) -> None:
     vpc = {"VPCId": world.vpc_id, "VPCRegion": REGION}
     with closing(boto3.client("route53", region_name=REGION)) as route53:
         made = route53.create_hosted_zone(Name="groupware.internal", CallerReference="1", VPC=vpc)  # type: ignore[arg-type]

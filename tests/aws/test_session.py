@@ -1,4 +1,6 @@
-"""The agent's AWS session: bounded in time and threads, each failure told by its kind."""
+"""Tests of the agent's AWS session: client creation, error classification, pagination and instance
+identity.
+"""
 
 from __future__ import annotations
 
@@ -36,22 +38,24 @@ def failure(
     return caught.value
 
 
-def test_it_is_what_kits_expect(runner: asyncio.Runner, imds: MetadataServer, session: AwsSession) -> None:
+def test_session_implements_aws_protocol_of_kit_contract(
+    runner: asyncio.Runner, imds: MetadataServer, session: AwsSession
+) -> None:
     aws: Aws = session
     identity: Identity = runner.run(aws.identity())
     assert (identity.instance_id, identity.region) == ("i-0a", REGION)
 
 
-def test_a_cluster_without_aws_never_loads_botocore() -> None:
-    """It costs 25 MB and a fifth of a second."""
+def test_importing_aws_package_does_not_import_botocore() -> None:
+    """Importing botocore costs 25 MB of memory and 0.2 s."""
     code = "import sys, agent.aws, recovery_kits.route; sys.exit('botocore' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_a_client_that_takes_long_to_make_is_made_once_however_many_give_up(
+def test_slow_client_is_created_once_despite_caller_timeouts(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a slow machine each caller used to begin anew, until all threads did the same."""
+    """On a slow host, a new load for every caller that timed out would eventually occupy all threads."""
     load, may_end, made = session._load, threading.Event(), list[Caller]()
 
     def slow(caller: Caller, region: str) -> Client:
@@ -73,7 +77,7 @@ def test_a_client_that_takes_long_to_make_is_made_once_however_many_give_up(
     assert made == [("dynamodb", None)]
 
 
-def test_calls_go_to_the_test_server(
+def test_session_sends_calls_to_fake_aws_server(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     runner.run(session.ec2("describe_route_tables"))
@@ -83,7 +87,7 @@ def test_calls_go_to_the_test_server(
     ]
 
 
-def test_an_outside_address_is_refused_by_the_fixtures(only_loopback: None) -> None:
+def test_loopback_fixture_blocks_connection_to_external_address(only_loopback: None) -> None:
     with closing(socket.socket()) as outside, pytest.raises(AssertionError, match="left loopback"):
         outside.connect(("192.0.2.1", 80))
 
@@ -116,7 +120,7 @@ def test_an_outside_address_is_refused_by_the_fixtures(only_loopback: None) -> N
     ],
     ids=lambda value: f"{value.fault}-{value.code}" if isinstance(value, Rule) else "",
 )
-def test_each_failure_is_told_by_its_kind(
+def test_ec2_failures_are_classified_by_fault_kind(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     session: AwsSession,
@@ -133,7 +137,7 @@ def test_each_failure_is_told_by_its_kind(
     assert says in str(error)
 
 
-def test_nothing_is_retried_behind_the_callers_back(
+def test_session_does_not_retry_throttled_call(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     aws_server.control.set_faults(Rule(fault="error"))
@@ -141,13 +145,13 @@ def test_nothing_is_retried_behind_the_callers_back(
     assert len(aws_server.control.journal()) == 1
 
 
-def test_a_failure_that_no_one_can_parse_is_the_servers(runner: asyncio.Runner, session: AwsSession) -> None:
-    """moto answers what it doesn't implement with a page of HTML, as a broken proxy would."""
+def test_unparsable_error_response_is_server_fault(runner: asyncio.Runner, session: AwsSession) -> None:
+    """moto responds to an unimplemented operation with an HTML page, as a broken proxy would."""
     error = failure(runner, session, "describe_route_servers")
     assert (error.kind, error.unanswered) == (AwsFault.SERVER, True)
 
 
-def test_wrong_parameters_are_refused_before_anything_is_sent(
+def test_invalid_parameters_are_rejected_before_sending(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     with pytest.raises(AwsError, match="ParamValidationError") as caught:
@@ -156,14 +160,14 @@ def test_wrong_parameters_are_refused_before_anything_is_sent(
     assert aws_server.control.journal() == []
 
 
-def test_nobody_listening_is_no_answer(
+def test_refused_connection_is_network_fault(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")
     assert failure(runner, session).kind is AwsFault.NETWORK
 
 
-def test_without_credentials_the_operator_is_told_and_later_ones_are_taken(
+def test_missing_credentials_raise_auth_error_until_imds_provides_them(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     session: AwsSession,
@@ -193,11 +197,11 @@ def test_without_credentials_the_operator_is_told_and_later_ones_are_taken(
 @pytest.mark.parametrize(
     ("failing", "kind"),
     [
-        ("none", AwsFault.AUTH),  # 404: the instance has no role, and nobody else will say otherwise
+        ("none", AwsFault.AUTH),  # IMDS responds with 404, which proves that the instance has no role.
         ("/latest/meta-data/iam", AwsFault.SERVER),
     ],
 )
-def test_that_there_is_no_role_is_believed_only_where_the_metadata_service_says_so(
+def test_missing_role_is_auth_fault_only_if_imds_returns_404(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     imds: MetadataServer,
@@ -213,7 +217,7 @@ def test_that_there_is_no_role_is_believed_only_where_the_metadata_service_says_
 
 
 @pytest.mark.parametrize("endpoint", ["ec2.example.com", "http://[::1"])
-def test_a_wrong_endpoint_is_that_calls_failure(
+def test_invalid_endpoint_url_raises_inconclusive_aws_error(
     runner: asyncio.Runner, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch, endpoint: str
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_EC2", endpoint)
@@ -223,7 +227,7 @@ def test_a_wrong_endpoint_is_that_calls_failure(
     assert endpoint in str(error) or "URL" in str(error)
 
 
-def test_a_list_comes_whole_though_ec2_gives_it_in_pages(
+def test_session_fetches_all_pages_of_ec2_list(
     runner: asyncio.Runner, aws_server: AwsServer, world: World, session: AwsSession
 ) -> None:
     aws_server.control.set_habits(Habits(page_length=1, many_interfaces=True))
@@ -235,7 +239,7 @@ def test_a_list_comes_whole_though_ec2_gives_it_in_pages(
     assert len(aws_server.control.journal()) == len(own)
 
 
-def test_an_endless_list_is_given_up_with_what_to_do() -> None:
+def test_endless_pagination_fails_with_hint() -> None:
     async def ask(parameters: Mapping[str, Any]) -> dict[str, Any]:
         return {"RouteTables": [1], "NextToken": parameters.get("NextToken", "") + "x"}
 
@@ -243,10 +247,10 @@ def test_an_endless_list_is_given_up_with_what_to_do() -> None:
         asyncio.run(whole((), {}, ask))
 
 
-def test_a_new_interface_is_awaited_and_one_that_is_no_eni_is_not_found(
+def test_device_missing_from_imds_is_not_found_only_after_grace_period(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel has it up to half a minute before the metadata service does."""
+    """The kernel can list a new interface up to 30 seconds before IMDS does."""
     macs = {"eth0": "02:00:00:00:00:0b"}
     monkeypatch.setattr("agent.aws.metadata._macs", lambda: dict(macs))
     runner.run(session.identity())
@@ -260,7 +264,7 @@ def test_a_new_interface_is_awaited_and_one_that_is_no_eni_is_not_found(
     assert caught.value.kind is AwsFault.NOT_FOUND
 
 
-def test_the_region_is_the_instances_unless_configured(
+def test_region_defaults_to_region_of_instance(
     runner: asyncio.Runner, aws_server: AwsServer, imds: MetadataServer, world: World
 ) -> None:
     with closing(AwsSession()) as session:
@@ -269,7 +273,7 @@ def test_the_region_is_the_instances_unless_configured(
     assert len(answer["RouteTables"]) == 2
 
 
-def test_warming_up_leaves_nothing_to_load_for_these_services(
+def test_warm_up_creates_clients_without_calling_aws(
     runner: asyncio.Runner, aws_server: AwsServer, imds: MetadataServer, session: AwsSession
 ) -> None:
     runner.run(session.warm_up(("elbv2", "route53")))
@@ -277,7 +281,7 @@ def test_warming_up_leaves_nothing_to_load_for_these_services(
     assert aws_server.control.journal() == []
 
 
-def test_identity_is_read_once_and_again_when_told(
+def test_identity_is_cached_until_explicitly_refreshed(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession
 ) -> None:
     first = runner.run(session.identity())
@@ -294,7 +298,7 @@ def test_identity_is_read_once_and_again_when_told(
     assert imds.requests > asked
 
 
-def test_a_device_that_is_no_eni_is_not_found(
+def test_interface_lookup_fails_for_missing_or_non_eni_device(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession
 ) -> None:
     machine = runner.run(session.identity())
@@ -307,7 +311,7 @@ def test_a_device_that_is_no_eni_is_not_found(
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n", b"\xff\n\r\n"])
-def test_a_strange_metadata_service_is_no_answer(
+def test_malformed_imds_response_is_inconclusive_error(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch, answer: bytes
 ) -> None:
     with Dripping(answer, every_s=0.0) as server:
@@ -317,7 +321,7 @@ def test_a_strange_metadata_service_is_no_answer(
     assert caught.value.unanswered
 
 
-def test_a_metadata_service_that_is_asked_too_often_refuses_nothing(
+def test_imds_status_429_is_classified_as_throttled(
     only_loopback: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Dripping(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n", every_s=0.0) as server:
@@ -327,7 +331,7 @@ def test_a_metadata_service_that_is_asked_too_often_refuses_nothing(
     assert caught.value.kind is AwsFault.THROTTLED
 
 
-def test_no_secret_is_in_an_error(
+def test_aws_error_does_not_contain_secret_key(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hush-hush")

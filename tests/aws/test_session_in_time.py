@@ -1,4 +1,6 @@
-"""A call ends in time, and costs a bounded number of threads, whatever the server does."""
+"""Tests that an AWS call finishes within its timeout and uses a bounded number of threads, whatever the
+server does.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +17,16 @@ from tests.aws_server import AwsServer, Rule
 
 async def until_under_way(session: AwsSession, calls: int) -> None:
     async with asyncio.timeout(10):
-        while session.under_way != calls:  # noqa: ASYNC110 (it tells nobody)
+        while session.under_way != calls:  # noqa: ASYNC110 (there is no event to wait for)
             await asyncio.sleep(0.01)
 
 
-def test_a_call_ends_in_time_though_its_thread_hangs_and_no_more_threads_than_there_are_do(
+def test_hung_calls_time_out_and_full_thread_pool_rejects_new_calls(
     runner: asyncio.Runner, impatient: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each byte of the reply restarts the read time-out: only the session's own limit ends the call."""
+    """Each response byte resets the socket's read timeout, so only the session's overall timeout can end the
+    call.
+    """
 
     async def scene() -> None:
         calls = [impatient.ec2("describe_route_tables") for _ in range(THREADS)]
@@ -39,7 +43,7 @@ def test_a_call_ends_in_time_though_its_thread_hangs_and_no_more_threads_than_th
     runner.run(until_under_way(impatient, 0))
 
 
-def test_a_machine_without_threads_costs_a_session_none_of_its_slots(
+def test_thread_start_failure_does_not_leak_call_slots(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(*_: object) -> None:
@@ -58,7 +62,7 @@ def test_a_machine_without_threads_costs_a_session_none_of_its_slots(
     runner.run(scene())
 
 
-def test_a_cancelled_call_keeps_its_slot_until_its_thread_ends(
+def test_cancelled_call_holds_slot_until_its_thread_finishes(
     runner: asyncio.Runner, aws_server: AwsServer, impatient: AwsSession
 ) -> None:
     async def scene() -> None:

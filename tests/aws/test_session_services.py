@@ -1,4 +1,4 @@
-"""DynamoDB and S3 through the session: the same bounds, and errors told apart in the same way."""
+"""Tests of DynamoDB and S3 calls through the AWS session: retries, error classification and response size."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def failure(runner: asyncio.Runner, session: AwsSession, service: Service) -> Aw
 
 
 @pytest.mark.parametrize("service", ["dynamodb", "s3"])
-def test_nothing_is_retried(
+def test_dynamodb_and_s3_calls_are_not_retried(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, service: Service
 ) -> None:
     aws_server.control.set_faults(Rule(fault="error", status=500, code="InternalServerError"))
@@ -67,7 +67,7 @@ def test_nothing_is_retried(
         ("s3", 412, "PreconditionFailed", AwsFault.REFUSED),
     ],
 )
-def test_each_answer_is_told_by_its_kind(
+def test_dynamodb_and_s3_errors_are_classified_by_fault_kind(
     runner: asyncio.Runner,
     aws_server: AwsServer,
     session: AwsSession,
@@ -82,7 +82,7 @@ def test_each_answer_is_told_by_its_kind(
 
 
 @pytest.mark.parametrize("length", [0, 5, LONGEST_BODY, LONGEST_BODY + 1])
-def test_a_body_comes_as_bytes_of_a_bounded_length(
+def test_s3_body_is_returned_as_bytes_truncated_to_maximum(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, length: int
 ) -> None:
     with closing(aws_server.s3()) as client:
@@ -90,15 +90,17 @@ def test_a_body_comes_as_bytes_of_a_bounded_length(
             Bucket=BUCKET, CreateBucketConfiguration={"LocationConstraint": "ap-northeast-1"}
         )
         client.put_object(Bucket=BUCKET, Key=KEY, Body=b"x" * length)
-    for _ in range(2):  # the connection is fit for another call
+    for _ in range(2):  # The second call shows that the connection is still usable.
         answer = runner.run(session.call("s3", **READ["s3"]))
         assert answer["Body"] == b"x" * min(length, LONGEST_BODY)
 
 
-def test_a_client_whose_loading_outlasted_its_caller_is_kept_for_the_next(
+def test_client_created_after_caller_timeout_is_reused(
     runner: asyncio.Runner, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else an arbiter whose calls have less time than a stressed machine's loading would never answer."""
+    """Otherwise, an arbiter whose call timeout is shorter than client creation on a busy host would never
+    succeed.
+    """
     loads = list[str]()
     begin = Client.__init__
 
@@ -115,7 +117,7 @@ def test_a_client_whose_loading_outlasted_its_caller_is_kept_for_the_next(
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(session.load("dynamodb"), 0.05)
         async with asyncio.timeout(20):
-            while session.under_way:  # noqa: ASYNC110 (it tells nobody)
+            while session.under_way:  # noqa: ASYNC110 (there is no event to wait for)
                 await asyncio.sleep(0.01)
         await session.load("dynamodb")
 

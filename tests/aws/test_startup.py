@@ -1,4 +1,6 @@
-"""What AWS costs who doesn't use it: nothing of botocore is loaded. Told by modules, not by the clock."""
+"""Tests that botocore is not imported unless AWS is used. They inspect `sys.modules` instead of measuring
+time.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ asyncio.run(start())
 
 
 def loaded(code: str, *arguments: str) -> list[str]:
-    """Which of HEAVY a fresh interpreter has after running the code."""
+    """Run `code` in a new interpreter and return the `HEAVY_MODULES` that it imported."""
     tell = f"\nimport sys; print('loaded', *(each for each in {HEAVY!r} if each in sys.modules))"
     command = [sys.executable, "-c", code + tell, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -44,8 +46,8 @@ def loaded(code: str, *arguments: str) -> list[str]:
 
 
 @pytest.mark.parametrize("command", ["status", "nodes", "events", "metrics"])
-def test_a_command_loads_nothing_of_aws(tmp_path: Path, command: str) -> None:
-    """As people run it, to its end: here no agent answers."""
+def test_cli_subcommand_imports_no_aws_libraries(tmp_path: Path, command: str) -> None:
+    """Run the subcommand to completion through `main`, with no agent listening on the socket."""
     code = f"""
 from agent.cli.exits import NO_AGENT
 from agent.cli.main import main
@@ -54,5 +56,5 @@ assert main(["--socket", {str(tmp_path / "none.sock")!r}, {command!r}]) == NO_AG
     assert loaded(code) == []
 
 
-def test_an_agent_without_aws_in_its_configuration_starts_without_it(tmp_path: Path) -> None:
+def test_agent_without_aws_configuration_imports_no_aws_libraries(tmp_path: Path) -> None:
     assert loaded(START, str(write_config(tmp_path)), str(tmp_path)) == []

@@ -1,4 +1,4 @@
-"""Calls over TLS, as all are that go to AWS itself; the tests' AWS speaks plain HTTP."""
+"""Tests of AWS calls over TLS. Real AWS calls always use TLS, but the fake AWS server uses plain HTTP."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.notify.servers import make_certificate, server_context
 
 
 class _Ec2(BaseHTTPRequestHandler):
-    """Accepts every change, and closes each connection."""
+    """A fake EC2 request handler that accepts every request and then closes the connection."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -29,13 +29,13 @@ class _Ec2(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(b"<ReplaceRouteResponse/>")
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 (its name there)
-        """Say nothing."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 (the base class's name)
+        """Suppress request logging."""
 
 
 @pytest.fixture
 def certificate(only_loopback: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """That of the server to which calls go."""
+    """Start a fake EC2 endpoint with TLS, direct AWS calls to it, and yield the path of its certificate."""
     made = make_certificate(tmp_path, "ec2", "127.0.0.1")
     with ThreadingHTTPServer(("127.0.0.1", 0), _Ec2) as server:
         server.socket = server_context(made).wrap_socket(server.socket, server_side=True)
@@ -56,7 +56,7 @@ async def replace_routes(tables: int) -> None:
         )
 
 
-def test_the_trusted_certificates_are_read_once_however_many_connections_are_opened(
+def test_ca_bundle_is_loaded_once_for_all_connections(
     certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read, files = ssl.SSLContext.load_verify_locations, list[str]()
@@ -71,7 +71,7 @@ def test_the_trusted_certificates_are_read_once_however_many_connections_are_ope
     assert files == [str(certificate)]
 
 
-def test_a_server_that_is_not_trusted_gets_no_call(
+def test_call_to_untrusted_server_fails_certificate_verification(
     certificate: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_CA_BUNDLE", str(make_certificate(tmp_path, "other", "127.0.0.1")[0]))

@@ -1,4 +1,6 @@
-"""One kit on the node that is to take over, and what becomes of its actions."""
+"""A harness that runs the actions of one AWS recovery kit under injected faults and classifies their
+outcomes.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +14,9 @@ from tests.aws_server import AwsServer, Rule
 from tests.aws_server.fixtures import KEY
 from tests.kits.acting import Agent
 
-PATIENT_S = 30.0  # of calls that are answered
-LIMIT_MS = 700  # the patience of one call: this process's garbage collector alone may take 0.4 s
-ACTION_S = 120.0  # an action that takes longer hangs
+PATIENT_S = 30.0  # The read timeout while no fault is injected.
+LIMIT_MS = 700  # The read timeout for slow and hanging calls. Garbage collection alone can take 0.4 s.
+ACTION_S = 120.0  # An action that takes longer is considered hung.
 READS = ("*:Describe*", "*:Search*", "*:Get*", "route53:GET *")
 CHANGES = {
     "ebs": "ec2:*Volume",
@@ -29,18 +31,24 @@ CHANGES = {
 
 
 class Patience:
-    """How long an agent's calls wait: for long while all is well, since this machine may be busy."""
+    """A switch for the read timeout of an agent's AWS session.
+
+    Tests use a long timeout while no fault is injected, because the test host may be busy.
+    """
 
     def __init__(self, agent: Agent) -> None:
         self._aws, self.own_s = agent.aws, agent.aws._read_s
-        self._clients = {self.own_s: agent.aws._clients}  # each waits for as long as it was made to
+        # Cached per timeout, because a client's timeout is fixed.
+        self._clients = {self.own_s: agent.aws._clients}
 
     def have(self, read_s: float) -> None:
-        """From here on calls wait for so long."""
+        """Use the read timeout `read_s` for all subsequent calls."""
         self._aws._read_s, self._aws._clients = read_s, self._clients.setdefault(read_s, {})
 
     def close(self) -> None:
-        """Close the clients that the agent doesn't."""
+        """Restore the session's original timeout, and close the clients that were created for other
+        timeouts.
+        """
         self.have(self.own_s)
         for read_s, clients in self._clients.items():
             for client in clients.values() if read_s != self.own_s else ():
@@ -49,7 +57,7 @@ class Patience:
 
 @dataclass
 class Bench:
-    """A kit, and the AWS that it calls."""
+    """A recovery kit under test, together with its agent and the fake AWS server that it calls."""
 
     agent: Agent
     server: AwsServer
@@ -57,27 +65,29 @@ class Bench:
     patience: Patience
 
     def meet(self, *rules: Rule) -> None:
-        """From here on these go wrong, for the kit's calls alone; none: all is well."""
+        """Apply the fault `rules` to the kit's calls only. Without arguments, disable fault injection."""
         for rule in rules:
             rule.key = KEY
         self.server.control.set_faults(*rules)
         self.patience.have(self.patience.own_s if rules else PATIENT_S)
 
     def outcome(self, action: str) -> str:
-        """OK, FAILED or UNKNOWN: as the agent takes it."""
+        """Run a kit action and return its outcome as the agent would classify it: "OK", "FAILED" or
+        "UNKNOWN".
+        """
         return self.agent.runner.run(_outcome(getattr(self.kit, action)()))
 
     def operations(self) -> list[str]:
-        """What the kit called, in order."""
+        """Return the AWS operations that the kit has called, in order."""
         return [call.operation for call in self.server.control.journal() if call.key == KEY]
 
 
 async def _outcome(action: Coroutine[Any, Any, Check | None]) -> str:
     try:
         async with asyncio.timeout(ACTION_S):
-            answer = await action
+            check = await action
     except Unanswered:
         return "UNKNOWN"
     except KitError:
         return "FAILED"
-    return answer.health.name if answer else "OK"
+    return check.health.name if check else "OK"

@@ -1,4 +1,6 @@
-"""The kits' own scenes, each under a name of its own."""
+"""Fixtures that set up each AWS recovery kit for fault injection, reusing the harnesses of the kits' own
+tests.
+"""
 
 from __future__ import annotations
 
@@ -40,25 +42,28 @@ __all__ = [
 
 @pytest.fixture
 def read_timeout_ms(request: pytest.FixtureRequest) -> int:
-    """The patience of one call: only where an answer is late or never comes need it be short."""
+    """Return the AWS read timeout, which is short only in tests whose responses are slow or never arrive."""
     parameters: dict[str, Any] = request.node.callspec.params
     return LIMIT_MS if parameters.get("fault") in {"slow", "hangs"} else 30_000
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between the tries of a call, and between two looks at Route 53."""
+    """Shorten the retry backoff and the Route 53 poll interval."""
     monkeypatch.setattr(patience, "BACKOFF_S", 0.01)
     monkeypatch.setattr(route53, "POLL_S", 0.01)
 
 
 @pytest.fixture(scope="session")
 def patience_of() -> Iterator[Callable[[Agent], Patience]]:
-    """Each agent's, for all tests: to make a client takes longer than most of them."""
-    made = dict[Agent, Patience]()
-    yield lambda agent: made.setdefault(agent, Patience(agent))
-    for each in made.values():
-        each.close()
+    """Yield a function that returns an agent's `ReadTimeoutSwitch`.
+
+    The switches last for the whole test session, because creating an AWS client takes longer than most tests.
+    """
+    switches = dict[Agent, Patience]()
+    yield lambda agent: switches.setdefault(agent, Patience(agent))
+    for switch in switches.values():
+        switch.close()
 
 
 @pytest.fixture
@@ -69,7 +74,9 @@ def bench(
     agent: Agent,
     patience_of: Callable[[Agent], Patience],
 ) -> Iterator[Bench]:
-    """The kit of that kind on the node that is to take over, its resource still elsewhere."""
+    """Set up the kit of type `kind` on the node that is about to take over, while another node holds the
+    resource.
+    """
     patience = patience_of(agent)
     patience.have(PATIENT_S)
     made = MAKERS[kind](request, agent)

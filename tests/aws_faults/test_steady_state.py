@@ -1,8 +1,8 @@
-"""What a kit asks of AWS while nothing happens: one call every half minute, by the owner's kit alone.
+"""Tests of the AWS call rate in steady state: a kit's quick check makes one call, at most every 30 seconds.
 
-So each resource in AWS costs its whole cluster two calls a minute; that only the owner looks is shown by
-tests/simulation/test_steady_state.py. Two APIs tell of one thing at a time: there it is two calls a minute
-for each target group, and for each of a transit gateway's route tables.
+Only the owner runs quick checks (see tests/simulation/test_steady_state.py), so each AWS resource costs the
+whole cluster two calls per minute. Two APIs describe only one object per call. For those, the cost is two
+calls per minute for each target group and for each transit gateway route table.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ import pytest
 
 from tests.aws_faults.bench import CHANGES, Bench
 
-CALLS = {"target-group": 2, "transit-gateway-route": 2}  # both scenes have two of them; else 1
+# These setups have two objects each. The default is 1.
+CALLS = {"target-group": 2, "transit-gateway-route": 2}
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_a_look_is_one_call_for_each_thing_and_taken_twice_a_minute_at_most(bench: Bench, kind: str) -> None:
+def test_quick_check_makes_one_call_per_object_at_most_twice_per_minute(bench: Bench, kind: str) -> None:
     assert bench.outcome("restore") == "OK"
     assert bench.outcome("quick_check") == "OK"  # it may learn something then that it keeps
     bench.server.forget_calls()

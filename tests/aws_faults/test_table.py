@@ -1,7 +1,8 @@
-"""For each AWS kit, for what goes wrong, for each action: what the agent is told.
+"""Tests of the outcome of each action of each AWS recovery kit under each kind of API fault.
 
-Nowhere is it told FAILED for want of an answer, nor for an old one, and taking something out of service
-always works. Route 53 lists its newest records: there what looks old is somebody's change.
+A missing or stale response never yields FAILED, and `remove` always succeeds. The exception is a stale read
+from Route 53. That service always lists its latest records, so the kit treats an old value as an external
+change.
 """
 
 from __future__ import annotations
@@ -50,21 +51,21 @@ ROWS = {
 }
 
 
-def test_every_kit_that_uses_aws_is_in_the_table() -> None:
+def test_fault_matrix_covers_every_aws_kit() -> None:
     assert {kind for kind, kit in kits().items() if kit.aws_services} <= CHANGES.keys()
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("kind", CHANGES)
-def test_what_the_agent_is_told(bench: Bench, kind: str, fault: str) -> None:
+def test_kit_action_outcomes_under_fault_match_table(bench: Bench, kind: str, fault: str) -> None:
     def told(action: str) -> str:
         bench.meet(*FAULTS[fault](kind))
         outcome = bench.outcome(action)
         bench.meet()
         return outcome
 
-    bench.outcome("quick_check")  # it is elsewhere yet
-    bench.server.control.mark()  # so a stale read is answered, later
+    bench.outcome("quick_check")  # Another node still holds the resource.
+    bench.server.control.mark()  # Stale reads will return this state.
     restored = told("restore")
     assert bench.outcome("restore") == "OK"
     expected = ROWS[fault]
@@ -76,17 +77,18 @@ def test_what_the_agent_is_told(bench: Bench, kind: str, fault: str) -> None:
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_without_imds_nobody_can_tell_unless_the_configuration_says_all(bench: Bench, kind: str) -> None:
+def test_imds_outage_yields_unknown_only_for_kits_that_need_imds(bench: Bench, kind: str) -> None:
     assert bench.outcome("restore") == "OK"
     tools = bench.kit.tools
-    object.__setattr__(tools, "aws", WithoutImds(tools.aws))  # what a kit is made of keeps its tools too
+    # Mutate in place, because the kit's components share `tools`.
+    object.__setattr__(tools, "aws", WithoutImds(tools.aws))
     expected = "UNKNOWN" if kind in ASK_IMDS else "OK"
     assert [bench.outcome(each) for each in ("restore", "quick_check")] == [expected] * 2
     assert bench.outcome("remove") == "OK"
 
 
 class WithoutImds:
-    """A session whose machine can't be asked who it is."""
+    """A wrapper around an AWS session whose instance metadata service (IMDS) always times out."""
 
     def __init__(self, aws: Aws) -> None:
         self._aws = aws

@@ -1,10 +1,10 @@
-"""An AWS for tests and the demo: moto behind one lock, with faults, a call journal and IMDSv2.
+"""A fake AWS for tests and the demo: moto with serialized calls, fault injection, a call journal and IMDSv2.
 
-moto alone can't serve here: its conditional writes aren't atomic (two nodes can win one lock), it
-can't fail on demand, and it sees every EC2 resource as "*" when IAM is enforced.
+Plain moto is not sufficient. Its conditional writes are not atomic, so two nodes can win the same lock. It
+cannot inject faults, and it treats every EC2 resource as "*" when IAM is enforced.
 """
 
-from tests.aws_server import _models  # noqa: F401 (the first, see there)
+from tests.aws_server import _models  # noqa: F401 (must be imported before moto)
 from tests.aws_server.control import Control
 from tests.aws_server.faults import Call, Rule, latency, throttle
 from tests.aws_server.habits import REAL, Habits

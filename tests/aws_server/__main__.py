@@ -1,8 +1,8 @@
-"""Run the test server by itself; prints one line of JSON when it is ready, ends on SIGTERM or SIGINT.
+"""Run the fake AWS server as a standalone process until it receives SIGTERM or SIGINT.
 
     python -m tests.aws_server --port 4566 --seed --imds 127.0.0.1:1338=db-01 --imds 127.0.0.1:1339=db-02
 
-The line: {"url": …, "world": … (with --seed), "imds": [url, …]}.
+When the server is ready, it prints one line of JSON: {"url": …, "world": … (with --seed), "imds": [url, …]}.
 """
 
 from __future__ import annotations
@@ -20,24 +20,27 @@ from tests.aws_server.world import World, reference_world
 
 
 def main() -> None:
-    """Serve until told to end."""
-    parser = argparse.ArgumentParser(prog="python -m tests.aws_server", description="moto for Kagemusha")
+    """Start the server, print its addresses, and serve until SIGTERM or SIGINT arrives."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.aws_server", description="Run a fake AWS server for Kagemusha's tests."
+    )
     parser.add_argument("--host", default="127.0.0.1")
-    parser.add_argument("--port", type=int, default=0, help="0: any free one")
-    parser.add_argument("--seed", action="store_true", help="make the reference cluster")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on (default: any free port)")
+    parser.add_argument("--seed", action="store_true", help="create the reference cluster's AWS resources")
     parser.add_argument(
         "--imds",
         action="append",
         default=[],
-        metavar="HOST:PORT=WHO",
-        help="an IMDSv2; WHO is a JSON file (see Profile) or, with --seed, a node's name",
+        metavar="HOST:PORT=PROFILE",
+        help="serve IMDSv2 on this address; PROFILE is a JSON file (see Profile) or, with --seed, a node",
     )
     options = parser.parse_args()
     stop_signals = {signal.SIGTERM, signal.SIGINT}
-    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)  # before any thread: only sigwait sees them
+    # Threads inherit the mask, so blocking the signals before any thread starts leaves them to sigwait.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     with AwsServer(options.host, options.port, warm=tuple(WARM_UP)) as server:
         world = _seed(server) if options.seed else None
-        imds = [_serve_metadata(server, each, world) for each in options.imds]
+        imds = [_serve_metadata(server, option, world) for option in options.imds]
         ready = {"url": server.url, "world": world and json.loads(world.to_json()), "imds": imds}
         print(json.dumps(ready), flush=True)
         signal.sigwait(stop_signals)
@@ -52,14 +55,14 @@ def _seed(server: AwsServer) -> World:
 
 
 def _serve_metadata(server: AwsServer, option: str, world: World | None) -> str:
-    where, _, who = option.partition("=")
-    host, _, port = where.rpartition(":")
-    if who.endswith(".json"):
-        profile = msgspec.json.decode(Path(who).read_bytes(), type=Profile)
+    address, _, source = option.partition("=")
+    host, _, port = address.rpartition(":")
+    if source.endswith(".json"):
+        profile = msgspec.json.decode(Path(source).read_bytes(), type=Profile)
     elif world:
-        profile = world.profile(who)
+        profile = world.profile(source)
     else:
-        raise SystemExit(f"--imds {option}: {who} is no .json file, and a node's name needs --seed")
+        raise SystemExit(f"--imds {option}: {source} is not a .json file. To use a node name, add --seed.")
     return server.add_metadata(profile, host, int(port)).url
 
 

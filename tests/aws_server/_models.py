@@ -1,6 +1,7 @@
-"""botocore's models are read as the agent reads them: moto's start takes a quarter less of the processor.
+"""Make botocore load its service models with the agent's faster loader, which cuts moto's startup CPU time by
+a quarter.
 
-It comes before all else of this package, since moto makes its first session when it is imported.
+The package must import this module first, because moto creates its first botocore session at import time.
 """
 
 from botocore.loaders import Loader

@@ -1,8 +1,10 @@
-"""How AWS moves secondary private addresses and Elastic IPs, where moto doesn't: it leaves an address on both
-ENIs, finds ENIs by their primary address only, and leads Elastic IPs to the primary address only. And which
-address a new ENI gets: moto draws one, which may be taken or reserved.
+"""Patches that make moto handle secondary private addresses and Elastic IPs as AWS does.
 
-Patches moto's classes for the whole process; written against moto 5.2.
+Unpatched, moto leaves a moved address on both ENIs, finds ENIs only by their primary address, and associates
+Elastic IPs only with the primary address. It also gives a new ENI a random address, which may be in use or
+reserved.
+
+The patches apply to the whole process and were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ _moto_enis = NetworkInterfaceBackend.get_all_network_interfaces
 
 
 def patches() -> Iterator[tuple[type, str, Callable[..., Any] | property]]:
-    """Class, name, and what belongs there."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield ElasticNetworkInterfaces, "assign_private_ip_addresses", _assign
     yield NetworkInterfaceBackend, "create_network_interface", _create
     yield NetworkInterfaceBackend, "get_all_network_interfaces", _enis
@@ -40,26 +42,33 @@ def _create(
     *more: Any,
     **named: Any,
 ) -> Any:
-    """With the highest free address, where none is asked for: moto gives instances the lowest."""
+    """Create an ENI, using the highest free address of the subnet if the request names no address.
+
+    The highest address avoids conflicts with instances, to which moto assigns the lowest addresses.
+    """
     if not private_ip_address and not private_ip_addresses:
         network = IPv4Network((backend.get_subnet(subnet) if isinstance(subnet, str) else subnet).cidr_block)
-        taken = {_ip(each) for eni in backend.enis.values() for each in eni.private_ip_addresses}
+        taken = {_ip(address) for eni in backend.enis.values() for address in eni.private_ip_addresses}
         usable = (str(network[index]) for index in range(network.num_addresses - 2, 3, -1))
-        private_ip_address = next(each for each in usable if each not in taken)
+        private_ip_address = next(address for address in usable if address not in taken)
     return _moto_create(backend, subnet, private_ip_address, private_ip_addresses, *more, **named)
 
 
 def _assign(response: Any) -> Any:
-    """Take the addresses from the ENIs that have them, of the same subnet; refuse what AWS refuses."""
+    """Assign private addresses to an ENI and remove them from any other ENI in the same subnet.
+
+    Like AWS, reject an address outside the subnet, another ENI's primary address, and a move without
+    `AllowReassignment`.
+    """
     backend = response.ec2_backend
-    taker = backend.get_network_interface(response._get_param("NetworkInterfaceId"))
+    target = backend.get_network_interface(response._get_param("NetworkInterfaceId"))
     for wanted in response._get_param("PrivateIpAddresses", []):
-        if IPv4Address(wanted) not in IPv4Network(taker.subnet.cidr_block):
+        if IPv4Address(wanted) not in IPv4Network(target.subnet.cidr_block):
             text = "Address does not fall within the subnet's address range"
             backend.raise_error("InvalidParameterValue", text)
         for eni in backend.enis.values():
-            held = next((each for each in eni.private_ip_addresses if _ip(each) == wanted), None)
-            if eni is taker or held is None or eni.subnet is not taker.subnet:
+            held = next((address for address in eni.private_ip_addresses if _ip(address) == wanted), None)
+            if eni is target or held is None or eni.subnet is not target.subnet:
                 continue
             if held.get("Primary"):
                 backend.raise_error("InvalidParameterValue", f"{wanted} is a primary address")
@@ -71,13 +80,15 @@ def _assign(response: Any) -> Any:
 
 
 def _enis(backend: Any, eni_ids: Any = None, filters: Any = None) -> Any:
-    """Found by any of their addresses; each address tells of the Elastic IP that leads to it."""
+    """List ENIs, matching the address filter against all their addresses, and add each address's Elastic
+    IP.
+    """
     filters = dict(filters or {})
     wanted = filters.pop(BY_ADDRESS, None)
     found = _moto_enis(backend, eni_ids, filters)
     for eni in found:
-        for each in eni.private_ip_addresses:
-            each["Association"] = next(
+        for address in eni.private_ip_addresses:
+            address["Association"] = next(
                 (
                     {
                         "PublicIp": eip.public_ip,
@@ -85,7 +96,7 @@ def _enis(backend: Any, eni_ids: Any = None, filters: Any = None) -> Any:
                         "AssociationId": eip.association_id,
                     }
                     for eip in backend.addresses
-                    if eip.eni is eni and eip.private_ip_address == _ip(each)
+                    if eip.eni is eni and eip.private_ip_address == _ip(address)
                 ),
                 None,
             )
@@ -93,7 +104,9 @@ def _enis(backend: Any, eni_ids: Any = None, filters: Any = None) -> Any:
 
 
 def _associate(response: Any) -> Any:
-    """Lead it to the address that is named, and drive out another Elastic IP that leads there."""
+    """Associate an Elastic IP with the requested private address, displacing any other Elastic IP on that
+    address.
+    """
     if not {"AllocationId", "NetworkInterfaceId"} <= response._get_params().keys():
         return _moto_associate(response)
     backend, private = response.ec2_backend, response._get_param("PrivateIpAddress")
@@ -101,17 +114,19 @@ def _associate(response: Any) -> Any:
     if private and private not in map(_ip, eni.private_ip_addresses):
         text = f"{eni.id} doesn't have the private address {private}"
         backend.raise_error("InvalidParameterValue", text)
-    answer = _moto_associate(response)
+    result = _moto_associate(response)
     (new,) = backend.address_by_allocation([response._get_param("AllocationId")])
     new.private = private
     for old in backend.addresses:
         if old is not new and old.eni is eni and old.private_ip_address == new.private_ip_address:
             old.eni = old.association_id = None
-    return answer
+    return result
 
 
 def _private_address(eip: Any) -> str | None:
-    """Where it leads: the primary address unless another is named."""
+    """Return the private address that an Elastic IP is associated with, which defaults to the ENI's primary
+    address.
+    """
     if eip.eni is None:
         return None
     return str(getattr(eip, "private", None) or eip.eni.private_ip_address)

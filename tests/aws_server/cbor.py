@@ -1,4 +1,6 @@
-"""CloudWatch's calls in CBOR, as newer SDKs make them, put into the older form that moto knows."""
+"""Translation of CloudWatch requests from CBOR, which newer SDKs send, to the query protocol that moto
+supports.
+"""
 
 from __future__ import annotations
 
@@ -19,35 +21,37 @@ PROTOCOL = "rpc-v2-cbor"
 
 
 class FromCbor:
-    """An application that understands these calls, too; all others reach it as they are."""
+    """WSGI middleware that translates CloudWatch CBOR requests and responses, and passes other requests
+    through.
+    """
 
     def __init__(self, app: App) -> None:
         self._app = app
 
     def __call__(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
-        """Answer one request, in the form in which it came."""
+        """Handle one request and respond in the protocol that the request used."""
         if environ.get("HTTP_SMITHY_PROTOCOL") != PROTOCOL:
             return self._app(environ, start)
         operation = _cloudwatch().operation_model(environ["PATH_INFO"].rpartition("/")[2])
-        asked = create_serializer("query").serialize_to_request(
+        request = create_serializer("query").serialize_to_request(
             cbor2.loads(environ["wsgi.input"].read()), operation
         )
-        body = urlencode(asked["body"]).encode()
-        older = {
+        body = urlencode(request["body"]).encode()
+        query_environ = {
             "PATH_INFO": "/",
             "CONTENT_TYPE": "application/x-www-form-urlencoded",
             "CONTENT_LENGTH": str(len(body)),
             "wsgi.input": io.BytesIO(body),
         }
         statuses: list[str] = []
-        content = b"".join(self._app(environ | older, lambda status, *_: statuses.append(status)))
-        answer = {"status_code": int(statuses[0].split()[0]), "headers": {}, "body": content}
-        found = create_parser("query").parse(answer, operation.output_shape)
-        del found["ResponseMetadata"]
-        if error := found.pop("Error", None):
-            found = {"__type": error["Code"], "message": error["Message"]}
+        content = b"".join(self._app(environ | query_environ, lambda status, *_: statuses.append(status)))
+        response = {"status_code": int(statuses[0].split()[0]), "headers": {}, "body": content}
+        result = create_parser("query").parse(response, operation.output_shape)
+        del result["ResponseMetadata"]
+        if error := result.pop("Error", None):
+            result = {"__type": error["Code"], "message": error["Message"]}
         start(statuses[0], [("Content-Type", "application/cbor"), ("Smithy-Protocol", PROTOCOL)])
-        return [cbor2.dumps(found, datetime_as_timestamp=True)]
+        return [cbor2.dumps(result, datetime_as_timestamp=True)]
 
 
 @cache

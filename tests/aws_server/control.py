@@ -1,4 +1,4 @@
-"""The test server's controls over HTTP, for its own process and for others."""
+"""HTTP client for the control endpoints of the fake AWS server, usable from any process."""
 
 from __future__ import annotations
 
@@ -15,53 +15,59 @@ TIMEOUT_S = 10.0
 
 
 class Control:
-    """Sets faults, reads the journal, starts afresh."""
+    """A client that injects faults into the fake AWS server, reads its call journal and resets it."""
 
     def __init__(self, url: str) -> None:
         self._url = url
 
     def set_faults(self, *rules: Rule) -> None:
-        """Put these rules in the place of all others; none: all goes well."""
+        """Replace all fault rules with `rules`. Without arguments, disable fault injection."""
         self._ask("faults", [asdict(rule) for rule in rules])
 
     def faults(self) -> list[Rule]:
-        """The rules in force, with what is left of each."""
-        return [Rule(**each) for each in self._ask("faults")]
+        """Return the active fault rules, each with its remaining call count."""
+        return [Rule(**fields) for fields in self._ask("faults")]
 
     def journal(self, operation: str = "") -> list[Call]:
-        """All calls since the last reset, oldest first; of one operation if named."""
-        calls = [Call(**each) for each in self._ask("journal")]
+        """Return the calls since the last reset, oldest first, restricted to `operation` if it is given."""
+        calls = [Call(**fields) for fields in self._ask("journal")]
         return [call for call in calls if operation in ("", call.operation)]
 
     def reset(self) -> None:
-        """Forget everything: AWS's resources, rules, journal."""
+        """Delete all AWS resources, fault rules and journal entries, and restore the server's default
+        behavior.
+        """
         self._ask("reset", {})
 
     def set_habits(self, habits: Habits) -> None:
-        """Behave so from now on, until told otherwise or reset."""
+        """Set the simulated eventual consistency and pagination. The setting lasts until it is changed or
+        reset.
+        """
         self._ask("habits", asdict(habits))
 
     def catch_up(self) -> None:
-        """Answer from what there is by now, until the next change."""
+        """Make all changes so far visible, so that eventual consistency causes no stale read until the next
+        change.
+        """
         self._ask("catch-up", {})
 
     def mark(self) -> None:
-        """Let calls that are stale be answered from what there is now."""
+        """Take the snapshot of the current AWS state from which calls with a "stale" fault are served."""
         self._ask("mark")
 
     def release_late(self) -> None:
-        """Let the calls that are late be applied now."""
+        """Release the calls that are held by a "late" fault, so that they are applied now."""
         self._ask("release-late")
 
     def enforce_iam(self, *, enforced: bool) -> None:
-        """Refuse what the caller's policies don't allow, until told otherwise or reset."""
+        """Turn enforcement of the caller's IAM policies on or off. A reset turns it off."""
         self._ask("iam", {"enforced": enforced})
 
     def metadata_down(self, instance_id: str, *, down: bool) -> None:
-        """Take one node's IMDS down, or bring it back."""
+        """Make the instance metadata service (IMDS) of one instance unavailable, or available again."""
         self._ask("imds", {"instance_id": instance_id, "down": down})
 
     def _ask(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
-        with urlopen(Request(f"{self._url}/_test/{name}", data), timeout=TIMEOUT_S) as answer:
-            return json.load(answer)
+        with urlopen(Request(f"{self._url}/_test/{name}", data), timeout=TIMEOUT_S) as response:
+            return json.load(response)

@@ -1,4 +1,4 @@
-"""Which calls go wrong, and how; and the journal of all calls."""
+"""Fault injection rules and the call journal of the fake AWS server."""
 
 from __future__ import annotations
 
@@ -16,47 +16,55 @@ JOURNAL_LENGTH = 10_000
 
 @dataclass(kw_only=True)
 class Rule:
-    """What happens to the calls it matches. The delays of all matching rules add up, the first fault wins.
+    """A fault or delay to inject into matching AWS calls.
 
-    A "late" call waits for `Control.release_late` before it is applied: by then its caller may have
-    given up. So does a `delay_before_s` longer than the caller's patience. A "stale" call is answered by
-    a server that hasn't heard of what happened since `Control.mark`: for reads.
+    The delays of all matching rules add up, and the first matching fault wins. The faults are:
+    - "error": respond with `status` and `code` without applying the call.
+    - "drop-before": close the connection without applying the call.
+    - "drop-after": apply the call, then close the connection without a response.
+    - "hang": neither apply the call nor respond.
+    - "late": hold the call until `Control.release_late`, then apply it. The caller may have timed out by
+      then. A `delay_before_s` that exceeds the caller's timeout has a similar effect.
+    - "stale": serve a read from the snapshot of `Control.take_stale_snapshot`.
     """
 
-    operation: str = "*"  # glob: "ec2:ReplaceRoute"; S3 and Route 53 read "s3:PUT /bucket/key"
-    key: str = "*"  # glob of the access key id: a key for each node cuts off one node
-    body: str = ""  # text that the request must contain, e.g. a route table's id
-    fault: Fault = "none"  # error: refused; drop-*: no reply, applied or not; hang: never a reply
-    status: int = 503  # of an error
+    # A glob such as "ec2:ReplaceRoute". S3 and Route 53 operations have the form "s3:PUT /bucket/key".
+    operation: str = "*"
+    key: str = "*"  # A glob for the access key ID. With one key per node, a rule can target a single node.
+    body: str = ""  # Text that the request body must contain, such as a route table ID.
+    fault: Fault = "none"
+    status: int = 503  # The HTTP status of an "error" fault.
     code: str = "RequestLimitExceeded"
     delay_before_s: float = 0.0
     delay_after_s: float = 0.0
-    left: int | None = None  # how many calls it still applies to; None: all
+    left: int | None = None  # The number of calls that the rule still applies to, or None for no limit.
 
     def __post_init__(self) -> None:
-        """Refuse a fault that the server doesn't know, which would silently do nothing."""
+        """Reject an unknown fault name, which would otherwise be ignored silently."""
         if self.fault not in get_args(Fault):
-            raise ValueError(f"fault {self.fault!r} is none of {', '.join(get_args(Fault))}")
+            raise ValueError(f"unknown fault {self.fault!r}: expected one of {', '.join(get_args(Fault))}")
 
     def matches(self, operation: str, key: str, body: str) -> bool:
-        """Whether it applies to this call."""
+        """Return whether the rule matches the call and has not been used up."""
         wanted = fnmatchcase(operation, self.operation) and fnmatchcase(key, self.key) and self.body in body
         return wanted and self.left != 0
 
 
 def throttle(operation: str = "*", *, left: int | None = None, body: str = "") -> Rule:
-    """EC2's answer to too many requests."""
+    """Return a rule that fails matching calls with EC2's throttling error, `RequestLimitExceeded`."""
     return Rule(operation=operation, fault="error", left=left, body=body)
 
 
 def latency(delay_s: float, operation: str = "*") -> Rule:
-    """Every reply takes so much longer; calls in parallel wait in parallel."""
+    """Return a rule that delays each matching response by `delay_s`. Concurrent calls are delayed
+    concurrently.
+    """
     return Rule(operation=operation, delay_after_s=delay_s)
 
 
 @dataclass(frozen=True)
 class Call:
-    """One request that arrived."""
+    """A journal entry for one request that the fake AWS server received."""
 
     at_s: float  # Unix time
     key: str  # access key id
@@ -66,7 +74,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Plan:
-    """What is to happen to one call."""
+    """The fault and the delays to inject into one call, combined from all matching rules."""
 
     fault: Fault = "none"
     status: int = 200
@@ -76,7 +84,7 @@ class Plan:
 
 
 class Faults:
-    """The rules in force and the journal; used by many threads."""
+    """A thread-safe store of the active fault rules and the call journal."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -84,39 +92,41 @@ class Faults:
         self._journal: deque[Call] = deque(maxlen=JOURNAL_LENGTH)
 
     def set(self, rules: Sequence[Rule]) -> None:
-        """Put these rules in the place of all others."""
+        """Replace all fault rules with `rules`."""
         with self._lock:
             self._rules = list(rules)
 
     def rules(self) -> list[Rule]:
-        """The rules in force, with what is left of each."""
+        """Return the active fault rules, each with its remaining call count."""
         with self._lock:
             return list(self._rules)
 
     def journal(self) -> list[Call]:
-        """All calls since the last `forget`, oldest first, at most 10,000."""
+        """Return the last `JOURNAL_LENGTH` calls since `clear`, oldest first."""
         with self._lock:
             return list(self._journal)
 
     def forget(self) -> None:
-        """Drop rules and journal."""
+        """Delete all fault rules and journal entries."""
         with self._lock:
             self._rules.clear()
             self._journal.clear()
 
     def plan(self, operation: str, key: str, body: str) -> Plan:
-        """Write the call to the journal and say what is to happen to it."""
+        """Record a call in the journal, count it against the matching rules, and return the fault and delays
+        to inject.
+        """
         with self._lock:
             matching = [rule for rule in self._rules if rule.matches(operation, key, body)]
             for rule in matching:
                 if rule.left is not None:
                     rule.left -= 1
-            wrong = next((rule for rule in matching if rule.fault != "none"), Rule(status=200, code=""))
-            self._journal.append(Call(time.time(), key, operation, wrong.fault))
+            fault_rule = next((rule for rule in matching if rule.fault != "none"), Rule(status=200, code=""))
+            self._journal.append(Call(time.time(), key, operation, fault_rule.fault))
             return Plan(
-                fault=wrong.fault,
-                status=wrong.status,
-                code=wrong.code,
+                fault=fault_rule.fault,
+                status=fault_rule.status,
+                code=fault_rule.code,
                 delay_before_s=sum(rule.delay_before_s for rule in matching),
                 delay_after_s=sum(rule.delay_after_s for rule in matching),
             )

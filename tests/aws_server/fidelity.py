@@ -1,6 +1,7 @@
-"""Where moto's EC2 differs from AWS in ways that a failover would notice, put right; and repeated work saved.
+"""Installation of all moto patches, including fixes for route behavior that affects a failover.
 
-Patches moto's classes for the whole process; written against moto 5.2.
+Two further patches cache work that moto repeats for every call. The patches apply to the whole process and
+were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from tests.aws_server import (
 
 _moto_create_route = RouteBackend.create_route
 _moto_replace_route = RouteBackend.replace_route
-# They never change, and moto looks at its folder and at each method of a class for every call.
+# moto scans its package directory and a class's methods on every call, although the results never change.
 _modules = tuple(backends.list_of_moto_modules())
 _method_names = cache(utils.method_names_from_class)
 
 
 def install() -> None:
-    """Patch moto; again is harmless."""
-    os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"  # 1,300 images, loaded anew after each reset
+    """Apply all patches to moto. This function is idempotent."""
+    os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"  # moto would reload 1,300 images after each reset.
     _patch(backends, "list_of_moto_modules", lambda: _modules)
     _patch(responses, "method_names_from_class", _method_names)
     _patch(RouteBackend, "create_route", _create_route)
@@ -63,7 +64,7 @@ def _patch(owner: object, name: str, replacement: object) -> None:
 def _create_route(
     backend: Any, route_table_id: str, destination_cidr_block: str | None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Refuse a second route to one destination; moto overwrites the first."""
+    """Reject a second route to the same destination. Unpatched moto overwrites the first route."""
     ipv6 = args[0] if args else kwargs.get("destination_ipv6_cidr_block")
     destination = destination_cidr_block or ipv6
     if f"{route_table_id}~{destination}" in backend.get_route_table(route_table_id)._routes:
@@ -72,14 +73,16 @@ def _create_route(
 
 
 def _replace_route(backend: Any, *args: Any, **kwargs: Any) -> Any:
-    """Refuse an unknown ENI before anything changes; moto clears the route's target first."""
+    """Reject an unknown ENI before changing the route. Unpatched moto clears the route's target first."""
     if interface := kwargs.get("interface_id"):
         backend.get_network_interface(interface)
     return _moto_replace_route(backend, *args, **kwargs)
 
 
 def _instance_id(route: Any) -> str | None:
-    """AWS names both the ENI and its instance, whichever of them the route was made with."""
+    """Return the ID of the route's target instance. AWS reports it even if the route was created with an
+    ENI.
+    """
     instance = route.instance or (route.interface and route.interface.instance)
     return instance.id if instance else None
 
@@ -91,7 +94,9 @@ def _network_interface_id(route: Any) -> str | None:
 
 
 def _state(route: Any) -> str:
-    """A route whose ENI is deleted or detached, or whose instance doesn't run, is a black hole."""
+    """Return "blackhole" if the route's ENI is deleted or detached or its instance is not running, otherwise
+    "active".
+    """
     if not route.interface and not route.instance:
         return "active"
     if route.interface and route.interface.id not in route.interface.ec2_backend.enis:

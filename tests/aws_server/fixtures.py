@@ -1,6 +1,6 @@
-"""Fixtures over the test server; a folder's conftest.py imports those it uses.
+"""Pytest fixtures for the fake AWS server. Each folder's conftest.py imports the fixtures that it needs.
 
-Every one of them keeps the test on this machine: connections beyond loopback are refused.
+The function-scoped fixtures keep a test on the local host by refusing connections to non-loopback addresses.
 """
 
 from __future__ import annotations
@@ -23,23 +23,25 @@ KEY = "AKIANODE"
 
 @pytest.fixture(scope="session")
 def aws_process() -> Iterator[AwsServer]:
-    """One server for the whole run; use `aws_server`, which starts it afresh for each test.
+    """Run one fake AWS server for the whole test session. Tests should use `aws_server`, which resets it.
 
-    The agents' sessions share the services' models: decoding EC2's takes longer than most tests.
+    All AWS sessions share the decoded service models, because decoding the EC2 model takes longer than most
+    tests.
     """
     load_file = ModelFiles.load_file
 
     @cache
     def load_once(file_path: str) -> Any:
         model = load_file(ModelFiles(), file_path)
-        gc.freeze()  # a hundred thousand objects that stay, and that no collection need look at
+        gc.freeze()  # Exempt the model's 100,000 long-lived objects from garbage collection.
         return model
 
-    def load(files: ModelFiles, file_path: str) -> Any:  # botocore changes the others
+    # Only service models are shared, because botocore modifies the other files after loading them.
+    def load(files: ModelFiles, file_path: str) -> Any:
         return load_once(file_path) if file_path.endswith("/service-2") else load_file(files, file_path)
 
     with AwsServer() as server, pytest.MonkeyPatch.context() as patch:
-        gc.freeze()  # moto's as well
+        gc.freeze()  # Exempt moto's long-lived objects from garbage collection too.
         patch.setattr(ModelFiles, "load_file", load)
         yield server
 
@@ -48,7 +50,7 @@ def aws_process() -> Iterator[AwsServer]:
 def aws_server(
     aws_process: AwsServer, only_loopback: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> AwsServer:
-    """An empty AWS, which the environment makes every client use."""
+    """Reset the fake AWS server, and set environment variables that direct every AWS client to it."""
     aws_process.control.reset()
     for name in (
         "AWS_PROFILE",
@@ -67,13 +69,13 @@ def aws_server(
 
 @pytest.fixture
 def world(aws_server: AwsServer) -> World:
-    """The reference cluster, its calls gone from the journal."""
+    """Create the AWS resources of the reference cluster, without leaving the setup calls in the journal."""
     return aws_server.lay_world()
 
 
 @pytest.fixture
 def only_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make it impossible to connect to anything but this machine."""
+    """Fail the test if it connects to anything other than a loopback address or a Unix socket."""
     connect = socket.socket.connect
 
     def guarded(self: socket.socket, address: Any) -> None:

@@ -1,6 +1,6 @@
-"""What AWS does on its good days, too: it shows changes late, answers from before them, and answers in pages.
+"""Simulation of behavior that AWS shows in normal operation: eventual consistency and pagination.
 
-Source: the EC2 developer guide, "Eventual consistency" and "Pagination"; the EC2 API reference,
+Sources: the EC2 developer guide, "Eventual consistency" and "Pagination"; the EC2 API reference,
 DescribeNetworkInterfaces.
 """
 
@@ -15,8 +15,10 @@ from xml.etree import ElementTree
 
 from tests.aws_server.past import Past
 
-SCENE = "AKIATEST"  # the key of who sets a test's scene and looks at what came of it: it sees everything
-NARROW = frozenset(  # filters with which EC2 lists interfaces without pages, however many there are
+# The access key for test setup and assertions. Its calls get current, unpaginated results.
+SCENE = "AKIATEST"
+# With any of these filters, EC2 lists interfaces without pagination, however many the account has.
+NARROW = frozenset(
     {
         "attachment.instance-id",
         "group-id",
@@ -27,46 +29,52 @@ NARROW = frozenset(  # filters with which EC2 lists interfaces without pages, ho
         "vpc-id",
     }
 )
-LATE = frozenset({"ec2", "elasticloadbalancing"})  # Route 53 lists its newest records
+# Route 53 is absent because it always lists its latest records.
+LATE = frozenset({"ec2", "elasticloadbalancing"})
 _READS = re.compile(r"\w+:(Describe|Get|Search|GET )")
 _FILTER = re.compile(r"Filter\.\d+\.Name")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Habits:
-    """How late and how much at a time it answers; as it stands here, at once and everything."""
+    """Settings for simulated eventual consistency and pagination. The defaults disable both."""
 
-    old_answers: int = 0  # so often each question is answered as if the last changes hadn't been made
-    old_for_s: float = 0.0  # and so long after each change
-    page_length: int = 0  # the most that a page holds, of what is asked for in pages; 0: what is asked for
-    throttles_pages: bool = False  # each page but the first is refused once
-    many_interfaces: bool = False  # the account has too many for a list that isn't in pages
+    # How many times each distinct read returns the state from before the latest changes.
+    old_answers: int = 0
+    old_for_s: float = 0.0  # How long each change stays invisible to reads.
+    page_length: int = 0  # The maximum page size for paginated requests, or 0 for no additional limit.
+    throttles_pages: bool = False  # Whether each page after the first is throttled once.
+    many_interfaces: bool = False  # Whether the account has too many ENIs for an unpaginated list.
 
 
 REAL = Habits(old_answers=1, page_length=1, throttles_pages=True, many_interfaces=True)
 
 
 class Late:
-    """Which answers are old; used by one thread at a time."""
+    """A tracker of recent changes that decides which reads return stale data. It is not thread-safe."""
 
     def __init__(self) -> None:
         self.habits = Habits()
-        self._before: deque[tuple[float, Past]] = deque(maxlen=100)  # each change's time, and what was then
-        self._burst: Past | None = None  # before the changes since somebody last asked
+        # The time of each change and the state before it.
+        self._before: deque[tuple[float, Past]] = deque(maxlen=100)
+        self._burst: Past | None = None  # The state before the latest run of consecutive changes.
         self._asked: Counter[Hashable] = Counter()
 
     def forget(self) -> None:
-        """Nothing was changed."""
+        """Discard the recorded changes, so that reads return the current state."""
         self._before.clear()
         self._asked.clear()
         self._burst = None
 
     def past(self, operation: str, key: str, question: Hashable) -> Past | None:
-        """From when this is to be answered; None: from now. To be asked once for each call, before it."""
-        habits = self.habits
+        """Record a call and return the snapshot to serve it from, or None to use the current state.
+
+        Call this method exactly once per call, before the call is applied.
+        """
+        behavior = self.habits
         if key == SCENE or operation.partition(":")[0] not in LATE:
             return None
-        if not (habits.old_answers or habits.old_for_s):
+        if not (behavior.old_answers or behavior.old_for_s):
             return None
         now_s = time.monotonic()
         if not _READS.match(operation):
@@ -77,13 +85,13 @@ class Late:
                 self._asked.clear()
             return None
         self._asked[question] += 1
-        if self._burst is not None and self._asked[question] <= habits.old_answers:
+        if self._burst is not None and self._asked[question] <= behavior.old_answers:
             return self._burst
-        return next((past for at_s, past in self._before if at_s > now_s - habits.old_for_s), None)
+        return next((snapshot for at_s, snapshot in self._before if at_s > now_s - behavior.old_for_s), None)
 
 
 def refusal(habits: Habits, operation: str, asked: dict[str, list[str]], key: str) -> str | None:
-    """The code by which EC2 refuses to list so much at once."""
+    """Return the error code with which EC2 rejects an unpaginated list of too many ENIs, or None."""
     if key == SCENE or not habits.many_interfaces or operation != "ec2:DescribeNetworkInterfaces":
         return None
     named = {values[0] for name, values in asked.items() if _FILTER.fullmatch(name)}
@@ -92,19 +100,19 @@ def refusal(habits: Habits, operation: str, asked: dict[str, list[str]], key: st
 
 
 def page(habits: Habits, asked: dict[str, list[str]], answer: bytes) -> bytes:
-    """The page of EC2's whole answer that was asked for."""
+    """Return the requested page of a complete EC2 response."""
     if not habits.page_length or not asked.keys() & {"MaxResults", "NextToken"}:
         return answer
     root = ElementTree.fromstring(answer)
-    space = root.tag.partition("}")[0] + "}"
-    lists = [each for each in root if each.find(f"{space}item") is not None]
-    if len(lists) != 1 or root.find(f"{space}nextToken") is not None:
+    namespace = root.tag.partition("}")[0] + "}"
+    lists = [child for child in root if child.find(f"{namespace}item") is not None]
+    if len(lists) != 1 or root.find(f"{namespace}nextToken") is not None:
         return answer
     begin = int(asked.get("NextToken", ["0"])[0])
     items = list(lists[0])
     end = begin + min(habits.page_length, int(asked.get("MaxResults", ["1000"])[0]))
-    for each in items[:begin] + items[end:]:
-        lists[0].remove(each)
+    for item in items[:begin] + items[end:]:
+        lists[0].remove(item)
     if end < len(items):
-        ElementTree.SubElement(root, f"{space}nextToken").text = str(end)
+        ElementTree.SubElement(root, f"{namespace}nextToken").text = str(end)
     return ElementTree.tostring(root)

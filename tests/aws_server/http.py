@@ -1,4 +1,4 @@
-"""A WSGI listener in a thread that ends completely: no thread and no socket outlives `close`."""
+"""A threaded WSGI server that leaves no thread or socket behind after `close`."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ App = Callable[[Environ, StartResponse], Iterable[bytes]]
 
 
 class _Handler(WSGIRequestHandler):
-    protocol_version = "HTTP/1.1"  # connections are kept, as AWS keeps them
-    disable_nagle_algorithm = True  # head and body are two writes: 40 ms of delayed ACK otherwise
+    protocol_version = "HTTP/1.1"  # Keep connections alive, as AWS does.
+    # Headers and body are separate writes, so Nagle's algorithm would add 40 ms of delayed ACK.
+    disable_nagle_algorithm = True
 
     def log(self, type: str, message: str, *args: Any) -> None:  # noqa: A002 (werkzeug's name for it)
-        """Say nothing: the journal has it."""
+        """Suppress request logging, because the journal already records each call."""
 
 
 class _Server(ThreadedWSGIServer):
-    daemon_threads = False  # closing joins them
+    daemon_threads = False  # Closing the server joins non-daemon threads.
 
     def __init__(self, host: str, port: int, app: App) -> None:
         super().__init__(host, port, app, _Handler)
@@ -46,15 +47,17 @@ class _Server(ThreadedWSGIServer):
         super().shutdown_request(request)
 
     def hang_up(self) -> None:
-        """Break all connections, so that the threads serving them end."""
+        """Shut down all open connections, so that their handler threads exit."""
         with self._open_lock:
             for connection in self._open:
-                with contextlib.suppress(OSError):  # the client was quicker
+                with contextlib.suppress(OSError):  # The client may have closed the connection already.
                     connection.shutdown(socket.SHUT_RDWR)
 
 
 class Listener:
-    """Serves `app` from construction until `close`."""
+    """An HTTP server that serves the WSGI application `app` in a background thread from construction until
+    `close`.
+    """
 
     def __init__(self, host: str, port: int, app: App) -> None:
         self._server = _Server(host, port, app)
@@ -66,13 +69,13 @@ class Listener:
 
     @property
     def url(self) -> str:
-        """Such as http://127.0.0.1:4566."""
+        """Return the base URL, such as http://127.0.0.1:4566."""
         return f"http://{self.host}:{self.port}"
 
     def close(self) -> None:
-        """Stop listening and wait until every thread has ended."""
+        """Stop listening and wait until every server thread has exited."""
         threading.Thread(target=self._server.shutdown).start()
-        while self._thread.is_alive():  # a connection accepted while hanging up is met by the next round
+        while self._thread.is_alive():  # Repeat, because the server may accept another connection meanwhile.
             self._server.hang_up()
             self._thread.join(0.05)
 
@@ -86,19 +89,19 @@ class Listener:
 
 
 def reply(start: StartResponse, status: int, body: bytes, content_type: str = "text/plain") -> list[bytes]:
-    """A whole answer."""
+    """Start a WSGI response with the given status and content type, and return its body."""
     head = [("Content-Type", content_type), ("Content-Length", str(len(body)))]
     start(f"{status} {HTTPStatus(status).phrase}", head)
     return [body]
 
 
 def reply_json(start: StartResponse, value: object, status: int = 200) -> list[bytes]:
-    """A whole answer in JSON."""
+    """Start a WSGI response and return `value`, encoded as JSON, as its body."""
     return reply(start, status, json.dumps(value).encode(), "application/json")
 
 
 def read_body(environ: Environ) -> bytes:
-    """The request's body, of a known length or sent in chunks."""
+    """Return the request body, whether it has a Content-Length or uses chunked encoding."""
     source = environ["wsgi.input"]
     if length := int(environ.get("CONTENT_LENGTH") or 0):
         return bytes(source.read(length))

@@ -1,7 +1,7 @@
-"""What IAM is asked about, where moto's own enforcement would ask about "*" alone.
+"""Patches that make moto evaluate IAM policies against the actual resource ARNs of a call instead of "*".
 
-AWS decides about every resource that a call acts on; the types of each action are those of the Service
-Authorization Reference. Conditions aren't decided about here: moto takes each for met.
+AWS authorizes every resource that a call acts on. The resource types of each action follow the Service
+Authorization Reference. Policy conditions are not evaluated: moto treats them all as satisfied.
 """
 
 from __future__ import annotations
@@ -35,15 +35,17 @@ EC2_TYPES = {  # request parameter -> resource type
     "TransitGatewayRouteTableId": "transit-gateway-route-table",
     "VolumeId": "volume",
 }
-ROUTE_CHANGES = frozenset({"CreateRoute", "ReplaceRoute"})  # of the table alone, wherever the route leads
-READ_BY_RESOURCE = frozenset({"DescribeInstanceAttribute"})  # the other Describe… know no resources
-denied: list[str] = []  # what was refused since enforcing began
+# Authorized on the route table only, not on the route's target.
+ROUTE_CHANGES = frozenset({"CreateRoute", "ReplaceRoute"})
+# The other Describe actions have no resource-level permissions.
+READ_BY_RESOURCE = frozenset({"DescribeInstanceAttribute"})
+denied: list[str] = []  # The calls that were denied since `enforce` was last called.
 _check = IAMRequestBase.check_action_permitted
 _check_signature = IAMRequestBase.check_signature
 
 
 def patches() -> Iterator[tuple[type, str, object]]:
-    """What to replace in moto."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield EC2Response, "_determine_resource", _ec2
     yield AutoScalingResponse, "_determine_resource", _autoscaling
     yield DynamoHandler, "_determine_resource", _dynamodb
@@ -57,28 +59,31 @@ def patches() -> Iterator[tuple[type, str, object]]:
 
 
 def enforce(*, on: bool) -> None:
-    """Let only what the caller's policies allow be done from now on; or everything again."""
+    """Turn enforcement of the caller's IAM policies on or off, and clear the list of denied calls."""
     settings.INITIAL_NO_AUTH_ACTION_COUNT = 0.0 if on else float("inf")
     ActionAuthenticatorMixin.request_count = 0
     denied.clear()
 
 
 def _check_each(request: Any, resource: str) -> None:
-    """A call is permitted if it is on each of its resources."""
-    request._action = re.sub("^monitoring:", "cloudwatch:", request._action)  # CloudWatch is signed so
+    """Raise an access error unless the action is permitted on every ARN in the space-separated `resource`."""
+    # CloudWatch requests are signed with the service name "monitoring".
+    request._action = re.sub("^monitoring:", "cloudwatch:", request._action)
     try:
-        for each in resource.split():
-            _check(request, each)
+        for arn in resource.split():
+            _check(request, arn)
     except (AccessDeniedError, S3ClientError) as error:
         denied.append(f"{request._action} on {resource}")
-        in_other_words = request._service == "route53"
-        if in_other_words and isinstance(error, AccessDeniedError):
+        has_other_error_format = request._service == "route53"
+        if has_other_error_format and isinstance(error, AccessDeniedError):
             error.description = re.sub("</?Errors>", "", error.description or "")
         raise
 
 
 def _check_signature_of(request: Any) -> None:
-    """moto calculates a wrong one for a GET of Route 53."""
+    """Check the request signature, except for Route 53, for whose GET requests moto computes a wrong
+    signature.
+    """
     if request._service != "route53":
         _check_signature(request)
 
@@ -100,7 +105,7 @@ def _ec2(response: Any) -> str:
 
 
 def _attached(backend: Any, attachment: str) -> Iterator[tuple[str, str]]:
-    """The interface that an attachment is of, and its instance."""
+    """Yield the resource type and ID of the ENI that has this attachment, and of the ENI's instance."""
     for interface in backend.enis.values():
         if interface.attachment_id == attachment:
             yield "network-interface", interface.id

@@ -1,8 +1,12 @@
-"""Instances and ENIs: what an instance and its first ENI share on AWS is kept once, by the ENI, where moto
-has two copies; an ENI that was made with an instance or a NAT gateway goes with it, unless told otherwise;
-and one that stays is free when its instance is gone.
+"""Patches that make moto relate instances and their ENIs as AWS does.
 
-Patches moto's classes for the whole process; written against moto 5.2.
+- An instance and its primary ENI share their security groups and source/destination check. The ENI stores
+  both, whereas unpatched moto has two copies.
+- An ENI that was created with an instance or a NAT gateway is deleted with it, unless `DeleteOnTermination`
+  is false.
+- Any other ENI becomes available when its instance terminates.
+
+The patches apply to the whole process and were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ _moto_terminate = Instance.terminate
 
 
 def patches() -> Iterator[tuple[type, str, object]]:
-    """Class, name, and what belongs there."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield Instance, "security_groups", property(_groups, _set_groups)
     yield Instance, "source_dest_check", property(_checks, _set_check)
     yield Instance, "prep_nics", _prepare
@@ -35,7 +39,9 @@ def patches() -> Iterator[tuple[type, str, object]]:
 
 
 def _parameter(response: Any, name: str, *args: Any, **kwargs: Any) -> Any:
-    """Without a token of `habits.page`, which cuts the page from the whole answer: moto doesn't know it."""
+    """Return a request parameter, but hide the numeric `NextToken` values of `paginate`, which moto does not
+    know.
+    """
     value = _moto_parameter(response, name, *args, **kwargs)
     return None if name == "NextToken" and str(value).isdigit() else value
 
@@ -43,12 +49,12 @@ def _parameter(response: Any, name: str, *args: Any, **kwargs: Any) -> Any:
 def _prepare(instance: Any, wanted: list[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
     wanted = wanted or interfaces_of(instance)
     _moto_prepare(instance, wanted, *args, **kwargs)
-    kept = {
-        int(each["DeviceIndex"])
-        for each in wanted
-        if each.get("NetworkInterfaceId") or each.get("DeleteOnTermination") is False
+    retained = {
+        int(spec["DeviceIndex"])
+        for spec in wanted
+        if spec.get("NetworkInterfaceId") or spec.get("DeleteOnTermination") is False
     }
-    for index in instance.nics.keys() - kept:
+    for index in instance.nics.keys() - retained:
         instance.nics[index].delete_on_termination = True
 
 
@@ -57,7 +63,7 @@ def _terminate(instance: Any) -> Any:
     for eni in known.values():
         if not eni.delete_on_termination:
             instance.detach_eni(eni)
-    instance.nics = known  # by them moto goes on telling what addresses it had
+    instance.nics = known  # moto needs the ENIs to report the terminated instance's addresses.
     return before
 
 
@@ -68,7 +74,7 @@ def _delete_nat(backend: Any, name: str) -> Any:
 
 
 def _first(instance: Any) -> Any:
-    """The ENI of device 0; None while the instance is being made."""
+    """Return the instance's primary ENI (device index 0), or None while the instance is being created."""
     return vars(instance).get("nics", {}).get(0)
 
 
@@ -93,4 +99,4 @@ def _checks(instance: Any) -> bool:
 def _set_check(instance: Any, value: object) -> None:
     first = _first(instance)
     if first:
-        first.source_dest_check = str(value).lower() == "true"  # "false", as the request has it
+        first.source_dest_check = str(value).lower() == "true"  # The request passes the value as a string.

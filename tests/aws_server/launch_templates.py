@@ -1,7 +1,9 @@
-"""Launch templates: an instance has the network interfaces that its template names, where moto makes others;
-and the template's tags aren't part of what it says.
+"""Patches that make moto handle launch templates as AWS does.
 
-Patches moto's classes for the whole process; written against moto 5.2.
+An instance gets the network interfaces that its template specifies, whereas unpatched moto creates new ones.
+The template's own tags are not part of the template data.
+
+The patches apply to the whole process and were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -15,16 +17,16 @@ _moto_create = LaunchTemplateBackend.create_launch_template
 
 
 def patches() -> Iterator[tuple[type, str, object]]:
-    """Class, name, and what belongs there."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield LaunchTemplateBackend, "create_launch_template", _create
 
 
 def interfaces_of(instance: Any) -> list[dict[str, Any]]:
-    """What the template that an instance is made by says of them."""
-    made_by = {each["key"]: each["value"] for each in instance.get_tags()}
-    if template := made_by.get("aws:ec2launchtemplate:id"):
+    """Return the network interface specifications of the instance's launch template, if it has a template."""
+    tags = {tag["key"]: tag["value"] for tag in instance.get_tags()}
+    if template := tags.get("aws:ec2launchtemplate:id"):
         version = instance.ec2_backend.get_launch_template(template).get_version(
-            made_by["aws:ec2launchtemplate:version"]
+            tags["aws:ec2launchtemplate:version"]
         )
         return list(version.data.get("NetworkInterfaces", []))
     return []
@@ -32,6 +34,6 @@ def interfaces_of(instance: Any) -> list[dict[str, Any]]:
 
 def _create(backend: Any, name: str, description: str, data: dict[str, Any], tags: dict[str, Any]) -> Any:
     given = data.pop("TagSpecifications", [])
-    if kept := [each for each in given if each["ResourceType"] != "launch-template"]:
-        data["TagSpecifications"] = kept
+    if other_specs := [spec for spec in given if spec["ResourceType"] != "launch-template"]:
+        data["TagSpecifications"] = other_specs
     return _moto_create(backend, name, description, data, tags)

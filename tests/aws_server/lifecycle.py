@@ -1,6 +1,7 @@
-"""Lifecycle hooks of Auto Scaling: an instance waits for them before it ends, where moto ends it at once.
+"""Patches that make a terminating Auto Scaling instance wait for its lifecycle hooks.
 
-Their time limits never pass here. Patches moto's classes for the whole process; written against moto 5.2.
+Unpatched moto terminates the instance immediately. The patched hooks never time out. The patches apply to the
+whole process and were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 
 
 def patches() -> Iterator[tuple[type, str, object]]:
-    """Class, name, and what belongs there."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield AutoScalingBackend, "terminate_instance", _terminate
     yield AutoScalingResponse, "complete_lifecycle_action", _complete
 
@@ -26,7 +27,7 @@ def _terminate(backend: Any, instance_id: str, should_decrement: bool) -> Any:
     group, state = _find(backend, instance_id)
     hooks = backend.describe_lifecycle_hooks(group.name)
     state.lifecycle_state = "Terminating:Wait"
-    state.waits_for = {each.name for each in hooks if each.lifecycle_transition == TERMINATING}
+    state.waits_for = {hook.name for hook in hooks if hook.lifecycle_transition == TERMINATING}
     state.instance.autoscaling_group, size = group, group.desired_capacity
     group.desired_capacity -= should_decrement
     _end_if_free(backend, instance_id)
@@ -38,8 +39,8 @@ def _complete(response: Any) -> Any:
     _, state = _find(backend, instance_id)
     if (hook := response._get_param("LifecycleHookName")) not in getattr(state, "waits_for", ()):
         raise ValidationError(f"No active Lifecycle Action found with instance ID {instance_id}")
-    goes_on = response._get_param("LifecycleActionResult") == "CONTINUE"
-    state.waits_for = state.waits_for - {hook} if goes_on else set()
+    should_continue = response._get_param("LifecycleActionResult") == "CONTINUE"
+    state.waits_for = state.waits_for - {hook} if should_continue else set()
     _end_if_free(backend, instance_id)
     return EmptyResult()
 

@@ -1,4 +1,6 @@
-"""IMDSv2 for one node: token required, identity, ENIs by MAC, role credentials."""
+"""A fake IMDSv2 server for one instance. It requires a token and serves identity, ENIs and role
+credentials.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +13,29 @@ from dataclasses import dataclass, field
 from tests.aws_server.http import Environ, Listener, StartResponse, reply
 
 LONGEST_TOKEN_S = 21_600
-LEFT = "0a:00:00:00:00:0f"  # an interface that has left: IMDS lists it for minutes, with nothing below it
+# The MAC address of a detached ENI. IMDS keeps listing such an address for minutes, without any entries below
+# it.
+LEFT = "0a:00:00:00:00:0f"
 ROLE_PATH = "/latest/meta-data/iam/security-credentials"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Profile:
-    """What one instance knows of itself."""
+    """The instance metadata that a `MetadataServer` serves."""
 
     instance_id: str
     availability_zone: str
     region: str
     interfaces: Mapping[str, str]  # MAC address -> ENI id
-    left: Sequence[str] = (LEFT,)
+    left: Sequence[str] = (LEFT,)  # The MAC addresses of detached ENIs that are still listed.
     role: str = "kagemusha-node"
-    account: str = "123456789012"  # moto's own
-    announced: Mapping[str, str] = field(default_factory=dict)  # page below meta-data -> what it says
-    credentials: Mapping[str, str] | None = None  # as IMDS words them: AccessKeyId, SecretAccessKey, …
+    account: str = "123456789012"  # moto's default account.
+    # Additional content, by path below meta-data/.
+    announced: Mapping[str, str] = field(default_factory=dict)
+    credentials: Mapping[str, str] | None = None  # In IMDS format: AccessKeyId, SecretAccessKey, …
 
     def pages(self) -> dict[str, str]:
-        """Path -> answer, paths without a slash at the end."""
+        """Return the response body for each metadata path. The paths have no trailing slash."""
         top = "/latest/meta-data"
         macs = f"{top}/network/interfaces/macs"
         pages = {
@@ -49,13 +54,17 @@ class Profile:
 
 
 class MetadataServer(Listener):
-    """Serves one profile until closed; `down` answers 503 to everything, `failing` to what begins so."""
+    """A fake IMDSv2 server that serves one profile until it is closed.
+
+    While `down` is true, every request gets status 503. A request whose path starts with `failing_prefix`
+    also gets 503.
+    """
 
     def __init__(self, profile: Profile, host: str = "127.0.0.1", port: int = 0) -> None:
         self.profile, self.down = profile, False
         self.failing = "none"
-        self.requests = 0  # how many were answered, refusals included
-        self._tokens: dict[str, float] = {}  # token -> monotonic time of its end
+        self.requests = 0  # The number of requests received, including rejected requests.
+        self._tokens: dict[str, float] = {}  # token -> monotonic expiry time
         super().__init__(host, port, self._answer)
 
     def _answer(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:

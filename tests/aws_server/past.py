@@ -1,4 +1,4 @@
-"""AWS as it was: what a server answers from that hasn't heard of the last changes."""
+"""Snapshots of moto's state, from which the fake AWS server serves stale reads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SERVICES: dict[str, Any] = {
 
 
 class Past:
-    """All that these services had at one moment; taking it and going back to it cost a millisecond each."""
+    """A snapshot of the EC2, ELBv2 and Route 53 state. Taking or restoring it takes about a millisecond."""
 
     def __init__(self) -> None:
         self._kept = pickle.dumps(
@@ -29,13 +29,13 @@ class Past:
 
     @contextmanager
     def shown(self) -> Iterator[None]:
-        """Have it in the place of what there is now, until the end of this."""
-        now = {name: dict(backends[DEFAULT_ACCOUNT_ID]) for name, backends in SERVICES.items()}
+        """Replace moto's current state with this snapshot for the duration of the `with` block."""
+        current = {name: dict(backends[DEFAULT_ACCOUNT_ID]) for name, backends in SERVICES.items()}
         _lay(pickle.loads(self._kept))
         try:
             yield
         finally:
-            _lay(now)
+            _lay(current)
 
 
 def _lay(kept: dict[str, dict[str, Any]]) -> None:

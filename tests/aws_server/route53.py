@@ -1,8 +1,8 @@
-"""Where moto's Route 53 differs from AWS in ways that matter to who changes records, put right.
+"""Patches that make moto apply Route 53 record changes as AWS does.
 
-moto lets a DELETE pass that matches what a record was once, and a CREATE of what is there already; it applies
-half of a batch that it refuses then; and it has every change in sync at once. Here a change is in sync when
-it is asked about for the second time. Written against moto 5.2.
+Unpatched moto accepts a DELETE that matches an earlier value of a record, and a CREATE of an existing record.
+It applies part of a batch that it then rejects, and it reports every change as INSYNC immediately. With these
+patches, a change is INSYNC from the second GetChange call on. The patches were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from moto.route53.exceptions import Route53ClientError
 from moto.route53.models import HostedZoneIdentifier, RecordSet, Route53Backend
 from moto.route53.responses import Route53
 
-_make_record: Any = RecordSet  # abstract by its types, and yet what moto makes itself
+_make_record: Any = RecordSet  # mypy considers the class abstract, but moto instantiates it too.
 _moto_create_zone = Route53.create_hosted_zone
 _moto_get_zone = Route53.get_hosted_zone
 _moto_zone_id = HostedZoneIdentifier.generate
 _numbers = itertools.count(1)
-_asked: set[str] = set()  # ids of the changes that somebody has asked about
+_asked: set[str] = set()  # The IDs of the changes that GetChange has been called for.
 
 
 def patches() -> tuple[tuple[type, str, object], ...]:
-    """What to put where in moto."""
+    """Return the class, the attribute name and the replacement for each moto patch."""
     return (
         (Route53Backend, "change_resource_record_sets", _change_records),
         (Route53, "change_resource_record_sets", _answer_change),
@@ -37,25 +37,25 @@ def patches() -> tuple[tuple[type, str, object], ...]:
 
 
 def _zone_id(zone: Any, *args: Any, **kwargs: Any) -> str:
-    """AWS's begin with Z."""
+    """Generate a hosted zone ID that starts with Z, as the IDs in AWS do."""
     return f"Z{_moto_zone_id(zone, *args, **kwargs)[1:]}"
 
 
 def _create_zone(response: Any) -> Any:
-    """One that is made within a VPC is private, whether that is said or not."""
+    """Create a hosted zone, and make it private if the request names a VPC, even if `PrivateZone` is not
+    set.
+    """
     if response._get_param("VPC"):
         response.params.setdefault("HostedZoneConfig", {})["PrivateZone"] = True
     return _moto_create_zone(response)
 
 
 def _get_zone(response: Any) -> ActionResult:
-    """moto words the VPCs of a private zone in its own way."""
-    answer: Any = _moto_get_zone(response)
-    if vpcs := answer.result["VPCs"]:
-        answer.result["VPCs"] = [
-            {"VPCId": each["vpc_id"], "VPCRegion": each.get("vpc_region")} for each in vpcs
-        ]
-    return ActionResult(answer.result)
+    """Describe a hosted zone, converting moto's field names for the associated VPCs to those of AWS."""
+    zone: Any = _moto_get_zone(response)
+    if vpcs := zone.result["VPCs"]:
+        zone.result["VPCs"] = [{"VPCId": vpc["vpc_id"], "VPCRegion": vpc.get("vpc_region")} for vpc in vpcs]
+    return ActionResult(zone.result)
 
 
 def _answer_change(response: Any) -> ActionResult:
@@ -77,43 +77,43 @@ def _change_info(name: str, status: str) -> ActionResult:
 
 
 def _change_records(backend: Any, zone_id: str, changes: list[dict[str, Any]]) -> None:
-    """All of the changes or none, as AWS has it."""
+    """Apply a change batch atomically, as AWS does."""
     zone = backend.get_hosted_zone(zone_id)
-    after = {_key(each): each for each in zone.rrsets}
+    after = {_key(record): record for record in zone.rrsets}
     for change in changes:
         described = dict(change["ResourceRecordSet"])
         described["Name"] = described["Name"].rstrip(".") + "."
         if "ResourceRecords" in described:
-            described["ResourceRecords"] = [each["Value"] for each in described["ResourceRecords"]]
+            described["ResourceRecords"] = [record["Value"] for record in described["ResourceRecords"]]
         wanted = _make_record(described)
         _apply(change["Action"], wanted, after, zone.name)
     zone.rrsets = list(after.values())
 
 
 def _apply(action: str, wanted: Any, records: dict[Any, Any], zone: str) -> None:
-    key, what = _key(wanted), f"[name='{wanted.name}', type='{wanted.type}']"
+    key, description = _key(wanted), f"[name='{wanted.name}', type='{wanted.type}']"
     if not f".{wanted.name}".endswith(f".{zone}"):
         raise _refusal(f"RRSet with DNS name {wanted.name} is not permitted in zone {zone}")
     present = records.get(key)
     match action:
         case "DELETE":
             if present is None:
-                raise _refusal(f"Tried to delete resource record set {what} but it was not found")
+                raise _refusal(f"Tried to delete resource record set {description} but it was not found")
             if _content(present) != _content(wanted):
                 text = "but the values provided do not match the current values"
-                raise _refusal(f"Tried to delete resource record set {what} {text}")
+                raise _refusal(f"Tried to delete resource record set {description} {text}")
             del records[key]
         case "CREATE":
             if present is not None:
-                raise _refusal(f"Tried to create resource record set {what} but it already exists")
-            _refuse_beside_cname(wanted, records, what)
+                raise _refusal(f"Tried to create resource record set {description} but it already exists")
+            _refuse_beside_cname(wanted, records, description)
             records[key] = wanted
         case "UPSERT":
             records[key] = wanted
 
 
 def _refuse_beside_cname(wanted: Any, records: Mapping[Any, Any], what: str) -> None:
-    types = {each.type for each in records.values() if each.name == wanted.name}
+    types = {record.type for record in records.values() if record.name == wanted.name}
     if "CNAME" in types or (wanted.type == "CNAME" and types):
         raise _refusal(f"RRSet of type {wanted.type} with DNS name {what} conflicts with a CNAME")
 

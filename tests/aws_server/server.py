@@ -1,4 +1,4 @@
-"""The test server as one object: start, use, close."""
+"""The fake AWS server as a context manager, with boto3 clients for test setup."""
 
 from __future__ import annotations
 
@@ -27,70 +27,83 @@ WARM_UP = {"ec2": "describe_route_tables", "dynamodb": "list_tables", "s3": "lis
 
 
 class AwsServer:
-    """AWS on a loopback port, and one IMDS for each node that is asked for.
+    """A fake AWS endpoint, by default on a loopback port, with an optional metadata service (IMDS) for each
+    node.
 
-    moto keeps its state in the process: two of these in one process share it.
+    moto's state is global to the process, so two servers in one process share their resources.
     """
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0, *, warm: tuple[str, ...] = ("ec2",)) -> None:
         self._metadata: list[MetadataServer] = []
-        self._world: tuple[World, bytes] | None = None  # the reference cluster, once it was made
+        self._world: tuple[World, bytes] | None = None  # The reference cluster and its pickled EC2 state.
         self._app = AwsApp({"/_test/imds": self._set_metadata})
         self._listener = Listener(host, port, self._app)
         self.url, self.port = self._listener.url, self._listener.port
         self.control = Control(self.url)
-        self._session = boto3.Session(region_name=REGION)  # one: it parses EC2's model once
-        self._clients: dict[tuple[str, str], Any] = {}  # one of each: making one takes longer than a test
-        for service in warm:  # moto loads a service at its first call, which takes up to 1 s
+        # One shared session parses the EC2 model only once.
+        self._session = boto3.Session(region_name=REGION)
+        # Cached, because creating a client takes longer than a test.
+        self._clients: dict[tuple[str, str], Any] = {}
+        for service in warm:  # moto loads a service on its first call, which takes up to 1 s.
             client = self._client(service)
             getattr(client, WARM_UP[service])()
             client.close()
         self.forget_calls()
 
     def ec2(self, key: str = SCENE) -> EC2Client:
-        """A client for setting the scene; close its connections, whoever asks for it later opens others."""
+        """Return a shared EC2 client for test setup. Close it after use; it reconnects for the next
+        caller.
+        """
         return cast("EC2Client", self._client("ec2", key))
 
     def dynamodb(self, key: str = SCENE) -> DynamoDBClient:
-        """A client for setting the scene; close its connections, whoever asks for it later opens others."""
+        """Return a shared DynamoDB client for test setup. Close it after use; it reconnects for the next
+        caller.
+        """
         return cast("DynamoDBClient", self._client("dynamodb", key))
 
     def s3(self, key: str = SCENE) -> S3Client:
-        """A client for setting the scene; close its connections, whoever asks for it later opens others."""
+        """Return a shared S3 client for test setup. Close it after use; it reconnects for the next caller."""
         return cast("S3Client", self._client("s3", key))
 
     def elbv2(self, key: str = SCENE) -> ElasticLoadBalancingv2Client:
-        """A client for setting the scene; close its connections, whoever asks for it later opens others."""
+        """Return a shared ELBv2 client for test setup. Close it after use; it reconnects for the next
+        caller.
+        """
         return cast("ElasticLoadBalancingv2Client", self._client("elbv2", key))
 
     def lay_world(self) -> World:
-        """The reference cluster in an empty EC2: made by its 23 calls once, and laid as it was then again."""
+        """Replace the EC2 state with the reference cluster and return the cluster's description.
+
+        The first call expects an empty EC2 and creates the cluster through the API. Later calls restore a
+        snapshot.
+        """
         if self._world is None:
             with closing(self.ec2()) as client:
                 world = reference_world(client)
             self._world = world, self._app.kept_ec2(REGION)
             self.forget_calls()
-        world, kept = self._world
-        self._app.lay_ec2(REGION, kept)
+        world, ec2_state = self._world
+        self._app.lay_ec2(REGION, ec2_state)
         return world
 
     def add_metadata(self, profile: Profile, host: str = "127.0.0.1", port: int = 0) -> MetadataServer:
-        """An IMDS of its own for one node; ends with the server."""
+        """Start a metadata service (IMDS) for one node. It is closed together with this server."""
         server = MetadataServer(profile, host, port)
         self._metadata.append(server)
         return server
 
     def forget_calls(self) -> None:
-        """Empty the journal and drop all rules; AWS's resources stay."""
+        """Clear the journal and the fault rules, but keep the AWS resources."""
         self._app.faults.forget()
 
     def close(self) -> None:
-        """End every thread; calls that hang are broken off."""
+        """Abort hanging calls and stop all server threads."""
         self._app.stopping.set()
         self._app.end_hanging()
         self._app.release_late()
-        for each in (*self._metadata, self._listener):
-            each.close()
+        for listener in (*self._metadata, self._listener):
+            listener.close()
 
     def __enter__(self) -> Self:
         return self
@@ -112,10 +125,10 @@ class AwsServer:
         return self._clients[service, key]
 
     def _set_metadata(self, body: bytes) -> object:
-        wish = json.loads(body)
-        chosen = [each for each in self._metadata if each.profile.instance_id == wish["instance_id"]]
+        request = json.loads(body)
+        chosen = [server for server in self._metadata if server.profile.instance_id == request["instance_id"]]
         if not chosen:
-            raise LookupError(f"no IMDS serves {wish['instance_id']}")
-        for each in chosen:
-            each.down = bool(wish["down"])
+            raise LookupError(f"no IMDS serves {request['instance_id']}")
+        for server in chosen:
+            server.down = bool(request["down"])
         return {}

@@ -1,8 +1,8 @@
-"""Where moto's transit gateway routes differ from AWS, put right.
+"""Patches that make moto handle transit gateway routes as AWS does.
 
-moto has no ReplaceTransitGatewayRoute, leaves the attachment out of what SearchTransitGatewayRoutes finds,
-knows no blackhole, and overwrites what CreateTransitGatewayRoute would make a second time. Written against
-moto 5.2.
+Unpatched moto lacks ReplaceTransitGatewayRoute, omits the attachment from the results of
+SearchTransitGatewayRoutes, has no blackhole routes, and lets CreateTransitGatewayRoute overwrite an existing
+route. The patches were written against moto 5.2.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from moto.ec2.responses.transit_gateway_route_tables import TransitGatewayRouteT
 
 
 def patches() -> Iterator[tuple[type, str, object]]:
-    """Class, name, and what belongs there."""
+    """Yield the class, the attribute name and the replacement for each moto patch."""
     yield TransitGatewayRouteTable, "create_transit_gateway_route", _create
     yield TransitGatewayRouteTable, "replace_transit_gateway_route", _replace
     yield TransitGatewayRouteTable, "delete_transit_gateway_route", _delete
@@ -64,7 +64,9 @@ def _write(response: Any, routes: dict[str, str | None], destination: str) -> Ac
 
 
 def _routes(response: Any) -> dict[str, str | None]:
-    """The table's static routes: destination -> attachment, None for one that drops the packets."""
+    """Return the table's static routes as a map from destination to attachment ID, with None for a blackhole
+    route.
+    """
     name = response._get_param("TransitGatewayRouteTableId")
     table = response.ec2_backend.transit_gateways_route_tables.get(name)
     if table is None:

@@ -1,4 +1,6 @@
-"""The reference cluster's AWS side: VPC, subnets, two nodes with two ENIs each, the app subnets' routes."""
+"""The AWS resources of the reference cluster: a VPC, subnets, two nodes with two ENIs each, and route
+tables.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
 
 REGION = "ap-northeast-1"
 DESTINATION = "10.1.0.10/32"
-IMAGE = "ami-03cf127a"  # one that moto knows; asking it for all of them takes seconds
+IMAGE = "ami-03cf127a"  # An image that moto knows. Listing all images would take seconds.
 SUBNETS = {  # name -> (range, zone)
     "app-a": ("10.0.1.0/24", "a"),
     "app-c": ("10.0.4.0/24", "c"),
@@ -28,7 +30,7 @@ ADDRESSES = {"db-01": ("10.0.3.4", "10.0.12.4"), "db-02": ("10.0.6.4", "10.0.14.
 
 @dataclass(frozen=True)
 class WorldInterface:
-    """One ENI, and the device behind which its node finds it."""
+    """An ENI of the reference cluster, with its device name on the node."""
 
     id: str
     device: str
@@ -38,7 +40,7 @@ class WorldInterface:
 
 @dataclass(frozen=True)
 class WorldNode:
-    """One instance."""
+    """A node of the reference cluster and its EC2 instance."""
 
     name: str
     instance_id: str
@@ -48,39 +50,41 @@ class WorldNode:
 
 @dataclass(frozen=True)
 class World:
-    """Everything made, by the ids that moto chose."""
+    """The AWS resources of the reference cluster, with the IDs that moto assigned."""
 
     region: str
     vpc_id: str
     subnets: Mapping[str, str]  # name -> id
-    route_tables: tuple[str, ...]  # of the app subnets a and c
-    destination: str  # both tables route it to db-01's eth0
+    route_tables: tuple[str, ...]  # The route tables of the subnets app-a and app-c.
+    destination: str  # Both tables initially route this CIDR block to eth0 of db-01.
     nodes: tuple[WorldNode, ...]
 
     def node(self, name: str) -> WorldNode:
-        """The node of that name; KeyError if there is none."""
-        for each in self.nodes:
-            if each.name == name:
-                return each
+        """Return the node called `name`, or raise `KeyError`."""
+        for node in self.nodes:
+            if node.name == name:
+                return node
         raise KeyError(name)
 
     def profile(self, name: str) -> Profile:
-        """What the node's IMDS says."""
+        """Return the instance metadata of the node called `name`."""
         node = self.node(name)
         return Profile(
             instance_id=node.instance_id,
             availability_zone=node.availability_zone,
             region=self.region,
-            interfaces={each.mac: each.id for each in node.interfaces},
+            interfaces={interface.mac: interface.id for interface in node.interfaces},
         )
 
     def to_json(self) -> str:
-        """One line of JSON; msgspec.json.decode(line, type=World) reads it back."""
+        """Return the description as one line of JSON, which `msgspec.json.decode(line, type=World)` reads
+        back.
+        """
         return json.dumps(asdict(self))
 
 
 def reference_world(client: EC2Client) -> World:
-    """Make the reference cluster through `client`, whose region must be REGION."""
+    """Create the reference cluster through `client`, whose region must be `REGION`."""
     vpc = client.create_vpc(CidrBlock="10.0.0.0/16")["Vpc"]["VpcId"]
     subnets = {name: _subnet(client, vpc, *where) for name, where in SUBNETS.items()}
     nodes = tuple(_node(client, name, subnets, addresses) for name, addresses in ADDRESSES.items())
@@ -95,9 +99,9 @@ def reference_world(client: EC2Client) -> World:
 
 
 def with_instance(client: EC2Client, world: World, name: str, addresses: Sequence[str]) -> World:
-    """The same with a new instance for that node, at other addresses of its subnets."""
+    """Launch a new instance with `addresses` for node `name`, and return a copy of `world` that uses it."""
     new = _node(client, name, world.subnets, addresses)
-    return replace(world, nodes=tuple(new if each.name == name else each for each in world.nodes))
+    return replace(world, nodes=tuple(new if node.name == name else node for node in world.nodes))
 
 
 def _subnet(client: EC2Client, vpc: str, cidr: str, zone: str) -> str:
@@ -117,7 +121,7 @@ def _node(client: EC2Client, name: str, subnets: Mapping[str, str], addresses: S
         for index, address in enumerate(addresses)
     ]
     zone = f"{REGION}{SUBNETS[f'{name}-0'][1]}"
-    ids = [each["NetworkInterface"]["NetworkInterfaceId"] for each in enis]
+    ids = [created["NetworkInterface"]["NetworkInterfaceId"] for created in enis]
     instance = client.run_instances(
         ImageId=IMAGE,
         InstanceType="t3.medium",

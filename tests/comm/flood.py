@@ -1,7 +1,8 @@
-"""Sends datagrams as fast as it can: `python flood.py SECONDS FILE PORT ADDRESS...`.
+"""Send invalid and replayed datagrams as fast as possible: `python flood.py SECONDS FILE PORT ADDRESS...`.
 
-FILE holds genuine datagrams, each after its length (2 bytes, big-endian). Every round sends to each
-address: each of them again, cut short, with one bit turned, with a fresh incarnation; and noise.
+FILE contains captured datagrams, each preceded by its length (2 bytes, big-endian). In every round, each
+address receives five variants of each datagram: a replay, a truncated copy, a copy with one bit flipped, a
+copy with a random incarnation, and random bytes.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-_INCARNATION = slice(34, 42)  # in the header
+_INCARNATION = slice(34, 42)  # The position of the incarnation in the datagram header.
 
 
 def hostile(genuine: list[bytes], chance: random.Random) -> Iterator[bytes]:
     for datagram in genuine:
         yield datagram
         yield datagram[: chance.randrange(len(datagram))]
-        turned = bytearray(datagram)
-        turned[chance.randrange(len(turned))] ^= 1 << chance.randrange(8)
-        yield bytes(turned)
+        flipped = bytearray(datagram)
+        flipped[chance.randrange(len(flipped))] ^= 1 << chance.randrange(8)
+        yield bytes(flipped)
         forged = bytearray(datagram)
         forged[_INCARNATION] = chance.randbytes(8)
         yield bytes(forged)

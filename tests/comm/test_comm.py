@@ -1,4 +1,6 @@
-"""Real agents on loopback: what a peer's words become."""
+"""Tests of real `Comm` instances on loopback: heartbeats, reports and messages, and the events that they
+produce.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ from tests.support.waiting import until
 
 
 @on_loop
-async def test_heartbeats_count_on_every_path_in_both_directions() -> None:
+async def test_heartbeats_are_accepted_on_every_path_in_both_directions() -> None:
     a, b = pair()
     async with running(a, b):
         await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
@@ -75,7 +77,7 @@ async def test_heartbeats_count_on_every_path_in_both_directions() -> None:
 
 
 @on_loop
-async def test_a_released_agent_with_the_same_file_hears_the_digest_of_its_bytes() -> None:
+async def test_older_peer_with_same_file_receives_text_digest() -> None:
     new, released = pair()
     new.comm.text_digest = released.comm.config_digest = "of bytes"
     async with running(new, released):
@@ -85,7 +87,7 @@ async def test_a_released_agent_with_the_same_file_hears_the_digest_of_its_bytes
 
 
 @on_loop
-async def test_a_published_report_arrives_once_on_however_many_heartbeats_it_rides() -> None:
+async def test_report_embedded_in_many_heartbeats_is_delivered_once() -> None:
     a, b = pair()
     async with running(a, b):
         await until(lambda: paths_heard(b))
@@ -101,18 +103,17 @@ async def test_a_published_report_arrives_once_on_however_many_heartbeats_it_rid
 
 
 @on_loop
-async def test_publishing_does_not_wait_for_the_next_interval() -> None:
+async def test_published_report_is_sent_before_next_heartbeat_interval() -> None:
     a, b = pair(QUIET)
     async with running(a, b):
-        await until(
-            lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1}
-        )  # new lives are answered at once
+        # Peers reply immediately to a new incarnation, so the paths come up without periodic heartbeats.
+        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
         a.comm.publish(report(1))
         await until(lambda: b.got(ReportHeard))
 
 
 @on_loop
-async def test_a_report_too_long_for_a_heartbeat_goes_over_tcp_and_again_to_a_peer_that_restarts() -> None:
+async def test_large_report_uses_tcp_and_is_resent_after_peer_restart() -> None:
     a, b = pair(BRISK)
     long = report(7, resources=400)
     again = Agent(B, b.paths, heartbeat=BRISK)
@@ -129,7 +130,7 @@ async def test_a_report_too_long_for_a_heartbeat_goes_over_tcp_and_again_to_a_pe
 
 
 @on_loop
-async def test_messages_of_every_kind_arrive_in_order_and_between_any_two_of_three() -> None:
+async def test_all_command_types_arrive_in_order_among_three_nodes() -> None:
     paths = two_paths(free_port(), (A, B, C))
     a, b, c = agents = [Agent(node, paths) for node in (A, B, C)]
     garoon = FORWARD.command.hierarchy
@@ -167,7 +168,7 @@ async def test_messages_of_every_kind_arrive_in_order_and_between_any_two_of_thr
 
 
 @on_loop
-async def test_a_message_is_lost_and_counted_when_no_path_is_up() -> None:
+async def test_message_is_dropped_and_counted_when_no_path_is_up() -> None:
     a, _ = pair()
     async with running(a):
         a.comm.send(B, FORWARD)
@@ -175,7 +176,7 @@ async def test_a_message_is_lost_and_counted_when_no_path_is_up() -> None:
 
 
 @on_loop
-async def test_waiting_messages_are_bounded() -> None:
+async def test_full_send_queue_drops_excess_messages() -> None:
     a, _ = pair()
     for _ in range(100):
         a.comm.send(B, FORWARD)
@@ -183,9 +184,9 @@ async def test_waiting_messages_are_bounded() -> None:
 
 
 @on_loop
-async def test_a_message_takes_the_next_best_path_when_the_best_refuses_it() -> None:
+async def test_message_uses_next_path_when_connection_is_refused() -> None:
     port = free_port()
-    paths, relay_at = two_paths(port), "127.10.0.9"  # UDP passes there, nobody listens for TCP
+    paths, relay_at = two_paths(port), "127.10.0.9"  # The relay forwards UDP but does not listen for TCP.
     a, b = Agent(A, redirected(paths, ENI_0, B, relay_at)), Agent(B, paths)
     async with relaying(relay_at, address(B, ENI_0), port), running(a, b):
         await until(lambda: paths_heard(a) == {ENI_0, ENI_1})
@@ -195,7 +196,7 @@ async def test_a_message_takes_the_next_best_path_when_the_best_refuses_it() -> 
 
 
 @on_loop
-async def test_a_message_whose_acknowledgement_is_lost_is_said_twice_and_delivered_once() -> None:
+async def test_message_with_lost_acknowledgement_is_resent_but_delivered_once() -> None:
     port = free_port()
     paths, relay_at = two_paths(port), "127.10.0.9"
     a, b = (
@@ -219,7 +220,9 @@ async def test_a_message_whose_acknowledgement_is_lost_is_said_twice_and_deliver
 
 @contextlib.asynccontextmanager
 async def swallowing_answers(at: str, to: str, port: int) -> AsyncIterator[list[bytes]]:
-    """A TCP relay that passes on the server's greeting and not a byte of what it says after."""
+    """Run a TCP relay that forwards the client's data and the server's greeting, but drops all later server
+    data.
+    """
     passed_on: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -240,7 +243,7 @@ async def swallowing_answers(at: str, to: str, port: int) -> AsyncIterator[list[
 
 
 @on_loop
-async def test_a_goodbye_is_told_once_and_nothing_of_that_life_is_heard_after_it() -> None:
+async def test_goodbye_emits_one_peer_left_event_and_ends_incarnation() -> None:
     a, b = pair()
     async with running(a):
         async with running(b):
@@ -259,7 +262,7 @@ async def test_a_goodbye_is_told_once_and_nothing_of_that_life_is_heard_after_it
 
 
 @on_loop
-async def test_a_restarted_peer_is_believed_and_its_report_is_news_whatever_its_revision() -> None:
+async def test_report_of_restarted_peer_is_accepted_despite_lower_revision() -> None:
     a, b = pair()
     async with running(a):
         async with running(b):
@@ -275,7 +278,7 @@ async def test_a_restarted_peer_is_believed_and_its_report_is_news_whatever_its_
 
 
 @on_loop
-async def test_a_link_that_works_one_way_counts_in_neither_direction() -> None:
+async def test_one_way_link_is_treated_as_down_until_repaired() -> None:
     port = free_port()
     paths, relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
     a = Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
@@ -300,9 +303,9 @@ async def test_a_link_that_works_one_way_counts_in_neither_direction() -> None:
 
 
 @on_loop
-async def test_a_comm_path_whose_address_is_not_there_yet_harms_nothing() -> None:
+async def test_path_with_missing_local_address_does_not_affect_other_path() -> None:
     port = free_port()
-    paths = redirected(two_paths(port), ENI_0, A, "192.0.2.1")  # no interface has it
+    paths = redirected(two_paths(port), ENI_0, A, "192.0.2.1")  # No interface has this address.
     a, b = Agent(A, paths), Agent(B, paths)
     async with running(a, b):
         await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_1})
@@ -311,7 +314,7 @@ async def test_a_comm_path_whose_address_is_not_there_yet_harms_nothing() -> Non
 
 
 @on_loop
-async def test_agents_of_another_cluster_are_not_heard() -> None:
+async def test_heartbeats_with_another_cluster_key_are_dropped() -> None:
     paths = two_paths(free_port())
     a, b = Agent(A, paths), Agent(B, paths, OTHER_KEYRING)
     async with running(a, b):
@@ -320,7 +323,7 @@ async def test_agents_of_another_cluster_are_not_heard() -> None:
 
 
 @on_loop
-async def test_a_loop_that_was_late_does_not_send_what_it_missed() -> None:
+async def test_stalled_event_loop_does_not_send_missed_heartbeats() -> None:
     a, b = pair()
     async with running(a, b):
         await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
@@ -330,12 +333,14 @@ async def test_a_loop_that_was_late_does_not_send_what_it_missed() -> None:
         await until(lambda: a.comm.counters().heartbeats_sent > sent)
         for _ in range(10):
             await asyncio.sleep(0)
-        due = 2 + (clock_ms() - late) // HEARTBEAT.interval_ms  # a busy machine may stop it here as well
-        assert a.comm.counters().heartbeats_sent <= sent + 2 * due  # one on each path
+        # A busy host may stall the test again at this point.
+        due = 2 + (clock_ms() - late) // HEARTBEAT.interval_ms
+        # Each interval sends one heartbeat per path.
+        assert a.comm.counters().heartbeats_sent <= sent + 2 * due
 
 
 @on_loop
-async def test_a_message_to_a_peer_that_accepts_and_says_nothing_is_given_up_after_dead_after() -> None:
+async def test_message_to_unresponsive_peer_is_dropped_after_dead_after() -> None:
     port = free_port()
     (path, _), relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
     a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
@@ -356,7 +361,7 @@ async def test_a_message_to_a_peer_that_accepts_and_says_nothing_is_given_up_aft
 
 
 @on_loop
-async def test_a_second_agent_on_the_same_address_is_refused() -> None:
+async def test_second_agent_on_same_address_fails_to_bind() -> None:
     a, _ = pair()
     second = Agent(A, a.paths)
     async with running(a):

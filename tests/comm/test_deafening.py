@@ -1,4 +1,6 @@
-"""A drill takes a comm path for down, but never one that a peer needs."""
+"""Tests that a drill can simulate the failure of a comm path, but never of the last working path to a
+peer.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +25,13 @@ from tests.support.waiting import until
 
 
 @on_loop
-async def test_a_path_that_a_drill_takes_for_down_counts_again_when_no_other_is_heard() -> None:
+async def test_suppressed_path_is_used_again_when_no_other_path_works() -> None:
     one, other = pair(QUIET)
 
     def hears_more() -> bool:
         for each in (one, other):
-            each.comm._heartbeats.send_everywhere()  # by a clock, a pause of this machine would be a silence
+            # Send explicitly, because with timed heartbeats a host stall would look like silence.
+            each.comm._heartbeats.send_everywhere()
         return len(one.got(HeartbeatHeard)) > 5
 
     async with running(one, other):
@@ -46,12 +49,14 @@ async def test_a_path_that_a_drill_takes_for_down_counts_again_when_no_other_is_
 
 
 @on_loop
-async def test_a_late_heartbeat_on_the_other_path_does_not_end_it_and_a_quarter_of_dead_after_does() -> None:
+async def test_suppressed_path_resumes_only_after_silence_of_quarter_dead_after() -> None:
     paths, now = two_paths(free_port()), [clock_ms()]
     one, other = (Agent(me, paths, heartbeat=QUIET, clock=lambda: now[0]) for me in (A, B))
 
     async def counts_after(silent_ms: int) -> bool:
-        """Whether a heartbeat on the drill's path does, after so much more silence."""
+        """Advance the clock by `silent_ms` and return whether a heartbeat on the suppressed path is
+        accepted.
+        """
         now[0] = later(now[0], silent_ms)
         one.events.clear()
         other.comm._heartbeats._send(A, ENI_0, other.comm._heartbeats._sessions[A].opens)

@@ -1,4 +1,4 @@
-"""Strangers on the network: floods, recordings, and connections that mean no good."""
+"""Tests that `Comm` withstands floods, replayed traffic and unauthenticated connections."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def recorded(a: Agent, b: Agent, port: int) -> list[bytes]:
-    """Run both, with a relay in front of A on eni-0, and return what B said to A there."""
+    """Run both agents with a relay in front of A on eni-0, and return the datagrams that B sent through the
+    relay.
+    """
     async with relaying(RELAY_AT, address(A, ENI_0), port) as relay, running(a):
         async with running(b):
             await until(lambda: len(relay.captured) >= 20 and a.got(HeartbeatHeard))
@@ -57,7 +59,9 @@ async def recorded(a: Agent, b: Agent, port: int) -> list[bytes]:
 
 
 async def replayed(recording: list[bytes], to: Agent, port: int) -> None:
-    """Send a recording to A on eni-0 while it runs, and wait until all of it was dropped."""
+    """Run the agent `to`, replay `recording` to A's address on eni-0, and wait until every datagram has been
+    dropped.
+    """
     sent = to.comm.counters().heartbeats_sent
     async with running(to):
         await until(lambda: to.comm.counters().heartbeats_sent > sent)
@@ -69,7 +73,7 @@ async def replayed(recording: list[bytes], to: Agent, port: int) -> None:
 
 
 @on_loop
-async def test_a_recording_replayed_later_is_no_event_to_those_who_heard_it_or_to_their_next_life() -> None:
+async def test_replayed_heartbeats_are_rejected_before_and_after_restart() -> None:
     port = free_port()
     paths = two_paths(port)
     a = Agent(A, paths, heartbeat=BRISK)
@@ -82,11 +86,11 @@ async def test_a_recording_replayed_later_is_no_event_to_those_who_heard_it_or_t
     assert len(a.events) == events
     again = Agent(A, paths, heartbeat=BRISK)
     await replayed(recording, again, port)
-    assert again.uncounted() == again.events  # each may be one to echo, none is worth more
+    assert again.uncounted() == again.events  # The agent may echo these heartbeats, but accepts none of them.
 
 
 @on_loop
-async def test_my_own_words_sent_back_to_me_are_no_event() -> None:
+async def test_reflected_heartbeats_are_dropped_without_events() -> None:
     port = free_port()
     paths = two_paths(port)
     a = Agent(A, redirected(paths, ENI_0, B, RELAY_AT))
@@ -95,7 +99,7 @@ async def test_my_own_words_sent_back_to_me_are_no_event() -> None:
     assert a.events == []
 
 
-def test_under_a_flood_heartbeats_still_come_and_nothing_else_does(tmp_path: Path) -> None:
+def test_only_genuine_heartbeats_are_accepted_during_flood(tmp_path: Path) -> None:
     recording, port = tmp_path / "recording", free_port()
     paths = two_paths(port)
     b = Agent(B, redirected(paths, ENI_0, A, RELAY_AT))
@@ -104,7 +108,7 @@ def test_under_a_flood_heartbeats_still_come_and_nothing_else_does(tmp_path: Pat
     asyncio.run(asyncio.wait_for(_flooded(recording, port), 30))
 
 
-def test_what_strangers_send_is_counted_and_fills_no_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_traffic_is_counted_but_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def pester() -> None:
         port = free_port()
         a = Agent(A, two_paths(port))
@@ -155,7 +159,7 @@ async def _flooded(recording: Path, port: int) -> None:
 async def connected(
     port: int, source: str
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """A TCP connection to A on eni-0 from that address."""
+    """Open a TCP connection from the address `source` to A on eni-0."""
     reader, writer = await asyncio.open_connection(address(A, ENI_0), port, local_addr=(source, 0))
     try:
         yield reader, writer
@@ -164,12 +168,13 @@ async def connected(
 
 
 @on_loop
-async def test_connections_that_do_not_prove_themselves_are_ended_and_counted() -> None:
+async def test_unauthenticated_connections_are_closed_and_counted() -> None:
     port = free_port()
     a = Agent(A, two_paths(port), heartbeat=BRISK)
     async with running(a):
         await until(lambda: a.comm.counters().heartbeats_sent)
-        for stranger in ("127.0.0.1", address(A, ENI_0)):  # no peer's, and its own: not even greeted
+        # Neither is a peer's address, so the agent sends no greeting.
+        for stranger in ("127.0.0.1", address(A, ENI_0)):
             async with connected(port, stranger) as (reader, _):
                 with contextlib.suppress(ConnectionResetError):
                     assert await reader.read() == b""
@@ -178,7 +183,7 @@ async def test_connections_that_do_not_prove_themselves_are_ended_and_counted() 
                 writer.write(words)
                 with contextlib.suppress(ConnectionResetError):
                     assert len(await reader.read()) <= GREETING_BYTES
-        async with connected(port, address(B, ENI_0)) as (reader, _):  # says nothing
+        async with connected(port, address(B, ENI_0)) as (reader, _):  # This client sends nothing.
             with contextlib.suppress(ConnectionResetError):
                 assert len(await reader.read()) == GREETING_BYTES
         await until(lambda: a.dropped("handshake"))
@@ -187,8 +192,8 @@ async def test_connections_that_do_not_prove_themselves_are_ended_and_counted() 
 
 
 @on_loop
-async def test_whoever_holds_all_places_for_the_unproven_keeps_no_peers_letter_out() -> None:
-    """An ordinary user on the peer's machine has its address, too."""
+async def test_peer_message_arrives_when_unauthenticated_connections_fill_all_slots() -> None:
+    """An unprivileged user on the peer's host can also connect from the peer's address."""
     port = free_port()
     a, b = Agent(A, two_paths(port)), Agent(B, two_paths(port))
     async with running(a, b), contextlib.AsyncExitStack() as stack:
@@ -202,7 +207,7 @@ async def test_whoever_holds_all_places_for_the_unproven_keeps_no_peers_letter_o
 
 
 @on_loop
-async def test_however_many_connect_at_once_the_agent_does_its_other_work_meanwhile() -> None:
+async def test_accept_loop_yields_to_event_loop_after_each_connection() -> None:
     a = Agent(A, two_paths(free_port()))
     with socket.create_server(("127.0.0.1", 0), backlog=32) as listener, contextlib.ExitStack() as stack:
         for _ in range(32):
@@ -219,9 +224,9 @@ async def test_however_many_connect_at_once_the_agent_does_its_other_work_meanwh
 
 
 @on_loop
-async def test_an_agent_that_ends_closes_a_connection_that_it_has_only_just_taken() -> None:
+async def test_accepted_connection_is_closed_if_handler_is_cancelled_before_start() -> None:
     class Ending(asyncio.TaskGroup):
-        """Each task is cancelled before it begins."""
+        """A task group that cancels each task before it starts."""
 
         def create_task(self, *args: Any, **named: Any) -> asyncio.Task[Any]:
             task = super().create_task(*args, **named)
@@ -242,7 +247,7 @@ async def test_an_agent_that_ends_closes_a_connection_that_it_has_only_just_take
 
 
 @on_loop
-async def test_a_recorded_connection_means_nothing_when_it_is_played_again() -> None:
+async def test_replayed_tcp_connection_delivers_no_message() -> None:
     port = free_port()
     paths = two_paths(port)
     a, b = Agent(A, paths), Agent(B, redirected(paths, ENI_0, A, RELAY_AT))
@@ -265,7 +270,7 @@ async def test_a_recorded_connection_means_nothing_when_it_is_played_again() -> 
 
 
 @on_loop
-async def test_a_frame_longer_than_the_limit_ends_its_connection() -> None:
+async def test_oversized_tcp_frame_is_rejected() -> None:
     port = free_port()
     paths = two_paths(port)
     a, b = Agent(A, paths), Agent(B, redirected(paths, ENI_0, A, RELAY_AT))
@@ -282,7 +287,7 @@ async def test_a_frame_longer_than_the_limit_ends_its_connection() -> None:
 
 
 @on_loop
-async def test_a_letter_held_back_until_the_peers_next_life_is_not_delivered() -> None:
+async def test_delayed_message_from_previous_incarnation_is_dropped() -> None:
     port = free_port()
     paths = two_paths(port)
     a = Agent(A, paths, heartbeat=PATIENT)
@@ -299,24 +304,25 @@ async def test_a_letter_held_back_until_the_peers_next_life_is_not_delivered() -
                     )
                 )
                 old_b.comm.send(A, FORWARD)
-                await until(lambda: a.got(MessageHeard))  # by the next-best path: the first try is held
+                # The relay holds the first attempt, so the message arrives on the second path.
+                await until(lambda: a.got(MessageHeard))
             assert len(recording) == 2
-            new_b = Agent(
-                B, redirected(paths, ENI_0, A, "127.10.0.8"), heartbeat=PATIENT
-            )  # kept off the path that is held
+            # The new incarnation avoids the relay that holds the old message.
+            new_b = Agent(B, redirected(paths, ENI_0, A, "127.10.0.8"), heartbeat=PATIENT)
             async with running(new_b):
                 await until(lambda: a.comm.peer_info()[B].incarnation == new_b.comm.incarnation)
                 await until(lambda: new_b.got(HeartbeatHeard))
                 new_b.comm.send(A, FORWARD)
                 await until(lambda: len(a.got(MessageHeard)) == 2)
-                before = a.dropped("old-life")  # some may have been late heartbeats
+                # Late heartbeats may already have been dropped for this reason.
+                before = a.dropped("old-life")
                 release.set()
                 await until(lambda: a.dropped("old-life") > before)
     assert len(a.got(MessageHeard)) == 2
 
 
 @on_loop
-async def test_no_connection_outlives_the_key_it_was_made_with() -> None:
+async def test_connection_is_closed_when_its_key_is_removed() -> None:
     port = free_port()
     paths = two_paths(port)
     old, new = b"\x01" * KEY_BYTES, b"\x02" * KEY_BYTES
@@ -334,7 +340,7 @@ async def test_no_connection_outlives_the_key_it_was_made_with() -> None:
         (before,) = a.comm._inbox._proven.values()
         for agent in (a, b):
             agent.comm.use_keys(Keyring([new]))
-        # A new one may be there at once, for a letter whose acknowledgement hadn't arrived.
+        # The peer may reconnect immediately to resend a message whose acknowledgement had not arrived.
         await until(lambda: before not in a.comm._inbox._proven.values())
         b.comm.send(A, FORWARD)
         await until(lambda: len(a.got(MessageHeard)) == 2)
@@ -345,26 +351,29 @@ async def test_no_connection_outlives_the_key_it_was_made_with() -> None:
 async def recording_tcp(
     port: int, then: bytes = b"", hold: asyncio.Event | None = None
 ) -> AsyncIterator[list[bytes]]:
-    """A TCP relay to A that keeps what the client says, adds something of its own after it, and may wait."""
-    said: list[bytes] = []
+    """Run a TCP relay to A that records the client's handshake and first message.
+
+    The relay waits for `hold`, if given, before it forwards the message, and appends `then` to the message.
+    """
+    recording: list[bytes] = []
 
     async def serve(near_reader: asyncio.StreamReader, near_writer: asyncio.StreamWriter) -> None:
         async with connected(port, address(B, ENI_0)) as (far_reader, far_writer):
             near_writer.write(await far_reader.readexactly(GREETING_BYTES))
-            said.append(await near_reader.readexactly(HELLO_BYTES))
-            far_writer.write(said[0])
-            said.append(await near_reader.read(65_536))
+            recording.append(await near_reader.readexactly(HELLO_BYTES))
+            far_writer.write(recording[0])
+            recording.append(await near_reader.read(65_536))
             if hold is not None:
                 await hold.wait()
-            far_writer.write(said[1] + then)
+            far_writer.write(recording[1] + then)
             with contextlib.suppress(ConnectionResetError):
-                while words := await far_reader.read(65_536):
-                    near_writer.write(words)
+                while data := await far_reader.read(65_536):
+                    near_writer.write(data)
         near_writer.transport.abort()
 
     server = await asyncio.start_server(serve, RELAY_AT, port)
     try:
-        yield said
+        yield recording
     finally:
         if hold is not None:
             hold.set()

@@ -1,4 +1,4 @@
-"""The key file: who may read it, what it may hold, and what never shows."""
+"""Tests of the cluster key file: permissions, format, rotation, and that secrets are never exposed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def key_file(path: Path, text: str, mode: int = 0o400) -> Path:
     return path
 
 
-def test_a_generated_file_is_private_random_and_usable(tmp_path: Path) -> None:
+def test_generated_key_file_is_private_random_and_loadable(tmp_path: Path) -> None:
     first, second = tmp_path / "first.key", tmp_path / "second.key"
     generate(first)
     generate(second)
@@ -43,7 +43,7 @@ def test_a_generated_file_is_private_random_and_usable(tmp_path: Path) -> None:
     assert load(first).newest == load(first).newest
 
 
-def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
+def test_generate_does_not_overwrite_existing_key_file(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     generate(path)
     before = path.read_bytes()
@@ -52,7 +52,7 @@ def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
     assert path.read_bytes() == before
 
 
-def test_a_key_is_not_written_through_a_link(tmp_path: Path) -> None:
+def test_generate_does_not_follow_symlink(tmp_path: Path) -> None:
     target = tmp_path / "target"
     (tmp_path / "link").symlink_to(target)
     with pytest.raises(KeyFileError, match="never overwritten"):
@@ -60,23 +60,23 @@ def test_a_key_is_not_written_through_a_link(tmp_path: Path) -> None:
     assert not target.exists()
 
 
-def test_a_key_in_a_folder_that_is_not_there_is_an_error_that_says_so(tmp_path: Path) -> None:
+def test_generate_reports_missing_directory(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="no such directory; mkdir -p"):
         generate(tmp_path / "nowhere" / "cluster.key")
 
 
 @pytest.mark.parametrize("mode", [0o400, 0o600])
-def test_a_file_only_its_owner_can_read_is_accepted(tmp_path: Path, mode: int) -> None:
+def test_load_accepts_file_readable_only_by_owner(tmp_path: Path, mode: int) -> None:
     assert load(key_file(tmp_path / "k", OLD.hex(), mode)).newest == Keyring([OLD]).newest
 
 
 @pytest.mark.parametrize("mode", [0o440, 0o404, 0o644, 0o620, 0o700, 0o4400])
-def test_a_wider_mode_is_refused_with_the_command_that_mends_it(tmp_path: Path, mode: int) -> None:
+def test_load_rejects_permissive_mode_and_suggests_chmod(tmp_path: Path, mode: int) -> None:
     with pytest.raises(KeyFileError, match=r"chmod 0400 .*/k`"):
         load(key_file(tmp_path / "k", OLD.hex(), mode))
 
 
-def test_another_owner_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_rejects_file_owned_by_another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = key_file(tmp_path / "k", OLD.hex())
     owner = path.stat().st_uid
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
@@ -84,12 +84,12 @@ def test_another_owner_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         load(path)
 
 
-def test_a_missing_file_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_load_of_missing_file_suggests_keygen(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="kage keygen"):
         load(tmp_path / "k")
 
 
-def test_what_is_not_a_file_is_refused_and_never_waited_for(tmp_path: Path) -> None:
+def test_load_rejects_fifo_and_directory_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o400)
     for path in (tmp_path / "pipe", tmp_path):
         with pytest.raises(KeyFileError, match="not a regular file"):
@@ -110,20 +110,20 @@ def test_what_is_not_a_file_is_refused_and_never_waited_for(tmp_path: Path) -> N
         ("x" * 5_000, "longer than"),
     ],
 )
-def test_what_is_not_a_key_is_refused_without_being_quoted(tmp_path: Path, text: str, says: str) -> None:
+def test_load_rejects_malformed_content_without_quoting_it(tmp_path: Path, text: str, says: str) -> None:
     with pytest.raises(KeyFileError, match=says) as caught:
         load(key_file(tmp_path / "k", text))
     assert OLD.hex()[:8] not in str(caught.value)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_key_file_as_windows_saves_it_has_the_same_keys(tmp_path: Path, encoding: str) -> None:
+def test_load_accepts_windows_encodings_and_line_endings(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "k").write_bytes(f"{NEW.hex().upper()}\r\n{OLD.hex()}\r\n".encode(encoding))
     (tmp_path / "k").chmod(0o400)
     assert load(tmp_path / "k").ids == Keyring([NEW, OLD]).ids
 
 
-def test_the_first_of_two_keys_seals_and_both_open(tmp_path: Path) -> None:
+def test_first_key_is_active_and_both_keys_are_accepted(tmp_path: Path) -> None:
     ring = load(key_file(tmp_path / "k", f"{NEW.hex()}\n{OLD.hex()}\n"))
     assert ring.newest == Keyring([NEW]).newest
     assert ring.newest in ring
@@ -131,7 +131,7 @@ def test_the_first_of_two_keys_seals_and_both_open(tmp_path: Path) -> None:
     assert Keyring([b"\x03" * KEY_BYTES]).newest not in ring
 
 
-def test_nothing_secret_shows() -> None:
+def test_keyring_repr_and_str_hide_key_material() -> None:
     ring = Keyring([OLD, NEW])
     assert repr(ring) == "<Keyring of 2>"
     assert str(ring) == f"seals with {ring.ids[0].hex()}, opens {ring.ids[1].hex()} too"
@@ -160,7 +160,7 @@ subprocess.run([sys.executable, "-c", "{DUMPABLE}"], check=True)
 @pytest.mark.parametrize(
     "key", ["Keyring([bytes(32)])", 'RelayCredentials("", "", "")', "Acceptor(export, Path('/nowhere'))"]
 )
-def test_a_process_that_holds_a_key_leaves_no_core_dump_and_its_scripts_do_as_before(key: str) -> None:
+def test_holding_key_disables_core_dumps_for_process_but_not_children(key: str) -> None:
     held = subprocess.run(
         [sys.executable, "-c", HOLD.replace("HELD", key)],
         capture_output=True,
@@ -171,7 +171,7 @@ def test_a_process_that_holds_a_key_leaves_no_core_dump_and_its_scripts_do_as_be
     assert held.stdout.split() == ["1", "0", "1"]
 
 
-def test_a_rotation_goes_from_one_key_to_another_with_both_open_in_between(tmp_path: Path) -> None:
+def test_rotation_adds_promotes_and_drops_keys_in_order(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     old = generate(path).newest
     first, new = add(path).ids
@@ -186,7 +186,7 @@ def test_a_rotation_goes_from_one_key_to_another_with_both_open_in_between(tmp_p
     ("step", "held", "says"),
     [(add, 2, "holds two keys already"), (promote, 1, "holds one key"), (drop_old, 1, "holds one key")],
 )
-def test_a_step_out_of_turn_is_refused_and_changes_nothing(
+def test_out_of_order_rotation_step_fails_and_leaves_file_unchanged(
     tmp_path: Path, step: Callable[[Path], Keyring], held: int, says: str
 ) -> None:
     path = key_file(tmp_path / "k", "\n".join((OLD.hex(), NEW.hex())[:held]))
@@ -197,12 +197,12 @@ def test_a_step_out_of_turn_is_refused_and_changes_nothing(
 
 
 @pytest.mark.parametrize("step", [add, promote, drop_old])
-def test_a_file_that_others_can_read_is_not_rotated(tmp_path: Path, step: Callable[[Path], Keyring]) -> None:
+def test_rotation_rejects_world_readable_key_file(tmp_path: Path, step: Callable[[Path], Keyring]) -> None:
     with pytest.raises(KeyFileError, match="chmod 0400"):
         step(key_file(tmp_path / "k", f"{OLD.hex()}\n{NEW.hex()}", 0o644))
 
 
-def test_a_step_that_can_not_be_written_leaves_the_file_and_nothing_else(
+def test_failed_rotation_write_preserves_file_and_removes_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = key_file(tmp_path / "k", f"{OLD.hex()}\n{NEW.hex()}\n")
@@ -217,14 +217,14 @@ def test_a_step_that_can_not_be_written_leaves_the_file_and_nothing_else(
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_link_to_the_key_file_stays_a_link(tmp_path: Path) -> None:
+def test_rotation_preserves_symlink_to_key_file(tmp_path: Path) -> None:
     path, link = key_file(tmp_path / "k", OLD.hex()), tmp_path / "link"
     link.symlink_to(path)
     assert add(link).ids == load(path).ids
     assert link.is_symlink()
 
 
-def test_keys_that_a_peer_could_not_follow_are_objected_to() -> None:
+def test_key_change_that_would_cut_off_peer_is_blocked() -> None:
     old, both, promoted, new = (Keyring(keys) for keys in ([OLD], [OLD, NEW], [NEW, OLD], [NEW]))
     assert objections(both, old, {A: old.ids}) == []
     assert objections(promoted, both, {A: both.ids, C: promoted.ids}) == []
@@ -242,7 +242,7 @@ def test_keys_that_a_peer_could_not_follow_are_objected_to() -> None:
     assert "If the other nodes have this file: systemctl restart kagemusha" in reason
 
 
-def test_no_two_purposes_or_contexts_share_a_key() -> None:
+def test_derived_keys_differ_for_each_purpose_and_context() -> None:
     ring, nonce = Keyring([OLD]), bytes(12)
     contexts: list[tuple[bytes, ...]] = [
         (b"heartbeat", b"ab", b"c"),

@@ -1,4 +1,4 @@
-"""Which heartbeats count, by given times and challenges."""
+"""Tests of the challenge-response validation of heartbeats, using fixed times and challenges."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def frame(sequence: int = 1, mine: bytes = b"peer's..", *echoes: Echoed) -> Hear
 
 
 def peer() -> PeerSession:
-    """A peer to whom challenge 1 was sent at 1 s on both paths."""
+    """Return the session of a peer to which challenge 1 was sent on both paths at time 1 s."""
     session = PeerSession(SETTINGS, (ENI_0, ENI_1))
     for path in session.paths.values():
         path.sending(challenge(1), at(1_000))
@@ -56,7 +56,7 @@ def why_not(
     return caught.value.reason
 
 
-def test_an_echo_of_a_recent_heartbeat_counts_and_tells_when_that_was_sent() -> None:
+def test_echo_of_recent_challenge_is_accepted_and_returns_send_time() -> None:
     session = peer()
     assert session.hear(ENI_0, LIFE, 1, frame=echoing(1), now=at(1_010)) == 1_000
     assert session.paths[ENI_0].is_up(Instant(3_009))
@@ -65,50 +65,52 @@ def test_an_echo_of_a_recent_heartbeat_counts_and_tells_when_that_was_sent() -> 
     assert session.routes(Instant(1_010)) == [ENI_0]
 
 
-def test_the_newest_of_several_echoes_counts() -> None:
+def test_newest_of_several_echoed_challenges_is_used() -> None:
     session = peer()
     session.paths[ENI_0].sending(challenge(2), at(1_250))
     heard = frame(1, b"peer's..", Echoed(challenge(1), 0), Echoed(challenge(9), 0), Echoed(challenge(2), 0))
     assert session.hear(ENI_0, LIFE, 1, frame=heard, now=at(1_260)) == 1_250
 
 
-def test_what_echoes_nothing_or_something_old_or_of_another_path_teaches_its_challenge_only() -> None:
+def test_heartbeat_without_valid_echo_is_rejected_but_its_challenge_echoed() -> None:
     session = peer()
     session.paths[ENI_1].sending(challenge(2), at(1_100))
     assert why_not(session, 1, frame(1, b"learnt-1"), at(1_200)) is DropReason.UNANSWERED
     assert why_not(session, 2, echoing(2), at(1_300)) is DropReason.UNANSWERED
-    assert why_not(session, 3, echoing(1), at(3_000)) is DropReason.UNANSWERED  # sent 2 s ago
+    # Challenge 1 was sent 2 s ago and has expired.
+    assert why_not(session, 3, echoing(1), at(3_000)) is DropReason.UNANSWERED
     assert session.incarnation is None
     _, echoes = session.paths[ENI_0].sending(challenge(3), at(3_050))
     assert echoes == (Echoed(b"peer's..", 50_000),)
 
 
-def test_a_datagram_counts_once_and_not_after_a_newer_one() -> None:
+def test_duplicate_or_reordered_datagram_is_rejected_as_replay() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 7, frame=echoing(1), now=at(1_010))
     assert why_not(session, 7, echoing(1), at(1_011)) is DropReason.REPLAY
     assert why_not(session, 6, echoing(1), at(1_012)) is DropReason.REPLAY
-    session.hear(ENI_1, LIFE, 6, frame=echoing(1), now=at(1_013))  # counters are compared within a path
+    session.hear(ENI_1, LIFE, 6, frame=echoing(1), now=at(1_013))  # Each path has its own replay counter.
     session.hear(ENI_0, LIFE, 8, frame=echoing(1), now=at(1_014))
 
 
-def test_round_trips_leave_out_what_the_peer_held_back() -> None:
+def test_round_trip_time_excludes_peer_hold_time() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 1, frame=echoing(1, held_us=200_000), now=at(1_203.5))
     assert session.paths[ENI_0].rtt_ms == 3.5
 
 
-def test_a_restarted_peer_is_believed_at_once_and_its_old_life_no_more() -> None:
+def test_new_incarnation_is_accepted_immediately_and_old_one_rejected() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 100, frame=echoing(1), now=at(1_010))
     session.paths[ENI_0].sending(challenge(2), at(1_250))
     session.paths[ENI_0].sending(challenge(3), at(1_500))
     session.hear(ENI_0, 3, 1, frame=echoing(3), now=at(1_510))
-    assert why_not(session, 101, echoing(2), at(1_520)) is DropReason.OLD_LIFE  # late on its way
+    # A delayed heartbeat of the old incarnation.
+    assert why_not(session, 101, echoing(2), at(1_520)) is DropReason.OLD_LIFE
     assert session.incarnation == 3
 
 
-def test_an_old_life_mistaken_for_a_new_one_loses_to_the_next_heartbeat() -> None:
+def test_wrongly_chosen_incarnation_is_corrected_by_next_heartbeat() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 1, frame=echoing(1), now=at(1_010))
     session.paths[ENI_0].sending(challenge(2), at(1_250))
@@ -118,7 +120,7 @@ def test_an_old_life_mistaken_for_a_new_one_loses_to_the_next_heartbeat() -> Non
     assert session.incarnation == LIFE
 
 
-def test_nothing_of_a_life_that_said_goodbye_counts() -> None:
+def test_heartbeats_of_incarnation_that_left_are_rejected() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 1, frame=echoing(1), now=at(1_010))
     session.leave()
@@ -129,7 +131,7 @@ def test_nothing_of_a_life_that_said_goodbye_counts() -> None:
     assert session.incarnation == 3
 
 
-def test_recordings_of_old_lives_do_not_push_the_present_one_out_of_the_echoes() -> None:
+def test_replayed_old_incarnations_do_not_evict_current_echo() -> None:
     session = peer()
     session.hear(ENI_0, LIFE, 1, frame=echoing(1), now=at(1_010))
     line = session.paths[ENI_0]
@@ -141,14 +143,14 @@ def test_recordings_of_old_lives_do_not_push_the_present_one_out_of_the_echoes()
     assert len(line._lives) <= 2 * MAX_ECHOES
 
 
-def test_what_is_kept_of_my_own_challenges_is_bounded() -> None:
+def test_number_of_stored_challenges_is_bounded() -> None:
     line = PathSession(SETTINGS)
     for number in range(10_000):
         line.sending(challenge(number), at(1_000))
     assert len(line._sent) <= 256
 
 
-def test_loss_is_of_the_last_hundred_and_silence_counts() -> None:
+def test_loss_covers_last_100_heartbeats_and_includes_silence() -> None:
     line = PathSession(SETTINGS)
     assert line.loss_percent(Instant(0)) is None
     for sequence in range(1, 201):
@@ -157,13 +159,13 @@ def test_loss_is_of_the_last_hundred_and_silence_counts() -> None:
     assert line.loss_percent(Instant(199 * 250)) == 24
     line.count(200, at(0), 0, at(200 * 250))
     assert line.loss_percent(Instant(200 * 250)) == 24
-    assert line.loss_percent(Instant(201 * 250)) == 24  # the next one may be on its way
+    assert line.loss_percent(Instant(201 * 250)) == 24  # The next heartbeat may still be in transit.
     assert line.loss_percent(Instant(251 * 250)) == pytest.approx(24 - 12 + 50)
     assert line.loss_percent(Instant(1_000 * 250)) == 100
     line.count(1_000, at(0), 0, at(1_000 * 250))
     assert line.loss_percent(Instant(1_000 * 250)) == 99
 
 
-def test_a_prompt_answer_is_given_once_an_interval() -> None:
+def test_immediate_reply_is_allowed_once_per_interval() -> None:
     line = PathSession(SETTINGS)
     assert [line.may_prompt(Instant(ms)) for ms in (0, 1, 249, 250, 251)] == [True, False, False, True, False]

@@ -1,4 +1,6 @@
-"""What agents ask each other is answered, though the network loses some of it."""
+"""Tests of peer RPC over a lossy network: retransmission, duplicate suppression, timeouts and the reply
+cache.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ WORD = Method("word", TEXT, TEXT, 20.0)
 
 
 class Wire:
-    """One of two nodes' comm, as far as colleagues need it; loses what `loses` says."""
+    """A fake of the RPC part of one node's `Comm`. It drops each message for which `should_drop` returns
+    true.
+    """
 
     def __init__(self, me: NodeId) -> None:
         self._me, self.other, self.said = me, self, 0
@@ -50,7 +54,7 @@ class Wire:
 
 @asynccontextmanager
 async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
-    """Both nodes, with their colleagues at work."""
+    """Run `PeerRpc` on two connected nodes, and yield each node's fake `Comm` and `PeerRpc`."""
     wires = Wire(A), Wire(B)
     wires[0].other, wires[1].other = wires[1], wires[0]
     a, b = (PeerRpc(cast(Comm, wire), reraise) for wire in wires)
@@ -64,7 +68,7 @@ async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
 
 
 def once(kind: type[Aside]) -> Callable[[Aside], bool]:
-    """The first one of that kind."""
+    """Return a predicate that is true only for the first message of type `kind`."""
     lost = list[Aside]()
 
     def loses(aside: Aside) -> bool:
@@ -78,7 +82,7 @@ def once(kind: type[Aside]) -> Callable[[Aside], bool]:
 
 @pytest.mark.parametrize("kind", [Question, Told])
 @on_loop
-async def test_a_question_or_an_answer_that_is_lost_is_said_again_in_time(
+async def test_lost_request_or_reply_is_retransmitted_and_handled_once(
     kind: type[Aside], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
@@ -97,7 +101,7 @@ async def test_a_question_or_an_answer_that_is_lost_is_said_again_in_time(
 
 
 @on_loop
-async def test_what_takes_long_is_done_once_and_its_end_is_waited_for(
+async def test_slow_handler_runs_once_despite_retransmissions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
@@ -115,7 +119,7 @@ async def test_what_takes_long_is_done_once_and_its_end_is_waited_for(
 
 
 @on_loop
-async def test_a_peer_that_never_answers_is_given_up_in_time() -> None:
+async def test_call_to_unresponsive_peer_times_out() -> None:
     async with two() as (one, a, _, _):
         one.loses = lambda _aside: True
         with pytest.raises(PeerUnavailableError, match=r"no answer within 0\.1 s"):
@@ -123,7 +127,7 @@ async def test_a_peer_that_never_answers_is_given_up_in_time() -> None:
 
 
 @on_loop
-async def test_a_peer_that_has_just_started_is_not_taken_for_another_version() -> None:
+async def test_unknown_method_error_mentions_both_startup_and_version_mismatch() -> None:
     async with two() as (_, a, _, _):
         with pytest.raises(PeerUnavailableError, match="it has just started, or is another version"):
             await a.call(B, WORD, "x", timeout_s=5)

@@ -1,4 +1,4 @@
-"""Which addresses this machine has."""
+"""Tests of `is_local`, which determines whether an IP address belongs to this host."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from agent.comm.sockets import is_local
 
 @pytest.mark.parametrize(
     ("address", "local"),
-    [("127.0.0.1", True), ("192.0.2.1", False), ("fe80::1", False)],  # the last needs a device as well
+    # A link-local address also needs a device.
+    [("127.0.0.1", True), ("192.0.2.1", False), ("fe80::1", False)],
 )
-def test_an_address_is_this_machines_or_not(address: str, local: bool) -> None:
+def test_is_local_accepts_only_addresses_of_this_host(address: str, local: bool) -> None:
     assert is_local(ip_address(address)) is local
 
 
-def test_an_address_is_there_though_no_port_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_is_local_is_true_when_no_port_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     def taken(*_: object) -> None:
         raise OSError(errno.EADDRINUSE, "Address already in use")
 

@@ -1,4 +1,4 @@
-"""Agents of neighbouring versions hear each other, whichever is upgraded first, and when one is put back."""
+"""Tests that agents of adjacent versions communicate, in either upgrade order and after a downgrade."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tests.support.waiting import until
 KEY = bytes(range(KEY_BYTES))
 FIRST_WIRE = WIRE
 SECOND_WIRE = {**WIRE, 2: b"kagemusha 2"}
-THIRD_WIRE = {2: b"kagemusha 2", 3: b"kagemusha 3"}  # the first isn't opened any more
+THIRD_WIRE = {2: b"kagemusha 2", 3: b"kagemusha 3"}  # This release no longer accepts wire version 1.
 
 
 @pytest.mark.parametrize("first", [A, B])
 @pytest.mark.parametrize("versions", [(FIRST_WIRE, SECOND_WIRE), (SECOND_WIRE, THIRD_WIRE)])
-def test_nodes_hear_each_other_without_a_gap_through_an_upgrade_of_the_wire_and_back(
+def test_wire_version_upgrade_and_downgrade_cause_no_heartbeat_gap(
     versions: tuple[Mapping[int, bytes], Mapping[int, bytes]], first: str
 ) -> None:
     older, newer = versions
@@ -47,7 +47,9 @@ def test_nodes_hear_each_other_without_a_gap_through_an_upgrade_of_the_wire_and_
         return Agent(A if name == A else B, paths, Keyring([KEY], wire), PATIENT)
 
     async def restart(stays: Agent, name: str, wire: Mapping[int, bytes]) -> None:
-        """Another version in the place of one: `stays` hears it before the old life's silence counts."""
+        """Start node `name` with other wire versions, and assert that `stays` accepts it before `dead_after`
+        expires.
+        """
         other = agent(name, wire)
         async with running(other):
             session = stays.comm._peers[other.comm.me].session
@@ -78,14 +80,14 @@ def test_nodes_hear_each_other_without_a_gap_through_an_upgrade_of_the_wire_and_
 
 
 @on_loop
-async def test_a_heartbeat_tells_which_vocabulary_its_sender_speaks() -> None:
+async def test_heartbeat_carries_protocol_version_of_sender() -> None:
     a, b = pair()
     async with running(a, b):
         await until(lambda: b.got(HeartbeatHeard))
     assert b.got(HeartbeatHeard)[0].vocabulary == NEWEST
 
 
-def test_a_command_that_a_peer_does_not_know_is_answered_and_costs_no_other_letter(
+def test_unknown_command_is_rejected_without_losing_other_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(codec._COMMAND_KINDS, TakeOutOfService, "dance")

@@ -1,4 +1,8 @@
-"""A datagram opens only whole, unchanged, with the cluster's key, at the node and path it was meant for."""
+"""Tests of the wire format: authenticated encryption of datagrams, and encoding of heartbeats and messages.
+
+A datagram decrypts only if it is complete and unmodified, uses the cluster key, and arrives at the intended
+node on the intended path.
+"""
 
 from __future__ import annotations
 
@@ -61,16 +65,16 @@ def why_dropped(datagram: bytes, by: Opener | None = None, path: PathId = ENI_0)
     return caught.value.reason
 
 
-def test_what_a_peer_seals_opens_with_who_said_it() -> None:
+def test_decryption_returns_sender_incarnation_and_body() -> None:
     header, body = opener().open(sealed(), ENI_0)
     assert (header.sender, header.incarnation, body) == (A, LIFE, BODY)
 
 
-def test_the_body_is_not_readable_on_the_wire() -> None:
+def test_datagram_does_not_contain_plaintext_body() -> None:
     assert BODY not in sealed()
 
 
-def test_no_single_bit_can_change() -> None:
+def test_datagram_with_any_flipped_bit_is_rejected() -> None:
     genuine = sealed()
     for position in range(len(genuine)):
         for bit in range(8):
@@ -79,7 +83,7 @@ def test_no_single_bit_can_change() -> None:
             why_dropped(bytes(forged))
 
 
-def test_no_length_but_the_whole_opens() -> None:
+def test_truncated_or_extended_datagram_is_rejected() -> None:
     genuine = sealed()
     for length in range(len(genuine)):
         assert why_dropped(genuine[:length]) in (DropReason.LENGTH, DropReason.SEAL)
@@ -87,17 +91,17 @@ def test_no_length_but_the_whole_opens() -> None:
     assert why_dropped(genuine + bytes(MAX_DATAGRAM_BYTES)) is DropReason.LENGTH
 
 
-def test_another_clusters_words_do_not_open() -> None:
+def test_datagram_with_another_cluster_key_is_rejected() -> None:
     assert why_dropped(sealed(OTHER_KEYRING)) is DropReason.KEY
 
 
-def test_a_guessed_key_id_does_not_help() -> None:
+def test_datagram_with_forged_key_id_fails_authentication() -> None:
     forged = bytearray(sealed(OTHER_KEYRING))
     forged[6:10] = KEYRING.newest
     assert why_dropped(bytes(forged)) is DropReason.SEAL
 
 
-def test_while_keys_are_rotated_nodes_with_either_or_both_hear_each_other() -> None:
+def test_nodes_in_adjacent_key_rotation_steps_can_communicate() -> None:
     old, new = b"\x01" * KEY_BYTES, b"\x02" * KEY_BYTES
     first, second, third = Keyring([old]), Keyring([old, new]), Keyring([new, old])
     for says, hears in ((first, second), (second, first), (second, third), (third, second)):
@@ -106,7 +110,7 @@ def test_while_keys_are_rotated_nodes_with_either_or_both_hear_each_other() -> N
     assert why_dropped(sealed(first), opener(Keyring([new]))) is DropReason.KEY
 
 
-def test_reflected_misdirected_and_unknown_are_told_apart() -> None:
+def test_reflected_misdirected_and_unknown_datagrams_have_distinct_drop_reasons() -> None:
     assert why_dropped(sealed(sender=B, receiver=A)) is DropReason.REFLECTED
     assert why_dropped(sealed(receiver=C)) is DropReason.MISDIRECTED
     assert why_dropped(sealed(), path=ENI_1) is DropReason.MISDIRECTED
@@ -114,7 +118,7 @@ def test_reflected_misdirected_and_unknown_are_told_apart() -> None:
     assert why_dropped(b"SSH-2.0-" + bytes(80)) is DropReason.MAGIC
 
 
-def test_no_nonce_is_used_twice() -> None:
+def test_nonce_is_unique_across_paths_and_incarnations() -> None:
     sealer = Sealer(KEYRING, A, LIFE)
     counters = [
         opener().open(sealer.seal(node_hash(B), path_hash(path), BODY), path)[0].counter
@@ -127,7 +131,7 @@ def test_no_nonce_is_used_twice() -> None:
     )
 
 
-def test_a_machine_put_back_with_its_memory_repeats_no_nonce() -> None:
+def test_encryptor_restored_from_memory_snapshot_repeats_no_nonce() -> None:
     def said(by: Sealer) -> set[int]:
         datagrams = [by.seal(node_hash(B), path_hash(ENI_0), BODY) for _ in range(100)]
         return {HEADER.unpack_from(each)[-1] for each in datagrams}
@@ -137,27 +141,25 @@ def test_a_machine_put_back_with_its_memory_repeats_no_nonce() -> None:
     assert said(before).isdisjoint(said(put_back))
 
 
-def test_forged_lives_leave_nothing_behind() -> None:
+def test_cipher_cache_is_bounded_and_ignores_forged_incarnations() -> None:
     by = opener()
     for life in range(1_000):
         forged = bytearray(Sealer(KEYRING, A, life).seal(node_hash(B), path_hash(ENI_0), BODY))
         forged[-1] ^= 1
         assert why_dropped(bytes(forged), by) is DropReason.SEAL
     assert not by._ciphers
-    for life in range(1_000):  # authentic ones, such as a long recording's, are bounded
+    for life in range(1_000):  # The cache is also bounded for authentic incarnations, as in a long replay.
         by.open(Sealer(KEYRING, A, life).seal(node_hash(B), path_hash(ENI_0), BODY), ENI_0)
     assert len(by._ciphers) <= 8
 
 
 @given(st.binary(max_size=MAX_DATAGRAM_BYTES + 100))
-def test_arbitrary_bytes_are_only_ever_a_bad_datagram(datagram: bytes) -> None:
+def test_arbitrary_bytes_raise_only_invalid_frame_error(datagram: bytes) -> None:
     why_dropped(datagram)
 
 
 @given(tail=st.binary(max_size=200), at=st.integers(0, HEADER.size), keep=st.integers(0, 200))
-def test_genuine_beginnings_with_arbitrary_ends_are_only_ever_a_bad_datagram(
-    tail: bytes, at: int, keep: int
-) -> None:
+def test_partly_overwritten_datagram_raises_only_invalid_frame_error(tail: bytes, at: int, keep: int) -> None:
     genuine = sealed()
     datagram = genuine[:at] + tail + genuine[at + keep :]
     if datagram != genuine:
@@ -165,13 +167,13 @@ def test_genuine_beginnings_with_arbitrary_ends_are_only_ever_a_bad_datagram(
 
 
 @given(st.binary(max_size=300))
-def test_authentic_but_unreadable_bodies_are_only_ever_a_bad_datagram(body: bytes) -> None:
+def test_decoding_arbitrary_body_raises_only_invalid_frame_error(body: bytes) -> None:
     for decode in (decode_heartbeat, decode_letter):
         with contextlib.suppress(BadDatagram):
             decode(body)
 
 
-def test_deeply_nested_bodies_are_a_bad_datagram() -> None:
+def test_deeply_nested_body_raises_invalid_frame_error() -> None:
     for body in (b"\x91" * 1_000_000, b"\x92\x01\x92\xa1x" + b"\x91" * 1_000_000):
         with pytest.raises(BadDatagram):
             decode_letter(body)
@@ -191,12 +193,12 @@ def heartbeat(**fields: object) -> HeartbeatFrame:
     return HeartbeatFrame(**{**full, **fields})  # type: ignore[arg-type]
 
 
-def test_the_largest_heartbeat_fits_a_datagram() -> None:
+def test_largest_heartbeat_fits_in_one_datagram() -> None:
     body = encode_heartbeat(heartbeat(report=msgspec.Raw(b"\xc0" * MAX_REPORT_BYTES)))
     assert len(body) <= MAX_BODY_BYTES
 
 
-def test_a_report_rides_on_a_heartbeat_and_must_be_the_one_it_names() -> None:
+def test_embedded_report_must_match_heartbeat_revision() -> None:
     encoded = msgspec.Raw(msgspec.msgpack.encode(report(5)))
     frame = decode_heartbeat(encode_heartbeat(heartbeat(revision=5, report=encoded)))
     assert decode_report(frame) == report(5)
@@ -215,7 +217,7 @@ def test_a_report_rides_on_a_heartbeat_and_must_be_the_one_it_names() -> None:
         {"known": 7},
     ],
 )
-def test_a_heartbeat_out_of_bounds_is_unreadable(wrong: dict[str, object]) -> None:
+def test_heartbeat_with_out_of_range_field_is_rejected(wrong: dict[str, object]) -> None:
     with pytest.raises(BadDatagram):
         decode_heartbeat(encode_heartbeat(heartbeat(**wrong)))
 
@@ -226,11 +228,11 @@ VOTE_REPLY = VoteReply(hierarchy=REGISTER.hierarchy, term=4, granted=True, regis
 
 
 @pytest.mark.parametrize("message", [VOTE_REQUEST, VOTE_REPLY])
-def test_votes_travel_whole(message: VoteRequest | VoteReply) -> None:
+def test_vote_messages_round_trip_through_codec(message: VoteRequest | VoteReply) -> None:
     assert decode_letter(encode_letter(7, message)) == (7, message)
 
 
-def test_a_newer_agents_extra_fields_are_no_obstacle_and_only_the_envelope_of_its_new_kinds_is_read() -> None:
+def test_decoder_ignores_unknown_fields_and_reads_envelope_of_unknown_messages() -> None:
     letter = msgspec.msgpack.decode(encode_letter(3, report(1)))
     letter[1][1]["invented_later"] = 1
     assert decode_letter(msgspec.msgpack.encode(letter)) == (3, report(1))
@@ -242,7 +244,7 @@ def test_a_newer_agents_extra_fields_are_no_obstacle_and_only_the_envelope_of_it
 
 
 @given(st.text(), st.text(), st.text(), st.text())
-def test_unknown_words_of_a_newer_agent_never_cost_the_rest_of_its_report(
+def test_unknown_enum_values_fall_back_without_losing_report(
     phase: str, reason: str, state: str, action: str
 ) -> None:
     says = msgspec.msgpack.decode(encode_report(report(1)))
@@ -255,7 +257,7 @@ def test_unknown_words_of_a_newer_agent_never_cost_the_rest_of_its_report(
     assert heard == Report(revision=1, hierarchies=(replace(rest, phase=Phase.PROBING, resources=resources),))
 
 
-def test_a_ring_that_becomes_another_seals_and_opens_with_its_keys_and_goes_on_counting() -> None:
+def test_replaced_keys_take_effect_without_resetting_nonce_counter() -> None:
     first, second = b"\x01" * KEY_BYTES, b"\x02" * KEY_BYTES
     old, both, new = Keyring([first]), Keyring([first, second]), Keyring([second])
     mine, theirs = Keyring([first]), Keyring([first])
@@ -269,7 +271,7 @@ def test_a_ring_that_becomes_another_seals_and_opens_with_its_keys_and_goes_on_c
     theirs.become(both)
     mine.become(new)
     counters.append(hears.open(said(), ENI_0)[0].counter)
-    mine.become(old)  # a key that comes back must not meet its own nonces again
+    mine.become(old)  # A key that becomes active again must not reuse its earlier nonces.
     counters.append(hears.open(said(), ENI_0)[0].counter)
     assert counters[0] < counters[1] < counters[2]
     theirs.become(new)

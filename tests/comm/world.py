@@ -1,4 +1,6 @@
-"""Real `Comm`s on loopback addresses: 127.<path>.0.<node>, one free port for all of them."""
+"""A harness that runs real `Comm` instances on the loopback addresses 127.<10 + path>.0.<node>, all on one
+free port.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,11 @@ A, B, C = NodeId("db-01"), NodeId("db-02"), NodeId("db-03")
 ENI_0, ENI_1 = PathId("eni-0"), PathId("eni-1")
 KEYRING = Keyring([bytes(range(KEY_BYTES))])
 OTHER_KEYRING = Keyring([bytes(reversed(range(KEY_BYTES)))])
-HEARTBEAT = Heartbeat(interval_ms=50, dead_after_ms=10_000)  # a busy machine may stop a test for a while
-# New lives are answered at once; after that nothing is on its way but what a test sends.
+HEARTBEAT = Heartbeat(interval_ms=50, dead_after_ms=10_000)  # A busy host may stall a test for seconds.
+# Peers reply immediately to a new incarnation. After that, the only traffic is what the test sends.
 QUIET = Heartbeat(interval_ms=3_600_000, dead_after_ms=36_000_000)
-PATIENT = Heartbeat(interval_ms=50, dead_after_ms=4_000)  # half of it passes before a second try
-BRISK = Heartbeat(interval_ms=50, dead_after_ms=1_000)  # for tests that wait for a silence to count
+PATIENT = Heartbeat(interval_ms=50, dead_after_ms=4_000)  # A message is retried after half of `dead_after`.
+BRISK = Heartbeat(interval_ms=50, dead_after_ms=1_000)  # For tests that wait for `dead_after` to expire.
 FORWARD = Forward(request=RequestId("r1"), command=TakeOutOfService(hierarchy=HierarchyId("garoon")))
 _E = TypeVar("_E")
 
@@ -39,7 +41,10 @@ def clock_ms() -> Instant:
 
 
 class AwakeClock:
-    """Counts at most one interval between two readings: no standstill of this process is a silence."""
+    """A clock that advances by at most one heartbeat interval per reading.
+
+    A stall of the test process therefore does not look like a silent peer.
+    """
 
     def __init__(self) -> None:
         self._at = self._read_at = clock_ms()
@@ -51,18 +56,18 @@ class AwakeClock:
 
 
 def on_loop(test: Callable[[], Coroutine[None, None, None]]) -> Callable[[], None]:
-    """Run a test that is a coroutine, for half a minute at most."""
+    """Decorate a coroutine test so that it runs in a new event loop with a timeout of 30 seconds."""
 
     @functools.wraps(test)
     def run() -> None:
         asyncio.run(asyncio.wait_for(test(), 30))
 
-    del run.__dict__["__wrapped__"]  # pytest must not see the coroutine behind it
+    del run.__dict__["__wrapped__"]  # Otherwise, pytest would detect the wrapped coroutine.
     return run
 
 
 def report(revision: int, resources: int = 5) -> Report:
-    """About 90 bytes a resource when encoded."""
+    """Return a node report with `resources` resources, each of which takes about 90 bytes when encoded."""
     return Report(
         revision=revision,
         hierarchies=(
@@ -97,7 +102,7 @@ def two_paths(port: int, nodes: Iterable[NodeId] = (A, B)) -> list[PathAddresses
 
 
 class Agent:
-    """A Comm and the events it gave."""
+    """A real `Comm` and a list of the events that it has emitted."""
 
     def __init__(
         self,
@@ -121,7 +126,9 @@ class Agent:
         )
 
     def got(self, kind: type[_E]) -> list[_E]:
-        """What came in of one kind; of heartbeats those that count."""
+        """Return the emitted events of type `kind`, omitting heartbeats that do not prove that the peer is
+        alive.
+        """
         return [
             event
             for event in self.events
@@ -129,8 +136,10 @@ class Agent:
         ]
 
     def uncounted(self) -> list[HeartbeatHeard]:
-        """Heartbeats that prove no life, but that the next of this agent's may echo."""
-        return [each for each in self.events if isinstance(each, HeartbeatHeard) and each.answers is None]
+        """Return the heartbeats that did not prove that the peer is alive, but whose challenges this agent
+        may echo.
+        """
+        return [event for event in self.events if isinstance(event, HeartbeatHeard) and event.answers is None]
 
     def dropped(self, reason: str) -> int:
         return self.comm.counters().dropped.get(reason, 0)
@@ -138,7 +147,9 @@ class Agent:
 
 @contextlib.asynccontextmanager
 async def running(*agents: Agent) -> AsyncIterator[None]:
-    """Their `run` as tasks; a crash of one fails the test."""
+    """Run the agents' `Comm` tasks for the duration of the `async with` block. A crash of any task fails the
+    test.
+    """
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(agent.comm.run()) for agent in agents]
         yield
@@ -147,15 +158,15 @@ async def running(*agents: Agent) -> AsyncIterator[None]:
 
 
 def redirected(paths: list[PathAddresses], path: PathId, node: NodeId, to: str) -> list[PathAddresses]:
-    """The same, but `node` is believed to be at another address on that path."""
+    """Return a copy of `paths` in which `node` has the address `to` on `path`."""
     return [
-        replace(each, addresses={**each.addresses, node: IPv4Address(to)}) if each.name == path else each
-        for each in paths
+        replace(entry, addresses={**entry.addresses, node: IPv4Address(to)}) if entry.name == path else entry
+        for entry in paths
     ]
 
 
 class Relay(asyncio.DatagramProtocol):
-    """Stands in a comm path, passes datagrams on, and keeps a copy of each."""
+    """A UDP relay on a comm path that records every datagram and forwards it unless `cut` is set."""
 
     def __init__(self, to: tuple[str, int]) -> None:
         self.cut = False
@@ -163,7 +174,8 @@ class Relay(asyncio.DatagramProtocol):
         self._to = to
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.DatagramTransport, transport)  # 3.11's own class doesn't say so
+        # In Python 3.11, the concrete transport does not inherit from this class.
+        self._transport = cast(asyncio.DatagramTransport, transport)
 
     def datagram_received(self, data: bytes, _address: object) -> None:
         self.captured.append(data)
@@ -173,7 +185,7 @@ class Relay(asyncio.DatagramProtocol):
 
 @contextlib.asynccontextmanager
 async def relaying(at: str, to: str, port: int) -> AsyncIterator[Relay]:
-    """A relay for UDP from one address to another."""
+    """Run a UDP relay that listens on the address `at` and forwards to the address `to`."""
     loop = asyncio.get_running_loop()
     transport, relay = await loop.create_datagram_endpoint(lambda: Relay((to, port)), local_addr=(at, port))
     try:

@@ -1,4 +1,4 @@
-"""A machine with guardians, for the tests of the guard."""
+"""A harness for tests that run real guardian processes without resetting the host."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.fencing.guardian_supervisor import Guard
 
 
 class Node:
-    """A machine that is fenced by a line in a file, and the guardians on it."""
+    """A test node and its guardian processes. Self-fencing only writes to files in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.fired = directory / "guard", directory / "fired"
@@ -20,7 +20,7 @@ class Node:
         self.sysrq.touch()
         self.kernel_log.touch()
         self.guards: list[Guard] = []
-        self._seen = dict[int, int]()  # a handle for each process
+        self._seen = dict[int, int]()  # pid -> pidfd
 
     def command(self, word: str = "fired") -> tuple[str, ...]:
         return ("/bin/sh", "-c", f"echo {word} >>{self.fired}")
@@ -32,21 +32,23 @@ class Node:
         return self.guards[-1]
 
     def process(self) -> int:
-        """The one guardian's number."""
-        (number,) = (each for each in self.processes() if self.lives(each))
-        return number
+        """Return the PID of the only running guardian."""
+        (pid,) = (candidate for candidate in self.processes() if self.lives(candidate))
+        return pid
 
     def processes(self) -> list[int]:
-        """Those whose files are there; they are ended with the test."""
+        """Return the PIDs in the guardians' shared files, and track those processes so that `close` can kill
+        them.
+        """
         found = []
-        for memory in self.directory.glob("*.guardian"):
-            number = int.from_bytes(memory.read_bytes()[8:16], "little")
-            if number and number not in self._seen:
+        for shared_file in self.directory.glob("*.guardian"):
+            pid = int.from_bytes(shared_file.read_bytes()[8:16], "little")
+            if pid and pid not in self._seen:
                 try:
-                    self._seen[number] = os.pidfd_open(number)
+                    self._seen[pid] = os.pidfd_open(pid)
                 except ProcessLookupError:
                     continue
-            found += [number] if number else []
+            found += [pid] if pid else []
         return found
 
     def lives(self, number: int) -> bool:
@@ -56,12 +58,12 @@ class Node:
         return self.fired.exists()
 
     def told(self) -> list[str]:
-        """The kernel log's lines."""
+        """Return the lines of the fake kernel log."""
         return self.kernel_log.read_text().splitlines()
 
     def end(self) -> None:
         self.processes()
-        for number, handle in self._seen.items():
-            if self.lives(number):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
-            os.close(handle)
+        for pid, pidfd in self._seen.items():
+            if self.lives(pid):
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            os.close(pidfd)

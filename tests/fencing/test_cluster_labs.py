@@ -1,4 +1,6 @@
-"""ClusterLabs fence agents: a real one, and scripts that do what agents shouldn't."""
+"""Tests of fencing through ClusterLabs fence agents, using real agents and scripts that simulate faulty
+agents.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from agent.fencing.contract import FenceFailed, FenceUnanswered
 from tests.support.waiting import wait_until
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
-SECRET = "correct horse"  # with a space: what is told is masked as it was given
+SECRET = "correct horse"  # A secret that contains a space must also be masked completely.
 BETWEEN = 'echo "Failed: Unable to obtain correct plug status or plug is not available"; exit 1'
 real_agent = pytest.mark.skipif(
     shutil.which("fence_dummy", path="/usr/sbin:/usr/bin") is None, reason="needs the package fence-agents"
@@ -28,7 +30,9 @@ real_agent = pytest.mark.skipif(
 
 
 class Agent:
-    """A shell script in an agent's place; it gets its input's lines as shell variables."""
+    """A shell script that stands in for a fence agent and exports each line of its standard input as a
+    variable.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -36,7 +40,9 @@ class Agent:
         self.log = directory / "calls"
 
     def does(self, off: str = "exit 0", status: str = 'echo "Status: OFF"; exit 2', other: str = "") -> None:
-        """What it does for each action, in shell."""
+        """Write the script, with the given shell commands for the actions `off` and `status` and for all
+        other actions.
+        """
         self.path.write_text(
             '#!/bin/sh\nwhile read -r line; do export "$line"; done\n'
             f'echo "$action" >>{self.log}\ncat /proc/$$/cmdline /proc/$$/environ >>{self.log}.seen\n'
@@ -46,12 +52,12 @@ class Agent:
 
     @property
     def actions(self) -> list[str]:
-        """What it was asked to do."""
+        """Return the actions that the script was called with, in order."""
         return self.log.read_text().split()
 
     @property
     def seen(self) -> str:
-        """Its command lines and environments."""
+        """Return the command lines and environments of all calls of the script."""
         return Path(f"{self.log}.seen").read_text(errors="replace")
 
 
@@ -80,7 +86,9 @@ def fence(runner: asyncio.Runner, agent: Agent) -> Callable[..., str]:
 
 @pytest.fixture
 def limit_ms(monkeypatch: pytest.MonkeyPatch) -> int:
-    """One of which an `off` gets two seconds, and the question after it what a busy machine needs."""
+    """Return a fencing timeout that gives `off` two seconds and leaves enough time for `status` on a busy
+    host.
+    """
     assert 0 < cluster_labs.STATUS_SHARE < 1
     monkeypatch.setattr(cluster_labs, "STATUS_SHARE", 0.9)
     return 20_000
@@ -90,7 +98,7 @@ def problems(runner: asyncio.Runner, there: ClusterLabsTarget) -> list[str]:
     return [each.problem for each in runner.run(ClusterLabsFence(ME, {OTHER: there}).findings())]
 
 
-# A real agent: fence_dummy keeps its switch in a file.
+# Tests with real agents. fence_dummy stores its power state in a file.
 
 
 def dummy(status_file: Path, **changes: Any) -> dict[str, Any]:
@@ -98,9 +106,7 @@ def dummy(status_file: Path, **changes: Any) -> dict[str, Any]:
 
 
 @real_agent
-def test_a_real_agent_switches_off_and_its_status_is_the_evidence(
-    fence: Callable[..., str], tmp_path: Path
-) -> None:
+def test_real_agent_powers_off_and_status_confirms_fencing(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
     assert fence(**dummy(switch)) == "fence_dummy says Status: OFF (off: Success: Powered OFF)"
@@ -109,7 +115,7 @@ def test_a_real_agent_switches_off_and_its_status_is_the_evidence(
 
 
 @real_agent
-def test_a_real_agent_switches_on_again_after_the_evidence(fence: Callable[..., str], tmp_path: Path) -> None:
+def test_reboot_action_powers_on_after_confirmed_power_off(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
     assert fence(**dummy(switch, action="reboot")).endswith(
@@ -119,15 +125,17 @@ def test_a_real_agent_switches_on_again_after_the_evidence(fence: Callable[..., 
 
 
 @real_agent
-def test_a_real_agent_that_cannot_tell_is_no_evidence(fence: Callable[..., str], tmp_path: Path) -> None:
+def test_indeterminate_status_of_real_agent_leaves_fencing_unconfirmed(
+    fence: Callable[..., str], tmp_path: Path
+) -> None:
     switch = tmp_path / "switch"
     switch.write_text("perhaps")
     with pytest.raises(FenceUnanswered, match=r'Unable to obtain correct plug status.*kind = "ec2" does'):
-        fence(**dummy(switch, limit_ms=6_000))  # it is Python, and is started twice at least
+        fence(**dummy(switch, limit_ms=6_000))  # The agent is a Python program and is started at least twice.
 
 
 @real_agent
-def test_a_real_agent_whose_options_are_wrong_says_which(runner: asyncio.Runner, tmp_path: Path) -> None:
+def test_findings_name_unknown_option_of_real_agent(runner: asyncio.Runner, tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
     assert problems(runner, ClusterLabsTarget(**dummy(switch))) == []
@@ -138,13 +146,13 @@ def test_a_real_agent_whose_options_are_wrong_says_which(runner: asyncio.Runner,
 
 
 @real_agent
-def test_an_incomplete_configuration_of_a_real_agent_is_certain(fence: Callable[..., str]) -> None:
+def test_missing_option_of_real_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
     with pytest.raises(FenceFailed, match=r"You have to enter .*fence_ipmilan -o metadata"):
         fence(agent="fence_ipmilan", options=("username=kage",))
 
 
 @real_agent
-def test_a_real_agent_that_waits_in_vain_is_no_evidence(fence: Callable[..., str]) -> None:
+def test_power_timeout_of_real_agent_leaves_fencing_unconfirmed(fence: Callable[..., str]) -> None:
     with pytest.raises(FenceUnanswered):
         fence(agent="fence_dummy", options=("type=fail", "power_timeout=1"))
 
@@ -152,7 +160,7 @@ def test_a_real_agent_that_waits_in_vain_is_no_evidence(fence: Callable[..., str
 # Scripted agents.
 
 
-def test_off_and_then_status_is_what_it_is_asked(fence: Callable[..., str], agent: Agent) -> None:
+def test_fence_runs_off_then_polls_status_until_off(fence: Callable[..., str], agent: Agent) -> None:
     agent.does(status='[ "$(grep -c status %s)" -gt 2 ] && echo "Status: OFF" && exit 2' % agent.log)  # noqa: UP031
     fence()
     assert agent.actions == ["off", "status", "status", "status"]
@@ -161,8 +169,8 @@ def test_off_and_then_status_is_what_it_is_asked(fence: Callable[..., str], agen
 @pytest.mark.parametrize(
     ("off", "status"),
     [
-        ("exit 0", "exit 2"),  # some agents end with 2 for wrong arguments
-        ("exit 0", 'echo "Status: OFF"'),  # 0 is ON
+        ("exit 0", "exit 2"),  # Some agents exit with 2 for invalid arguments.
+        ("exit 0", 'echo "Status: OFF"'),  # Exit status 0 means ON.
         ("exit 0", 'echo "Status: ON"; exit 2'),
         ("exit 0", 'echo "Status: OFFLINE?"; exit 2'),
         ("exit 0", "head -c 200000 /dev/urandom; exit 2"),
@@ -176,49 +184,45 @@ def test_off_and_then_status_is_what_it_is_asked(fence: Callable[..., str], agen
         ("exec 1>&- 2>&-; sleep 600", "yes"),
     ],
 )
-def test_nothing_but_an_agent_that_says_off_is_evidence(
+def test_only_status_off_with_exit_code_2_confirms_fencing(
     fence: Callable[..., str], agent: Agent, off: str, status: str
 ) -> None:
     agent.does(off=off, status=status)
     begun = time.monotonic()
     with pytest.raises(FenceUnanswered):
         fence(limit_ms=1_500)
-    assert time.monotonic() - begun < 30  # not the 600 s that some of them sleep
+    assert time.monotonic() - begun < 30  # Far less than the 600 s that some of the scripts sleep.
 
 
-def test_an_off_that_failed_but_worked_is_found_out_by_asking(
+def test_status_confirms_fencing_although_off_reported_failure(
     fence: Callable[..., str], agent: Agent
 ) -> None:
     agent.does(off="echo lost; exit 1")
     assert fence() == f"{agent.path} says Status: OFF (off: lost)"
 
 
-def test_a_device_between_on_and_off_is_asked_until_it_is_off(
-    fence: Callable[..., str], agent: Agent
-) -> None:
-    """As fence_aws tells of an instance that is stopping: its `off` and its `status` both end with 1."""
+def test_indeterminate_status_is_polled_until_off(fence: Callable[..., str], agent: Agent) -> None:
+    """fence_aws behaves like this while an instance is stopping: both `off` and `status` exit with
+    status 1.
+    """
     soon = f'[ "$(grep -c status {agent.log})" -gt 2 ] && echo "Status: OFF" && exit 2; {BETWEEN}'
     agent.does(off=BETWEEN, status=soon)
     assert "Status: OFF" in fence()
     assert agent.actions == ["off", "status", "status", "status"]
 
 
-def test_a_status_that_is_cut_short_changes_nothing_of_what_is_known(
-    fence: Callable[..., str], agent: Agent
-) -> None:
+def test_status_timeout_preserves_hint_from_earlier_result(fence: Callable[..., str], agent: Agent) -> None:
     agent.does(off=BETWEEN, status="sleep 600")
     with pytest.raises(FenceUnanswered, match=r'no confirmation.*kind = "ec2" does'):
         fence(limit_ms=3_000)
 
 
-def test_an_off_that_hangs_leaves_time_to_ask(fence: Callable[..., str], agent: Agent, limit_ms: int) -> None:
+def test_hanging_off_leaves_time_for_status(fence: Callable[..., str], agent: Agent, limit_ms: int) -> None:
     agent.does(off="sleep 600")
     assert "Status: OFF" in fence(limit_ms=limit_ms)
 
 
-def test_an_agent_without_status_is_believed_only_where_that_is_configured(
-    fence: Callable[..., str], agent: Agent
-) -> None:
+def test_exit_code_of_off_decides_when_has_status_is_false(fence: Callable[..., str], agent: Agent) -> None:
     agent.does(off="echo captured", status="exit 1")
     assert fence(has_status=False) == f"{agent.path} says off: captured"
     agent.does(off="exit 1")
@@ -226,7 +230,7 @@ def test_an_agent_without_status_is_believed_only_where_that_is_configured(
         fence(has_status=False)
 
 
-def test_what_trying_again_does_not_mend_is_a_failure(fence: Callable[..., str], agent: Agent) -> None:
+def test_missing_privileges_are_permanent_failure(fence: Callable[..., str], agent: Agent) -> None:
     agent.does(
         off="echo 'Failed: The user does not have the correct privileges to do that.'; exit 1",
         status="exit 1",
@@ -235,12 +239,12 @@ def test_what_trying_again_does_not_mend_is_a_failure(fence: Callable[..., str],
         fence()
 
 
-def test_an_agent_that_is_not_there_is_a_failure(fence: Callable[..., str]) -> None:
+def test_missing_fence_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
     with pytest.raises(FenceFailed, match=r"there is no fence_nothing.*fence-agents"):
         fence(agent="fence_nothing")
 
 
-def test_a_hung_agent_is_killed_with_its_children(
+def test_hung_fence_agent_is_killed_with_its_children(
     fence: Callable[..., str], agent: Agent, tmp_path: Path, limit_ms: int
 ) -> None:
     pids = tmp_path / "pids"
@@ -250,9 +254,7 @@ def test_a_hung_agent_is_killed_with_its_children(
     wait_until(lambda: not any(_runs(int(pid)) for pid in pids.read_text().split()))
 
 
-def test_a_fencing_that_is_cut_short_leaves_no_agent_behind(
-    runner: asyncio.Runner, agent: Agent, tmp_path: Path
-) -> None:
+def test_cancelled_fencing_kills_fence_agent(runner: asyncio.Runner, agent: Agent, tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     agent.does(off=f"echo $$ >{pid}.new; mv {pid}.new {pid}; exec sleep 600")
 
@@ -275,10 +277,10 @@ def _runs(pid: int) -> bool:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return False
-    return state != "Z"  # an orphan that was killed may wait for this machine's init to reap it
+    return state != "Z"  # A killed orphan remains a zombie until init reaps it.
 
 
-def test_this_node_and_unknown_nodes_are_never_a_target(runner: asyncio.Runner, agent: Agent) -> None:
+def test_fence_rejects_local_and_unknown_nodes(runner: asyncio.Runner, agent: Agent) -> None:
     agent.does()
     there = ClusterLabsTarget(agent=str(agent.path))
     for node in (ME, NodeId("db-03")):
@@ -290,7 +292,7 @@ def test_this_node_and_unknown_nodes_are_never_a_target(runner: asyncio.Runner, 
 # Secrets.
 
 
-def test_a_secret_reaches_the_agent_by_stdin_alone_and_is_masked(
+def test_secret_is_passed_only_on_stdin_and_masked_in_output(
     fence: Callable[..., str], agent: Agent, secret_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(0)
@@ -305,7 +307,7 @@ def test_a_secret_reaches_the_agent_by_stdin_alone_and_is_masked(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_secret_as_windows_saves_it_is_the_same_secret(
+def test_secret_file_accepts_windows_encodings_and_line_endings(
     fence: Callable[..., str], agent: Agent, secret_file: Path, encoding: str
 ) -> None:
     secret_file.chmod(0o600)
@@ -315,7 +317,7 @@ def test_a_secret_as_windows_saves_it_is_the_same_secret(
 
 
 @pytest.mark.parametrize(("content", "says"), [(None, "No such file"), ("", "is empty"), ("\nx", "is empty")])
-def test_a_secret_that_cannot_be_had_is_a_failure(
+def test_missing_or_empty_secret_file_is_permanent_failure(
     fence: Callable[..., str], agent: Agent, tmp_path: Path, content: str | None, says: str
 ) -> None:
     agent.does()
@@ -327,7 +329,7 @@ def test_a_secret_that_cannot_be_had_is_a_failure(
     assert not agent.log.exists()
 
 
-def test_a_secret_that_others_can_read_is_found(
+def test_findings_report_world_readable_secret_file(
     runner: asyncio.Runner, agent: Agent, secret_file: Path
 ) -> None:
     agent.does()
@@ -351,7 +353,7 @@ def test_a_secret_that_others_can_read_is_found(
         {"secrets": (SECRET,)},
     ],
 )
-def test_options_that_could_leak_or_change_the_action_are_refused(wrong: dict[str, Any]) -> None:
+def test_options_that_leak_secrets_or_override_action_are_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(BadParameter) as caught:
         ClusterLabsTarget(agent="fence_dummy", **wrong)
     assert SECRET not in str(caught.value)

@@ -1,4 +1,6 @@
-"""Fencing through EC2: evidence or an error that says what to do, and never beyond its time limit."""
+"""Tests of EC2 fencing, which must confirm that the instance is stopped or fail with a remedy, within its
+timeout.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ from tests.aws_server import REGION, AwsServer, Habits, Rule, World, throttle
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 INSTANCE, OWN = "i-0123456789abcdef0", "i-0aaaaaaaaaaaaaaaa"
-LIMIT_MS = 700  # shorter than the configuration allows
+LIMIT_MS = 700  # Shorter than the minimum that the configuration allows.
 BUSY = AwsError(AwsFault.THROTTLED, "DescribeInstances", "RequestLimitExceeded", text="slow down")
 
 
@@ -37,12 +39,12 @@ def session(aws_server: AwsServer) -> Iterator[AwsSession]:
 
 
 class Cluster:
-    """db-01 with a fence for db-02, on the test server."""
+    """A harness in which db-01 fences db-02 through the fake AWS server."""
 
     def __init__(self, runner: asyncio.Runner, server: AwsServer, world: World, session: AwsSession) -> None:
         self.runner, self.server, self.world, self.session = runner, server, world, session
         self.instance = world.node(OTHER).instance_id
-        self.runner.run(session.ec2("describe_instances"))  # moto and botocore load lazily
+        self.runner.run(session.ec2("describe_instances"))  # Warm up moto and botocore, which load lazily.
         server.control.set_faults()
         server.forget_calls()
 
@@ -73,23 +75,23 @@ def cluster(runner: asyncio.Runner, aws_server: AwsServer, world: World, session
     return Cluster(runner, aws_server, world, session)
 
 
-def test_a_running_instance_is_stopped_and_its_state_is_the_evidence(cluster: Cluster) -> None:
+def test_fence_stops_running_instance_and_confirms_state(cluster: Cluster) -> None:
     assert cluster.fence() == f"{cluster.instance} is stopped"
     assert (cluster.state(OTHER), cluster.state(ME)) == ("stopped", "running")
 
 
-def test_an_instance_that_is_stopped_already_is_fenced(cluster: Cluster) -> None:
+def test_fence_succeeds_for_already_stopped_instance(cluster: Cluster) -> None:
     cluster.fence()
     assert cluster.fence() == f"{cluster.instance} is stopped"
 
 
-def test_a_reboot_is_a_stop_with_evidence_and_then_a_start(cluster: Cluster) -> None:
+def test_reboot_action_confirms_stop_then_starts_instance(cluster: Cluster) -> None:
     assert cluster.fence(action="reboot") == f"{cluster.instance} is stopped, and starts again"
     assert cluster.state() == "running"
     assert cluster.calls("RebootInstances") == 0
 
 
-def test_a_node_that_cannot_be_started_again_is_fenced_all_the_same(cluster: Cluster) -> None:
+def test_reboot_action_succeeds_even_if_start_fails(cluster: Cluster) -> None:
     cluster.server.control.set_faults(
         Rule(operation="ec2:StartInstances", fault="error", status=403, code="UnauthorizedOperation")
     )
@@ -110,13 +112,15 @@ def test_a_node_that_cannot_be_started_again_is_fenced_all_the_same(cluster: Clu
     ],
     ids=lambda rule: f"{rule.operation[4:]}-{rule.fault}-{rule.status}",
 )
-def test_a_passing_fault_delays_fencing(cluster: Cluster, rule: Rule) -> None:
+def test_fence_succeeds_after_transient_api_fault(cluster: Cluster, rule: Rule) -> None:
     cluster.server.control.set_faults(rule)
     assert cluster.fence() == f"{cluster.instance} is stopped"
 
 
-def test_a_description_from_before_the_last_start_is_no_evidence(cluster: Cluster) -> None:
-    """As EC2 may answer for minutes after a node that was fenced has come back."""
+def test_stale_stopped_description_does_not_confirm_fencing(cluster: Cluster) -> None:
+    """EC2 can keep describing an instance as stopped for minutes after the fenced node has been started
+    again.
+    """
     cluster.fence()
     cluster.server.control.set_habits(Habits(old_for_s=3_600))
     start = cluster.session.ec2("start_instances", authority=ALWAYS, InstanceIds=[cluster.instance])
@@ -137,11 +141,11 @@ def test_a_description_from_before_the_last_start_is_no_evidence(cluster: Cluste
         Rule(fault="error", status=500, code="InternalError"),
         Rule(fault="drop-before"),
         Rule(fault="hang"),
-        throttle("ec2:DescribeInstances"),  # stopped in truth, but nobody says so
+        throttle("ec2:DescribeInstances"),  # The instance stops, but the stop cannot be confirmed.
     ],
     ids=lambda rule: f"{rule.operation}-{rule.fault}-{rule.status}",
 )
-def test_a_lasting_fault_is_no_evidence(cluster: Cluster, rule: Rule) -> None:
+def test_persistent_api_fault_leaves_fencing_unconfirmed(cluster: Cluster, rule: Rule) -> None:
     cluster.server.control.set_faults(rule)
     with pytest.raises(FenceUnanswered, match=f"{cluster.instance} isn't known to be stopped after 0.9 s"):
         cluster.fence(limit_ms=900)
@@ -156,9 +160,7 @@ def test_a_lasting_fault_is_no_evidence(cluster: Cluster, rule: Rule) -> None:
         ("StopInstances", "UnsupportedOperation", "EBS root volume"),
     ],
 )
-def test_a_refusal_names_what_the_operator_can_do(
-    cluster: Cluster, operation: str, code: str, says: str
-) -> None:
+def test_rejected_call_fails_with_remedy(cluster: Cluster, operation: str, code: str, says: str) -> None:
     cluster.server.control.set_faults(
         Rule(operation=f"ec2:{operation}", fault="error", status=403, code=code)
     )
@@ -167,8 +169,8 @@ def test_a_refusal_names_what_the_operator_can_do(
     assert says in failure.step
 
 
-def test_where_ec2_refuses_the_stop_a_stopped_description_is_no_evidence(cluster: Cluster) -> None:
-    """It may be from before the last start."""
+def test_denied_stop_fails_even_if_instance_is_described_as_stopped(cluster: Cluster) -> None:
+    """The description could be stale and date from before the instance was last started."""
     cluster.fence()
     cluster.server.control.set_faults(
         Rule(operation="ec2:StopInstances", fault="error", status=403, code="UnauthorizedOperation")
@@ -176,13 +178,13 @@ def test_where_ec2_refuses_the_stop_a_stopped_description_is_no_evidence(cluster
     assert "UnauthorizedOperation" in cluster.failure().text
 
 
-def test_an_unknown_instance_is_no_evidence(cluster: Cluster) -> None:
+def test_unknown_instance_id_fails_with_remedy(cluster: Cluster) -> None:
     failure = cluster.failure(instance=INSTANCE)
     assert "InvalidInstanceID.NotFound" in failure.text
     assert "correct the instance id" in failure.step
 
 
-def test_stop_protection_is_told_with_the_command_that_lifts_it(cluster: Cluster) -> None:
+def test_stop_protection_is_reported_with_command_to_disable_it(cluster: Cluster) -> None:
     with closing(cluster.server.ec2()) as client:
         client.modify_instance_attribute(InstanceId=cluster.instance, DisableApiStop={"Value": True})
     failure = cluster.failure()
@@ -193,7 +195,7 @@ def test_stop_protection_is_told_with_the_command_that_lifts_it(cluster: Cluster
     assert finding.remedy == failure.step
 
 
-def test_what_would_fail_is_found_in_advance_and_changes_nothing(cluster: Cluster) -> None:
+def test_findings_report_problems_without_stopping_instance(cluster: Cluster) -> None:
     assert cluster.runner.run(cluster.fence_of(action="reboot").findings()) == []
     (finding,) = cluster.runner.run(cluster.fence_of(instance=INSTANCE).findings())
     assert "NotFound" in finding.problem
@@ -206,7 +208,7 @@ def test_what_would_fail_is_found_in_advance_and_changes_nothing(cluster: Cluste
 
 
 @pytest.mark.parametrize("targets", [{}, {ME: target(OWN)}, {ME: target(OWN), OTHER: target(OWN)}])
-def test_this_node_and_unknown_nodes_are_never_a_target(
+def test_fence_rejects_local_and_unknown_nodes(
     runner: asyncio.Runner, targets: dict[NodeId, Ec2Target]
 ) -> None:
     script = Script([])
@@ -216,11 +218,15 @@ def test_this_node_and_unknown_nodes_are_never_a_target(
     assert script.calls == []
 
 
-# What moto doesn't do: an instance that takes its time, and answers that tell nothing.
+# Cases that moto cannot simulate: an instance that stops slowly, and inconclusive responses.
 
 
 class Script:
-    """An EC2 whose descriptions go through these states, the last one for ever; a stop is told the newest."""
+    """A fake EC2 API whose DescribeInstances responses follow `states` and then repeat the last entry.
+
+    StopInstances reports the most recently described state as the previous state. `stop` maps the number of a
+    StopInstances call, starting at 1, to the error that the call raises.
+    """
 
     def __init__(
         self, states: list[str | AwsError | None], stop: Mapping[int, AwsError] | None = None
@@ -251,20 +257,22 @@ def fence(runner: asyncio.Runner, script: Script, **changes: Any) -> str:
     return runner.run(Ec2Fence(ME, {OTHER: there}, script).fence(OTHER))
 
 
-def test_an_instance_that_takes_its_time_is_waited_for(runner: asyncio.Runner) -> None:
+def test_fence_waits_for_slowly_stopping_instance(runner: asyncio.Runner) -> None:
     script = Script(["stopping", BUSY, None, "stopping", "stopped"])
     assert fence(runner, script) == f"{INSTANCE} is stopped"
     once = {"InstanceIds": [INSTANCE], "Force": True, "SkipOsShutdown": True}
-    assert script.calls == [once, once]  # to stop it, and to hear that it is stopped
+    assert script.calls == [once, once]  # One call stops the instance, and one confirms the stop.
 
 
 @pytest.mark.parametrize("state", ["stopping", "shutting-down", "running", "pending", None])
-def test_no_other_state_and_no_empty_answer_is_evidence(runner: asyncio.Runner, state: str | None) -> None:
+def test_other_states_and_empty_response_leave_fencing_unconfirmed(
+    runner: asyncio.Runner, state: str | None
+) -> None:
     with pytest.raises(FenceUnanswered, match=f"it is {state}" if state else "doesn't list it"):
         fence(runner, Script([state]), limit_ms=LIMIT_MS)
 
 
-def test_another_instances_state_is_no_evidence(runner: asyncio.Runner) -> None:
+def test_state_of_another_instance_does_not_confirm_fencing(runner: asyncio.Runner) -> None:
     async def ec2(operation: str, **parameters: Any) -> dict[str, Any]:
         return {"Reservations": [{"Instances": [{"InstanceId": OWN, "State": {"Name": "stopped"}}]}]}
 
@@ -272,13 +280,13 @@ def test_another_instances_state_is_no_evidence(runner: asyncio.Runner) -> None:
         runner.run(Ec2Fence(ME, {OTHER: target()}, ec2).fence(OTHER))
 
 
-def test_a_stop_is_sent_again_while_the_instance_runs(runner: asyncio.Runner) -> None:
+def test_stop_is_resent_while_instance_is_running(runner: asyncio.Runner) -> None:
     script = Script(["running", "running", "stopping", "stopped"])
     fence(runner, script)
     assert len(script.calls) == 4
 
 
-def test_an_instance_that_is_just_starting_is_asked_again(runner: asyncio.Runner) -> None:
+def test_stop_is_retried_while_instance_is_pending(runner: asyncio.Runner) -> None:
     not_yet = answered("ec2", "StopInstances", "IncorrectInstanceState", text="it is pending", status=400)
     script = Script(["pending", "pending", "stopping", "stopped"], stop={1: not_yet, 2: not_yet})
     assert fence(runner, script) == f"{INSTANCE} is stopped"
@@ -291,12 +299,12 @@ def test_an_instance_that_is_just_starting_is_asked_again(runner: asyncio.Runner
     [
         (["running", "stopping", "stopped"], True),
         (["stopping", "stopped", None, BUSY, "stopped"], True),
-        (["stopped"], False),  # perhaps all from before the last start
+        (["stopped"], False),  # All descriptions could date from before the last start.
         (["stopping", *["stopped", "stopping"] * 100], False),
-        (["stopping", "stopped", "pending", "stopped"], False),  # somebody has started it
+        (["stopping", "stopped", "pending", "stopped"], False),  # The instance was started again.
     ],
 )
-def test_without_an_answer_to_the_second_stop_descriptions_are_evidence_once_they_have_settled(
+def test_stable_stopped_state_confirms_fencing_if_second_stop_is_rejected(
     runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch, code: str, states: list[Any], fenced: bool
 ) -> None:
     monkeypatch.setattr(ec2, "POLL_S", 0.01)
@@ -312,21 +320,23 @@ def test_without_an_answer_to_the_second_stop_descriptions_are_evidence_once_the
             fence(runner, script, limit_ms=LIMIT_MS)
 
 
-def test_a_terminated_instance_is_fenced_and_not_started_again(runner: asyncio.Runner) -> None:
-    """As AWS answers; moto stops what is terminated."""
+def test_terminated_instance_counts_as_fenced_and_is_not_started(runner: asyncio.Runner) -> None:
+    """AWS rejects a request to stop a terminated instance. The test uses a script because moto accepts the
+    request.
+    """
     refused = answered("ec2", "StopInstances", "IncorrectInstanceState", text="it is terminated", status=400)
     script = Script(["terminated"], stop={1: refused})
     assert fence(runner, script, action="reboot") == f"{INSTANCE} is terminated"
 
 
-def test_where_skipping_the_os_shutdown_is_refused_plain_force_is_used(runner: asyncio.Runner) -> None:
+def test_unsupported_skip_os_shutdown_falls_back_to_forced_stop(runner: asyncio.Runner) -> None:
     refused = answered("ec2", "StopInstances", "UnsupportedOperation", text="no such thing here", status=400)
     script = Script(["stopping", "stopped"], stop={1: refused})
     fence(runner, script)
     assert script.calls[1:] == [{"InstanceIds": [INSTANCE], "Force": True}] * 2
 
 
-def test_nothing_that_hangs_keeps_it_beyond_its_limit(runner: asyncio.Runner) -> None:
+def test_fence_times_out_when_api_hangs(runner: asyncio.Runner) -> None:
     async def ec2(operation: str, **parameters: Any) -> dict[str, Any]:
         await asyncio.Event().wait()
         return {}

@@ -1,4 +1,6 @@
-"""When the guardian acts: its loop with a clock of its own, so that a machine can stand still."""
+"""Tests of when the guardian self-fences. Its loop runs on a virtual clock, so that a test can simulate a
+host stall.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,13 @@ GRACE_MS = 300
 
 
 class Fenced(Exception):
-    """The node is no more."""
+    """Raised in place of self-fencing the node."""
 
 
 class Machine(Sleep, GuardianMemory):
-    """Its memory, its sleep and its clock; `script` holds what happens in each sleep."""
+    """A fake of the guardian's shared memory, sleeper and clock. Each entry of `script` simulates one
+    sleep.
+    """
 
     def __init__(self, instant: int, *script: Callable[[Machine, int], None]) -> None:
         self.now, self.instant, self.agent_there, self._script = 1_000, instant, True, list(script)
@@ -50,7 +54,9 @@ class Machine(Sleep, GuardianMemory):
 
 @pytest.fixture
 def fenced_at(monkeypatch: pytest.MonkeyPatch) -> Callable[[Machine], int]:
-    """Let it watch until it acts, and tell when."""
+    """Return a function that runs the guardian's loop until it self-fences, and returns the virtual time of
+    that moment.
+    """
 
     def act(told: GuardianOrders, reason: str) -> NoReturn:
         raise Fenced(reason)
@@ -66,7 +72,7 @@ def fenced_at(monkeypatch: pytest.MonkeyPatch) -> Callable[[Machine], int]:
 
 
 def stand_still(by_ms: int) -> Callable[[Machine, int], None]:
-    """Wake that much later than meant."""
+    """Return a script step that wakes the guardian `by_ms` milliseconds late, as after a host stall."""
 
     def happen(machine: Machine, due: int) -> None:
         machine.now = due + by_ms
@@ -75,7 +81,11 @@ def stand_still(by_ms: int) -> Callable[[Machine, int], None]:
 
 
 def renew(instant: int, after_ms: int = 0, *, wake: bool = False) -> Callable[[Machine, int], None]:
-    """The agent writes another instant; it wakes the guardian, or lets it sleep."""
+    """Return a script step in which the agent writes a new deadline.
+
+    With `wake`, the agent wakes the guardian after `after_ms`. Otherwise, the guardian sleeps until it is
+    due.
+    """
 
     def happen(machine: Machine, due: int) -> None:
         machine.instant = instant
@@ -84,43 +94,43 @@ def renew(instant: int, after_ms: int = 0, *, wake: bool = False) -> Callable[[M
     return happen
 
 
-def test_awake_in_time_it_acts_at_the_instant(fenced_at: Callable[[Machine], int]) -> None:
+def test_guardian_fences_at_deadline_when_it_wakes_on_time(fenced_at: Callable[[Machine], int]) -> None:
     assert fenced_at(Machine(3_000)) == 3_000
     assert fenced_at(Machine(3_000, stand_still(LATE_MS))) == 3_000 + LATE_MS
 
 
-def test_renewed_it_sleeps_on_until_the_newer_instant(fenced_at: Callable[[Machine], int]) -> None:
+def test_renewal_postpones_fencing_to_new_deadline(fenced_at: Callable[[Machine], int]) -> None:
     assert fenced_at(Machine(3_000, renew(4_000), renew(5_000))) == 5_000
 
 
-def test_an_earlier_instant_counts_at_once(fenced_at: Callable[[Machine], int]) -> None:
+def test_earlier_deadline_takes_effect_immediately(fenced_at: Callable[[Machine], int]) -> None:
     assert fenced_at(Machine(3_000, renew(2_000, after_ms=10, wake=True))) == 2_000
     assert fenced_at(Machine(3_000, renew(900, after_ms=10, wake=True))) == 1_010
 
 
-def test_after_a_standstill_the_agent_has_the_grace_to_renew(fenced_at: Callable[[Machine], int]) -> None:
+def test_agent_gets_grace_period_to_renew_after_host_stall(fenced_at: Callable[[Machine], int]) -> None:
     woke = 3_000 + 60_000
     assert fenced_at(Machine(3_000, stand_still(60_000))) == woke + GRACE_MS
     assert fenced_at(Machine(3_000, stand_still(60_000), renew(woke + 2_000))) == woke + 2_000
 
 
-def test_a_poke_neither_ends_the_grace_nor_makes_it_longer(fenced_at: Callable[[Machine], int]) -> None:
+def test_wakeup_neither_shortens_nor_extends_grace_period(fenced_at: Callable[[Machine], int]) -> None:
     poke = renew(2_999, after_ms=50, wake=True)
     assert fenced_at(Machine(3_000, stand_still(60_000), poke, poke)) == 63_000 + GRACE_MS
 
 
-def test_a_standstill_within_the_grace_gives_another(fenced_at: Callable[[Machine], int]) -> None:
+def test_stall_during_grace_period_starts_new_grace_period(fenced_at: Callable[[Machine], int]) -> None:
     first = 3_000 + 60_000 + GRACE_MS
     machine = Machine(3_000, stand_still(60_000), stand_still(9_000))
     assert fenced_at(machine) == first + 9_000 + GRACE_MS
 
 
-def test_a_standstill_with_nothing_in_service_gives_no_grace(fenced_at: Callable[[Machine], int]) -> None:
+def test_stall_while_disarmed_grants_no_grace_period(fenced_at: Callable[[Machine], int]) -> None:
     armed_in_the_past = renew(50_000, after_ms=60_000, wake=True)
     assert fenced_at(Machine(DISARMED, armed_in_the_past)) == 61_000
 
 
-def test_it_ends_when_told_to_or_when_nothing_is_left_to_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guardian_exits_when_retired_or_disarmed_without_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     def gone(machine: Machine, due: int) -> None:
         machine.agent_there = False
 
@@ -129,13 +139,13 @@ def test_it_ends_when_told_to_or_when_nothing_is_left_to_guard(monkeypatch: pyte
         watch(machine, machine)
 
 
-def test_an_agent_that_is_gone_does_not_end_what_is_armed(fenced_at: Callable[[Machine], int]) -> None:
+def test_armed_guardian_still_fences_after_agent_exits(fenced_at: Callable[[Machine], int]) -> None:
     machine = Machine(3_000)
     machine.agent_there = False
     assert fenced_at(machine) == 3_000
 
 
-def test_the_newest_instant_that_can_be_right_counts(tmp_path: Path) -> None:
+def test_corrupt_shared_memory_keeps_last_valid_deadline(tmp_path: Path) -> None:
     path = tmp_path / "memory"
     told = b"\0".join((b"1", b"100", b"10000", b"", b"", b"command,reboot", b"/bin/x", b"a b", b""))
     path.write_bytes((5_000).to_bytes(8, "little") + bytes(8) + told)

@@ -1,6 +1,6 @@
-"""The guard: with an agent that is stopped, killed or gone, the node is harmless when its authority ends.
+"""Tests that the guardian fences the node at the self-fence deadline, even if the agent is suspended or dead.
 
-Real processes: the means of fencing is a command that writes a file, so the node survives.
+The tests run real guardian processes. Self-fencing only writes to a file, so the host survives.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tests.fencing.guarded import Node
 from tests.support.waiting import wait_until
 
 WITHIN_S = 20.0
-SHORT_MS = 200  # an authority that is meant to end
-LONG_MS = 1_000  # one that ends later than what is done meanwhile
-FAR_MS = 600_000  # one that ends after the test
+SHORT_MS = 200  # A deadline that is meant to expire.
+LONG_MS = 1_000  # A deadline that outlasts the test's next steps.
+FAR_MS = 600_000  # A deadline that outlasts the test.
 ROOT = Path(__file__).parents[2]
-TIMER_RUNS = re.compile(r"^it_value: \((?!0, 0\))", re.MULTILINE)  # of a timerfd, by proc(5)
+TIMER_RUNS = re.compile(r"^it_value: \((?!0, 0\))", re.MULTILINE)  # Matches an armed timerfd; see proc(5).
 
 AGENT = """
 import asyncio, sys
@@ -55,7 +55,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.fixture(autouse=True)
 def busy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine on which processes may take their time to start and to end."""
+    """Extend the timeouts for starting and stopping a guardian, because the test host may be busy."""
     monkeypatch.setattr(guardian_ipc, "START_LIMIT_S", WITHIN_S)
     monkeypatch.setattr("agent.fencing.guardian_supervisor.END_LIMIT_S", WITHIN_S)
 
@@ -71,7 +71,10 @@ def node(tmp_path: Path, runner: asyncio.Runner) -> Iterator[Node]:
 
 @pytest.fixture
 def agent(node: Node, request: pytest.FixtureRequest) -> Iterator[subprocess.Popen[bytes]]:
-    """An agent that renews, for so many milliseconds each time; it has done so."""
+    """Yield an agent process that keeps renewing its deadline and has already renewed it once.
+
+    The fixture's optional parameter is the length of each renewal in milliseconds.
+    """
     lasts_ms = getattr(request, "param", 2 * LONG_MS)
     argv = (sys.executable, "-c", AGENT, str(node.directory), str(lasts_ms), *node.command())
     with subprocess.Popen(argv, stdout=subprocess.PIPE, cwd=ROOT) as process:
@@ -89,7 +92,7 @@ def in_ms(ms: int) -> Instant:
 
 
 async def renew(guard: Guard) -> None:
-    """Renew it again and again, until after the instant that it was told first."""
+    """Set a deadline and keep renewing it until the initial deadline has passed."""
     guard.set(first := in_ms(2 * LONG_MS))
     while boottime_ms() <= first + SHORT_MS:
         await asyncio.sleep(0.02)
@@ -97,7 +100,7 @@ async def renew(guard: Guard) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
-def test_an_agent_that_is_stopped_or_killed_is_made_harmless(
+def test_guardian_fences_node_when_agent_is_suspended_or_killed(
     node: Node, agent: subprocess.Popen[bytes], how: signal.Signals
 ) -> None:
     assert not node.has_fired()
@@ -105,15 +108,13 @@ def test_an_agent_that_is_stopped_or_killed_is_made_harmless(
     wait_until(node.has_fired)
 
 
-def test_it_does_nothing_while_it_is_renewed_and_acts_when_it_is_not(
-    node: Node, runner: asyncio.Runner
-) -> None:
+def test_guardian_fences_only_after_renewals_stop(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
     runner.run(renew(guard))
     assert not node.has_fired()
     last = in_ms(SHORT_MS)
-    guard.set(last)  # an earlier one than it sleeps until
+    guard.set(last)  # Earlier than the deadline that the guardian is sleeping until.
     wait_until(node.has_fired)
     assert boottime_ms() >= last
     wait_until(lambda: len(node.told()) >= 1)
@@ -122,7 +123,7 @@ def test_it_does_nothing_while_it_is_renewed_and_acts_when_it_is_not(
     )
 
 
-def test_from_nothing_in_service_to_something_is_noticed(node: Node, runner: asyncio.Runner) -> None:
+def test_guardian_fences_after_being_disarmed_and_rearmed(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
     for nothing in (None, FOREVER, None):
@@ -133,7 +134,7 @@ def test_from_nothing_in_service_to_something_is_noticed(node: Node, runner: asy
 
 
 @pytest.mark.parametrize("nothing", [None, FOREVER])
-def test_with_nothing_in_service_it_does_not_act(
+def test_guardian_does_not_fence_without_deadline(
     node: Node, runner: asyncio.Runner, nothing: Instant | None
 ) -> None:
     guard = node.guard()
@@ -145,9 +146,7 @@ def test_with_nothing_in_service_it_does_not_act(
     assert guard.alive
 
 
-def test_an_agent_that_starts_again_goes_on_with_the_living_guardian(
-    node: Node, runner: asyncio.Runner
-) -> None:
+def test_restarted_agent_adopts_running_guardian(node: Node, runner: asyncio.Runner) -> None:
     former, again = node.guard(), node.guard()
     assert runner.run(former.start()).startswith("a new guardian")
     former.set(in_ms(FAR_MS))
@@ -162,14 +161,15 @@ def test_an_agent_that_starts_again_goes_on_with_the_living_guardian(
 
 
 @pytest.mark.parametrize("agent", [FAR_MS], indirect=True)
-def test_the_next_agent_ends_the_guardian_of_one_that_was_killed(
+def test_new_agent_adopts_and_stops_guardian_of_killed_agent(
     node: Node, agent: subprocess.Popen[bytes], runner: asyncio.Runner
 ) -> None:
     number = node.process()
     agent.kill()
     agent.wait(WITHIN_S)
     setup = SelfFence(command=node.command())
-    again = Guard(node.directory, setup, 100, sysrq="/dev/null", kernel_log="/dev/null")  # as the agent's own
+    # The settings match those of the killed agent.
+    again = Guard(node.directory, setup, 100, sysrq="/dev/null", kernel_log="/dev/null")
     node.guards.append(again)
     assert runner.run(again.start()) == "the guardian that the agent started before its restart"
     again.set(None)
@@ -179,7 +179,7 @@ def test_the_next_agent_ends_the_guardian_of_one_that_was_killed(
     assert list(node.directory.iterdir()) == []
 
 
-def test_a_guardian_that_is_killed_is_noticed_and_the_next_is_as_strict(
+def test_killed_guardian_is_detected_and_replacement_inherits_deadline(
     node: Node, runner: asyncio.Runner
 ) -> None:
     guard = node.guard()
@@ -189,13 +189,13 @@ def test_a_guardian_that_is_killed_is_noticed_and_the_next_is_as_strict(
     os.kill(killed, signal.SIGKILL)
     runner.run(asyncio.wait_for(guard.died(), WITHIN_S))
     assert not guard.alive
-    guard.set(in_ms(SHORT_MS))  # kept for the next
+    guard.set(in_ms(SHORT_MS))  # The supervisor passes this deadline to the next guardian.
     runner.run(guard.start())
     assert node.process() != killed
     wait_until(node.has_fired)
 
 
-def test_other_means_replace_it_without_a_gap(node: Node, runner: asyncio.Runner) -> None:
+def test_changed_fence_method_replaces_guardian_without_gap(node: Node, runner: asyncio.Runner) -> None:
     former = node.guard(SelfFence(command=node.command("former")))
     other = node.guard(SelfFence(command=node.command("other")))
     runner.run(former.start())
@@ -204,7 +204,7 @@ def test_other_means_replace_it_without_a_gap(node: Node, runner: asyncio.Runner
     runner.run(former.close(disarm=False))
     assert runner.run(other.start()).startswith("a new guardian")
     assert other._link is not None
-    assert other._link.read() == told  # the new one knows what the former was told
+    assert other._link.read() == told  # The new guardian inherits the previous deadline.
     wait_until(lambda: not node.lives(number))
     other.set(in_ms(SHORT_MS))
     wait_until(node.has_fired)
@@ -212,7 +212,7 @@ def test_other_means_replace_it_without_a_gap(node: Node, runner: asyncio.Runner
 
 
 @pytest.mark.parametrize("asked", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_left_behind_it_goes_on_whoever_asks_it_to_end(
+def test_armed_guardian_ignores_termination_signals(
     node: Node, runner: asyncio.Runner, asked: signal.Signals
 ) -> None:
     guard = node.guard()
@@ -224,7 +224,7 @@ def test_left_behind_it_goes_on_whoever_asks_it_to_end(
 
 
 @pytest.mark.parametrize("disarm", [True, False])
-def test_no_process_is_left_behind_with_nothing_in_service(
+def test_guardian_without_deadline_exits_when_supervisor_closes(
     node: Node, runner: asyncio.Runner, disarm: bool
 ) -> None:
     guard = node.guard()
@@ -235,9 +235,7 @@ def test_no_process_is_left_behind_with_nothing_in_service(
     wait_until(lambda: not node.lives(number))
 
 
-def test_disarmed_in_maintenance_it_ends_with_something_in_service(
-    node: Node, runner: asyncio.Runner
-) -> None:
+def test_close_with_disarm_stops_armed_guardian_without_fencing(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
     guard.set(in_ms(FAR_MS))
@@ -247,7 +245,7 @@ def test_disarmed_in_maintenance_it_ends_with_something_in_service(
     assert not node.has_fired()
 
 
-def test_its_files_may_be_deleted(node: Node, runner: asyncio.Runner) -> None:
+def test_guardian_keeps_working_after_its_files_are_deleted(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
     node.process()
@@ -260,21 +258,21 @@ def test_its_files_may_be_deleted(node: Node, runner: asyncio.Runner) -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 7 + b"\x7f", b"", b"\xff\xff\xff"])
-def test_garbage_in_its_file_does_not_keep_it_from_acting(
+def test_guardian_fences_despite_corrupt_shared_file(
     node: Node, runner: asyncio.Runner, garbage: bytes
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
     files, (memory,) = Path(f"/proc/{node.process()}/fdinfo"), node.directory.glob("*.guardian")
     guard.set(in_ms(LONG_MS))
-    wait_until(  # it has read that
+    wait_until(  # Wait until the guardian has read the deadline.
         lambda: node.has_fired() or any(TIMER_RUNS.search(each.read_text()) for each in files.iterdir())
     )
     memory.write_bytes(garbage)
     wait_until(node.has_fired)
 
 
-def test_an_agent_that_renews_mends_what_was_garbage(node: Node, runner: asyncio.Runner) -> None:
+def test_renewal_repairs_truncated_shared_file(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
     guard.set(in_ms(2 * LONG_MS))
@@ -294,7 +292,7 @@ def test_an_agent_that_renews_mends_what_was_garbage(node: Node, runner: asyncio
         (("/bin/sleep", "600"), "didn't end within 300 ms"),
     ],
 )
-def test_a_command_that_does_not_work_is_told_and_repeated(
+def test_failing_fence_command_is_logged_and_retried(
     node: Node, runner: asyncio.Runner, command: tuple[str, ...], told: str
 ) -> None:
     guard = node.guard(SelfFence(command=command))
@@ -304,17 +302,17 @@ def test_a_command_that_does_not_work_is_told_and_repeated(
     wait_until(lambda: node.kernel_log.read_text().count(told) >= 2)
 
 
-def test_the_means_are_tried_in_their_order(node: Node, runner: asyncio.Runner) -> None:
+def test_guardian_tries_poweroff_before_reboot(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard(SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
     runner.run(guard.start())
     node.process()
     guard.set(in_ms(1))
     wait_until(lambda: node.sysrq.read_text().startswith("ob"))
-    wait_until(lambda: len(node.told()) >= 2)  # a line may come later than what it tells
+    wait_until(lambda: len(node.told()) >= 2)  # A log line may be written after the action that it describes.
     assert [line.split()[5] for line in node.told()[:2]] == ["poweroff:", "reboot:"]
 
 
-def test_it_says_what_it_is_and_shows_nobody_what_it_runs(node: Node, runner: asyncio.Runner) -> None:
+def test_guardian_sets_process_name_and_hides_fence_command(node: Node, runner: asyncio.Runner) -> None:
     runner.run(node.guard().start())
     process = Path("/proc", str(node.process()))
     assert (process / "comm").read_text() == "kage-guardian\n"
@@ -328,7 +326,7 @@ def test_it_says_what_it_is_and_shows_nobody_what_it_runs(node: Node, runner: as
     ("program", "limit_s", "problem"),
     [("raise SystemExit('out of order')", WITHIN_S, "out of order"), ("while True: pass", 0.3, "0.3 s")],
 )
-def test_one_that_does_not_start_is_a_failure_that_says_why(
+def test_guardian_start_failure_reports_cause(
     node: Node,
     runner: asyncio.Runner,
     tmp_path: Path,

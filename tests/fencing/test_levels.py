@@ -1,4 +1,4 @@
-"""Levels: in order, bounded, and the first evidence counts."""
+"""Tests of fencing levels: they are tried in order, with bounded retries, until one confirms the fencing."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Scripted:
-    """A fence with these results, one for each call."""
+    """A fake fence device that returns or raises one of the given results per call."""
 
     def __init__(self, *results: str | Exception) -> None:
         self.results = list(results)
 
     async def fence(self, node: NodeId) -> str:
-        """The next result."""
+        """Return the next result, or raise it if it is an exception."""
         result = self.results.pop(0)
         if isinstance(result, Exception):
             raise result
@@ -40,7 +40,7 @@ def level(name: str, *results: str | Exception, tries: int = 2) -> tuple[Level, 
     return Level(name=name, fence=fence, tries=tries), fence
 
 
-def test_the_first_level_with_evidence_ends_it(runner: asyncio.Runner) -> None:
+def test_first_successful_level_skips_remaining_levels(runner: asyncio.Runner) -> None:
     (first, _), (second, unused) = level("ipmi", "it is off"), level("ec2", "it is stopped")
     fenced = runner.run(Levels([first, second]).fence(NODE))
     assert fenced == Fenced(NODE, "ipmi", "it is off")
@@ -48,18 +48,18 @@ def test_the_first_level_with_evidence_ends_it(runner: asyncio.Runner) -> None:
     assert unused.results == ["it is stopped"]
 
 
-def test_a_level_that_is_not_answered_is_tried_again(runner: asyncio.Runner) -> None:
+def test_unconfirmed_level_is_retried(runner: asyncio.Runner) -> None:
     first, _ = level("ipmi", SILENT, SILENT, "it is off", tries=3)
     assert runner.run(Levels([first]).fence(NODE)).evidence == "it is off"
 
 
-def test_a_certain_failure_goes_to_the_next_level_at_once(runner: asyncio.Runner) -> None:
+def test_permanent_failure_moves_to_next_level_without_retry(runner: asyncio.Runner) -> None:
     (first, fence), (second, _) = level("ipmi", REFUSED, "late"), level("ec2", "it is stopped")
     assert runner.run(Levels([first, second]).fence(NODE)).level == "ec2"
     assert fence.results == ["late"]
 
 
-def test_when_every_level_fails_each_is_named_and_nothing_is_tried_for_ever(runner: asyncio.Runner) -> None:
+def test_error_lists_every_level_after_retries_are_exhausted(runner: asyncio.Runner) -> None:
     (first, _), (second, fence) = level("ipmi", REFUSED), level("ec2", SILENT, SILENT, "a third try")
     with pytest.raises(NotFenced) as caught:
         runner.run(Levels([first, second]).fence(NODE))
@@ -68,7 +68,7 @@ def test_when_every_level_fails_each_is_named_and_nothing_is_tried_for_ever(runn
     assert fence.results == ["a third try"]
 
 
-def test_without_a_level_nothing_is_fenced_and_that_is_said(runner: asyncio.Runner) -> None:
+def test_fence_without_levels_reports_missing_configuration(runner: asyncio.Runner) -> None:
     assert not Levels([])
     assert Levels([level("ipmi")[0]])
     with pytest.raises(NotFenced, match="no fencing is configured"):

@@ -1,4 +1,4 @@
-"""A node in a container says in advance that it would take its machine along."""
+"""Tests of detecting what self-fencing would reset. Inside a container, it could reset the whole host."""
 
 from __future__ import annotations
 
@@ -11,19 +11,15 @@ import pytest
 from agent.fencing.reset_scope import FIRST, ResetScope, reach
 from tests.machines.machine import PROJECT
 
-OTHER = 0xF0000123  # the kernel numbers later namespaces from 0xF0000000
+OTHER = 0xF0000123  # The kernel numbers non-initial namespaces from 0xF0000000.
 
 
 @pytest.mark.parametrize(
     ("namespace", "has_command", "sysrq_usable", "found"),
     [
         (FIRST, False, True, ResetScope.ITSELF),
-        (
-            FIRST,
-            False,
-            False,
-            ResetScope.ITSELF,
-        ),  # no container's doing: `last-means` of kage doctor tells it
+        # No container is involved in this case. The `last-means` check of `kage doctor` reports it.
+        (FIRST, False, False, ResetScope.ITSELF),
         (FIRST, True, True, ResetScope.ITSELF),
         (OTHER, True, True, ResetScope.ITSELF),
         (OTHER, True, False, ResetScope.ITSELF),
@@ -34,14 +30,14 @@ OTHER = 0xF0000123  # the kernel numbers later namespaces from 0xF0000000
         (None, False, False, ResetScope.UNKNOWN),
     ],
 )
-def test_what_goes_down_with_a_node(
+def test_reset_scope_depends_on_namespace_command_and_sysrq(
     *, namespace: int | None, has_command: bool, sysrq_usable: bool, found: ResetScope
 ) -> None:
     assert reach(namespace, has_command=has_command, sysrq_usable=sysrq_usable) is found
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace needs root")
-def test_a_process_namespace_is_seen_from_inside() -> None:
+def test_reset_in_pid_namespace_is_unsafe_without_command() -> None:
     code = """
 from agent.config.model import SelfFence
 from agent.fencing.reset_scope import look

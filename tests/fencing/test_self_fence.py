@@ -1,4 +1,4 @@
-"""A node that fences itself: nothing stops the sequence, whatever hangs or fails."""
+"""Tests that self-fencing continues even if a command, sysrq or the log hangs or fails."""
 
 from __future__ import annotations
 
@@ -25,18 +25,20 @@ WITHIN_S = 30.0
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pauses are for a kernel that is about to stop; here none is."""
+    """Shorten the waits after each self-fence method, which only give a real kernel time to shut down."""
     monkeypatch.setattr(self_fence, "_AFTER_S", dict.fromkeys(self_fence._AFTER_S, 0.01))
 
 
 @pytest.fixture(autouse=True)
 def every_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel log has each line before what it tells, however busy this machine is."""
+    """Extend the logging timeout, so that each kernel log line precedes its action even on a busy host."""
     monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", WITHIN_S)
 
 
 class Node:
-    """A machine whose sysrq is a file, so that it survives."""
+    """A test node whose sysrq trigger and kernel log are regular files, so that self-fencing does not reset
+    the host.
+    """
 
     def __init__(self, runner: asyncio.Runner, directory: Path) -> None:
         self._runner = runner
@@ -45,15 +47,15 @@ class Node:
         self.ran = directory / "ran"
 
     def command(self, then: str = "") -> tuple[str, ...]:
-        """A command that leaves a line behind, and then does something."""
+        """Return a self-fence command that records its run and then executes the shell code `then`."""
         return ("/bin/sh", "-c", f"echo ran >>{self.ran}; {then}")
 
     def count(self) -> int:
-        """How often the command has run."""
+        """Return how many times the self-fence command has run."""
         return len(self.ran.read_text().splitlines()) if self.ran.exists() else 0
 
     def fence_until(self, done: Callable[[], bool], setup: SelfFence, command_limit_s: float = 20.0) -> None:
-        """Let it fence itself until that is so."""
+        """Run self-fencing until `done` returns true, and then cancel it."""
         self._runner.run(self._fence_until(done, setup, command_limit_s))
 
     async def _fence_until(self, done: Callable[[], bool], setup: SelfFence, command_limit_s: float) -> None:
@@ -76,7 +78,7 @@ class Node:
             await asyncio.wait([fencing])
 
     def asked(self) -> str:
-        """What was written to sysrq last."""
+        """Return the last value that was written to the sysrq trigger."""
         return self.sysrq.read_text() if self.sysrq.exists() else ""
 
 
@@ -85,30 +87,30 @@ def node(runner: asyncio.Runner, tmp_path: Path) -> Node:
     return Node(runner, tmp_path)
 
 
-def test_a_reboot_goes_through_sysrq_and_tells_the_console_why(node: Node) -> None:
+def test_reboot_uses_sysrq_and_logs_reason_to_kernel_log(node: Node) -> None:
     node.fence_until(lambda: node.asked() == "b", SelfFence())
     first, *_ = node.kernel_log.read_text().splitlines()
     assert first == "<2>kagemusha: fencing this node by reboot: remove failed"
 
 
-def test_a_power_off_goes_through_sysrq(node: Node) -> None:
+def test_poweroff_setting_triggers_sysrq_poweroff(node: Node) -> None:
     node.fence_until(lambda: node.asked() == "o", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
 
 
 @pytest.mark.parametrize("then", ["exit 0", "exit 1", "kill -9 $$", "sleep 600 & wait", "exec sleep 600"])
-def test_a_command_that_does_not_end_this_node_is_repeated(node: Node, then: str) -> None:
+def test_ineffective_command_is_repeated_without_using_sysrq(node: Node, then: str) -> None:
     setup = SelfFence(command=node.command(then))
     node.fence_until(lambda: node.count() >= 3, setup, command_limit_s=0.5)
     assert node.asked() == ""
 
 
-def test_a_power_off_that_does_not_end_this_node_is_followed_by_a_reboot(node: Node) -> None:
+def test_ineffective_poweroff_is_followed_by_reboot(node: Node) -> None:
     node.fence_until(lambda: node.asked() == "b", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
     told = [line for line in node.kernel_log.read_text().splitlines() if "fencing this node by" in line]
     assert [line.split()[5].rstrip(":") for line in told[:2]] == ["poweroff", "reboot"]
 
 
-def test_a_sysrq_that_fails_is_tried_again(node: Node) -> None:
+def test_failed_sysrq_write_is_retried(node: Node) -> None:
     node.sysrq.mkdir()
     rounds = iter(range(100))
 
@@ -122,7 +124,7 @@ def test_a_sysrq_that_fails_is_tried_again(node: Node) -> None:
 
 @pytest.fixture
 def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """A log handler that waits for its disk; set the event to let it go."""
+    """Install a log handler that blocks, as on a hung disk, and yield the event that releases it."""
     monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", 0.05)
     free = threading.Event()
 
@@ -141,13 +143,15 @@ def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator
     logger.removeHandler(handler)
 
 
-def test_a_journal_that_takes_no_more_does_not_stop_it(node: Node, stuck_journal: threading.Event) -> None:
+def test_blocked_log_handler_does_not_prevent_self_fencing(
+    node: Node, stuck_journal: threading.Event
+) -> None:
     node.fence_until(lambda: node.asked() == "b", SelfFence())
     assert sum(thread.name == "last words" for thread in threading.enumerate()) == 1
 
 
-def test_a_program_on_a_disk_that_hangs_does_not_stop_it(node: Node, tmp_path: Path) -> None:
-    """Reading a FIFO that nobody writes to waits as reading from a dead disk does."""
+def test_command_on_hung_disk_times_out_and_is_retried(node: Node, tmp_path: Path) -> None:
+    """Reading a FIFO without a writer blocks, as reading from a hung disk does."""
     fifo = tmp_path / "script"
     os.mkfifo(fifo)
     setup = SelfFence(command=("/bin/sh", str(fifo)))
@@ -159,10 +163,10 @@ def test_a_program_on_a_disk_that_hangs_does_not_stop_it(node: Node, tmp_path: P
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_a_command_is_gone_however_often_and_whenever_it_is_cancelled(
-    runner: asyncio.Runner, steps: int
-) -> None:
-    """The first cancellation meets the start, the wait for its end, or the killing after its time is up."""
+def test_repeatedly_cancelled_command_leaves_no_child_process(runner: asyncio.Runner, steps: int) -> None:
+    """Depending on `steps`, the first cancellation interrupts the start, the wait, or the kill after the
+    timeout.
+    """
 
     async def body() -> None:
         running = asyncio.ensure_future(process.run(("sleep", "600"), "", limit_s=0))
@@ -178,8 +182,8 @@ def test_a_command_is_gone_however_often_and_whenever_it_is_cancelled(
     runner.run(body())
 
 
-def test_the_whole_process_ends_by_its_command() -> None:
-    """A command in the place of the reboot: it ends the program that fences itself."""
+def test_self_fence_command_can_kill_calling_process() -> None:
+    """The self-fence command, which replaces the reboot, kills the process that is self-fencing."""
     code = (
         "import asyncio, os\n"
         "from agent.config.model import SelfFence\n"
@@ -193,7 +197,7 @@ def test_the_whole_process_ends_by_its_command() -> None:
     assert ended.returncode == -9, ended.stderr.decode()
 
 
-def test_a_command_stands_in_place_of_everything_else() -> None:
+def test_configured_command_replaces_all_other_fence_methods() -> None:
     assert SelfFence().order == ("reboot",)
     assert SelfFence(on_authority_lost=OnAuthorityLost.STOP).order == ("reboot",)
     assert SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF).order == ("poweroff", "reboot")

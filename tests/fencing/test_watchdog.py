@@ -1,4 +1,6 @@
-"""The watchdog: it fires in time, whatever the agent does. The device is a model of the kernel's."""
+"""Tests that the watchdog fires by the self-fence deadline whatever the agent does, using a model of the
+device.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ def cluster(dead_after_ms: int, interval_ms: int = 250, *, arbiter: bool = False
 
 
 class Node:
-    """An agent's watchdog on that machine."""
+    """A synchronous wrapper around an agent's `Watchdog` that uses a model device."""
 
     def __init__(self, runner: asyncio.Runner, machine: Machine, timeouts: Timeouts = BALANCED) -> None:
         self.runner, self.machine = runner, machine
@@ -51,7 +53,7 @@ class Node:
         return str(caught.value)
 
     def feed(self, harmless_by: int | None) -> None:
-        """Feed it, and wait until the device has it."""
+        """Feed the watchdog and wait until its worker thread has finished."""
         self.watchdog.feed(instant(harmless_by))
         feeding = self.watchdog._feeding
         assert feeding is not None
@@ -87,9 +89,7 @@ def node_on(runner: asyncio.Runner) -> Iterator[Callable[..., Node]]:
 # Arming.
 
 
-def test_it_is_armed_with_the_timeout_that_was_asked_for(
-    machine: Machine, node_on: Callable[..., Node]
-) -> None:
+def test_open_arms_watchdog_with_requested_timeout(machine: Machine, node_on: Callable[..., Node]) -> None:
     assert node_on(machine).open() == "Model Watchdog, 2 s"
     assert machine.fires_at == machine.now + 2_000
 
@@ -116,7 +116,7 @@ def test_it_is_armed_with_the_timeout_that_was_asked_for(
         "no-magic-close",
     ],
 )
-def test_a_device_that_cannot_protect_is_refused_and_disarmed(
+def test_unsuitable_device_is_rejected_and_disarmed(
     machine: Machine, says: str, node_on: Callable[..., Node]
 ) -> None:
     assert says in node_on(machine).refused()
@@ -127,7 +127,7 @@ def test_a_device_that_cannot_protect_is_refused_and_disarmed(
     ("error", "says"),
     [(errno.ENOENT, "modprobe softdog"), (errno.EBUSY, "RuntimeWatchdogSec"), (errno.EACCES, "needs root")],
 )
-def test_why_it_cannot_be_opened_is_told_with_a_remedy(runner: asyncio.Runner, error: int, says: str) -> None:
+def test_open_error_includes_remedy(runner: asyncio.Runner, error: int, says: str) -> None:
     def opener(path: Path) -> Machine:
         raise OSError(error, os.strerror(error))
 
@@ -135,7 +135,7 @@ def test_why_it_cannot_be_opened_is_told_with_a_remedy(runner: asyncio.Runner, e
         runner.run(Watchdog(PATH, BALANCED, Machine().clock, opener).open(None))
 
 
-def test_a_file_that_is_no_watchdog_is_left_as_it_was(runner: asyncio.Runner, tmp_path: Path) -> None:
+def test_non_watchdog_file_is_rejected_and_left_unchanged(runner: asyncio.Runner, tmp_path: Path) -> None:
     file = tmp_path / "watchdog"
     file.write_text("precious")
     for path in (file, Path("/dev/null")):
@@ -144,7 +144,7 @@ def test_a_file_that_is_no_watchdog_is_left_as_it_was(runner: asyncio.Runner, tm
     assert file.read_text() == "precious"
 
 
-def test_a_device_that_opens_too_late_is_let_go(
+def test_device_that_opens_after_timeout_is_disarmed(
     machine: Machine, node_on: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "DEVICE_LIMIT_S", 0.05)
@@ -159,7 +159,9 @@ def test_a_device_that_opens_too_late_is_let_go(
 # Feeding.
 
 
-def test_with_nothing_in_service_it_is_fed_for_ever(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_watchdog_is_fed_indefinitely_without_deadline(
+    machine: Machine, node_on: Callable[..., Node]
+) -> None:
     node = node_on(machine)
     node.open()
     for _ in range(10):
@@ -168,7 +170,7 @@ def test_with_nothing_in_service_it_is_fed_for_ever(machine: Machine, node_on: C
         assert machine.fires_at == machine.now + 2_000
 
 
-def test_it_is_never_fed_beyond_the_end_of_authority(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_feeding_never_extends_timer_past_deadline(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
@@ -176,10 +178,10 @@ def test_it_is_never_fed_beyond_the_end_of_authority(machine: Machine, node_on: 
         node.feed(end)
         machine.now += 250
     assert machine.fires_at is not None
-    assert end - 1_000 < machine.fires_at <= end  # as late as whole seconds from a feeding allow
+    assert end - 1_000 < machine.fires_at <= end  # As late as a timeout in whole seconds allows.
 
 
-def test_an_agent_that_wakes_late_does_not_feed(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_feed_close_to_deadline_is_skipped(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
@@ -190,9 +192,7 @@ def test_an_agent_that_wakes_late_does_not_feed(machine: Machine, node_on: Calla
     assert machine.fires_at == fires_at
 
 
-def test_what_was_granted_to_an_idle_node_is_shortened_when_its_authority_ends_earlier(
-    machine: Machine, node_on: Callable[..., Node]
-) -> None:
+def test_earlier_deadline_shortens_running_timer(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     node.feed(machine.now + 1_500)
@@ -201,25 +201,23 @@ def test_what_was_granted_to_an_idle_node_is_shortened_when_its_authority_ends_e
     assert machine.fires_at == machine.now + 2_000
 
 
-def test_a_renewal_that_is_missing_does_not_shorten_what_was_granted(
+def test_feed_without_renewal_does_not_shorten_running_timer(
     machine: Machine, node_on: Callable[..., Node]
 ) -> None:
     node = node_on(machine)
     node.open()
     end, fires_at = machine.now + 2_100, machine.fires_at
     machine.now += 250
-    node.feed(end)  # only a second would end in time from here
+    node.feed(end)  # From now on, only a timeout of 1 s would expire by the deadline.
     assert machine.fires_at == fires_at
 
 
-def test_a_feeding_that_waited_for_the_device_is_dropped_when_it_comes_too_late(
-    machine: Machine, node_on: Callable[..., Node]
-) -> None:
+def test_queued_feed_is_dropped_if_it_runs_too_late(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
     blocked = threading.Event()
-    node.watchdog._thread.submit(blocked.wait)  # the thread doesn't get a turn
+    node.watchdog._thread.submit(blocked.wait)  # Block the worker thread, so that the feed is delayed.
     node.watchdog.feed(Instant(end))
     fires_at, machine.now = machine.fires_at, machine.now + 1_500
     blocked.set()
@@ -227,21 +225,19 @@ def test_a_feeding_that_waited_for_the_device_is_dropped_when_it_comes_too_late(
     assert machine.fires_at == fires_at
 
 
-def test_a_device_that_hangs_does_not_hold_up_the_agent(
-    machine: Machine, node_on: Callable[..., Node]
-) -> None:
+def test_hung_device_does_not_block_feed_calls(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     machine.held.clear()
-    for _ in range(1_000):  # would never return if one waited
+    for _ in range(1_000):  # This loop would hang if `feed` waited for the device.
         node.watchdog.feed(None)
     assert node.watchdog.trouble == ""
     machine.held.set()
     node.watchdog._thread.shutdown()
-    assert machine.fed <= 6  # opened, three timeouts tried, one write
+    assert machine.fed <= 6  # The open, three timeout probes and one write each count as a feed.
 
 
-def test_a_device_that_cannot_be_fed_is_told_and_mends(
+def test_feed_error_is_reported_and_cleared_after_recovery(
     machine: Machine, node_on: Callable[..., Node]
 ) -> None:
     node = node_on(machine)
@@ -255,10 +251,12 @@ def test_a_device_that_cannot_be_fed_is_told_and_mends(
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_a_node_in_service_is_never_alive_unfed_beyond_its_authority(
+def test_watchdog_fires_by_deadline_under_random_renewals(
     seed: int, machine: Machine, node_on: Callable[..., Node]
 ) -> None:
-    """Renewals that come and go, pauses, two hierarchies' worth of changes: the device fires in time."""
+    """The device fires by the deadline under a random sequence of renewals, missed renewals, stalls and
+    removals.
+    """
     dice = random.Random(seed)
     authority_ms = dice.choice([1_250, 2_000, 10_000])
     timeouts = timeouts_for(cluster(authority_ms))
@@ -271,34 +269,34 @@ def test_a_node_in_service_is_never_alive_unfed_beyond_its_authority(
         machine.now += took_ms
         match dice.randrange(8):
             case 0:
-                harmless_by = None  # everything was removed
-            case 1 | 2 | 3 | 4:  # a renewal, counted from when it was asked for
+                harmless_by = None  # All resources were stopped.
+            case 1 | 2 | 3 | 4:  # A renewal, measured from the time of its request.
                 harmless_by = machine.now - took_ms + authority_ms + MARGIN_MS
             case 5:
                 machine.now += dice.randrange(authority_ms)
         if machine.fires_at is not None and machine.now >= machine.fires_at:
-            return  # the machine has been reset
+            return  # The watchdog has reset the host.
         node.feed(harmless_by)
         if harmless_by is not None and harmless_by - machine.now >= 1_000:
             assert machine.fires_at is not None
             assert machine.fires_at <= harmless_by, f"seed {seed}"
 
 
-# An end, and a new life.
+# Closing, and reopening after an agent restart.
 
 
 @pytest.mark.parametrize("disarm", [True, False])
-def test_only_a_close_that_is_told_so_disarms_it(
+def test_close_disarms_watchdog_only_when_requested(
     machine: Machine, node_on: Callable[..., Node], disarm: bool
 ) -> None:
     node = node_on(machine)
     node.open()
     node.close(disarm=disarm)
     assert (machine.fires_at is None) == disarm
-    node.close(disarm=disarm)  # again is harmless
+    node.close(disarm=disarm)  # Closing is idempotent.
 
 
-def test_a_new_life_opens_what_the_old_one_left_counting_once_it_has_authority(
+def test_restarted_agent_reopens_armed_watchdog_only_with_sufficient_lease(
     machine: Machine, node_on: Callable[..., Node]
 ) -> None:
     first = node_on(machine)
@@ -314,7 +312,7 @@ def test_a_new_life_opens_what_the_old_one_left_counting_once_it_has_authority(
     assert machine.fires_at == machine.now + 2_000
 
 
-def test_a_device_that_cannot_be_disarmed_is_told(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_failed_disarm_raises_error_warning_of_reset(machine: Machine, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     machine.broken = True
@@ -322,18 +320,20 @@ def test_a_device_that_cannot_be_disarmed_is_told(machine: Machine, node_on: Cal
         node.close(disarm=True)
 
 
-# Fit for the configuration.
+# Compatibility with the cluster's timing settings.
 
 
 @pytest.mark.parametrize(("dead_after_ms", "timeouts"), [(750, None), (2_000, (2, 1)), (10_000, (10, 6))])
-def test_no_timeout_is_beyond_grant_and_margin(dead_after_ms: int, timeouts: Timeouts | None) -> None:
+def test_watchdog_timeouts_do_not_exceed_lease_plus_margin(
+    dead_after_ms: int, timeouts: Timeouts | None
+) -> None:
     assert timeouts_for(cluster(dead_after_ms, arbiter=True)) == timeouts
 
 
 @pytest.mark.parametrize(
     ("interval_ms", "arbiter", "least_ms"), [(37, False, 1_037), (250, False, 1_250), (37, True, 1_500)]
 )
-def test_a_device_is_used_where_a_second_fits_after_each_renewal(
+def test_watchdog_requires_one_second_of_lease_after_each_renewal(
     interval_ms: int, arbiter: bool, least_ms: int
 ) -> None:
     assert least_dead_after_ms(cluster(750, interval_ms, arbiter=arbiter)) == least_ms
@@ -341,7 +341,7 @@ def test_a_device_is_used_where_a_second_fits_after_each_renewal(
     assert timeouts_for(cluster(least_ms - 2, interval_ms, arbiter=arbiter)) is None
 
 
-def test_what_no_watchdog_can_cover_is_found_in_advance(tmp_path: Path) -> None:
+def test_findings_report_short_dead_after_and_missing_device(tmp_path: Path) -> None:
     there = WatchdogSetup(device=Path("/dev/null"))
     assert findings(there, cluster(DEAD_AFTER_MS)) == []
     (too_fast,) = findings(there, cluster(300, 37))

@@ -1,4 +1,4 @@
-"""The device's numbers are the kernel's."""
+"""Tests that the watchdog ioctl numbers and flags match the Linux header."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HEADER = Path("/usr/include/linux/watchdog.h")
 
 
 @pytest.mark.skipif(not HEADER.exists(), reason="needs linux-libc-dev")
-def test_numbers_are_those_of_the_kernels_header() -> None:
+def test_ioctl_numbers_and_flags_match_kernel_header() -> None:
     header = HEADER.read_text()
     sizes = {"int": SECONDS.size, "struct watchdog_info": INFO.size}
     directions = {"R": 2, "WR": 3}

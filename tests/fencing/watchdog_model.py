@@ -1,4 +1,4 @@
-"""A model of the kernel's watchdog device: no test opens a real one."""
+"""A model of the kernel's watchdog device, so that no test has to open a real watchdog."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WDIOF_SETTIMEOUT = 0x0080
 
 
 class Machine:
-    """A virtual clock, and the watchdog of the machine that it runs on (drivers/watchdog/watchdog_dev.c)."""
+    """A fake watchdog device with a virtual clock, modelled on drivers/watchdog/watchdog_dev.c in Linux."""
 
     def __init__(
         self,
@@ -35,9 +35,9 @@ class Machine:
         self.options, self.shortest_s, self.longest_s = options, shortest_s, longest_s
         self.rounds_to_s = rounds_to_s
         self.timeout_s = 60
-        self.fires_at: int | None = None  # None: stopped
+        self.fires_at: int | None = None  # The time of the reset, or None while the watchdog is disarmed.
         self.opened = self.fed = 0
-        self.held = threading.Event()  # cleared: the device doesn't answer
+        self.held = threading.Event()  # While this event is cleared, `open` and `write` block.
         self.held.set()
         self.broken = False
         self._magic = False

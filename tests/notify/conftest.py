@@ -12,7 +12,7 @@ __all__ = ["aws_process", "aws_server", "only_loopback"]
 
 @pytest.fixture(scope="session")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """For 127.0.0.1, and its key."""
+    """Return the paths of a self-signed certificate for 127.0.0.1 and of its private key."""
     return make_certificate(tmp_path_factory.mktemp("certificates"), "here", "127.0.0.1")
 
 

@@ -1,4 +1,4 @@
-"""Notification destinations for the tests."""
+"""TOML templates for the notification destinations that the tests configure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ limit = "{limit}"
 
 
 def script(home: Path, name: str, text: str = "", *, limit: str = "10s") -> str:
-    """The table of a script that appends what it is given to NAME.got, or does something else."""
+    """Create a shell script and return the TOML table of a notification destination that runs it.
+
+    The script runs `text`, or by default appends its standard input to the file NAME.got in `home`.
+    """
     path = home / name
     path.write_text(f"#!/bin/sh\n{text or f'cat >> {home}/{name}.got'}\n")
     path.chmod(0o755)

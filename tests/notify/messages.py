@@ -1,4 +1,4 @@
-"""Notices and messages for tests."""
+"""Factories for the notices and notification messages that the tests send."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Real servers on loopback, each in a thread: mail, HTTP, and one that only plays dead; and certificates."""
+"""Threaded SMTP, HTTP and raw TCP servers on loopback for notification tests, and self-signed certificates
+for them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificate(directory: Path, name: str, address: str) -> tuple[Path, Path]:
-    """A self-made certificate for one address, and its key."""
+    """Create a self-signed certificate for one IP address, and return the paths of the certificate and its
+    key.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -69,13 +73,13 @@ class _Server(socketserver.ThreadingTCPServer):
         self._handle = handle
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        with suppress(OSError):  # the client may go at any moment
+        with suppress(OSError):  # The client may disconnect at any time.
             self._handle(request)
 
 
 @contextmanager
 def serving(server: socketserver.TCPServer) -> Iterator[int]:
-    """Its port, until the end of the block."""
+    """Run `server` in a thread for the duration of the `with` block, and yield its port."""
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True)
     thread.start()
     try:
@@ -88,7 +92,7 @@ def serving(server: socketserver.TCPServer) -> Iterator[int]:
 
 @dataclass
 class Post:
-    """One request that a web server got."""
+    """A POST request that the test web server received."""
 
     path: str
     headers: dict[str, str]
@@ -97,7 +101,9 @@ class Post:
 
 @dataclass
 class Web:
-    """What a web server answers, and what it got."""
+    """The state of a test web server: the status that it responds with, and the requests that it has
+    received.
+    """
 
     status: int = 200
     port: int = 0
@@ -111,7 +117,8 @@ def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            status = web.status  # a test may set the next one's as soon as it sees this post
+            # Read this first, because a test may change it as soon as it sees the request.
+            status = web.status
             web.posts.append(Post(self.path, dict(self.headers), body))
             self.send_response(status)
             self.send_header("Content-Length", "2")
@@ -131,8 +138,8 @@ def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
                 if context is None:
                     super().finish_request(request, client_address)
                     return
-                with context.wrap_socket(request, server_side=True) as sealed:
-                    super().finish_request(sealed, client_address)
+                with context.wrap_socket(request, server_side=True) as tls_socket:
+                    super().finish_request(tls_socket, client_address)
 
     with serving(Server(("127.0.0.1", 0), Handler)) as port:
         web.port = port
@@ -141,23 +148,25 @@ def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
 
 @contextmanager
 def odd_server(say: Callable[[socket.socket], None]) -> Iterator[int]:
-    """A TCP server that says what it wants; its port."""
+    """Run a raw TCP server that passes each connection to `handler`, and yield its port."""
     with serving(_Server(say)) as port:
         yield port
 
 
 @dataclass
 class PostOffice:
-    """A mail server's manners, and what it got."""
+    """The settings of a test SMTP server, and a record of what it has received."""
 
     tls: str = "none"  # "none" | "starttls" | "tls"
     login: tuple[str, str] | None = None
-    replies: dict[str, str] = field(default_factory=dict)  # to these words something else, "" cuts it off
+    # Reply overrides by command prefix, or for "greeting" and "taken" (the reply to the message body). An
+    # empty reply closes the connection.
+    replies: dict[str, str] = field(default_factory=dict)
     port: int = 0
     mails: list[EmailMessage] = field(default_factory=list)
     envelopes: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     logins: list[str] = field(default_factory=list)
-    in_the_clear: list[str] = field(default_factory=list)  # what came before any TLS
+    in_the_clear: list[str] = field(default_factory=list)  # The commands received without TLS.
 
 
 @contextmanager
@@ -176,7 +185,9 @@ def mail_server(office: PostOffice, certificate: tuple[Path, Path]) -> Iterator[
 
 
 class _Dialogue:
-    """One SMTP session (RFC 5321), as far as a client of ours goes."""
+    """The server side of one SMTP session (RFC 5321), limited to the commands that the agent's client
+    uses.
+    """
 
     def __init__(self, office: PostOffice, connection: socket.socket, context: ssl.SSLContext) -> None:
         self._office, self._connection, self._context = office, connection, context
@@ -193,16 +204,21 @@ class _Dialogue:
         while line := self._file.readline().decode().strip():
             if not self._sealed:
                 self._office.in_the_clear.append(line)
-            word = line.split()[0].upper()
+            command = line.split()[0].upper()
             reply = next(
-                (said for begin, said in self._office.replies.items() if line.upper().startswith(begin)), None
+                (
+                    override
+                    for prefix, override in self._office.replies.items()
+                    if line.upper().startswith(prefix)
+                ),
+                None,
             )
             if reply is not None:
                 self._say(reply)
-            elif word == "QUIT":
+            elif command == "QUIT":
                 return
             else:
-                getattr(self, f"_{word.lower()}")(line)
+                getattr(self, f"_{command.lower()}")(line)
 
     def _say(self, text: str) -> None:
         if not text:

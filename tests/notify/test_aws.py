@@ -1,4 +1,6 @@
-"""SNS, SES and CloudWatch over HTTP: what arrives there, and what is said when they fail."""
+"""Tests of the SNS, SES and CloudWatch destinations against the fake AWS server: delivered content and
+errors.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,7 @@ def clients(aws_server: AwsServer) -> Iterator[Any]:
 
 
 def subscribe(clients: Any, name: str) -> tuple[str, str]:
-    """A topic, and the URL of a queue that gets what is published there."""
+    """Create an SNS topic with a subscribed SQS queue, and return the topic's ARN and the queue's URL."""
     is_fifo = name.endswith(".fifo")
     sns, sqs = clients("sns"), clients("sqs")
     topic = sns.create_topic(Name=name, Attributes={"FifoTopic": "true"} if is_fifo else {})["TopicArn"]
@@ -75,7 +77,7 @@ def subscribe(clients: Any, name: str) -> tuple[str, str]:
 
 @pytest.mark.parametrize("name", ["ops", "ops.fifo"])
 @on_loop
-async def test_a_topics_subscribers_get_it(clients: Any, name: str) -> None:
+async def test_sns_subscribers_receive_subject_body_and_attributes(clients: Any, name: str) -> None:
     topic, queue = subscribe(clients, name)
     async with session() as aws:
         destination = Topic(SnsParameters(topic=topic), aws)
@@ -84,7 +86,7 @@ async def test_a_topics_subscribers_get_it(clients: Any, name: str) -> None:
         await destination.send(message("then this", 8))
     got = clients("sqs").receive_message(QueueUrl=queue, MaxNumberOfMessages=10)["Messages"]
     told = [json.loads(each["Body"]) for each in got]
-    if not name.endswith(".fifo"):  # only that keeps the order behind the topic, too
+    if not name.endswith(".fifo"):  # Only a FIFO topic preserves the order of delivery.
         told.sort(key=lambda each: "then this" in each["Message"])
     first, second = told
     assert "then this" in second["Message"]
@@ -101,14 +103,16 @@ async def test_a_topics_subscribers_get_it(clients: Any, name: str) -> None:
 
 
 @on_loop
-async def test_a_fifo_topic_tells_of_a_second_message_that_has_the_firsts_number(clients: Any) -> None:
-    """Tests have one number, and a log that is made anew counts from 1 again."""
+async def test_fifo_topic_deduplicates_retry_but_not_reused_id(clients: Any) -> None:
+    """IDs are not unique: all test notifications share one ID, and a recreated notice log starts at 1
+    again.
+    """
     topic, queue = subscribe(clients, "again.fifo")
     async with session() as aws:
         destination = Topic(SnsParameters(topic=topic), aws)
         await destination.send(message())
         await destination.send(replace(message("once more"), time="2026-11-22T15:23:45.000Z"))
-        await destination.send(message())  # after an answer that was lost
+        await destination.send(message())  # A retry after a lost response is deduplicated.
     got = clients("sqs").receive_message(QueueUrl=queue, MaxNumberOfMessages=10)["Messages"]
     assert [("once more" in each["Body"]) for each in got] == [False, True]
 
@@ -125,7 +129,7 @@ async def test_a_fifo_topic_tells_of_a_second_message_that_has_the_firsts_number
     ],
 )
 @on_loop
-async def test_a_topic_that_doesnt_take_it_is_told(
+async def test_sns_publish_failure_names_topic_and_cause(
     aws_server: AwsServer, rule: Rule | None, words: str
 ) -> None:
     if rule is not None:
@@ -137,7 +141,7 @@ async def test_a_topic_that_doesnt_take_it_is_told(
 
 
 @on_loop
-async def test_mail_goes_by_ses_from_a_verified_sender(clients: Any) -> None:
+async def test_ses_sends_mail_only_from_verified_sender(clients: Any) -> None:
     ses = cast("SESClient", clients("ses"))
     parameters = SesParameters(sender="kage@example.com", to=("ops@example.com", "boss@example.com"))
     async with session() as aws:
@@ -151,13 +155,13 @@ async def test_mail_goes_by_ses_from_a_verified_sender(clients: Any) -> None:
 
 
 def dimensions(cloudwatch: CloudWatchClient, metric: str) -> list[dict[str, str]]:
-    """What there is of one metric in CloudWatch."""
+    """Return the dimensions of each CloudWatch metric with the name `metric`."""
     listed = cloudwatch.list_metrics(Namespace="Kagemusha", MetricName=metric)["Metrics"]
     return [{each["Name"]: each["Value"] for each in found["Dimensions"]} for found in listed]
 
 
 @on_loop
-async def test_figures_and_alarms_arrive(clients: Any, aws_server: AwsServer) -> None:
+async def test_cloudwatch_receives_metrics_and_alarms(clients: Any, aws_server: AwsServer) -> None:
     cloudwatch = cast("CloudWatchClient", clients("cloudwatch"))
     parameters = CloudWatchParameters(alarm_topics=(ABSENT,), interval_ms=90_000)
     async with session() as aws:
@@ -184,14 +188,14 @@ async def test_figures_and_alarms_arrive(clients: Any, aws_server: AwsServer) ->
 
 
 @on_loop
-async def test_without_topics_no_alarm_is_made(aws_server: AwsServer) -> None:
+async def test_no_cloudwatch_alarm_is_created_without_alarm_topics(aws_server: AwsServer) -> None:
     async with session() as aws:
         await CloudWatch(CloudWatchParameters(), "shop", "db-01", aws).put_alarms(("garoon",))
     assert aws_server.control.journal() == []
 
 
 @on_loop
-async def test_notices_are_counted_until_a_put_has_worked(
+async def test_notice_count_accumulates_until_metrics_are_published(
     aws_server: AwsServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     log, puts = NoticeLog(tmp_path / "events.jsonl", ME), list[int]()
@@ -229,7 +233,7 @@ async def test_notices_are_counted_until_a_put_has_worked(
 
 
 @on_loop
-async def test_the_permissions_name_exactly_what_is_called(aws_server: AwsServer) -> None:
+async def test_declared_permissions_match_aws_calls_made(aws_server: AwsServer) -> None:
     table = NotifyTable(kind="sns")
     setups = (
         NotifySetup(name="topic", table=table, parameters=SnsParameters(topic=ABSENT)),
@@ -240,7 +244,7 @@ async def test_the_permissions_name_exactly_what_is_called(aws_server: AwsServer
     with closing(Sessions(config)) as sessions:
         for setup in setups:
             destination = open_destination(setup, "shop", "db-01", sessions)
-            with suppress(NotSent):  # they are called; that nothing is there is no matter
+            with suppress(NotSent):  # Only the calls matter, so errors for missing resources are ignored.
                 if isinstance(destination, CloudWatch):
                     await destination.put(1, FIGURES)
                     await destination.put_alarms(("app",))

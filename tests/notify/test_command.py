@@ -1,4 +1,4 @@
-"""`kage notify test` and `kage check`: what would keep notices from people is known before it matters."""
+"""Tests that `kage notify test` and `kage check` detect broken notification destinations in advance."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def kage(path: Path, *argv: str) -> int:
     return main([*argv, "--config", str(path)])
 
 
-def test_every_destination_is_tried_whatever_its_filter(
+def test_notify_test_sends_to_every_destination_ignoring_filters(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with web_server() as web:
@@ -38,7 +38,7 @@ def test_every_destination_is_tried_whatever_its_filter(
     assert not (tmp_path / "state").exists(), "it leaves no position behind"
 
 
-def test_figures_are_tried_too(
+def test_notify_test_includes_cloudwatch_destination(
     aws_server: object, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     region = '[aws]\nregion = "ap-northeast-1"\n'
@@ -47,7 +47,7 @@ def test_figures_are_tried_too(
     assert capsys.readouterr().out.startswith("figures (cloudwatch): sent in ")
 
 
-def test_a_name_that_is_none_and_a_wrong_file_are_told(
+def test_notify_test_reports_unknown_destination_and_invalid_configuration(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = write_config(tmp_path, more=script(tmp_path, "ops"))
@@ -64,7 +64,7 @@ def look(path: Path) -> list[str]:
     return [each.problem for setup in read_config(path).notify for each in asyncio.run(findings(setup))]
 
 
-def test_files_that_are_not_as_they_must_be_are_findings(tmp_path: Path, secret_file: Path) -> None:
+def test_missing_or_insecure_destination_files_are_findings(tmp_path: Path, secret_file: Path) -> None:
     mail = '[notify.mail]\nkind = "smtp"\nhost = "mail"\nsender = "a@b"\nto = ["a@b"]\nuser = "a"\n'
     more = (
         f'{mail}password_file = "{secret_file}"\nca_file = "{tmp_path}/ca.pem"\n'
@@ -81,12 +81,12 @@ def test_files_that_are_not_as_they_must_be_are_findings(tmp_path: Path, secret_
     assert look(path)[0] == f"{secret_file} has mode 0440"
 
 
-def test_files_that_are_as_they_must_be_are_none(tmp_path: Path, secret_file: Path) -> None:
+def test_valid_destination_files_yield_no_findings(tmp_path: Path, secret_file: Path) -> None:
     hook = f'[notify.hook]\nkind = "webhook"\nurl = "https://a.b"\nsecret_file = "{secret_file}"\n'
     assert look(write_config(tmp_path, more=hook + script(tmp_path, "ops"))) == []
 
 
-def test_the_check_looks_at_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_kage_check_reports_destination_findings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = '[notify.tell]\nkind = "script"\ncommand = ["/nowhere/tell"]\n'
     assert kage(write_config(tmp_path, more=table), "check", "--node", "a") == 1
     assert "finding: notify tell: /nowhere/tell doesn't exist or isn't executable" in capsys.readouterr().out

@@ -1,4 +1,6 @@
-"""[notify.NAME]: what is accepted, and that no secret is shown by what is refused."""
+"""Tests of the `[notify.NAME]` tables: parsing, validation errors that reveal no secrets, and IAM
+permissions.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +75,7 @@ def refusal(more: str) -> str:
     return str(refused.value)
 
 
-def test_every_kind_is_read_in_the_order_of_the_file() -> None:
+def test_all_destination_kinds_are_parsed_in_file_order() -> None:
     topic, ses, smtp, hook, script, figures = config(ALL).notify
     assert (topic.name, topic.table.severity, topic.table.hierarchies) == ("topic", Severity.ALARM, ("app",))
     assert topic.table.notices == (Kind.PEER_LOST, Kind.RESOURCE_FAILED)
@@ -87,7 +89,7 @@ def test_every_kind_is_read_in_the_order_of_the_file() -> None:
     assert figures.parameters == CloudWatchParameters(interval_ms=120_000, alarm_topics=(TOPIC,))
 
 
-def test_a_running_agent_may_take_over_any_change_of_them() -> None:
+def test_adding_destinations_requires_no_restart_or_stop() -> None:
     running = {HierarchyId("app"): InService(NodeId("db-01"), [Tag("server")])}
     found = plan(config(""), config(ALL), running)
     assert (found.restarts, found.stops, found.refusals, found.retiring) == ((), (), (), ())
@@ -109,7 +111,7 @@ def test_a_running_agent_may_take_over_any_change_of_them() -> None:
         "//s3cret",
     ],
 )
-def test_a_url_that_is_wrong_is_refused_at_its_line_and_not_shown(url: str) -> None:
+def test_invalid_webhook_url_error_gives_line_but_not_url(url: str) -> None:
     told = refusal(f'\n[notify.hook]\nkind = "webhook"\nurl = "{url}"\n')
     line = (GOOD + "\n[notify.hook]\nkind\n").count("\n") + 1
     assert told.startswith(f"{SOURCE}:{line}: notify.hook.url: ")
@@ -119,7 +121,7 @@ def test_a_url_that_is_wrong_is_refused_at_its_line_and_not_shown(url: str) -> N
 @pytest.mark.parametrize(
     "url", ["http://127.0.0.1:8080/x", "http://[::1]/", "http://localhost/x", "https://a.b"]
 )
-def test_http_is_for_this_machine_alone(url: str) -> None:
+def test_webhook_accepts_https_and_loopback_http_urls(url: str) -> None:
     assert config(f'\n[notify.hook]\nkind = "webhook"\nurl = "{url}"\n').notify
 
 
@@ -129,13 +131,13 @@ def permissions(more: str) -> list[tuple[str, tuple[str, ...], tuple[str, ...]]]
     ]
 
 
-def test_ses_may_ask_about_the_recipients_and_about_domains_above_an_address() -> None:
+def test_ses_permission_covers_sender_recipients_and_parent_domains() -> None:
     ((_, _, arns),) = permissions('\n[notify.m]\nkind = "ses"\nsender = "a@mail.b.jp"\nto = ["c@d.org"]\n')
     named = {arn.partition(":identity/")[2] for arn in arns if ":identity/" in arn}
     assert named == {"a@mail.b.jp", "mail.b.jp", "b.jp", "c@d.org", "d.org"}
 
 
-def test_permissions_are_for_exactly_what_is_called() -> None:
+def test_permissions_are_limited_to_configured_destinations() -> None:
     own = "arn:{partition}:ses:eu-west-1:{account}:"
     identities = [f"{own}identity/{each}" for each in ("example.com", "kage@example.com", "ops@example.com")]
     assert permissions(ALL) == [
@@ -154,7 +156,7 @@ def test_permissions_are_for_exactly_what_is_called() -> None:
     assert permissions("") == []
 
 
-def test_the_page_names_every_kind_and_key() -> None:
+def test_manual_documents_every_destination_kind() -> None:
     page = (Path(__file__).parents[2] / "docs" / "notices.md").read_text()
     for kind in ("sns", "ses", "smtp", "webhook", "script", "cloudwatch"):
         assert f'kind = "{kind}"' in page

@@ -1,4 +1,7 @@
-"""E-mail through a real server: sealed, logged in, bounded; what was taken counts, whatever follows."""
+"""Tests of the SMTP destination against a loopback server: TLS, authentication, rejections and timeouts.
+
+A mail counts as sent once the server has accepted it, even if the rest of the session fails.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ async def refused(destination: Mail) -> str:
 
 
 @on_loop
-async def test_a_mail_says_everything_and_is_sent_once(certificate: tuple[Path, Path]) -> None:
+async def test_mail_is_sent_once_with_expected_headers_and_body(certificate: tuple[Path, Path]) -> None:
     with mail_server(PostOffice(), certificate) as office:
         await mail(office).send(message("日本語\r\nBcc: nobody@example.com"))
     (got,) = office.mails
@@ -49,10 +52,13 @@ async def test_a_mail_says_everything_and_is_sent_once(certificate: tuple[Path, 
 
 
 @on_loop
-async def test_a_mail_has_an_id_of_its_own_though_another_had_its_number(
+async def test_message_id_differs_for_reused_notice_id_but_not_for_retry(
     certificate: tuple[Path, Path],
 ) -> None:
-    """Mailboxes drop what they have had. Tests have one number, and a log made anew counts from 1 again."""
+    """Mailboxes discard duplicate Message-IDs, but notice IDs can repeat.
+
+    All test notifications share one ID, and a recreated notice log starts at 1 again.
+    """
     with mail_server(PostOffice(), certificate) as office:
         for time in ("2026-11-22T15:23:45.000Z", "2026-11-22T15:23:46.000Z", "2026-11-22T15:23:46.000Z"):
             await mail(office).send(replace(message(), time=time))
@@ -62,7 +68,7 @@ async def test_a_mail_has_an_id_of_its_own_though_another_had_its_number(
 
 @pytest.mark.parametrize("tls", ["starttls", "tls"])
 @on_loop
-async def test_passwords_go_over_tls_alone(
+async def test_smtp_password_is_sent_only_over_tls(
     tls: str, certificate: tuple[Path, Path], secret_file: Path
 ) -> None:
     office = PostOffice(tls=tls, login=("kage", "swordfish"))
@@ -77,14 +83,14 @@ async def test_passwords_go_over_tls_alone(
 
 @pytest.mark.parametrize("tls", ["starttls", "tls"])
 @on_loop
-async def test_a_server_that_isnt_trusted_gets_nothing(tls: str, certificate: tuple[Path, Path]) -> None:
+async def test_untrusted_smtp_server_receives_no_mail(tls: str, certificate: tuple[Path, Path]) -> None:
     with mail_server(PostOffice(tls=tls), certificate) as office:
         assert "certificate isn't trusted: self-signed" in await refused(mail(office))
     assert not office.mails
 
 
 @on_loop
-async def test_a_server_that_offers_no_tls_gets_nothing(certificate: tuple[Path, Path]) -> None:
+async def test_smtp_server_without_starttls_receives_no_mail(certificate: tuple[Path, Path]) -> None:
     with mail_server(PostOffice(), certificate) as office:
         why = await refused(mail(office, tls="starttls"))
     assert "correct tls and port" in why
@@ -92,7 +98,7 @@ async def test_a_server_that_offers_no_tls_gets_nothing(certificate: tuple[Path,
 
 
 @on_loop
-async def test_a_wrong_password_is_told_and_not_shown(
+async def test_failed_login_is_reported_without_password(
     certificate: tuple[Path, Path], secret_file: Path
 ) -> None:
     with mail_server(PostOffice(tls="tls", login=("kage", "another")), certificate) as office:
@@ -119,7 +125,9 @@ async def test_a_wrong_password_is_told_and_not_shown(
     ],
 )
 @on_loop
-async def test_each_refusal_is_told(at: str, reply: str, words: str, certificate: tuple[Path, Path]) -> None:
+async def test_rejection_at_each_smtp_stage_is_reported(
+    at: str, reply: str, words: str, certificate: tuple[Path, Path]
+) -> None:
     office = PostOffice(replies={at: reply})
     with mail_server(office, certificate):
         assert words in await refused(mail(office))
@@ -128,7 +136,7 @@ async def test_each_refusal_is_told(at: str, reply: str, words: str, certificate
 
 
 @on_loop
-async def test_one_recipient_that_is_refused_doesnt_keep_it_from_the_others(
+async def test_rejected_recipient_does_not_block_other_recipients(
     certificate: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     with mail_server(PostOffice(replies={"RCPT TO:<BOSS": "550 gone"}), certificate) as office:
@@ -138,14 +146,14 @@ async def test_one_recipient_that_is_refused_doesnt_keep_it_from_the_others(
 
 
 @on_loop
-async def test_a_quit_that_hangs_isnt_waited_for(certificate: tuple[Path, Path]) -> None:
+async def test_send_succeeds_although_quit_hangs(certificate: tuple[Path, Path]) -> None:
     with mail_server(PostOffice(replies={"QUIT": "250-"}), certificate) as office:
         await mail(office, limit_ms=5_000).send(message())
     assert len(office.mails) == 1
 
 
 @on_loop
-async def test_a_server_that_says_nothing_is_left_in_time() -> None:
+async def test_send_to_unresponsive_smtp_server_times_out() -> None:
     def silence(connection: socket.socket) -> None:
         while connection.recv(4_096):
             pass

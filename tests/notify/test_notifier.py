@@ -1,4 +1,4 @@
-"""All destinations together: none holds up another or the agent, and a reload changes only what changed."""
+"""Tests of the notifier with several destinations: isolation from each other, reloads and restarts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.waiting import on_loop, until
 
 
 def got(home: Path, name: str) -> list[str]:
-    """The texts that a script was given, in order."""
+    """Return the notice texts that the script destination `name` has received, in order."""
     path = home / f"{name}.got"
     return [json.loads(line)["text"] for line in path.read_text().splitlines()] if path.exists() else []
 
@@ -61,7 +61,7 @@ async def notifying(home: Path, config: Config) -> AsyncIterator[tuple[Notifier,
 
 
 @on_loop
-async def test_slow_and_dead_destinations_hold_up_nobody_else(tmp_path: Path) -> None:
+async def test_slow_and_unreachable_destinations_do_not_block_others(tmp_path: Path) -> None:
     def silence(connection: object) -> None:
         time.sleep(0.3)
 
@@ -81,7 +81,7 @@ async def test_slow_and_dead_destinations_hold_up_nobody_else(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_reload_adds_changes_and_removes_and_leaves_the_rest_alone(tmp_path: Path) -> None:
+async def test_reload_affects_only_added_changed_and_removed_destinations(tmp_path: Path) -> None:
     stays, goes = script(tmp_path, "stays"), script(tmp_path, "goes")
     path = write_config(tmp_path, more=stays + goes)
     async with notifying(tmp_path, read_config(path)) as (notifier, log):
@@ -98,7 +98,7 @@ async def test_a_reload_adds_changes_and_removes_and_leaves_the_rest_alone(tmp_p
         await until(lambda: got(tmp_path, "stays") == ["1", "2"])
         assert notifier._at["stays"].task is undisturbed
         position = tmp_path / "notify" / "stays.position"
-        await until(lambda: position.read_text() == f"{log.last_id}\n")  # else "2" would be sent again
+        await until(lambda: position.read_text() == f"{log.last_id}\n")  # Otherwise, "2" would be sent again.
         write_config(tmp_path, more=stays.replace("info", "alarm"))
         notifier.use(read_config(path))
         log.add(notice("3"))
@@ -108,7 +108,7 @@ async def test_a_reload_adds_changes_and_removes_and_leaves_the_rest_alone(tmp_p
 
 
 @on_loop
-async def test_a_destination_that_comes_back_begins_only_after_its_earlier_self_has_ended(
+async def test_readded_destination_starts_after_previous_task_finishes(
     tmp_path: Path,
 ) -> None:
     hangs = f"echo $$ > {tmp_path}/pid.new; mv {tmp_path}/pid.new {tmp_path}/pid; sleep 600"
@@ -127,7 +127,7 @@ async def test_a_destination_that_comes_back_begins_only_after_its_earlier_self_
 
 
 @on_loop
-async def test_positions_of_destinations_that_are_no_more_are_deleted_at_the_start(tmp_path: Path) -> None:
+async def test_position_files_of_removed_destinations_are_deleted_at_startup(tmp_path: Path) -> None:
     (tmp_path / "notify").mkdir()
     for name in ("ops", "gone"):
         (tmp_path / "notify" / f"{name}.position").write_text("0\n")
@@ -138,10 +138,11 @@ async def test_positions_of_destinations_that_are_no_more_are_deleted_at_the_sta
 
 
 @on_loop
-async def test_an_outage_and_a_restart_in_the_middle_lose_nothing_and_keep_the_order(
+async def test_restart_during_outage_delivers_all_notices_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.notify.outbox.pause_s", lambda _: 600.0)  # no try is under way at the restart
+    # The long retry delay ensures that no attempt is in flight at the restart.
+    monkeypatch.setattr("agent.notify.outbox.pause_s", lambda _: 600.0)
 
     def numbers(posts: list[bytes]) -> list[int]:
         return [int(json.loads(body)["text"]) for body in posts]
@@ -167,7 +168,7 @@ async def test_an_outage_and_a_restart_in_the_middle_lose_nothing_and_keep_the_o
 
 
 @on_loop
-async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Path) -> None:
+async def test_running_agent_sends_notices_and_adds_destination_on_reload(tmp_path: Path) -> None:
     ops, more = script(tmp_path, "ops"), script(tmp_path, "more")
     agent: Agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=ops)))
     async with running(agent):
@@ -178,7 +179,8 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
         await until((tmp_path / "state" / "notify" / "more.position").exists)
         agent.tell(Kind.PAUSED, Severity.WARNING, "a test")
         await until(lambda: "a test" in got(tmp_path, "more") and "a test" in got(tmp_path, "ops"))
-        pauses = [each.notice.text for each in told(agent, "paused")]  # a busy machine adds real ones
+        # A busy host may add real pause notices.
+        pauses = [each.notice.text for each in told(agent, "paused")]
         assert pauses.count("a test") == 1
     lines = [json.loads(line) for line in (tmp_path / "ops.got").read_text().splitlines()]
     assert [each["id"] for each in lines] == sorted(each["id"] for each in lines)
@@ -186,7 +188,7 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
 
 
 @on_loop
-async def test_each_destination_is_told_in_its_language(tmp_path: Path) -> None:
+async def test_each_destination_receives_notices_in_its_language(tmp_path: Path) -> None:
     more = script(tmp_path, "en") + script(tmp_path, "ja") + 'language = "ja"\n'
     async with running(await make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
         await until(lambda: english("in-service") in got(tmp_path, "en"))

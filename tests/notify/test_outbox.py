@@ -1,4 +1,6 @@
-"""One destination's backlog: in order, at least once, bounded, whatever fails or is restarted."""
+"""Tests that a destination's outbox delivers notices in order and at least once, despite failures and
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ from tests.support.waiting import on_loop, until
 
 @dataclass
 class Scripted:
-    """A destination that does what the test says."""
+    """A fake notification destination that records messages, raises if `fails` is true, and blocks while
+    `gate` is cleared.
+    """
 
     got: list[NoticeMessage] = field(default_factory=list)
     tried: int = 0
@@ -47,7 +51,7 @@ class Scripted:
         return [each.text for each in self.got]
 
     async def warm_up(self) -> None:
-        """Nothing to load."""
+        """Do nothing, because this destination has no client to load."""
 
     async def send(self, message: NoticeMessage) -> None:
         self.tried += 1
@@ -59,7 +63,7 @@ class Scripted:
 
 @dataclass
 class Life:
-    """One life of the agent, as far as one destination is concerned."""
+    """The notice log, destination and outbox of one run of the agent."""
 
     home: Path
     log: NoticeLog
@@ -108,13 +112,15 @@ async def life(
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tries come soon after each other; ids begin at 1, also anew as after a clock that was set back."""
+    """Shorten the retry delay, and make every new notice log start at ID 1, as if the clock had been set
+    back.
+    """
     monkeypatch.setattr(module, "pause_s", lambda _tries: 0.001)
     monkeypatch.setattr(notice_log, "_unused_id", lambda: 1)
 
 
 @on_loop
-async def test_a_new_destination_begins_with_what_comes_and_goes_on_in_order(tmp_path: Path) -> None:
+async def test_new_destination_receives_only_new_notices_in_order(tmp_path: Path) -> None:
     old = NoticeLog(tmp_path / "events.jsonl", ME)
     old.add(notice("before"))
     await old.flush()
@@ -129,7 +135,7 @@ async def test_a_new_destination_begins_with_what_comes_and_goes_on_in_order(tmp
 
 
 @on_loop
-async def test_a_failure_is_tried_again_until_it_works_and_nothing_overtakes(tmp_path: Path) -> None:
+async def test_failed_send_is_retried_without_reordering(tmp_path: Path) -> None:
     destination = Scripted(fails=lambda _message: True)
     async with life(tmp_path, destination) as ops:
         ops.add("1", "2", "3")
@@ -141,7 +147,7 @@ async def test_a_failure_is_tried_again_until_it_works_and_nothing_overtakes(tmp
 
 
 @on_loop
-async def test_there_is_one_try_at_a_time_and_a_slow_one_holds_up_only_itself(tmp_path: Path) -> None:
+async def test_only_one_send_is_in_flight_at_once(tmp_path: Path) -> None:
     destination = Scripted()
     destination.gate.clear()
     async with life(tmp_path, destination) as ops:
@@ -157,7 +163,7 @@ async def test_there_is_one_try_at_a_time_and_a_slow_one_holds_up_only_itself(tm
 
 
 @on_loop
-async def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
+async def test_delivery_resumes_from_saved_position_after_restart(tmp_path: Path) -> None:
     first = Scripted(fails=lambda message: message.text == "3")
     async with life(tmp_path, first) as ops:
         ops.add("1", "2", "3", "4")
@@ -174,7 +180,7 @@ async def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_crash_between_sending_and_writing_it_down_sends_it_again(
+async def test_notice_is_resent_after_crash_before_position_is_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, write = Scripted(), Position.write
@@ -195,7 +201,7 @@ async def test_a_crash_between_sending_and_writing_it_down_sends_it_again(
 
 
 @on_loop
-async def test_what_a_crash_kept_from_the_log_is_no_gap(tmp_path: Path) -> None:
+async def test_unflushed_notices_lost_in_crash_are_not_reported_as_gap(tmp_path: Path) -> None:
     first = Scripted()
     async with life(tmp_path, first, flush=False) as ops:
         ops.add("1")
@@ -208,7 +214,7 @@ async def test_what_a_crash_kept_from_the_log_is_no_gap(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_ids_that_a_lost_log_gives_again_are_sent_all_the_same(tmp_path: Path) -> None:
+async def test_notices_with_reused_ids_are_sent_after_log_is_lost(tmp_path: Path) -> None:
     first = Scripted()
     async with life(tmp_path, first) as ops:
         ops.add(*map(str, range(20)))
@@ -223,7 +229,7 @@ async def test_ids_that_a_lost_log_gives_again_are_sent_all_the_same(tmp_path: P
 
 
 @on_loop
-async def test_what_falls_out_of_the_log_is_said_in_its_place(
+async def test_notices_evicted_from_log_are_replaced_by_dropped_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notice_log, "KEPT", 10)
@@ -242,7 +248,7 @@ async def test_what_falls_out_of_the_log_is_said_in_its_place(
 
 
 @on_loop
-async def test_a_position_that_cannot_be_read_is_said_and_not_guessed(tmp_path: Path) -> None:
+async def test_corrupt_position_file_is_reported_to_destination(tmp_path: Path) -> None:
     (tmp_path / "notify").mkdir()
     (tmp_path / "notify" / "ops.position").write_text("twelve\n")
     destination = Scripted()
@@ -255,7 +261,7 @@ async def test_a_position_that_cannot_be_read_is_said_and_not_guessed(tmp_path: 
 
 
 @on_loop
-async def test_a_full_disk_costs_repetition_after_a_restart_and_nothing_else(
+async def test_full_disk_only_causes_duplicates_after_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with life(tmp_path, Scripted()) as ops:
@@ -281,7 +287,7 @@ async def test_a_full_disk_costs_repetition_after_a_restart_and_nothing_else(
 
 
 @on_loop
-async def test_a_disk_that_cannot_be_read_yet_is_waited_for(
+async def test_position_read_is_retried_after_io_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = Scripted(fails=lambda message: message.text == "2")
@@ -304,7 +310,7 @@ async def test_a_disk_that_cannot_be_read_yet_is_waited_for(
 
 
 @on_loop
-async def test_a_position_moves_on_though_nothing_is_for_the_destination(
+async def test_position_advances_past_filtered_notices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "WRITE_EVERY", 5)
@@ -316,7 +322,7 @@ async def test_a_position_moves_on_though_nothing_is_for_the_destination(
 
 
 @on_loop
-async def test_people_are_told_by_the_others_of_one_that_doesnt_work(
+async def test_destination_failure_and_recovery_each_emit_one_notice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "TELL_AFTER_S", 0.05)
@@ -336,7 +342,7 @@ async def test_people_are_told_by_the_others_of_one_that_doesnt_work(
 
 
 @on_loop
-async def test_a_defect_of_a_destination_is_logged_and_tried_again(
+async def test_unexpected_destination_exception_is_logged_and_retried(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     destination = Scripted(error=ZeroDivisionError("oops"))
@@ -362,7 +368,9 @@ async def test_a_defect_of_a_destination_is_logged_and_tried_again(
     ],
 )
 @on_loop
-async def test_each_gets_what_it_asked_for(tmp_path: Path, table: NotifyTable, texts: list[str]) -> None:
+async def test_destination_filters_by_severity_hierarchy_and_kind(
+    tmp_path: Path, table: NotifyTable, texts: list[str]
+) -> None:
     destination = Scripted()
     async with life(tmp_path, destination, table) as ops:
         ops.add("alarm")
@@ -375,7 +383,7 @@ async def test_each_gets_what_it_asked_for(tmp_path: Path, table: NotifyTable, t
     assert destination.texts == texts
 
 
-def test_pauses_grow_to_a_bound_and_differ() -> None:
+def test_retry_delay_grows_to_maximum_with_jitter() -> None:
     assert 0.5 <= pause_s(1) <= 1.0
     assert 150 <= pause_s(10_000) <= 300
     assert len({pause_s(12) for _ in range(10)}) > 1

@@ -1,4 +1,4 @@
-"""Scripts, real ones: given the notice on stdin, ended when their time is up."""
+"""Tests of the script destination with real scripts: the notice on standard input, failures and timeouts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def refused(destination: Script) -> str:
 
 
 @on_loop
-async def test_it_gets_the_notice_on_stdin_and_its_arguments(tmp_path: Path) -> None:
+async def test_script_receives_notice_on_stdin_and_literal_arguments(tmp_path: Path) -> None:
     await script(tmp_path, f'cat > "{tmp_path}/got"; echo "$1" > "{tmp_path}/argument"', "$HOME; ls").send(
         message()
     )
@@ -39,27 +39,28 @@ async def test_it_gets_the_notice_on_stdin_and_its_arguments(tmp_path: Path) -> 
 
 
 @on_loop
-async def test_one_that_fails_is_told_with_what_it_printed(tmp_path: Path) -> None:
+async def test_script_failure_reports_exit_status_and_output(tmp_path: Path) -> None:
     why = await refused(script(tmp_path, r"printf 'no \033[31mpager' >&2; exit 3"))
     assert why == f"{tmp_path}/tell ended with 3: no  [31mpager"
     assert "(no output)" in await refused(script(tmp_path, "exit 1"))
 
 
 @on_loop
-async def test_one_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
+async def test_hung_script_is_killed_with_its_children(tmp_path: Path) -> None:
     hanging = script(
         tmp_path,
         f"sleep 600 & echo $! > {tmp_path}/child.new; mv {tmp_path}/child.new {tmp_path}/child; wait",
         limit_ms=100,
     )
-    asyncio.get_running_loop().call_soon(wait_until, (tmp_path / "child").exists)  # it holds up the limit
+    # Block the loop so that the timeout cannot fire before the child exists.
+    asyncio.get_running_loop().call_soon(wait_until, (tmp_path / "child").exists)
     assert "still running after 0.1 s" in await refused(hanging)
     child = int((tmp_path / "child").read_text())
     await until(lambda: not is_alive(child))
 
 
 @on_loop
-async def test_one_that_isnt_there_or_may_not_be_run_is_told(tmp_path: Path) -> None:
+async def test_missing_script_is_reported_with_remedy(tmp_path: Path) -> None:
     missing = Script(ScriptParameters(command=(str(tmp_path / "none"),)))
     assert (
         await refused(missing)

@@ -1,4 +1,6 @@
-"""Webhooks over real sockets: signed, sealed, bounded, and silent about what is secret."""
+"""Tests of the webhook destination over real sockets: signatures, TLS, timeouts, and errors that reveal no
+secrets.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ async def refused(hook: Webhook) -> str:
 
 
 @on_loop
-async def test_a_message_is_posted_as_json_and_signed(secret_file: Path) -> None:
+async def test_webhook_posts_json_and_signs_it_if_secret_is_set(secret_file: Path) -> None:
     with web_server() as web:
         await webhook(web.port, secret_file=secret_file).send(message())
         await webhook(web.port).send(message())
@@ -60,7 +62,7 @@ async def test_a_message_is_posted_as_json_and_signed(secret_file: Path) -> None
 
 
 @on_loop
-async def test_https_goes_to_whom_a_trusted_certificate_names(certificate: tuple[Path, Path]) -> None:
+async def test_https_webhook_requires_trusted_certificate(certificate: tuple[Path, Path]) -> None:
     with web_server(server_context(certificate)) as web:
         await webhook(web.port, scheme="https", ca_file=certificate[0]).send(message())
         assert len(web.posts) == 1
@@ -69,7 +71,7 @@ async def test_https_goes_to_whom_a_trusted_certificate_names(certificate: tuple
 
 
 @on_loop
-async def test_a_certificate_for_another_name_is_refused(certificate: tuple[Path, Path]) -> None:
+async def test_certificate_for_another_hostname_is_rejected(certificate: tuple[Path, Path]) -> None:
     with web_server(server_context(certificate)) as web:
         url = f"https://localhost:{web.port}/"
         why = await refused(Webhook(WebhookParameters(url=url, ca_file=certificate[0])))
@@ -87,7 +89,7 @@ async def test_a_certificate_for_another_name_is_refused(certificate: tuple[Path
     ],
 )
 @on_loop
-async def test_only_2xx_is_success_and_nothing_is_followed(status: int, words: str) -> None:
+async def test_only_2xx_succeeds_and_redirects_are_not_followed(status: int, words: str) -> None:
     with web_server() as web:
         web.status = status
         assert words in await refused(webhook(web.port))
@@ -97,7 +99,7 @@ async def test_only_2xx_is_success_and_nothing_is_followed(status: int, words: s
 
 
 def trickle(connection: socket.socket) -> None:
-    """A byte now and then, for ever."""
+    """Send one byte every 20 ms until the client disconnects."""
     while connection.send(b"H"):
         time.sleep(0.02)
 
@@ -114,12 +116,13 @@ def endless_hundreds(connection: socket.socket) -> None:
 
 @pytest.mark.parametrize("manners", [trickle, silence, endless_hundreds])
 @on_loop
-async def test_no_server_keeps_a_try_or_its_thread_beyond_the_limit(
+async def test_stalling_server_times_out_without_leaking_thread(
     manners: Callable[[socket.socket], None],
 ) -> None:
     with odd_server(manners) as port:
         hook = webhook(port, limit_ms=200)
-        for _ in range(3):  # one that kept its thread would be told of as an earlier access
+        # If an attempt leaked its thread, the next attempt would fail with a different error.
+        for _ in range(3):
             why = await refused(hook)
             assert "didn't answer within 0.2 s" in why or "timed out" in why
             await until(lambda: all(each.done() for each in hook._threads._hanging))
@@ -129,7 +132,7 @@ async def test_no_server_keeps_a_try_or_its_thread_beyond_the_limit(
     "said", [b"", b"\x16\x03\x01", b"SSH-2.0-x\r\n", b"HTTP/1.1 abc\r\n\r\n", b"x" * 200_000]
 )
 @on_loop
-async def test_garbage_is_no_answer(said: bytes) -> None:
+async def test_malformed_http_response_fails_send(said: bytes) -> None:
     def answer(connection: socket.socket) -> None:
         connection.recv(65_536)
         connection.sendall(said)
@@ -139,7 +142,7 @@ async def test_garbage_is_no_answer(said: bytes) -> None:
 
 
 @on_loop
-async def test_nobody_there_is_told_without_the_path() -> None:
+async def test_refused_connection_is_reported_without_url_path() -> None:
     assert "Connection refused" in await refused(webhook(free_port()))
 
 
@@ -153,7 +156,7 @@ async def test_nobody_there_is_told_without_the_path() -> None:
     ],
 )
 @on_loop
-async def test_a_secret_that_others_can_read_or_that_is_none_isnt_used(
+async def test_insecure_or_invalid_secret_file_prevents_sending(
     tmp_path: Path, mode: int, content: bytes, words: str
 ) -> None:
     path = tmp_path / "secret"
@@ -170,7 +173,7 @@ async def test_a_secret_that_others_can_read_or_that_is_none_isnt_used(
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @on_loop
-async def test_a_secret_as_windows_saves_it_signs_alike(tmp_path: Path, encoding: str) -> None:
+async def test_secret_file_in_windows_encoding_yields_same_signature(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "secret").write_bytes("swordfish\r\n".encode(encoding))
     (tmp_path / "secret").chmod(0o400)
     with web_server() as web:
@@ -179,5 +182,5 @@ async def test_a_secret_as_windows_saves_it_signs_alike(tmp_path: Path, encoding
     assert post.headers[SIGNATURE] == f"sha256={hmac.new(b'swordfish', post.body, 'sha256').hexdigest()}"
 
 
-def test_a_url_is_in_no_repr() -> None:
+def test_webhook_parameters_repr_hides_url() -> None:
     assert TOKEN not in repr(WebhookParameters(url=f"https://hooks.example.com/{TOKEN}"))

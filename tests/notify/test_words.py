@@ -1,4 +1,6 @@
-"""Each message says what happened, what the cluster did and what is left to do, whatever its words hold."""
+"""Tests of notification content: what happened, the cluster's response, the operator's next step, and
+sanitization.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ def left_to_do(kind: Kind, severity: Severity) -> str:
     return message_of(LoggedNotice(1, 0.0, ME, notice(kind=kind, severity=severity)), "shop").left
 
 
-def test_every_kind_has_its_words() -> None:
+def test_every_notice_kind_has_texts_in_complete_sentences() -> None:
     assert set(WORDS) == set(Kind)
     for kind, words in WORDS.items():
         for text in (words.happened, words.did, words.left):
@@ -29,13 +31,13 @@ def test_every_kind_has_its_words() -> None:
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_good_news_leave_nothing_to_do_and_bad_ones_something(kind: Kind) -> None:
+def test_alarm_includes_next_step_but_info_does_not(kind: Kind) -> None:
     assert left_to_do(kind, Severity.INFO) == NOTHING
     assert left_to_do(kind, Severity.ALARM) == WORDS[kind].left
 
 
-def test_what_is_never_good_news_leaves_something_to_do() -> None:
-    """The kinds that the core and the runtime tell as warnings or alarms."""
+def test_every_warning_and_alarm_kind_has_next_step() -> None:
+    """The set lists the notice kinds that the core and the runtime emit as warnings or alarms."""
     bad = {
         *(Kind.PATH_DOWN, Kind.PEER_LOST, Kind.PEER_LEFT, Kind.OWNERSHIP_LOST, Kind.OWNERSHIP_DENIED),
         *(Kind.ARBITER_TROUBLE, Kind.FAILOVER_BEGUN, Kind.ACTION_FINISHED, Kind.RESOURCE_FAILED),
@@ -47,7 +49,7 @@ def test_what_is_never_good_news_leaves_something_to_do() -> None:
     assert {kind for kind in bad if WORDS[kind].left == NOTHING} == set()
 
 
-def test_a_message_reads_so() -> None:
+def test_message_subject_and_body_have_expected_layout() -> None:
     assert message().subject == "[shop] ALARM db-01: resource-failed garoon/ip-vip"
     assert message().body.startswith(
         "A resource failed.\nit broke\n\nWhat the cluster did: The agent repairs it in place"
@@ -56,7 +58,7 @@ def test_a_message_reads_so() -> None:
     assert "\nalarm, resource-failed, no. 7; 2026-11-18T11:06:40.250Z\ncluster: shop\n" in message().body
 
 
-def test_the_json_has_every_key_always() -> None:
+def test_message_json_has_same_keys_for_all_message_types() -> None:
     keys = set(json.loads(message().json()))
     assert json.loads(message().json())["version"] == 1
     assert json.loads(message().json())["resource"] == "ip-vip"
@@ -67,7 +69,7 @@ def test_the_json_has_every_key_always() -> None:
 @pytest.mark.parametrize(
     "text", ["a\r\nBcc: x@example.com", "\x1b[2Jgone", "\0", "x" * 100_000, "\udce4", "日本語 \u2028 ä"]
 )
-def test_no_text_breaks_out_of_its_line(text: str) -> None:
+def test_notice_text_is_sanitized_to_one_bounded_line(text: str) -> None:
     told = message(text)
     assert told.text.isprintable() or "…" in told.text
     assert len(told.text) <= 2_000
@@ -76,7 +78,7 @@ def test_no_text_breaks_out_of_its_line(text: str) -> None:
     assert json.loads(told.json())["text"] == told.text
 
 
-def test_a_long_subject_is_cut() -> None:
+def test_long_subject_is_truncated() -> None:
     long = notice(hierarchy="h" * 63, tag="t" * 63)
     told = message_of(LoggedNotice(1, 0.0, ME, long), "c" * 63)
     assert len(told.subject) == 99
