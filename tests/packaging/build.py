@@ -1,7 +1,7 @@
-"""Builds the wheel, its tree and the Debian package of the source tree that this runs in: build.py OUT.
+"""Build the wheel, the staged file tree and the Debian package of the current source tree: `build.py OUT`.
 
-`packages` is that source tree's own, so a released version is packed as it was. tests/packaging/made.py
-runs it.
+`packages` is imported from that source tree, so a released version is packaged by its own code.
+tests/packaging/made.py runs this script.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from packages.wheel import build_wheel, source_date_epoch, version_of
 
 
 def main(out: Path) -> None:
-    """Fill the folder `out`."""
+    """Write the wheel, the staged tree and the Debian package to the directory `out`."""
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
-    kind = getattr(kinds, "MachineKind", None) or kinds.Target  # as the first release calls it
+    kind = getattr(kinds, "MachineKind", None) or kinds.Target  # `Target` is the first release's name.
     target = kind(python=f"{sys.version_info.major}.{sys.version_info.minor}", machine=platform.machine())
     (tree := out / "tree").mkdir()
     stage(tree, wheel, target, epoch)

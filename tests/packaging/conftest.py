@@ -1,4 +1,4 @@
-"""One build of the wheel and of the tree that both packages hold, for all tests; a root for each."""
+"""Fixtures of the packaging tests: one shared build, and a scratch root filesystem for each test."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ Build = Callable[..., Path]
 
 @dataclass(frozen=True)
 class Built:
-    """A staged tree and what packages are made of it with."""
+    """The wheel, the Debian package and the staged tree of a build, with the settings to package the tree
+    again.
+    """
 
     wheel: Path
     deb: Path
@@ -35,13 +37,13 @@ class Built:
     out: Path
 
     def package(self, build: Build, version: str) -> Path:
-        """The tree as a package of that version."""
+        """Package the staged tree as `version` with the builder `build`, and return the package file."""
         if build is build_deb and version == version_of(self.wheel):
             return self.deb
         return build(self.tree, version, self.target, epoch=self.epoch, out=self.out)
 
     def without_libraries(self) -> Built:
-        """The same with an empty Python environment, for what doesn't run it."""
+        """Return a copy without site-packages, for tests that install the package but do not run it."""
         tree = self.out / "bare"
         if not tree.exists():
             shutil.copytree(self.tree, tree, symlinks=True, ignore=shutil.ignore_patterns("site-packages"))

@@ -1,6 +1,6 @@
-"""What tests install: built once for all, below build/packages, and again when its sources have changed.
+"""Builds the packages that tests install, and caches them in build/packages until their sources change.
 
-Nobody writes into a folder that is made.
+A finished cache directory is shared between tests and must not be modified.
 """
 
 from __future__ import annotations
@@ -25,22 +25,25 @@ SOURCES = (
     *("CHANGELOG.md", "LICENSE", "README.md", "pyproject.toml", "tests/packaging/build.py"),
 )
 LIMIT_S = 500.0
-UNUSED_S = 3_600.0  # other tests may still use what is older than its sources
+UNUSED_S = 3_600.0  # An outdated build is kept for this long, because a running test may still use it.
 
 
 def current() -> Path:
-    """A wheel, a Debian package and `tree`, what both packages hold, of this source tree."""
+    """Return the directory with the wheel, the Debian package and the staged `tree` of this source tree."""
     return _once("current", _key(), lambda out: _build(ROOT, out))
 
 
 def released(commit: str) -> Path:
-    """The same of a released version, as its own code builds them; raises NotThere."""
+    """Return the build directory of the release `commit`, built by that release's own code.
+
+    Raises `ReleaseNotFoundError` if this clone lacks the commit.
+    """
 
     def build(out: Path) -> None:
-        with TemporaryDirectory(prefix="kagemusha-released-") as made:
-            _git("clone", "--quiet", "--shared", "--no-checkout", str(ROOT), made)
-            _git("-C", made, "checkout", "--quiet", "--detach", commit)
-            _build(Path(made), out)
+        with TemporaryDirectory(prefix="kagemusha-released-") as clone:
+            _git("clone", "--quiet", "--shared", "--no-checkout", str(ROOT), clone)
+            _git("-C", clone, "checkout", "--quiet", "--detach", commit)
+            _build(Path(clone), out)
 
     require(commit)
     return _once(
@@ -49,7 +52,7 @@ def released(commit: str) -> Path:
 
 
 def _once(name: str, key: str, make: Callable[[Path], None]) -> Path:
-    """The folder that `make` filled for this key; one at a time."""
+    """Return the cache directory for `key`, and call `make` under a file lock to fill it if it is missing."""
     PLACE.mkdir(parents=True, exist_ok=True)
     folder = PLACE / f"{name}-{key}"
     with (PLACE / f"{name}.lock").open("w") as lock:
@@ -58,16 +61,16 @@ def _once(name: str, key: str, make: Callable[[Path], None]) -> Path:
             for old in PLACE.glob(f"{name}-*"):
                 if old.stat().st_mtime < time.time() - UNUSED_S:
                     shutil.rmtree(old)
-            shutil.rmtree(half := PLACE / f"half-{name}", ignore_errors=True)
-            half.mkdir()
-            make(half)
-            half.rename(folder)
+            shutil.rmtree(staging := PLACE / f"half-{name}", ignore_errors=True)
+            staging.mkdir()
+            make(staging)
+            staging.rename(folder)
         os.utime(folder)
     return folder
 
 
 def _key() -> str:
-    """Of all that goes in, and of the commit, which names the version."""
+    """Return a digest of the build's inputs and of the HEAD commit, which determines the version."""
     digest = hashlib.sha256(f"{sys.version} {_git('rev-parse', 'HEAD')}".encode())
     for source in SOURCES:
         top = ROOT / source

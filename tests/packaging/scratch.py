@@ -1,8 +1,8 @@
-"""A machine's root to install into: a Debian with a layer above it that goes away.
+"""A disposable root filesystem for installing packages: a Debian system with a temporary overlay.
 
-Below is the host's own tree, or an image of another. The layer (overlayfs on a tmpfs) lives on a machine of
-namespaces, so the host sees nothing of it, and whatever was started in it ends with it. No systemd runs in
-it; a `systemctl` that writes down how it is called can stand in for one.
+The lower layer is the host's root filesystem or a given image. The overlay (overlayfs on a tmpfs) exists only
+in the namespaces of a `Machine`, so the host does not see it, and all processes in it stop with that machine.
+systemd does not run in it, but a fake `systemctl` can record its calls.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from tests.machines.lifetime import Lifetime
 from tests.machines.machine import Machine
 
 LIMIT_S = 240.0
-# $1: an empty folder; $2: an image or a folder, "" for the host's tree.
+# Arguments: $1 is an empty directory; $2 is an image file, a directory, or "" for the host's root filesystem.
 LAYER = """
 mount -t tmpfs tmpfs "$1"
 mkdir "$1/image" "$1/upper" "$1/work" "$1/root"
@@ -36,7 +36,7 @@ echo "$@" >>/tmp/systemctl.log
 
 
 class ScratchRoot(Lifetime):
-    """Enter it to have it; `run` runs a shell script in it."""
+    """A context manager that provides a disposable root filesystem, in which `run` executes shell scripts."""
 
     def __init__(self, place: Path, image: Path | None = None) -> None:
         self._place, self._image = place / "layer", image
@@ -48,26 +48,30 @@ class ScratchRoot(Lifetime):
         self.machine.run("sh", "-ec", LAYER, "sh", str(self._place), str(self._image or ""))
 
     def close(self) -> None:
-        """Forget what was written, and end what runs."""
+        """Stop all processes in the root and discard all writes."""
         self.machine.power_off()
 
     def run(self, script: str, *arguments: str) -> str:
-        """What `script` printed, both ways; CommandFailed with it when it failed."""
+        """Run `script` in the root and return its stdout and stderr combined. Raise `CommandFailed` if it
+        fails.
+        """
         inside = ("chroot", str(self._place / "root"), "sh", "-ec", f"exec 2>&1\n{script}", "sh", *arguments)
         return self.machine.run(*inside, env={"HOME": "/root", "LANG": "C.UTF-8"}, within_s=LIMIT_S)
 
     def add(self, source: Path) -> str:
-        """Copy a file into the root; where it is there."""
+        """Copy a file into the root's /tmp, and return its path inside the root."""
         self.machine.run("cp", str(source), str(self._place / "root/tmp"))
         return f"/tmp/{source.name}"
 
     def show(self, folder: Path) -> None:
-        """Let a folder of the host be seen where it is, and not be changed."""
-        there = f"{self._place}/root{folder}"
-        self.machine.run("sh", "-ec", 'mkdir -p "$2"; mount -o bind,ro "$1" "$2"', "sh", str(folder), there)
+        """Bind-mount a directory of the host read-only at the same path inside the root."""
+        target = f"{self._place}/root{folder}"
+        self.machine.run("sh", "-ec", 'mkdir -p "$2"; mount -o bind,ro "$1" "$2"', "sh", str(folder), target)
 
     def pretend_systemd(self, agent_is: str) -> None:
-        """Let scripts find a systemd whose agent is "active" or "inactive"; it only takes notes."""
+        """Install a fake `systemctl` that records its calls and reports the agent as "active" or
+        "inactive".
+        """
         self.run(
             "mkdir -p /run/systemd/system; rm -f /tmp/systemctl.log; echo $1 >/tmp/is-active;"
             'rm -f /usr/bin/systemctl; printf %s "$2" >/usr/bin/systemctl; chmod 755 /usr/bin/systemctl',
@@ -76,5 +80,5 @@ class ScratchRoot(Lifetime):
         )
 
     def asked_of_systemd(self) -> list[str]:
-        """How `systemctl` has been called since `pretend_systemd`."""
+        """Return the arguments of each `systemctl` call since `fake_systemd`."""
         return self.run("cat /tmp/systemctl.log 2>/dev/null || true").splitlines()

@@ -1,4 +1,6 @@
-"""A package is installed, upgraded and removed: the configuration stays, only the agent is touched."""
+"""Tests that installing, upgrading and removing a package keeps the configuration and affects only the
+agent.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ CLUSTER = "/usr/share/doc/kagemusha/examples/garoon/cluster.toml"
 
 @dataclass(frozen=True)
 class Manager:
-    """What one package manager calls installing and removing."""
+    """The build function and the install, upgrade and remove commands of one package manager."""
 
     name: str
     build: Build
@@ -37,7 +39,7 @@ class Manager:
     remove: str
 
 
-# Debian's rpm knows no package of the host, so the RPM's dependencies are looked at, not resolved.
+# On Debian, rpm does not know the host's packages, so the RPM's dependencies are not resolved.
 RPM = "rpm --dbpath /var/lib/rpm-scratch"
 MANAGERS = (
     Manager("dpkg", build_deb, "dpkg --install", "dpkg --install", "dpkg --remove kagemusha"),
@@ -45,7 +47,7 @@ MANAGERS = (
 )
 
 
-CONSOLE = "try-restart kagemusha-console.service"  # only if it runs
+CONSOLE = "try-restart kagemusha-console.service"  # Restarts the console only if it is running.
 
 
 @pytest.fixture(scope="session", params=MANAGERS, ids=lambda each: each.name)
@@ -56,14 +58,12 @@ def manager(request: pytest.FixtureRequest) -> Manager:
 
 @pytest.fixture(scope="session")
 def versions(built: Built, manager: Manager) -> tuple[Path, Path]:
-    """Packages of an older and of a newer version, without libraries: they install quickly."""
+    """Build packages of an older and a newer version, without libraries so that they install quickly."""
     bare = built.without_libraries()
     return bare.package(manager.build, "0.9.0rc1"), bare.package(manager.build, "0.9.0")
 
 
-def test_what_is_installed_works_without_anything_else(
-    root: ScratchRoot, manager: Manager, built: Built
-) -> None:
+def test_installed_package_is_self_contained(root: ScratchRoot, manager: Manager, built: Built) -> None:
     package = built.package(manager.build, version_of(built.wheel))
     root.run(f"{manager.install} {root.add(package)}")
     assert root.run("touch /tmp/begun; kage version").startswith("kage ")
@@ -74,16 +74,16 @@ def test_what_is_installed_works_without_anything_else(
     root.run("echo 'nam = 1' >/tmp/cluster.toml")
     told = root.run(f"{NOBODY} kage --config /tmp/cluster.toml check || test $? = 2")
     assert "nam" in told
-    assert root.run("find /opt/kagemusha -newer /tmp/begun") == ""  # it finds everything compiled
+    assert root.run("find /opt/kagemusha -newer /tmp/begun") == ""  # All bytecode was precompiled.
 
 
-def test_shells_complete_its_words_and_its_manual_page_can_be_read(built: Built) -> None:
+def test_package_includes_shell_completions_and_manual_page(built: Built) -> None:
     share = built.tree / "usr/share"
     words = "COMP_WORDS=(kage in-s) COMP_CWORD=1; _kage; echo $COMPREPLY"
     completing = f". {share}/bash-completion/completions/kage; {words}"
     assert _printed("bash", "--norc", "-c", completing) == "in-service\n"
     for place in ("vendor-completions", "site-functions"):
-        assert _printed("zsh", "-fn", f"{share}/zsh/{place}/_kage") == ""  # it can be parsed
+        assert _printed("zsh", "-fn", f"{share}/zsh/{place}/_kage") == ""  # Checks the syntax only.
     [program] = re.findall(r"-S (/\S+)", (share / "bash-completion/completions/kage").read_text())
     assert (built.tree / program.lstrip("/")).is_file()
     page = gzip.decompress((share / "man/man1/kage.1.gz").read_bytes()).decode()
@@ -98,7 +98,7 @@ def _printed(*argv: str) -> str:
     return done.stdout
 
 
-def test_an_upgrade_stops_the_agent_before_its_files_change_and_starts_it_after_and_asks_for_nothing_else(
+def test_upgrade_stops_and_restarts_agent_and_keeps_configuration(
     root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
@@ -114,10 +114,10 @@ def test_an_upgrade_stops_the_agent_before_its_files_change_and_starts_it_after_
         "start kagemusha.service",
     ]
     assert root.run("cat /etc/kagemusha/cluster.toml") == "mine\n"
-    assert root.run("ls /run") == "systemd\n"  # the mark that it ran is gone
+    assert root.run("ls /run") == "systemd\n"  # The marker that the agent was running has been removed.
 
 
-def test_an_owner_that_is_upgraded_before_its_standby_is_told_the_better_order(
+def test_upgrading_owner_before_standby_prints_warning(
     root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
@@ -134,7 +134,7 @@ def test_an_owner_that_is_upgraded_before_its_standby_is_told_the_better_order(
         root.run(manager.remove)
 
 
-def test_an_upgrade_starts_no_agent_that_did_not_run(
+def test_upgrade_does_not_start_stopped_agent(
     root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
@@ -144,7 +144,7 @@ def test_an_upgrade_starts_no_agent_that_did_not_run(
     assert root.asked_of_systemd() == ["is-active kagemusha.service", "daemon-reload", CONSOLE]
 
 
-def test_a_removal_stops_the_agent_and_leaves_configuration_and_state(
+def test_removal_stops_agent_and_keeps_configuration_and_state(
     root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
 ) -> None:
     root.run(f"{manager.install} {root.add(versions[0])}")
@@ -163,7 +163,7 @@ def test_a_removal_stops_the_agent_and_leaves_configuration_and_state(
     assert root.run("ls -d /opt/kagemusha /usr/bin/kage 2>/dev/null || true") == ""
 
 
-def test_a_purge_leaves_nothing(root: ScratchRoot, built: Built) -> None:
+def test_purge_removes_all_files(root: ScratchRoot, built: Built) -> None:
     package = root.add(built.without_libraries().package(build_deb, "0.9.0"))
     root.run(f"dpkg --install {package}; mkdir -p /var/lib/kagemusha; touch /etc/kagemusha/cluster.key")
     root.run("dpkg --purge kagemusha")
@@ -172,8 +172,8 @@ def test_a_purge_leaves_nothing(root: ScratchRoot, built: Built) -> None:
     assert [each for each in left.splitlines() if "kagemusha" in each] == []
 
 
-def test_a_host_that_builds_leaves_no_trace_in_the_tree(built: Built) -> None:
-    """Neither folders of this machine nor its interpreter are written into what is installed."""
+def test_staged_tree_contains_no_build_host_paths(built: Built) -> None:
+    """No installed file may contain the path of the build directory or of the source tree."""
     here = [str(built.out).encode(), str(Path(__file__).parents[2]).encode(), os.fsencode(built.tree)]
     small = [each for each in built.tree.rglob("*") if each.is_file() and not each.is_symlink()]
     assert [each for each in small if any(place in each.read_bytes() for place in here)] == []

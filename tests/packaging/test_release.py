@@ -1,4 +1,4 @@
-"""A release says what it is made of and what it hashes to, and is not made unaudited."""
+"""Tests of a release's SBOM, checksums and signature, and of the dependency audit that a release requires."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from packages.wheel import version_of
 from tests.packaging.conftest import Built
 
 
-def test_the_sbom_names_each_library_that_a_node_gets_in_the_version_of_the_lock(
-    built: Built, tmp_path: Path
-) -> None:
+def test_sbom_lists_every_installed_library_at_locked_version(built: Built, tmp_path: Path) -> None:
     version = version_of(built.wheel)
     document = json.loads(write_sbom(built.tree, version, built.epoch, tmp_path).read_text())
     assert document["bomFormat"] == "CycloneDX"
@@ -37,7 +35,7 @@ def test_the_sbom_names_each_library_that_a_node_gets_in_the_version_of_the_lock
     assert "boto3" in {each["name"] for each in document["components"] if each["licenses"]}
 
 
-def test_the_checksums_are_what_sha256sum_takes(tmp_path: Path) -> None:
+def test_checksum_file_is_verifiable_with_sha256sum(tmp_path: Path) -> None:
     for name in ("b", "a"):
         (tmp_path / name).write_text(name)
     sums = write_checksums([tmp_path / "b", tmp_path / "a"], tmp_path)
@@ -49,13 +47,13 @@ def test_the_checksums_are_what_sha256sum_takes(tmp_path: Path) -> None:
 
 @pytest.fixture
 def key(tmp_path: Path) -> Path:
-    """A maintainer's."""
+    """Generate a maintainer's SSH signing key."""
     path = tmp_path / "id_ed25519"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], timeout=60, check=True)
     return path
 
 
-def test_a_signed_release_is_checked_as_the_page_says(tmp_path: Path, key: Path) -> None:
+def test_signed_release_verifies_with_documented_commands(tmp_path: Path, key: Path) -> None:
     (tmp_path / "packages").mkdir()
     signers = tmp_path / "packages/signers"
     signers.write_text(f'kagemusha namespaces="kagemusha" {key.with_suffix(".pub").read_text()}')
@@ -70,7 +68,7 @@ def test_a_signed_release_is_checked_as_the_page_says(tmp_path: Path, key: Path)
     assert subprocess.run(check, cwd=tmp_path, timeout=60, check=False, capture_output=True).returncode
 
 
-def test_a_key_that_nobody_could_check_signs_nothing(tmp_path: Path, key: Path) -> None:
+def test_signing_rejects_key_missing_from_signers_file(tmp_path: Path, key: Path) -> None:
     sums = write_checksums([key], tmp_path)
     (tmp_path / "signers").write_text("")
     with pytest.raises(SystemExit, match="add the line"):
@@ -78,11 +76,11 @@ def test_a_key_that_nobody_could_check_signs_nothing(tmp_path: Path, key: Path) 
     assert not (tmp_path / "SHA256SUMS.sig").exists()
 
 
-def test_an_audit_that_reaches_nobody_fails_loudly(
+def test_audit_without_network_reports_not_audited(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"):
-        monkeypatch.setenv(name, "http://127.0.0.1:9")  # nobody listens
+        monkeypatch.setenv(name, "http://127.0.0.1:9")  # Nothing listens on this port.
     assert audit.main([]) == 3
     assert "NOT AUDITED" in capsys.readouterr().err
     assert audit.main(["--if-reachable"]) == 0
@@ -90,12 +88,12 @@ def test_an_audit_that_reaches_nobody_fails_loudly(
 
 
 @pytest.mark.parametrize(("found", "code"), [(0, 0), (1, 1)])
-def test_an_audit_passes_when_nothing_is_known_and_only_then(
+def test_audit_passes_only_without_known_vulnerabilities(
     monkeypatch: pytest.MonkeyPatch, found: int, code: int
 ) -> None:
     def pip_audit(*words: str) -> subprocess.CompletedProcess[str]:
         about_the_lock = str(audit.LOCK) in words
-        assert ("--strict" in words) == about_the_lock  # a library that PyPI doesn't know is no pass
+        assert ("--strict" in words) == about_the_lock  # A library unknown to PyPI must fail the audit.
         said = "" if about_the_lock else "urllib3 1.24.1 PYSEC-2019-133 CVE-2019-11324"
         return subprocess.CompletedProcess(words, found if about_the_lock else 1, said, "")
 
@@ -103,7 +101,7 @@ def test_an_audit_passes_when_nothing_is_known_and_only_then(
     assert audit.main([]) == code
 
 
-def test_nothing_is_released_that_is_unaudited(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_release_is_aborted_without_successful_audit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(builder, "call", lambda *_: "")
     monkeypatch.setattr(audit, "main", lambda _: 3)
     with pytest.raises(SystemExit, match="audit"):
@@ -111,7 +109,7 @@ def test_nothing_is_released_that_is_unaudited(monkeypatch: pytest.MonkeyPatch, 
     assert not (tmp_path / "dist").exists()
 
 
-def test_nothing_is_released_that_is_not_committed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_release_is_aborted_with_uncommitted_changes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(builder, "call", lambda *_: " M README.md\n")
     with pytest.raises(SystemExit, match=r"README\.md"):
         builder.main(["--release", "--out", str(tmp_path / "dist")])

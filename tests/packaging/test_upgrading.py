@@ -1,4 +1,6 @@
-"""From the released version to this one, under a systemd: also by an upgrade that fails and is repeated."""
+"""Tests of a package upgrade from each release under a real systemd, including failed and repeated
+upgrades.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ echo "$KAGE_ACTION" >>/mnt/disk/done
 
 
 class Node:
-    """One machine whose systemd starts the installed agent."""
+    """A systemd container that runs the agent from an installed package."""
 
     def __init__(self, folder: Path, packages: dict[str, Path]) -> None:
         self._machine = Machine("db-01", folder / "logs", disk=folder / "disk")
@@ -57,23 +59,23 @@ class Node:
         self.box.close()
 
     def sh(self, script: str, code: int = 0) -> str:
-        """What a shell printed there, both ways; it has to end with that code."""
-        ended = f'exec 2>&1\n({script}\n) || ended=$?\necho "ended with ${{ended:-0}}"'
-        said, _, got = self.box.run("sh", "-c", ended, within_s=WITHIN_S).rpartition("ended with ")
-        assert int(got) == code, said
-        return said
+        """Run `script`, assert that it exits with `code`, and return its stdout and stderr combined."""
+        wrapper = f'exec 2>&1\n({script}\n) || ended=$?\necho "ended with ${{ended:-0}}"'
+        output, _, status = self.box.run("sh", "-c", wrapper, within_s=WITHIN_S).rpartition("ended with ")
+        assert int(status) == code, output
+        return output
 
     def agent(self) -> str:
-        """The agent's process; "0" if none runs."""
+        """Return the agent's PID, or "0" if the agent is not running."""
         return self.box.shown("kagemusha", "MainPID")
 
     def wait_in_service(self) -> None:
-        """Until the agent says so."""
+        """Wait until the agent reports that the hierarchy is running."""
         wait_until(self._in_service, WITHIN_S, "the shop is in service", 0.5)
 
     def _in_service(self) -> bool:
-        said = self.box.run("kage", "--json", "status", check=False)
-        return bool(said) and json.loads(said)["hierarchies"][0]["nodes"]["db-01"]["phase"] == "running"
+        output = self.box.run("kage", "--json", "status", check=False)
+        return bool(output) and json.loads(output)["hierarchies"][0]["nodes"]["db-01"]["phase"] == "running"
 
     @staticmethod
     def _tree(tree: Path, packages: dict[str, Path]) -> Path:
@@ -90,8 +92,8 @@ class Node:
 
 @pytest.fixture(params=RELEASED)
 def node(built: Built, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
-    if why := box.why_not():
-        pytest.skip(why)
+    if reason := box.why_not():
+        pytest.skip(reason)
     (released,) = made.released(request.param).glob("*.deb")
     node = Node(tmp_path, {"released.deb": released, "new.deb": built.deb})
     try:
@@ -102,9 +104,7 @@ def node(built: Built, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
 
 
 @pytest.mark.cluster
-def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_repeated(
-    node: Node, built: Built
-) -> None:
+def test_application_keeps_running_through_failed_and_repeated_upgrades(node: Node, built: Built) -> None:
     config = CONFIG.replace('quorum = "none"', 'quorum = "none"\nstartup_grace = "1s"') + SHOP
     node.sh("dpkg --install /opt/released.deb && kage keygen")
     node.sh(f"cat >/etc/kagemusha/cluster.toml <<'END'\n{config}\nEND\nkage check")
@@ -114,15 +114,16 @@ def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_r
     till, agent = node.sh("cat /run/till.pid"), node.agent()
     identity = node.sh("cd /etc/kagemusha; sha256sum *")
 
-    # A damaged file: dpkg puts the released version back, whose agent goes on.
+    # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")
     node.sh("dpkg --install /opt/damaged.deb", code=1)
     assert node.agent() not in ("0", agent)
     node.wait_in_service()
 
-    # A new agent that doesn't start: dpkg says so, and tries again when it is asked to.
+    # If the new agent does not start, dpkg reports an error, and `dpkg --configure` retries.
     node.sh("cp /etc/kagemusha/cluster.toml /opt; echo 'nam = 1' >>/etc/kagemusha/cluster.toml")
-    node.sh("rm -f /var/lib/kagemusha/accepted.json")  # the agent would fall back to this configuration
+    # The agent would otherwise fall back to this configuration.
+    node.sh("rm -f /var/lib/kagemusha/accepted.json")
     said = node.sh("dpkg --install /opt/new.deb", code=1)
     assert "the agent was running before and doesn't start now; what it protects goes on" in said
     node.sh("cp /opt/cluster.toml /etc/kagemusha; dpkg --configure kagemusha")
@@ -130,7 +131,7 @@ def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_r
     assert node.sh("kage --version") == f"kage {version_of(built.wheel)}\n"
     node.sh("kage check")
 
-    # The same version once more.
+    # Reinstall the same version.
     agent = node.agent()
     node.sh("dpkg --install /opt/new.deb")
     assert node.agent() not in ("0", agent)
@@ -141,6 +142,6 @@ def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_r
     assert node.sh("cd /etc/kagemusha; sha256sum *") == identity
 
 
-def test_a_clone_without_the_released_version_says_how_to_get_it() -> None:
+def test_missing_release_commit_error_suggests_git_fetch() -> None:
     with pytest.raises(NotThere, match=r"no commit 0123abc.*git fetch --unshallow"):
         made.released("0123abc")

@@ -1,6 +1,6 @@
-"""What pip installs works, from the wheel, from git and from the source archive.
+"""Tests that pip installs a working agent from the wheel, from git and from the source archive.
 
-tests/lab/test_without_systemd.py and test_installing.py show the packages.
+The distribution packages are tested in test_installing.py and tests/lab/test_without_systemd.py.
 """
 
 from __future__ import annotations
@@ -26,16 +26,17 @@ LIMIT_S = 240.0
 
 
 class Environment:
-    """A new virtual environment with the libraries of the lock, and no kage yet.
+    """A new virtual environment with the locked runtime dependencies, but without Kagemusha.
 
-    They are copied from what the packages hold: pip has installed them there, from the lock.
+    The dependencies are copied from the staged package tree, into which pip installed them from the lock
+    file.
     """
 
     def __init__(self, home: Path, tree: Path) -> None:
         self.home = home
         pins = re.findall(r"^[\w.-]+==[^ ;]+", (ROOT / "requirements/build.lock").read_text(), re.MULTILINE)
         (constraint := home.with_suffix(".constraint")).write_text("\n".join(pins))
-        # What builds the project comes from the lock as well; which pip reads which name changed with 25.3.
+        # Pin the build dependencies too. Set both variables, because pip 25.3 changed which one it reads.
         self._pinned = dict.fromkeys(("PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT"), str(constraint))
         self._run(sys.executable, "-m", "venv", "--without-pip", str(home))
         (libraries,) = tree.glob(f"{HOME}/lib/*/site-packages")
@@ -44,7 +45,7 @@ class Environment:
         shutil.copytree(libraries, into, ignore=ours, dirs_exist_ok=True)
 
     def pip(self, *what: str, pinned: bool = False) -> None:
-        """Install something."""
+        """Run `pip install` in the environment, with locked build dependencies if `pinned` is set."""
         pip = (sys.executable, "-m", "pip", "--python", str(self.home / "bin/python"), "install", "--quiet")
         self._run(*pip, *what, env={**os.environ, **(self._pinned if pinned else {})})
 
@@ -59,9 +60,9 @@ def environment(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Envir
 
 
 def works_in(root: ScratchRoot, environment: Environment, version: str) -> None:
-    """Return if that version works, and finds the examples that it brought."""
+    """Assert that the environment's `kage` works, reports `version`, and has the examples installed."""
     root.show(environment.home)
-    root.run("mkdir -p /etc/kagemusha")  # as `kage keygen` says
+    root.run("mkdir -p /etc/kagemusha")  # `kage keygen` tells the user to create this directory.
     kage = f"{environment.home}/bin/kage"
     works(root, kage)
     assert root.run(f"{kage} --version") == f"kage {version}\n"
@@ -70,20 +71,20 @@ def works_in(root: ScratchRoot, environment: Environment, version: str) -> None:
     assert root.run(f"test -x {example}/scripts/cyde/restore && echo yes") == "yes\n"
 
 
-def test_pip_installs_the_wheel_beside_what_the_lock_pins(
+def test_pip_installs_wheel_with_locked_dependencies(
     environment: Environment, built: Built, root: ScratchRoot
 ) -> None:
     environment.pip("--no-deps", "--no-index", str(built.wheel))
     works_in(root, environment, version_of(built.wheel))
 
 
-def test_pip_installs_it_from_git(environment: Environment, root: ScratchRoot, tmp_path: Path) -> None:
+def test_pip_installs_from_git(environment: Environment, root: ScratchRoot, tmp_path: Path) -> None:
     git("clone", "--quiet", "--shared", ROOT, tmp_path / "clone")
     environment.pip(f"git+{ROOT.as_uri()}", pinned=True)
     works_in(root, environment, version_in(tmp_path / "clone"))
 
 
-def test_pip_installs_it_from_the_source_archive(
+def test_pip_installs_from_source_archive(
     environment: Environment, root: ScratchRoot, tmp_path: Path
 ) -> None:
     sdist = build_sdist(tmp_path, source_date_epoch())

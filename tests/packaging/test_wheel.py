@@ -1,4 +1,4 @@
-"""The wheel is the same wherever it is built, installs by itself, and is numbered by git's tags."""
+"""Tests that the wheel is reproducible, contains only the project, and takes its version from git tags."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ def clone(to: Path, *options: str) -> Path:
 
 
 def unpacked(archive: Path, to: Path) -> Path:
-    """By tar: how Python is told to take no harm from an archive differs between its versions."""
+    """Extract `archive` with tar, because the extraction filters of `tarfile` differ between Python
+    versions.
+    """
     to.mkdir()
     subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=LIMIT_S)
     return to
 
 
-def test_two_clones_in_different_folders_build_the_same_bytes(tmp_path: Path) -> None:
+def test_wheel_is_reproducible_across_clones(tmp_path: Path) -> None:
     first, second = clone(tmp_path / "a"), clone(tmp_path / "elsewhere" / "b")
     for path in second.rglob("*"):
         os.utime(path, (1_000_000_000, 1_000_000_000), follow_symlinks=False)
@@ -44,7 +46,7 @@ def test_two_clones_in_different_folders_build_the_same_bytes(tmp_path: Path) ->
     assert wheels[0].read_bytes() == wheels[1].read_bytes()
 
 
-def test_a_tag_is_the_version_and_what_follows_it_leads_to_the_next(tmp_path: Path) -> None:
+def test_tag_sets_version_and_later_commit_gives_next_dev_version(tmp_path: Path) -> None:
     tree = clone(tmp_path / "tree")
     git("tag", "v7.8.9", cwd=tree)
     assert version_in(tree) == "7.8.9"
@@ -56,11 +58,11 @@ def test_a_tag_is_the_version_and_what_follows_it_leads_to_the_next(tmp_path: Pa
     assert version_in(tree).startswith("7.8.10.dev1+g")
 
 
-def test_a_shallow_clone_without_tags_has_a_version_before_every_release(tmp_path: Path) -> None:
+def test_shallow_clone_without_tags_gets_lowest_dev_version(tmp_path: Path) -> None:
     assert version_in(clone(tmp_path / "tree", "--depth=1")).startswith("0.1.dev1+g")
 
 
-def test_a_tree_that_git_knows_nothing_of_has_one_too(tmp_path: Path) -> None:
+def test_tree_without_git_gets_fallback_version(tmp_path: Path) -> None:
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tmp_path)
     assert version_in(tmp_path) == "0.0"
@@ -76,7 +78,7 @@ def test_a_tree_that_git_knows_nothing_of_has_one_too(tmp_path: Path) -> None:
         ("1!2.0.post1", "1:2.0.post1"),
     ],
 )
-def test_a_version_in_the_distributions_words(python: str, native: str) -> None:
+def test_python_version_converts_to_deb_and_rpm_format(python: str, native: str) -> None:
     assert native_version(python) == native
 
 
@@ -89,7 +91,7 @@ def test_dpkg_and_rpm_sort_versions_as_python_does() -> None:
     natives = [native_version(each) for each in rising]
     for older, newer in pairwise(natives):
         subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True, timeout=LIMIT_S)
-        # rpm's own comparison, in its Lua: -1 is older.
+        # Use rpm's own comparison through its Lua interpreter, in which -1 means older.
         asked = f'%{{lua:print(rpm.vercmp("{older}", "{newer}"))}}'
         done = subprocess.run(
             ["rpm", "--eval", asked], check=True, capture_output=True, text=True, timeout=LIMIT_S
@@ -97,7 +99,7 @@ def test_dpkg_and_rpm_sort_versions_as_python_does() -> None:
         assert done.stdout.strip() == "-1", (older, newer)
 
 
-def test_a_wheel_holds_the_project_and_nothing_else(built: Built) -> None:
+def test_wheel_contains_only_project_packages_and_examples(built: Built) -> None:
     with zipfile.ZipFile(built.wheel) as wheel:
         names = wheel.namelist()
     tops = {name.split("/")[0].rsplit("-", 1)[0] for name in names}

@@ -1,11 +1,11 @@
-"""What every installation has to do: check a file, run an agent, and tell of it."""
+"""A smoke test for any installation: validate a configuration, start an agent and query its status."""
 
 from __future__ import annotations
 
 from tests.packaging.scratch import ScratchRoot
 from tests.support.reset_guard import PROGRAM
 
-# The other node isn't there. An agent that had to end its node would call this command.
+# The second node does not exist. The self-fence command is /bin/false, so the agent cannot reset the host.
 CONFIG = """
 [cluster]
 name = "try"
@@ -20,7 +20,7 @@ priority = 1
 db-01 = "127.0.0.1"
 db-02 = "127.0.0.2"
 """
-# $1: kage; $2: the file's text. The agent is told to end, and does.
+# Arguments: $1 is the `kage` program and $2 the configuration text. The agent must exit cleanly on SIGTERM.
 TRY = """
 kage=$1
 "$kage" keygen
@@ -39,8 +39,8 @@ wait $! || { cat /tmp/agent.log; exit 1; }
 
 
 def works(root: ScratchRoot, kage: str = "kage") -> None:
-    """Return if it does all that there; CommandFailed with what it said otherwise."""
+    """Run the smoke test in `root`. Raise `CommandFailed` with the output if a step fails."""
     root.machine.run(*PROGRAM, "/dev/stdin", stdin=CONFIG)
-    said = root.run(TRY, kage, CONFIG)
-    assert "db-01: no findings" in said, said
-    assert "\ntry  seen from db-01 at " in said, said
+    output = root.run(TRY, kage, CONFIG)
+    assert "db-01: no findings" in output, output
+    assert "\ntry  seen from db-01 at " in output, output

@@ -20,12 +20,12 @@ def git(*argv: str | Path, cwd: Path = ROOT) -> str:
         "-c",
         "advice.detachedHead=false",
     )
-    argv = ("git", *identity, *(str(word) for word in argv))
+    argv = ("git", *identity, *(str(argument) for argument in argv))
     return subprocess.run(argv, cwd=cwd, check=True, capture_output=True, text=True, timeout=LIMIT_S).stdout
 
 
 def version_in(tree: Path) -> str:
-    """What hatchling calls the source tree."""
+    """Return the version that hatchling derives for the source tree."""
     argv = [sys.executable, "-m", "hatchling", "version"]
     return subprocess.run(
         argv, cwd=tree, check=True, capture_output=True, text=True, timeout=LIMIT_S

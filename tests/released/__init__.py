@@ -1,1 +1,3 @@
-"""What released versions wrote, said and promised, recorded by their own code. Later ones must know it."""
+"""Backward-compatibility tests against the files, messages and interfaces that each release's own code
+recorded.
+"""

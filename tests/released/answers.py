@@ -1,4 +1,6 @@
-"""What `kage … --json` prints: the names of each verb's fields, all of them filled in."""
+"""Runs `kage … --json` subcommands against a fake agent, and returns the field names and types of their
+output.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +43,10 @@ ASKING = (
 
 
 def answers(scratch: Path) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Command lines, each with its exit code and what it printed."""
+    """Yield each command line with its exit code and the shape of its JSON output."""
     config = HERE / "files" / "bucket.toml"
     for name, report in (("doctor", DoctorReport), ("notify test", list[NotifyTestView])):
-        # By their types: they would look at this machine, and send.
+        # Use samples of the report types, because these commands would inspect the host or send messages.
         yield name, {"exit": 0, "says": shape(msgspec.to_builtins(next(samples(report))))}
     for line in ("version", "config path", f"keygen {scratch / 'key'}", f"check --offline {config}"):
         yield line.split("/")[0].strip(), run(line, scratch)
@@ -61,14 +63,14 @@ def answers(scratch: Path) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def looked_at() -> FakeAgent:
-    """Tells something in each field."""
+    """Return a fake agent whose status, events and timelines have a value in every field."""
     agent = FakeAgent(filled(StatusReport))
     agent.events_kept, agent.timelines_kept = [filled(EventView)], [filled(TimelineReport)]
     return agent
 
 
 def asked() -> FakeAgent:
-    """Has something to ask for: the reference cluster with its mirror."""
+    """Return a fake agent for the reference cluster with its mirror, on which commands can operate."""
     agent = FakeAgent(mirrored("db-01", "db-02"))
     details = msgspec.json.encode(filled(MirrorDetails)).decode()
     agent.details = dict.fromkeys(("db-01", "db-02"), AnswerReport(accepted=True, text=details))
@@ -76,18 +78,20 @@ def asked() -> FakeAgent:
 
 
 def run(line: str, scratch: Path) -> dict[str, Any]:
-    """One command, which doesn't wait for what it asks for."""
+    """Run one `kage` command without waiting for its effect. Return its exit code and the shape of its
+    output.
+    """
     if line.startswith(("in-service", "out-of-service", "recover", "confirm")):
         line += " --no-wait"
-    printed, complaints = io.StringIO(), io.StringIO()
-    with redirect_stdout(printed), redirect_stderr(complaints):
+    printed, errors = io.StringIO(), io.StringIO()
+    with redirect_stdout(printed), redirect_stderr(errors):
         code = main([*line.split(), "--json", "--socket", str(scratch / "agent.sock")])
-    assert printed.getvalue(), f"{line}: {complaints.getvalue()}"
+    assert printed.getvalue(), f"{line}: {errors.getvalue()}"
     return {"exit": code, "says": shape(json.loads(printed.getvalue()))}
 
 
 def shape(value: Any) -> Any:
-    """The names in it and the kinds of their values; {} where there was none."""
+    """Return the field names and value types of a JSON value. Null and an empty list become {}."""
     match value:
         case dict():
             return {name: shape(inner) for name, inner in value.items()}

@@ -1,4 +1,6 @@
-"""What was recorded of a release; and its own code, unpacked from git into build/releases/, once."""
+"""Access to each release's recordings and to its source code, which is extracted from git to
+build/releases/.
+"""
 
 from __future__ import annotations
 
@@ -11,31 +13,32 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-# Commits, oldest first. Each has a folder of recordings beside this file.
+# The commits of the releases, oldest first. Each has a directory of recordings next to this file.
 RELEASED = ("cb45064", "7f8967e2")
-FIRST_RELEASE, *LATER_RELEASES = RELEASED  # the first has no peer RPC, pools or configuration history
-_PARTS = (".", ":(exclude)tests")  # `tests.released` is of this version, also where older code runs it
+FIRST_RELEASE, *LATER_RELEASES = RELEASED  # The first has no peer RPC, pools or configuration history.
+_PARTS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
 
 
 class NotThere(Exception):
-    """git doesn't have a released version; what to do about it is in the text."""
+    """The git clone lacks the commit of a release. The message says how to fetch it."""
 
 
 def require(commit: str) -> None:
-    """Raise NotThere unless git has that commit."""
+    """Raise `ReleaseNotFoundError` if the git clone lacks `commit`."""
     argv = ("git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}")
     if subprocess.run(argv, capture_output=True, timeout=60, check=False).returncode != 0:
         raise NotThere(
-            f"this clone has no commit {commit}, a released version that this one is tried with; "
-            "git fetch --unshallow brings it"
+            f"this clone has no commit {commit}, a release that the compatibility tests need. "
+            "Run `git fetch --unshallow` to get it."
         )
 
 
 def checkout(commit: str) -> Path:
-    """The folder that holds `agent` and `recovery_kits` as they were; raises NotThere.
+    """Return the directory with the source code of the release `commit`, and extract it on first use.
 
-    It names itself as an installed distribution, so that code run with it on PYTHONPATH finds its own
-    version and its own kits, in the interpreter environment of this one.
+    The directory includes distribution metadata. With it on PYTHONPATH, the release's code runs in the
+    current virtual environment but finds its own version and its own kits. Raises `ReleaseNotFoundError` if
+    the clone lacks the commit.
     """
     folder = ROOT / "build" / "releases" / commit
     if folder.exists():
@@ -46,25 +49,25 @@ def checkout(commit: str) -> Path:
         check=True, stdout=subprocess.PIPE, timeout=60,
     ).stdout  # fmt: skip
     folder.parent.mkdir(parents=True, exist_ok=True)
-    beside = folder.with_name(f"{commit}.{os.getpid()}")
-    beside.mkdir()  # tar fills it: Debian 12's Python has no filter for its own way to
-    subprocess.run(["tar", "-x", "-C", beside], input=archive, check=True, timeout=60)
-    _name_itself(beside, commit)
+    staging = folder.with_name(f"{commit}.{os.getpid()}")
+    staging.mkdir()  # Extract with tar, because `tarfile` in Debian 12's Python has no extraction filters.
+    subprocess.run(["tar", "-x", "-C", staging], input=archive, check=True, timeout=60)
+    _name_itself(staging, commit)
     try:
-        beside.rename(folder)
-    except OSError:  # another process was faster
-        shutil.rmtree(beside)
+        staging.rename(folder)
+    except OSError:  # Another process extracted the release first.
+        shutil.rmtree(staging)
     return folder
 
 
 def recorded(commit: str, name: str) -> dict[str, Any]:
-    """One of its files of JSON."""
+    """Load the JSON recording `name` of the release `commit`."""
     found: dict[str, Any] = json.loads((Path(__file__).parent / commit / name).read_text())
     return found
 
 
 def on_path(commit: str) -> dict[str, str]:
-    """What a program's environment needs for its `agent` to be the released one; `python` needs -P too."""
+    """Return the environment variables that make Python import the release's code. Python also needs -P."""
     return {"PYTHONPATH": str(checkout(commit))}
 
 

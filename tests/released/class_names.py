@@ -1,4 +1,4 @@
-"""Map a renamed class to the name under which the releases recorded it."""
+"""Maps a renamed class to the name under which the releases recorded it."""
 
 from __future__ import annotations
 

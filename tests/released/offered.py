@@ -1,6 +1,6 @@
-"""Every name that somebody outside may rely on, with what has to be given: a tree to compare versions by.
+"""Describes the product's external interface as a tree, so that it can be compared between versions.
 
-A name is a key; where leaving it out is possible it has `optional`.
+Each name that users may rely on is a key. A name that can be required or omitted has an `optional` entry.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from tests.released.recorders.files import FIXED
 from tests.released.samples import filled
 
 Tree = dict[str, Any]
-# Told outside.
+# The enums whose values are visible to users.
 WORDS = (Kind, Severity, Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState)
 _VARIABLE = re.compile(r'^variable "(\w+)" \{\n(.*?)^\}', re.MULTILINE | re.DOTALL)
 _OUTPUT = re.compile(r'^output "(\w+)"', re.MULTILINE)
 _FILES = re.compile(r"^EnvironmentFile=.*", re.MULTILINE)
 _SAMPLE = re.compile(r"^(\w+)(?:\{(.*)\})? \S+$", re.MULTILINE)
-_VARIABLES = re.compile(r'"(KAGE_[A-Z_]+)"')  # of the environment: for `kage`, and given to scripts
+_VARIABLES = re.compile(r'"(KAGE_[A-Z_]+)"')  # Environment variables that `kage` reads or scripts receive.
 
 
 def offered(root: Path) -> Tree:
-    """What the version whose code runs here offers; `root` is its source."""
+    """Return the external interface of the imported version, whose source tree is `root`."""
     return {
         "kage": dict(_verbs("kage", build_parser())),
         "exit codes": {name: value for name, value in vars(exits).items() if isinstance(value, int)},
@@ -63,12 +63,14 @@ def offered(root: Path) -> Tree:
         "cluster.toml": {
             f"{table} {released_name(kind)}": _keys(kind) for table, kinds in FIXED.items() for kind in kinds
         },
-        "words": {released_name(kind): {each.name: each.value for each in kind} for kind in WORDS},
+        "words": {released_name(kind): {member.name: member.value for member in kind} for kind in WORDS},
     }
 
 
 def broken(now: Any, then: Any, where: str = "") -> Iterator[str]:
-    """What worked with `then` and doesn't with `now`, each by its name; of {} nothing was promised."""
+    """Yield a description of each incompatible change from `then` to `now`. An empty `then` matches
+    anything.
+    """
     if then == {}:
         return
     if not isinstance(then, Mapping) or not isinstance(now, Mapping):
@@ -104,20 +106,21 @@ def _verbs(name: str, parser: ArgumentParser) -> Iterator[tuple[str, Tree]]:
             "takes a value": action.nargs != 0,
             "choices": _names(map(str, action.choices or ())),
         }
-        if action.default not in (None, argparse.SUPPRESS, False):  # it may be a list
+        if action.default not in (None, argparse.SUPPRESS, False):  # The default may be a list.
             about["default"] = str(action.default)
-        for word in action.option_strings or [f"{len(words)}: {action.dest}"]:  # the place of a name counts
+        # A positional argument's index is part of its key.
+        for word in action.option_strings or [f"{len(words)}: {action.dest}"]:
             words[word] = about
     yield name, words
 
 
 def _routes() -> list[str]:
     agent = FakeAgent()
-    return [f"{each.method} {each.path}" for each in operations(agent, Endpoints(agent))]
+    return [f"{operation.method} {operation.path}" for operation in operations(agent, Endpoints(agent))]
 
 
 def _metrics() -> Tree:
-    """Those of a node that is the source of a mirror."""
+    """Return the label names of each metric of a node that is the source of a mirror."""
     status, mirror = plain(filled(StatusReport)), filled(MirrorReport)
     (of_mirror,) = mirror.nodes.values()
     text = metrics(
@@ -183,7 +186,7 @@ def _members(value: Any) -> Tree:
 def _parameters(function: Any) -> Tree:
     try:
         signature = inspect.signature(function)
-    except ValueError:  # an exception as any other
+    except ValueError:  # An exception class without its own constructor has no signature.
         return {}
     return {
         parameter.name: {
@@ -205,6 +208,6 @@ def _entry_points(root: Path) -> Tree:
 
 def _keys(kind: Any) -> Tree:
     return {
-        key: {"optional": not each.required, "default": plain(each.default)}
-        for key, each in parameters_of(kind).items()
+        key: {"optional": not parameter.required, "default": plain(parameter.default)}
+        for key, parameter in parameters_of(kind).items()
     }

@@ -1,4 +1,6 @@
-"""Values as JSON can hold them, to compare what two versions understand."""
+"""Converts values to JSON-compatible data and compares them, to check that two versions decode the same
+content.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +15,10 @@ from tests.released.class_names import released_name
 
 
 def plain(value: Any) -> Any:
-    """Dataclasses and structs by their fields, enums by their members' names: the values are for the wire.
+    """Convert `value` to JSON-compatible data: dataclasses and structs by field, and enums by member name.
 
-    A dataclass tells its kind too, so that two with the same fields aren't taken for each other.
+    Enum values are not used, because they are the wire encoding rather than the meaning. A dataclass includes
+    its class name as "kind", so that two classes with the same fields are distinguished.
     """
     match value:
         case Enum():
@@ -36,26 +39,28 @@ def plain(value: Any) -> Any:
         case None | bool() | int() | float() | str():
             return value
         case _ if is_dataclass(value):
-            content = {each.name: plain(getattr(value, each.name)) for each in fields(value)}
+            content = {field.name: plain(getattr(value, field.name)) for field in fields(value)}
             return {"kind": released_name(type(value)), **content}
         case _:
             return str(value)
 
 
 def missing(now: Any, then: Any, where: str = "") -> list[str]:
-    """What `then` says and `now` doesn't, by place. What `now` says besides is an addition, and no fault."""
+    """List each item of `then` that is absent or different in `now`, with its path. Extra keys in `now` are
+    allowed.
+    """
     if isinstance(then, dict) and isinstance(now, dict):
         return [
-            lack
+            difference
             for name, value in then.items()
-            for lack in (
+            for difference in (
                 missing(now[name], value, f"{where}.{name}") if name in now else [f"{where}.{name} is gone"]
             )
         ]
     if isinstance(then, list) and isinstance(now, list) and len(then) == len(now):
         return [
-            lack
-            for number, (one, other) in enumerate(zip(now, then, strict=True))
-            for lack in missing(one, other, f"{where}[{number}]")
+            difference
+            for number, (current, previous) in enumerate(zip(now, then, strict=True))
+            for difference in missing(current, previous, f"{where}[{number}]")
         ]
     return [] if now == then else [f"{where}: {then!r} became {now!r}"]

@@ -1,9 +1,12 @@
-"""Records a release for the tests here: `python -m tests.released.record COMMIT [WHAT …]`.
+"""Records a release for the compatibility tests: `python -m tests.released.record COMMIT [RECORDER …]`.
 
-Every module of `recorders` is run with that commit's code and writes into the folder of its name. Say the
-commit in `RELEASED` (checkout.py) too, and commit the folder: from then on each later version is held to it.
-A recorder imports the module paths and names of the newest release, not those of the current code. It may not
-fit an older commit; the recordings of that commit stay. `modules` and `python_api` fit every release.
+Each module of `recorders` runs with that commit's code and writes to the directory tests/released/COMMIT.
+Then add the commit to `RELEASED` in checkout.py and commit the directory, so that every later version is
+tested against it.
+
+A recorder imports the module paths and names of the newest release, not those of the current code. It may
+therefore fail with an older commit, whose existing recordings remain valid. The recorders `modules` and
+`python_api` work with every release.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ HERE = Path(__file__).parent
 
 
 def main(commit: str, *only: str) -> None:
-    """Run them one after the other; the first that fails ends it."""
+    """Run the recorders named in `only`, or all of them, and stop at the first failure."""
     folder = HERE / commit
     folder.mkdir(exist_ok=True)
     for module in sorted((HERE / "recorders").glob("[a-z]*.py")):

@@ -1,4 +1,4 @@
-"""A value of any type, with every field filled in, so that nothing of a type is left out of a recording."""
+"""Generates sample values of any type with every field set, so that a recording covers the whole type."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ import msgspec
 
 
 def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901, PLR0912 (one case for each type)
-    """For a union one of each kind, for an enumeration each member; else one. None only where that is all."""
+    """Yield a sample for each member of a union, literal or enum, or one sample for any other type.
+
+    The None member of a union is skipped. `name` is used as the value of a string.
+    """
     if isinstance(hint, NewType):
         hint = hint.__supertype__
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Annotated:
         yield from samples(inner[0], name)
     elif origin in {Union, types.UnionType}:
-        for each in inner:
-            if each is not type(None):
-                yield from samples(each, name)
+        for member in inner:
+            if member is not type(None):
+                yield from samples(member, name)
     elif origin is Literal:
         yield from inner
     elif origin is tuple and inner[-1] is not Ellipsis:
-        yield tuple(next(samples(each, name)) for each in inner)
+        yield tuple(next(samples(member, name)) for member in inner)
     elif origin in {tuple, list, set, frozenset}:
         yield origin(samples(inner[0], name))
     elif origin is Sequence:

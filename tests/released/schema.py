@@ -1,4 +1,4 @@
-"""Describe a serialized type by its encoded field names and values, without any Python name."""
+"""Describes a serialized type by its encoded field names and values, without any Python name."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import inspect
 
 
 def schema(hint: Any) -> dict[str, Any]:
-    """Return the schema of a type that msgspec encodes, as a tree that `offered.broken` compares."""
+    """Return the schema of a type that msgspec encodes, as a tree for `offered.breaking_changes`."""
     return _describe(inspect.type_info(hint))
 
 

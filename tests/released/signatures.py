@@ -1,4 +1,6 @@
-"""Describe Python objects as trees that `offered.broken` compares. Any release can import this module."""
+"""Describes Python objects as trees for `offered.breaking_changes`. This module works with every release's
+code.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ def is_product_code(value: object) -> bool:
 
 
 def describe(value: Any) -> Tree:
-    """Describe what a caller may rely on. Nothing but its existence is promised of a constant."""
+    """Describe the interface of a class or function. For a constant, only its existence is recorded."""
     if isinstance(value, type) and is_product_code(value):
         return _describe_class(value)
     return (
@@ -30,7 +32,7 @@ def describe_call(function: Callable[..., Any]) -> Tree:
     """Describe the parameters of a callable: their positions, keywords and literal defaults."""
     try:
         parameters = inspect.signature(function).parameters.values()
-    except ValueError:  # an exception class without a constructor of its own
+    except ValueError:  # An exception class without its own constructor has no signature.
         return {}
     tree: Tree = {}
     for position, parameter in enumerate(parameters):

@@ -1,4 +1,6 @@
-"""The released `kage` and scripts like it are answered by this agent; this `kage` knows the released one."""
+"""Tests that the current agent answers each release's API requests, and that `kage` works with a released
+agent.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +21,18 @@ released = pytest.mark.parametrize("commit", RELEASED)
 
 
 def understood(answer: str) -> Any:
-    """The shape of an answer; a text of its own kind as it is."""
+    """Return the shape of a JSON response, or "text" for any other response."""
     return shape(json.loads(answer)) if answer.startswith(("{", "[")) else "text"
 
 
 def no_such(target: str) -> tuple[int, bytes]:
-    """What every agent answers where it has nothing."""
+    """Return the 404 response that every agent sends for an unknown path."""
     path = target.partition("?")[0]
     return 404, json.dumps({"error": f"{path}: Not Found", "hint": "docs/cli.md lists the API"}).encode()
 
 
 @released
-def test_what_the_released_kage_asks_is_answered(commit: str, tmp_path: Path) -> None:
+def test_current_agent_answers_requests_of_released_cli(commit: str, tmp_path: Path) -> None:
     api, client = recorded(commit, "api.json"), AgentClient(tmp_path / "agent.sock")
     for lines, agent in ((LOOKING, looked_at()), (ASKING, asked())):
         with served(agent, tmp_path / "agent.sock"):
@@ -42,10 +44,10 @@ def test_what_the_released_kage_asks_is_answered(commit: str, tmp_path: Path) ->
 
 
 @released
-def test_this_kage_understands_the_released_agent(
+def test_current_cli_understands_responses_of_released_agent(
     commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between the upgrade of the package and the agent's restart."""
+    """This combination occurs between the package upgrade and the agent's restart."""
     printed = recorded(commit, "answers.json")
     for line, exchanges in recorded(commit, "api.json").items():
         answers = {tuple(each["asks"][:2]): (each["status"], each["answer"].encode()) for each in exchanges}

@@ -1,4 +1,6 @@
-"""The current readers open a release's configuration state, pool state, drill reports and backups."""
+"""Tests that the current code reads a release's configuration state, pool state, drill reports and
+backups.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def losses(loaded: object, document: bytes) -> list[str]:
 
 
 def single_node(state: Path) -> ServiceContext:
-    """Return as much of a context without peers as the services need to read their files."""
+    """Return a minimal service context without peers, which is enough for services to read their files."""
     return make_context("a", state_dir=state, rpc=PeerRpc(Unavailable(), reraise))
 
 

@@ -1,4 +1,4 @@
-"""Documents and peer RPC messages of the releases decode without loss, and keep their schemas.
+"""Tests that the releases' documents and peer RPC messages decode without loss and keep their schemas.
 
 The tests compare encoded forms, so renaming a class passes and renaming a serialized field fails.
 """

@@ -1,4 +1,4 @@
-"""Digests and derived names are equal to those of the releases, whatever Python names produce them."""
+"""Tests that digests and derived names equal those of the releases, even if Python classes are renamed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every module path of a release still imports, and so does every class that has been renamed since."""
+"""Tests that every module path and class name of a release can still be imported after moves and renames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Journals of the releases keep their tags and replay here; a release refuses a current journal."""
+"""Tests that the current code reads and replays the releases' journals, and that releases reject a current
+one.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def test_replay_states_once_that_decisions_cannot_be_compared(commit: str) -> No
 
 
 def test_released_replay_refuses_a_current_journal(commit: str, tmp_path: Path) -> None:
-    """It cannot compute the current checksums, and would report every decision as different."""
+    """A release cannot compute the current checksums, and would report every decision as different."""
     header, *lines = (HERE / commit / "state/journal/journal-0.jsonl").read_bytes().splitlines()
     journal = tmp_path / "journal-0.jsonl"
     journal.write_bytes(b"\n".join([encode_header("9.9.9", decode_header(header).state), *lines, b""]))

@@ -1,4 +1,6 @@
-"""While a cluster is upgraded, one node's mirror is of a released version, and the other's of this one."""
+"""Tests of a mirror during a rolling upgrade, in which one node runs a release and the other the current
+code.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +131,7 @@ asyncio.run(main())
 
 
 def run(program: str, *arguments: str, commit: str | None) -> str:
-    """What it prints, with that version's code; None: this one's."""
+    """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
     where = {"PYTHONPATH": str(ROOT)} if commit is None else on_path(commit)
     argv = [sys.executable, "-P", "-c", program, *arguments]
     done = subprocess.run(
@@ -141,7 +143,7 @@ def run(program: str, *arguments: str, commit: str | None) -> str:
 
 @pytest.fixture
 def place(tmp_path: Path) -> Iterator[Place]:
-    """Where a leg is served."""
+    """Yield the disk image and runtime directory from which a mirror leg is served."""
     place = Place(tmp_path, Runner(tmp_path / "output"))
     yield place
     asyncio.run(place.end())
@@ -160,7 +162,9 @@ async def wait_until_replaceable(server: Server) -> None:
 
 
 def serve(place: Place, leg: Export, commit: str | None) -> Server:
-    """By the listener of that version; this one's agent finds it."""
+    """Start the disk server of the release `commit` (None: the current code). Return a current handle to
+    it.
+    """
     listener = LISTENER if commit is None else listener_of(commit)
     server = place.server(leg, NODE if leg.tls or leg.note else None)
     asyncio.run(server.renew())
@@ -171,9 +175,7 @@ def serve(place: Place, leg: Export, commit: str | None) -> Server:
 
 @released
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_either_versions_source_opens_what_the_others_target_serves(
-    commit: str, mode: str, place: Place
-) -> None:
+def test_source_opens_leg_of_other_version_in_both_directions(commit: str, mode: str, place: Place) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(mode=mode)
         serving = serve(place, leg, server)
@@ -182,14 +184,14 @@ def test_either_versions_source_opens_what_the_others_target_serves(
 
 
 @released
-def test_its_source_opens_what_this_version_serves_by_default(commit: str, place: Place) -> None:
+def test_released_source_opens_current_target_with_default_settings(commit: str, place: Place) -> None:
     leg = replace(place.export(), note=str(place.image.with_name("dir1.tls")))
     serve(place, leg, None)
     assert run(SOURCE, str(leg.port), commit=commit) == f"{IMAGE_BYTES} sync  00000001\n"
 
 
 @released
-def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> None:
+def test_tls_works_between_versions_in_both_directions(commit: str, place: Place) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(tls=True)
         serving = serve(place, leg, server)
@@ -214,7 +216,9 @@ def test_writes_replicate_between_a_released_node_and_a_current_one(
 def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
     commit: str, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A package upgrade keeps the path of the listener's program, so the path does not tell the release."""
+    """A package upgrade keeps the path of the listener's program, so the path does not identify the
+    release.
+    """
     leg = place.export()
     server = serve(place, leg, commit)
     (old,) = asyncio.run(processes(place, leg))
@@ -229,7 +233,7 @@ def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
 
 
 @released
-def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str, place: Place) -> None:
+def test_released_server_is_not_replaced_while_client_is_connected(commit: str, place: Place) -> None:
     leg = place.export(tls=True)
     serving = serve(place, leg, commit)
 
@@ -243,7 +247,7 @@ def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str,
 
 
 @released
-def test_its_server_gives_way_when_a_node_leaves_for_it_can_not_be_told(commit: str, place: Place) -> None:
+def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: Place) -> None:
     leg = place.export(peers=("127.0.0.1", "127.0.0.3"))
     serve(place, leg, commit)
 
@@ -257,7 +261,7 @@ def test_its_server_gives_way_when_a_node_leaves_for_it_can_not_be_told(commit: 
 
 
 @released
-def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Place) -> None:
+def test_release_finds_and_stops_all_processes_of_current_server(commit: str, place: Place) -> None:
     leg = place.export()
     serve(place, leg, None)
 
@@ -271,8 +275,8 @@ def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Pl
 
 
 @pytest.mark.parametrize("commit", RELEASED[:1])  # KEEPER uses the first release's module paths
-def test_its_notes_can_be_given_back_to_the_released_version(commit: str, tmp_path: Path) -> None:
-    """An upgrade can be taken back: what is paused stays so, and no copy that may lack writes counts."""
+def test_first_release_reads_and_updates_current_mirror_state(commit: str, tmp_path: Path) -> None:
+    """After a downgrade, paused replicas stay paused and replicas that may lack writes stay stale."""
 
     async def write() -> None:
         wishes, owed = notes()

@@ -1,4 +1,6 @@
-"""What worked with a release works with this version: what is gone or changed fails here by its name."""
+"""Tests that the current version keeps each release's external interface. A failure names the breaking
+change.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +16,15 @@ from tests.released.offered import broken, offered
 from tests.released.plain import missing, plain
 
 HERE = Path(__file__).parent
-# A mirror that the release made goes on in the clear; a new one is encrypted.
+# A mirror that a release created stays unencrypted. A new mirror is encrypted.
 IN_THE_CLEAR = ".tls: False became None"
 # An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
 CHUNK_FOLLOWS_DISK = ".bitmap_chunk_kib: 64 became None"
-CORRECTED = {  # wrong results of a release that aren't promised
-    "kage: kage keygen: 5: file: default is gone",  # it is the configuration's key_file, if there is one
+CORRECTED = {  # Intentional changes that fix wrong defaults of a release.
+    "kage: kage keygen: 5: file: default is gone",  # The default is now the configuration's key_file.
     "cluster.toml: hierarchy.*.resource.* MirrorParameters: tls: default: False became None",
     "cluster.toml: hierarchy.*.resource.* MirrorParameters: bitmap_chunk_kib: default: 64 became None",
-    *(  # 60 s, which ended the wait for a database that still recovered
+    *(  # The default of 60 s expired while a database was still recovering.
         f"kage: kage {verb}: --timeout: default is gone"
         for verb in ("in-service", "out-of-service", "recover", "confirm", "mirror force")
     ),
@@ -31,14 +33,16 @@ released = pytest.mark.parametrize("commit", RELEASED)
 
 
 @released
-def test_everything_that_it_offered_is_there(commit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_external_interface_of_release_has_no_breaking_changes(
+    commit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("KAGE_CONFIG", "KAGE_SOCKET"):
         monkeypatch.delenv(name, raising=False)
     assert set(broken(offered(ROOT), recorded(commit, "offered.json"))) <= CORRECTED
 
 
 @released
-def test_every_verb_answers_with_every_field(commit: str, tmp_path: Path) -> None:
+def test_json_output_of_every_subcommand_keeps_its_fields(commit: str, tmp_path: Path) -> None:
     assert list(broken(dict(answers(tmp_path)), recorded(commit, "answers.json"))) == []
 
 
@@ -46,7 +50,7 @@ def test_every_verb_answers_with_every_field(commit: str, tmp_path: Path) -> Non
     ("commit", "name"),
     [(commit, path.stem) for commit in RELEASED for path in sorted((HERE / commit / "files").glob("*.toml"))],
 )
-def test_its_configuration_files_mean_the_same(commit: str, name: str) -> None:
+def test_released_configuration_files_keep_meaning_and_digest(commit: str, name: str) -> None:
     config, then = (
         load(HERE / commit / "files" / f"{name}.toml", kits()),
         recorded(commit, "files.json")[name],
@@ -60,7 +64,7 @@ def test_its_configuration_files_mean_the_same(commit: str, name: str) -> None:
     )
 
 
-def test_what_is_gone_changed_or_demanded_anew_is_named() -> None:
+def test_removed_changed_and_newly_required_names_are_reported() -> None:
     then = {"kage status": {"--watch": {"optional": True}, "--json": {"optional": True}}, "codes": {"OK": 0}}
     now = {
         "kage status": {

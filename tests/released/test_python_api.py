@@ -1,4 +1,4 @@
-"""Every name of the public Python API keeps the signature that it had in each release."""
+"""Tests that every name of the public Python API keeps the signature that it had in each release."""
 
 from __future__ import annotations
 

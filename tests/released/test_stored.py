@@ -1,4 +1,4 @@
-"""What a released version left on a node's disk and in AWS opens whole in this one, and means the same."""
+"""Tests that the state that a release stored on disk and in AWS loads completely and keeps its meaning."""
 
 from __future__ import annotations
 
@@ -33,33 +33,33 @@ from tests.released.plain import missing, plain
 from tests.released.recorders.found import names
 
 HERE = Path(__file__).parent
-VERSION = "9.9.9"  # this one's
+VERSION = "9.9.9"  # Stands for the current version.
 
 
 @pytest.fixture(params=RELEASED)
 def commit(request: pytest.FixtureRequest) -> str:
-    """Each release."""
+    """Return the commit of each release in turn."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
 def state(commit: str, tmp_path: Path) -> Path:
-    """Its state directory, as it was left to this version."""
+    """Return a copy of the state directory that the release wrote."""
     return Path(shutil.copytree(HERE / commit / "state", tmp_path / "state"))
 
 
 @pytest.fixture
 def meant(commit: str) -> dict[str, Any]:
-    """What was meant by it."""
+    """Return the values that the release recorded as the content of its state files."""
     return recorded(commit, "stored.json")
 
 
-def test_state_db_opens_whole(state: Path, meant: dict[str, Any]) -> None:
+def test_released_state_db_loads_without_loss(state: Path, meant: dict[str, Any]) -> None:
     async def load() -> Any:
         store = Store(state / "state.db", VERSION)
         loaded = await store.load()
-        await store.save(loaded.durable, loaded.boot_id)  # by now it is this version's
+        await store.save(loaded.durable, loaded.boot_id)  # Rewrite the file with the current code.
         again = await store.load()
         await store.close()
         assert again == loaded
@@ -84,8 +84,10 @@ asyncio.run(main())
 """
 
 
-def test_state_db_can_be_given_back_to_the_released_version(commit: str, state: Path) -> None:
-    """An upgrade can be taken back; a table of its own outlives what that version writes."""
+def test_release_reads_current_state_db_after_downgrade(commit: str, state: Path) -> None:
+    """After a downgrade, the release can use the database, and the current code can read it again
+    afterwards.
+    """
 
     async def write() -> None:
         store = Store(state / "state.db", VERSION)
@@ -95,7 +97,7 @@ def test_state_db_can_be_given_back_to_the_released_version(commit: str, state: 
 
     asyncio.run(write())
     argv = [sys.executable, "-P", "-c", OLD_AGENT, str(state / "state.db")]
-    if commit != FIRST_RELEASE:  # later ones write down who they are
+    if commit != FIRST_RELEASE:  # The `Store` of later releases also takes the agent's version.
         argv.append("its version")
     done = subprocess.run(argv, env=on_path(commit), capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout, done.stderr) == ("1 1\n", "")
@@ -110,7 +112,9 @@ def test_state_db_can_be_given_back_to_the_released_version(commit: str, state: 
     assert asyncio.run(load()) == "its boot"
 
 
-def test_a_journal_of_every_event_is_read(commit: str, state: Path, meant: dict[str, Any]) -> None:
+def test_released_journal_with_every_event_decodes_without_loss(
+    commit: str, state: Path, meant: dict[str, Any]
+) -> None:
     header, *entries = (state / "journal" / "every-event.jsonl").read_bytes().splitlines()
     found = plain(decode_header(header).state)
     if commit == FIRST_RELEASE:
@@ -126,18 +130,18 @@ def restore_first_layout(state: dict[str, Any]) -> None:
         hierarchy |= {name: value for name, value in hierarchy["candidacy"].items() if name != "kind"}
         hierarchy |= {"in_part": hierarchy["past"]["in_part"], "stuck": hierarchy["ending"]}
         hierarchy["settled"] = hierarchy["settled_at"] is not None
-        hierarchy["leaving"]["why"] = "why"  # nothing ever read it
+        hierarchy["leaving"]["why"] = "why"  # No code ever read this field.
     for seat in state["quorum"]["seats"].values():
         seat["gave_up"], seat["let_go"] = seat["ended"], seat["gave_up"]
 
 
-def test_a_journal_can_be_walked_again(state: Path) -> None:
+def test_released_journal_replays(state: Path) -> None:
     told = "\n".join(replay(state / "journal" / "journal-0.jsonl"))
     for decision in ("node db-01, agent 0.1.0", "start restore of ip-vip", "CommandGiven", "peer-alive"):
         assert decision in told
 
 
-def test_events_are_all_shown_and_ids_go_on(state: Path, meant: dict[str, Any]) -> None:
+def test_released_notice_log_loads_and_ids_continue(state: Path, meant: dict[str, Any]) -> None:
     async def load() -> NoticeLog:
         log = NoticeLog(state / "events.jsonl", NodeId("db-01"))
         await log.load()
@@ -148,11 +152,11 @@ def test_events_are_all_shown_and_ids_go_on(state: Path, meant: dict[str, Any]) 
     assert log.last_id >= len(meant["events.jsonl"])
 
 
-def test_a_destination_goes_on_where_it_was(state: Path) -> None:
+def test_notification_destination_resumes_at_released_position(state: Path) -> None:
     assert asyncio.run(Position(state / "notify", "ops").read()) == 2
 
 
-def test_what_kits_remember_is_remembered(state: Path) -> None:
+def test_released_kit_state_files_load(state: Path) -> None:
     said = list[str]()
 
     async def load() -> None:
@@ -211,12 +215,12 @@ def test_release_reads_current_mirror_state_after_downgrade(release: str, tmp_pa
     assert (done.stdout, done.stderr) == (f"('db-02',) 50000000 {leg} True False\n", "")
 
 
-def test_what_it_made_and_started_is_found_again(commit: str) -> None:
+def test_names_of_objects_created_by_release_are_unchanged(commit: str) -> None:
     assert missing(names(), recorded(commit, "found.json")) == []
 
 
 class Aws:
-    """Has one item."""
+    """A fake AWS session whose every call returns the same DynamoDB item."""
 
     def __init__(self, item: dict[str, Any]) -> None:
         self._item = item
@@ -225,7 +229,7 @@ class Aws:
         return {"Item": self._item}
 
 
-def test_the_arbiters_records_are_votes(commit: str) -> None:
+def test_released_arbiter_records_decode_without_loss(commit: str) -> None:
     aws = recorded(commit, "aws.json")
     name = HierarchyId("groupware")
     store = DynamoDbStore(DynamoDbParameters(table="kagemusha"), "shop", Aws(aws["dynamodb"]["Item"]))  # type: ignore[arg-type]
@@ -247,8 +251,8 @@ for document in sys.argv[1:]:
 """
 
 
-def test_a_vote_that_is_held_for_long_is_refused_by_the_first_release() -> None:
-    """It knows nothing of that time, and would take the vote too early."""
+def test_first_release_rejects_arbiter_record_with_long_lease() -> None:
+    """The first release does not know the extended lease time, and would take over the vote too early."""
     register = Register(hierarchy=HierarchyId("groupware"))
     vote = Vote(register=register, voted_for=NodeId("db-01"), term=3, nonce="1", runs_ms=2_100)
     documents = [encode(each).decode() for each in (vote, replace(vote, runs_ms=30_100, long=True))]
@@ -259,7 +263,7 @@ def test_a_vote_that_is_held_for_long_is_refused_by_the_first_release() -> None:
     assert done.stdout == "db-01\nit has format 2, and this version of kage reads format 1\n", done.stderr
 
 
-def test_the_owner_of_a_dns_record_is_known(commit: str) -> None:
+def test_owner_is_parsed_from_released_dns_txt_record(commit: str) -> None:
     said = recorded(commit, "aws.json")["route53"]
     text = DnsRecord("_kagemusha-a.groupware.example.com", "TXT", 60, (said["value"],))
     assert missing(plain(Reading(None, text, frozenset()).owner), said["owner"]) == []

@@ -1,4 +1,6 @@
-"""Whatever peers hear, and a released version doesn't know, is entered in `agent.core.vocabulary`."""
+"""Tests that every addition to the peer protocol since a release is registered in
+`agent.core.protocol_version`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ HERE = Path(__file__).parent
 
 @pytest.fixture(params=RELEASED)
 def recorded(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """vocabulary.json of one release."""
+    """Load the vocabulary.json of each release in turn."""
     content: dict[str, Any] = json.loads((HERE / request.param / "vocabulary.json").read_text())
     return content
 
@@ -33,49 +35,50 @@ def entered(what: object, since: int | None, recorded: dict[str, Any]) -> None:
     assert recorded["vocabulary"] < since <= NEWEST, f"{what}: a release has vocabulary {since} and not this"
 
 
-def test_every_later_word_is_entered(recorded: dict[str, Any]) -> None:
+def test_new_enum_values_are_registered(recorded: dict[str, Any]) -> None:
     for name, words in ((name, each) for name, each in spoken().items() if issubclass(each, Enum)):
         known = recorded["words"].get(name)
-        for word in words if known is not None else ():  # else it came with its field, and that is entered
+        # A new enum is covered by the registration of its field.
+        for word in words if known is not None else ():
             if word.name not in known:
                 entered(word, WORDS[word].since if word in WORDS else None, recorded)
 
 
-def test_every_later_field_message_and_command_is_entered_and_may_be_missing(
+def test_new_fields_and_messages_are_registered_and_fields_have_defaults(
     recorded: dict[str, Any],
 ) -> None:
     for name, its_type in ((name, each) for name, each in spoken().items() if is_dataclass(each)):
         known = recorded["fields"].get(name)
         if known is None:
-            # What is neither came with the field that holds it, and that is entered.
+            # Any other new dataclass is covered by the registration of the field that holds it.
             if its_type in {*get_args(Message), *get_args(Command)}:
                 entered(name, KINDS.get(its_type), recorded)
             continue
         for field in fields(its_type):
             if field.name not in known:
-                if its_type is not Record:  # the arbiter's is written whole, whoever will read it
+                if its_type is not Record:  # The arbiter record is always written in full, for any reader.
                     since = FIELDS.get((its_type, field.name), NEWEST + 1)
                     assert since <= NEWEST, f"enter {name}.{field.name}"
                 assert field.default is not MISSING, f"{name}.{field.name}: older agents don't say it"
 
 
-def test_what_was_released_is_still_said_in_the_same_way(recorded: dict[str, Any]) -> None:
+def test_released_enum_values_and_fields_are_unchanged(recorded: dict[str, Any]) -> None:
     now = spoken()
     for name, words in recorded["words"].items():
         values = {word.name: word.value for word in now[name]}
         assert {word: values.get(word) for word in words} == words, name
     for name, known in recorded["fields"].items():
         assert set(known) <= {field.name for field in fields(now[name])}, name
-    heartbeat = HeartbeatFrame.__struct_fields__  # an array: fields are known by their place
+    heartbeat = HeartbeatFrame.__struct_fields__  # Encoded as an array, so the field order matters.
     assert list(heartbeat[: len(recorded["heartbeat"])]) == recorded["heartbeat"]
 
 
-def test_no_time_is_another_than_in_a_release_that_does_not_say_its_own(recorded: dict[str, Any]) -> None:
-    """Its owners run by these, and its voters are bound by them, whatever this version would like."""
+def test_timing_constants_equal_those_of_first_release(recorded: dict[str, Any]) -> None:
+    """The first release does not send its lease timings, so its owners and voters rely on these constants."""
     assert recorded["vocabulary"] > FIRST or recorded["times"] == times()
 
 
-def test_a_later_word_has_an_older_one_in_its_place() -> None:
+def test_new_enum_values_fall_back_to_older_values() -> None:
     for word, entry in WORDS.items():
         assert FIRST < entry.since <= NEWEST, word
         if entry.before is not None:
@@ -83,12 +86,12 @@ def test_a_later_word_has_an_older_one_in_its_place() -> None:
             assert entry.before not in WORDS or WORDS[entry.before].since < entry.since, word
 
 
-def test_every_word_of_a_report_has_something_to_be_heard_as_when_it_is_unknown() -> None:
+def test_every_enum_in_report_has_fallback_for_unknown_values() -> None:
     enums = {each for each in spoken().values() if issubclass(each, Enum)}
     assert {words for words, _ in HEARD.values()} == enums
     names = [field.name for each in (HierarchyReport, ResourceReport, CopyReport) for field in fields(each)]
     assert all(names.count(name) == 1 for name in HEARD)
 
 
-def test_people_are_told_each_reason_in_words_of_their_own() -> None:
+def test_every_reason_has_message_text() -> None:
     assert set(REASONS) == set(Reason)

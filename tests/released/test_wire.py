@@ -1,4 +1,4 @@
-"""What a released version says to its peers is opened and understood by this one."""
+"""Tests that the current version decrypts and decodes the heartbeats and peer messages of each release."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ released = pytest.mark.parametrize("commit", RELEASED)
 
 
 class Recorded:
-    """wire.json of one release."""
+    """The recorded peer traffic (wire.json) of one release."""
 
     def __init__(self, commit: str) -> None:
         self.says: dict[str, Any] = json.loads((HERE / commit / "wire.json").read_text())
@@ -32,7 +32,7 @@ class Recorded:
         self.connection: dict[str, Any] = self.says["connection"]
 
     def keyring(self, directory: Path) -> Keyring:
-        """From a key file, as that version wrote it."""
+        """Load the keyring from a copy of the key file that the release wrote."""
         file = directory / "cluster.key"
         file.unlink(missing_ok=True)
         file.write_text(self.says["key_file"])
@@ -44,7 +44,7 @@ class Recorded:
 
 
 class Writer:
-    """Keeps what this version says."""
+    """A fake `asyncio.StreamWriter` that collects the bytes that the current version sends."""
 
     def __init__(self) -> None:
         self.said = b""
@@ -64,7 +64,7 @@ def reader(hears: str) -> asyncio.StreamReader:
 
 
 @released
-def test_its_heartbeats_open_and_mean_the_same(commit: str, tmp_path: Path) -> None:
+def test_released_heartbeats_decrypt_and_decode_without_loss(commit: str, tmp_path: Path) -> None:
     recorded = Recorded(commit)
     opener = recorded.opener(tmp_path)
     for heartbeat in recorded.says["heartbeats"]:
@@ -76,10 +76,10 @@ def test_its_heartbeats_open_and_mean_the_same(commit: str, tmp_path: Path) -> N
 
 
 @released
-def test_its_messages_are_welcome_and_mean_the_same(
+def test_current_server_accepts_and_decodes_messages_of_released_client(
     commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The recorded client talks to this version's server, which answers byte for byte as its own did."""
+    """Replay the recorded client against the current server, whose responses must match byte for byte."""
     recorded = Recorded(commit)
     connection = recorded.connection
     monkeypatch.setattr(secrets, "token_bytes", lambda _: bytes.fromhex(connection["server_nonce"]))
@@ -103,10 +103,10 @@ def test_its_messages_are_welcome_and_mean_the_same(
 
 
 @released
-def test_its_server_lets_this_version_in(
+def test_current_client_completes_handshake_with_released_server(
     commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The recorded server answers this version's client, whose greeting is what its own client's was."""
+    """Replay the recorded server against the current client, whose handshake must match the recorded one."""
     recorded = Recorded(commit)
     connection = recorded.connection
     monkeypatch.setattr(secrets, "token_bytes", lambda _: bytes.fromhex(connection["client_nonce"]))

@@ -1,1 +1,1 @@
-"""What a new user and a new machine meet: `make` on a checkout that has never been set up."""
+"""Tests of the development setup and the CI script, starting from a checkout that has never been set up."""

@@ -1,8 +1,8 @@
-"""`make test-fresh`: the README's commands on a bare Debian with git, make and python3.
+"""Run the README's commands on a minimal Debian that has only git, make and python3 (`make test-fresh`).
 
-The Debian is made anew in a temporary folder. What runs there has mounts and process numbers of its own, so
-all of it ends with this program, however that ends. Packages come from where this machine gets them: its
-settings of pip and its certificates are copied, and its variables for them are passed on.
+The Debian system is bootstrapped in a temporary directory. Commands run in their own mount and PID
+namespaces, so they all stop when this program exits for any reason. Packages come from the same sources as on
+the host: its pip settings and certificates are copied, and its pip and proxy variables are passed on.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PLACE = "home/user/kagemusha"
 LIMIT_S = 3600.0
 SETTINGS = ("etc/pip.conf", "etc/xdg/pip", "etc/resolv.conf", "etc/hosts")
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
-OWN_CERTIFICATES = "usr/local/share/ca-certificates/host.crt"  # Debian adds those to the former
+OWN_CERTIFICATES = "usr/local/share/ca-certificates/host.crt"  # Debian merges this into CERTIFICATES.
 PASSED_ON = (
     "PIP_",
     "SSL_CERT_",
@@ -36,8 +36,8 @@ PASSED_ON = (
     "https_proxy",
     "no_proxy",
 )
-# $1: the tree; the rest: a command, run in the checkout. The tree becomes the root of a mount namespace: from
-# a mere chroot nobody could make further ones, as the demo does.
+# Arguments: $1 is the root directory, and the rest is a command to run in the checkout. The script uses
+# pivot_root, because a chroot would prevent the demo from creating further namespaces.
 ENTER = """
 tree=$1
 shift
@@ -60,44 +60,44 @@ cd /home/user/kagemusha
 umount -l /old
 exec "$@"
 """
-# They die with this program, and the kernel then takes the mounts away.
+# The processes are killed when this program exits, and the kernel then removes their mounts.
 IN_NAMESPACES = ("setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--pid", "--fork", "--kill-child")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Type the commands one after another; the first that fails ends it."""
+    """Run the make targets in order, stop at the first failure, and print how long each took."""
     parser = argparse.ArgumentParser(prog="make test-fresh", description=__doc__)
-    parser.add_argument("--suite", default="bookworm", help="Debian's release (%(default)s)")
+    parser.add_argument("--suite", default="bookworm", help="Debian release to use (default: %(default)s)")
     parser.add_argument(
         "targets",
         nargs="*",
         default=["demo", "test"],
-        help="of the Makefile, in this order, each with its variables (demo test)",
+        help="make targets to run in order, each optionally with variables (default: demo test)",
     )
     options = parser.parse_args(argv)
     if os.geteuid() != 0:
-        print("test-fresh needs root", file=sys.stderr)
+        print("test-fresh: must be run as root", file=sys.stderr)
         return 1
-    with tempfile.TemporaryDirectory(prefix="kagemusha-fresh-") as made, until_told_to_end():
-        tree = Path(made) / "root"
+    with tempfile.TemporaryDirectory(prefix="kagemusha-fresh-") as directory, until_told_to_end():
+        tree = Path(directory) / "root"
         furnish(tree, options.suite)
-        took = [("make demo, as an ordinary user", typed(tree, "make", "demo", user=True))]
-        if took[0][1][0] != 2:  # as make ends when a command of its own failed
-            print("test-fresh: an ordinary user wasn't told what is missing", file=sys.stderr)
+        results = [("make demo, as an ordinary user", typed(tree, "make", "demo", user=True))]
+        if results[0][1][0] != 2:  # make exits with 2 when a recipe fails.
+            print("test-fresh: `make demo` did not fail as expected for a non-root user", file=sys.stderr)
             return 1
         for target in options.targets:
-            took.append((f"make {target}", typed(tree, "make", *shlex.split(target))))
-            if took[-1][1][0]:
+            results.append((f"make {target}", typed(tree, "make", *shlex.split(target))))
+            if results[-1][1][0]:
                 break
     print(f"\nOn a bare Debian ({options.suite}):")
-    for what, (code, seconds) in took:
-        print(f"{seconds:7.1f} s  exit {code}  {what}")
-    return int(took[-1][1][0] != 0)
+    for label, (code, seconds) in results:
+        print(f"{seconds:7.1f} s  exit {code}  {label}")
+    return int(results[-1][1][0] != 0)
 
 
 @contextlib.contextmanager
 def until_told_to_end() -> Iterator[None]:
-    """TERM ends what is done here as Ctrl-C does; afterwards it can't keep the folder from being removed."""
+    """Treat SIGTERM like Ctrl-C within the block, and ignore it afterwards so that the cleanup can finish."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
@@ -106,11 +106,12 @@ def until_told_to_end() -> Iterator[None]:
 
 
 def furnish(tree: Path, suite: str) -> None:
-    """A bare Debian with a clone of what is committed here."""
-    print(f"== making a bare Debian ({suite}) with git, make and python3", flush=True)
+    """Bootstrap a minimal Debian in `tree`, and clone the project's committed state into it."""
+    print(f"== Bootstrapping a minimal Debian ({suite}) with git, make and python3", flush=True)
     bare = ("--mode=root", "--variant=minbase", "--include=git,make,python3", "--quiet")
     call(*IN_NAMESPACES, "mmdebstrap", *bare, "--dpkgopt=force-unsafe-io", suite, str(tree))
-    (tree / "etc/dpkg/dpkg.cfg.d/99mmdebstrap").unlink(missing_ok=True)  # the user's disk is a real one
+    # Re-enable fsync in dpkg, as on a user's system.
+    (tree / "etc/dpkg/dpkg.cfg.d/99mmdebstrap").unlink(missing_ok=True)
     call("chroot", str(tree), "useradd", "--create-home", "user")
     for name in SETTINGS:
         if (source := Path("/", name)).is_dir():
@@ -124,19 +125,19 @@ def furnish(tree: Path, suite: str) -> None:
 
 
 def typed(tree: Path, *command: str, user: bool = False) -> tuple[int, float]:
-    """Run it there as it is typed; its exit code, and the seconds that it took."""
+    """Run `command` in the Debian system, and return its exit code and its duration in seconds."""
     print(f"\n{'$' if user else '#'} {' '.join(command)}", flush=True)
-    who = ("setpriv", "--reuid=user", "--regid=user", "--init-groups") if user else ()
+    as_user = ("setpriv", "--reuid=user", "--regid=user", "--init-groups") if user else ()
     environment = {name: value for name, value in os.environ.items() if name.startswith(PASSED_ON)}
     environment |= {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
-    begun = time.monotonic()
-    inside = ("sh", "-euc", ENTER, "enter", str(tree), *who, *command)
+    started = time.monotonic()
+    inside = ("sh", "-euc", ENTER, "enter", str(tree), *as_user, *command)
     done = subprocess.run((*IN_NAMESPACES, *inside), env=environment, timeout=LIMIT_S, check=False)
-    return done.returncode, time.monotonic() - begun
+    return done.returncode, time.monotonic() - started
 
 
 def call(*command: str) -> None:
-    """Run it to its good end."""
+    """Run `command` and raise an exception if it fails or times out."""
     subprocess.run(command, check=True, timeout=LIMIT_S)
 
 
@@ -144,4 +145,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:
-        sys.exit("test-fresh: interrupted; nothing is left of it")
+        sys.exit("test-fresh: interrupted; all temporary files were removed")

@@ -1,4 +1,4 @@
-"""A package index on loopback, of invented packages, that remembers what it was asked for."""
+"""A Python package index on the loopback interface that serves dummy wheels and records the downloads."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from typing import Self
 def wheel(
     folder: Path, name: str, version: str, *, needs: tuple[str, ...] = (), source: str = "", tag: str = "any"
 ) -> Path:
-    """A wheel of one module."""
+    """Build a wheel that contains one module with the text `source`, and return its path."""
     metadata = [f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}"]
-    metadata += [f"Requires-Dist: {each}" for each in needs]
+    metadata += [f"Requires-Dist: {requirement}" for requirement in needs]
     return pack(
         folder, name, version, {f"{name}.py": source.encode()}, "\n".join(metadata), f"py3-none-{tag}"
     )
 
 
 def pack(folder: Path, name: str, version: str, files: Mapping[str, bytes], metadata: str, tag: str) -> Path:
-    """A wheel of these files."""
+    """Build a wheel from `files`, and return its path."""
     info = f"{name}-{version}.dist-info"
     about = f"Wheel-Version: 1.0\nGenerator: tests\nRoot-Is-Purelib: true\nTag: {tag}\n"
     everything = {**files, f"{info}/METADATA": metadata.encode() + b"\n", f"{info}/WHEEL": about.encode()}
@@ -36,20 +36,20 @@ def pack(folder: Path, name: str, version: str, files: Mapping[str, bytes], meta
     with zipfile.ZipFile(path, "w") as archive:
         for inside, content in {**everything, f"{info}/RECORD": record.encode()}.items():
             member = zipfile.ZipInfo(inside)
-            member.external_attr = 0o100755 << 16  # a regular file that anybody may execute
+            member.external_attr = 0o100755 << 16  # A regular file with mode 755.
             archive.writestr(member, content)
     return path
 
 
 def installed_uv(folder: Path) -> Path:
-    """The wheel of the uv that this environment has."""
+    """Repackage the uv that is installed in this environment as a wheel, and return its path."""
     uv = distribution("uv")
     assert uv.files is not None
     files = {"uv/__init__.py": b""}
     files |= {
-        f"uv-{uv.version}.data/scripts/{each.name}": each.locate().read_bytes()
-        for each in uv.files
-        if each.parent.name == "bin"
+        f"uv-{uv.version}.data/scripts/{file.name}": file.locate().read_bytes()
+        for file in uv.files
+        if file.parent.name == "bin"
     }
     return pack(
         folder,
@@ -62,7 +62,7 @@ def installed_uv(folder: Path) -> Path:
 
 
 def pinned(*wheels: Path) -> str:
-    """The lines of a lock file."""
+    """Return the text of a lock file that pins `wheels` by version and hash."""
     return "".join(
         f"{name}=={version} --hash=sha256:{_hash(path)}\n"
         for path in wheels
@@ -76,7 +76,11 @@ def _hash(path: Path) -> str:
 
 
 class Index:
-    """Serves the wheels of a folder until it is closed."""
+    """An HTTP server for the wheels in `folder`, which stops when its `with` block ends.
+
+    `fetched` holds the names of the downloaded wheels. While `hangs_up` is set, the server closes each
+    connection without a response.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.fetched, self.hangs_up = folder, set[str](), False
@@ -87,11 +91,11 @@ class Index:
                 index.answer(self)
 
             def handle(self) -> None:
-                with suppress(ConnectionError):  # an installer that is killed
+                with suppress(ConnectionError):  # The installer may have been killed.
                     super().handle()
 
-            def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 (its name there)
-                """Say nothing."""
+            def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 (inherited name)
+                """Suppress the request log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self._server.server_port}/simple"
@@ -99,7 +103,7 @@ class Index:
         self._thread.start()
 
     def answer(self, request: BaseHTTPRequestHandler) -> None:
-        """A project's page, or a wheel."""
+        """Respond with a project's index page or with a wheel."""
         if self.hangs_up:
             request.close_connection = True
             return
@@ -110,7 +114,7 @@ class Index:
             kind, content = "application/octet-stream", (self.folder / name).read_bytes()
         elif found := sorted(self.folder.glob(f"{name}-*.whl")):
             links = "".join(
-                f'<a href="/{each.name}#sha256={_hash(each)}">{each.name}</a>\n' for each in found
+                f'<a href="/{path.name}#sha256={_hash(path)}">{path.name}</a>\n' for path in found
             )
             content = f"<!DOCTYPE html><html><body>{links}</body></html>".encode()
         request.send_response(200 if content else 404)

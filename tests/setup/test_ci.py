@@ -1,4 +1,4 @@
-"""CI runs every part, whatever became of the ones before, and its last lines say what each took."""
+"""Tests that the CI script runs every step even after a failure, and ends with a summary of the durations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ read -r line && exit 9 # there is no standard input
 
 
 def ci(tmp_path: Path, fails: str, audit_says: str = "") -> tuple[int, list[str]]:
-    """Its exit code and what it said at the end, with a make that does nothing and fails for one target."""
+    """Run CI with a stub `make` that fails only for the target `fails`. Return the exit code and the
+    summary.
+    """
     shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
     for program in ("make", "micromamba"):
         (tmp_path / program).write_text(MAKE)
@@ -32,7 +34,7 @@ def ci(tmp_path: Path, fails: str, audit_says: str = "") -> tuple[int, list[str]
     return done.returncode, done.stdout.partition("ci: what each part took\n")[2].splitlines()
 
 
-def test_every_part_is_run_and_timed(tmp_path: Path) -> None:
+def test_every_step_is_run_and_timed(tmp_path: Path) -> None:
     code, summary = ci(tmp_path, "nothing")
     assert code == 0
     assert [line for line in summary if not re.match(r" +\d+ s  (passed   make \S|in all$)", line)] == []
@@ -40,22 +42,22 @@ def test_every_part_is_run_and_timed(tmp_path: Path) -> None:
     assert {"test", "test-slow", "test-lab", "simulate", "demo", "audit"} <= run
 
 
-def test_what_is_out_of_reach_fails_nothing_and_isnt_said_to_have_passed(tmp_path: Path) -> None:
+def test_steps_without_network_access_are_reported_as_not_run(tmp_path: Path) -> None:
     code, summary = ci(tmp_path, "providers", audit_says="audit: NOT AUDITED")
     assert code == 0
     assert [line[18:].split()[1] for line in summary if "not run" in line] == ["providers", "audit"]
 
 
-@pytest.mark.parametrize("target", ["test", "simulate", "audit"])  # the second runs beside the others
-def test_one_part_that_fails_fails_all_and_stops_none(tmp_path: Path, target: str) -> None:
+@pytest.mark.parametrize("target", ["test", "simulate", "audit"])  # `simulate` runs in parallel.
+def test_failed_step_fails_run_without_skipping_other_steps(tmp_path: Path, target: str) -> None:
     code, summary = ci(tmp_path, target)
     assert code == 1
     assert [line[9:].split()[:3] for line in summary if "FAILED" in line] == [["FAILED", "make", target]]
     assert len(summary) > 5
 
 
-def test_the_line_and_the_cause_of_a_failed_test_are_repeated_at_the_end(tmp_path: Path) -> None:
-    """Whoever keeps only the end of the output has them."""
+def test_summary_repeats_location_and_cause_of_failed_test(tmp_path: Path) -> None:
+    """The failure must be visible even if only the end of the output is kept."""
     shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
     (tmp_path / "test_sum.py").write_text("def test_sum():\n    assert 1 + 1 == 3\n")
     testing = f"PYTHONPATH={PROJECT} {sys.executable} -m pytest -p tests.conftest test_sum.py"

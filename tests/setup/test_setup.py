@@ -1,6 +1,6 @@
-"""Setup installs what the locks pin, whatever an index has besides, and says clearly what it can't do.
+"""Tests that the setup script installs exactly the locked versions and explains its failures.
 
-It runs in small checkouts whose packages are invented, from an index on loopback.
+The script runs in small checkouts that depend on dummy packages from a local index.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ PINNED = {"bread": "1.0", "butter": "1.0", "honey": "1.0", "oven": "1.0", "shop"
 
 @dataclass(frozen=True)
 class Checkout:
-    """A folder in which setup runs; pip.conf beside it says where packages are."""
+    """A checkout in which the setup script runs. The pip.conf in its parent directory names the index."""
 
     folder: Path
 
     def run(self, *targets: str) -> subprocess.CompletedProcess[str]:
-        """Set up for these targets."""
+        """Run the setup script for `targets`."""
         beside = self.folder.parent
         settings = {
             "PATH": os.environ["PATH"],
@@ -71,7 +71,7 @@ class Checkout:
         return subprocess.run(command, env=settings, capture_output=True, text=True, timeout=300, check=False)
 
     def has(self) -> dict[str, str]:
-        """What its environment holds, but for pip and uv."""
+        """Return the versions of the packages in the virtual environment, except pip, setuptools and uv."""
         pip = [self.folder / ".venv/bin/python", "-m", "pip", "--disable-pip-version-check"]
         listed = subprocess.run([*pip, "list", "--format=json"], capture_output=True, timeout=60, check=True)
         found = {each["name"]: each["version"] for each in json.loads(listed.stdout)}
@@ -80,7 +80,7 @@ class Checkout:
 
 @pytest.fixture(scope="module")
 def index(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Index]:
-    """One that offers a newer version of everything; the newer ones are of no use."""
+    """Serve an index that also offers a newer, broken version of every package."""
     folder = tmp_path_factory.mktemp("wheels")
     for name in ("bread", "butter", "honey", "oven", "salt", "uv"):
         wheel(folder, name, "2.0", source="raise RuntimeError('nobody pinned this')")
@@ -90,7 +90,7 @@ def index(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Index]:
 
 @pytest.fixture(scope="module")
 def new(index: Index, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A checkout that nobody has set up."""
+    """Return a directory with a pip.conf and a checkout that has not been set up."""
     folder = tmp_path_factory.mktemp("new")
     (folder / "pip.conf").write_text(
         f"[global]\nindex-url = {index.url}\nfind-links = /nowhere\nretries = 0\n[install]\nuser = yes\n"
@@ -101,7 +101,7 @@ def new(index: Index, tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copy(PROJECT / "requirements" / name, requirements)
     (requirements / "needs.toml").write_text(NEEDS)
     (requirements.parent / "pyproject.toml").write_text(PROJECT_FILE)
-    # bread asks for an extra of butter whose package nobody pinned.
+    # bread requires an extra of butter whose dependency, salt, is not in the runtime lock file.
     bread = wheel(index.folder, "bread", "1.0", needs=("butter[salted]>=1", "honey"))
     butter = wheel(index.folder, "butter", "1.0", needs=('salt; extra == "salted"',))
     locks = {
@@ -118,7 +118,7 @@ def new(index: Index, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def ready(new: Path, index: Index, tmp_path_factory: pytest.TempPathFactory) -> Checkout:
-    """One that has been set up for the demo."""
+    """Return a checkout that has been set up for the `demo` target."""
     folder = tmp_path_factory.mktemp("ready")
     shutil.copytree(new, folder, dirs_exist_ok=True)
     checkout = Checkout(folder / "checkout")
@@ -127,15 +127,13 @@ def ready(new: Path, index: Index, tmp_path_factory: pytest.TempPathFactory) -> 
     return checkout
 
 
-def test_what_the_locks_pin_is_installed_though_all_of_it_has_newer_versions(
-    ready: Checkout, index: Index
-) -> None:
+def test_locked_versions_are_installed_although_newer_ones_exist(ready: Checkout, index: Index) -> None:
     assert ready.has() == PINNED
     assert {name.partition("-")[0] for name in index.fetched} == {"uv", *PINNED} - {"shop"}
     assert not [name for name in index.fetched if "-2.0-" in name]
 
 
-def test_a_second_setup_asks_nobody_and_another_target_only_adds(ready: Checkout, index: Index) -> None:
+def test_repeated_setup_downloads_only_packages_of_new_targets(ready: Checkout, index: Index) -> None:
     index.fetched.clear()
     again = ready.run("demo")
     assert (again.returncode, again.stdout, index.fetched) == (0, "", set())
@@ -144,7 +142,7 @@ def test_a_second_setup_asks_nobody_and_another_target_only_adds(ready: Checkout
     assert index.fetched == {"salt-1.0-py3-none-any.whl"}
 
 
-def test_without_a_network_it_says_so_and_the_next_run_begins_again(
+def test_network_failure_is_reported_and_marks_setup_incomplete(
     new: Path, index: Index, tmp_path: Path
 ) -> None:
     shutil.copytree(new, tmp_path, dirs_exist_ok=True)
@@ -159,7 +157,7 @@ def test_without_a_network_it_says_so_and_the_next_run_begins_again(
     assert prepare.unfit(checkout.folder / ".venv", record, {}) == "its setup was cut short"
 
 
-def test_a_pip_that_would_install_elsewhere_is_refused_with_what_to_do(new: Path, tmp_path: Path) -> None:
+def test_pip_target_setting_is_rejected_with_remedy(new: Path, tmp_path: Path) -> None:
     shutil.copytree(new, tmp_path, dirs_exist_ok=True)
     with (tmp_path / "pip.conf").open("a") as settings:
         settings.write(f"target = {tmp_path / 'elsewhere'}\n")
@@ -169,9 +167,7 @@ def test_a_pip_that_would_install_elsewhere_is_refused_with_what_to_do(new: Path
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_an_environment_is_made_anew_when_it_was_moved_its_python_is_gone_or_a_lock_has_changed(
-    ready: Checkout, tmp_path: Path
-) -> None:
+def test_venv_is_stale_after_move_lock_change_or_lost_python(ready: Checkout, tmp_path: Path) -> None:
     venv = ready.folder / ".venv"
     record = prepare.read_record(venv)
     assert prepare.unfit(venv, record, record.locks) == ""
@@ -187,12 +183,12 @@ def test_an_environment_is_made_anew_when_it_was_moved_its_python_is_gone_or_a_l
     (venv / "bin/python").symlink_to(python)
 
 
-def test_a_target_that_isnt_known_is_named_with_those_that_are(new: Path) -> None:
+def test_unknown_target_error_lists_known_targets(new: Path) -> None:
     done = Checkout(new / "checkout").run("dmeo")
     assert done.stderr == "setup: requirements/needs.toml has no dmeo; it has demo, lint\n"
 
 
-def test_a_path_that_the_locale_can_not_spell_is_refused_with_what_to_do(new: Path, tmp_path: Path) -> None:
+def test_path_not_encodable_in_locale_is_rejected_with_remedy(new: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(new / "checkout", tmp_path / "影武者")
     command = [folder / "requirements/bootstrap.sh", "demo"]
     environment = {"PATH": os.environ["PATH"], "LC_ALL": "C"}
@@ -201,20 +197,21 @@ def test_a_path_that_the_locale_can_not_spell_is_refused_with_what_to_do(new: Pa
     assert "set LC_ALL=C.UTF-8" in done.stderr
 
 
-def test_a_python_that_is_too_old_is_named_with_where_a_newer_one_is(new: Path, tmp_path: Path) -> None:
+def test_outdated_python_is_rejected_with_upgrade_hint(new: Path, tmp_path: Path) -> None:
     for name in ("dirname", "id", "sh"):
         (tmp_path / name).symlink_to(shutil.which(name) or name)
     (tmp_path / "python3").write_text('#!/bin/sh\n[ "$1" = -V ] && echo Python 3.9.2\n')
     (tmp_path / "python3").chmod(0o755)
     script = new / "checkout/requirements/bootstrap.sh"
-    text = script.read_text().replace("/usr/bin/python3", str(tmp_path / "python3"))  # the system's own
+    # Hide the system's Python.
+    text = script.read_text().replace("/usr/bin/python3", str(tmp_path / "python3"))
     command = ["sh", "-c", text, script, "demo"]
     done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "Python 3.11 or newer is needed, and python3 is Python 3.9.2; Debian 12" in done.stderr
 
 
-def test_uv_is_told_what_pip_was_and_its_own_variables_count_more() -> None:
+def test_uv_inherits_pip_settings_unless_its_own_variables_are_set() -> None:
     pip = {
         "index-url": "https://a/simple",
         "extra-index-url": "\nhttps://b\nhttps://c",
@@ -231,19 +228,19 @@ TABLE = tomllib.loads((PROJECT / "requirements/needs.toml").read_text())
 
 
 @pytest.mark.parametrize("target", TABLE["target"])
-def test_each_targets_needs_are_locked_and_known_by_something(target: str) -> None:
+def test_every_target_has_lock_files_and_detectable_debian_packages(target: str) -> None:
     needs = prepare.needed(TABLE, [target], root=True)
     assert all((PROJECT / f"requirements/{name}.lock").exists() for name in needs.locks + needs.source)
     assert set(needs.debian) <= set(TABLE["known-by"])
 
 
-def test_the_demo_needs_no_compiler_no_emulator_and_nothing_for_documentation() -> None:
+def test_demo_needs_no_compiler_emulator_or_documentation_tools() -> None:
     needs = prepare.needed(TABLE, ["demo"], root=True)
     assert needs.debian == ("iproute2", "mount", "nftables", "util-linux")
     assert needs.locks == ("runtime", "build", "aws")
 
 
-def test_the_locks_are_those_of_pyproject_and_agree_with_each_other() -> None:
+def test_lock_files_match_pyproject_and_each_other() -> None:
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
     groups = {
         name: [each for each in group if isinstance(each, str)]
@@ -260,7 +257,7 @@ def test_the_locks_are_those_of_pyproject_and_agree_with_each_other() -> None:
 
 
 def versions(lock: str) -> dict[str, str]:
-    """What a lock file pins."""
+    """Return the version of each package that a lock file pins."""
     lines = (PROJECT / f"requirements/{lock}.lock").read_text().splitlines()
     pins = [line.split()[0].split("==") for line in lines if "==" in line and line[0].isalnum()]
     return {name.partition("[")[0]: version for name, version in pins}

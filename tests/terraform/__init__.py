@@ -1,1 +1,1 @@
-"""The Terraform modules and the lab: checked by themselves, then applied to the test server."""
+"""Tests of the Terraform modules and the lab, both in isolation and applied to the mock AWS server."""

@@ -1,4 +1,4 @@
-"""An AWS account with a VPC and Debian's images, and the example for a VPC that is there, in a folder."""
+"""A mock AWS account with a VPC and Debian images, to which the existing-vpc example is applied."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.terraform import tool
 from tests.terraform.images import offer_debian
 
 SERVICES = ("cloudwatch", "dynamodb", "ec2", "iam", "secretsmanager", "sns", "ssm", "sts")
-# Read as part of the example: where AWS is, and what it lacks there.
+# A Terraform override file that points the provider at the mock server and sets the cluster's arguments.
 OVERRIDE = """
 provider "aws" {{
   skip_credentials_validation = true
@@ -29,7 +29,9 @@ PACKAGE = {"source": "https://packages.example.com/kagemusha_amd64.deb", "sha256
 
 
 class Account:
-    """Nothing of the example is applied yet."""
+    """The mock account and a copy of the existing-vpc example in `folder`. The constructor applies
+    nothing.
+    """
 
     def __init__(self, server: AwsServer, folder: Path) -> None:
         self.ec2, self.folder, self.url = server.ec2(), folder, server.url
@@ -51,50 +53,56 @@ class Account:
         (folder / "test.auto.tfvars.json").write_text(json.dumps(variables))
 
     def set(self, nodes: Mapping[str, Mapping[str, Any]], **cluster: Any) -> None:
-        """Give these nodes, and the cluster, settings that the example leaves alone."""
-        placed = {name: {"subnet_ids": self.subnets[name]} | dict(each) for name, each in nodes.items()}
+        """Override the example's node and cluster settings, without applying them."""
+        placed = {
+            name: {"subnet_ids": self.subnets[name]} | dict(overrides) for name, overrides in nodes.items()
+        }
         settings = {"nodes": placed} | cluster
         text = OVERRIDE.format(
-            endpoints="\n    ".join(f'{each} = "{self.url}"' for each in SERVICES),
-            settings="\n  ".join(f"{name} = {json.dumps(each)}" for name, each in settings.items()),
+            endpoints="\n    ".join(f'{service} = "{self.url}"' for service in SERVICES),
+            settings="\n  ".join(f"{name} = {json.dumps(value)}" for name, value in settings.items()),
         )
         (self.folder / "test_override.tf").write_text(text)
 
     def apply(self, *, protected: bool, **nodes: dict[str, Any]) -> None:
-        """With these settings of the nodes, db_01 and so on."""
+        """Apply the example with the given node settings (`db_01` means db-01), and assert that nothing
+        warns.
+        """
         self.set(
-            {name.replace("_", "-"): each for name, each in nodes.items()}, deletion_protection=protected
+            {name.replace("_", "-"): overrides for name, overrides in nodes.items()},
+            deletion_protection=protected,
         )
         assert "Warning" not in self.applied()
 
     def applied(self) -> str:
-        """Apply what is set; what Terraform said."""
+        """Run `terraform apply` with the current settings, and return its output."""
         return tool.terraform(self.folder, "apply", "-auto-approve", "-parallelism=40")
 
     def planned(self) -> dict[str, str]:
-        """What a plan would do to what: address -> action."""
-        told = tool.terraform(self.folder, "plan", "-json", "-refresh=false")
-        changes = [json.loads(line).get("change") for line in told.splitlines()]
-        return {each["resource"]["addr"]: each["action"] for each in changes if each}
+        """Run `terraform plan`, and return the planned action for each resource address."""
+        output = tool.terraform(self.folder, "plan", "-json", "-refresh=false")
+        changes = [json.loads(line).get("change") for line in output.splitlines()]
+        return {change["resource"]["addr"]: change["action"] for change in changes if change}
 
     def instances(self) -> dict[str, str]:
-        """Those that run: by name, with their images."""
+        """Return the image ID of each running instance, by instance name."""
         running = [{"Name": "instance-state-name", "Values": ["running"]}]
         found = self.ec2.describe_instances(Filters=running)["Reservations"]
         return {
             next(
-                (tag["Value"] for tag in each.get("Tags", ()) if tag["Key"] == "Name"), each["InstanceId"]
-            ): each["ImageId"]
+                (tag["Value"] for tag in instance.get("Tags", ()) if tag["Key"] == "Name"),
+                instance["InstanceId"],
+            ): instance["ImageId"]
             for reservation in found
-            for each in reservation["Instances"]
+            for instance in reservation["Instances"]
         }
 
     def made(self) -> dict[str, str]:
-        """The example's."""
+        """Return the image ID of each running instance that the example created, by instance name."""
         return {name: image for name, image in self.instances().items() if name not in self.before}
 
     def copies(self) -> dict[str, str]:
-        """The volumes with the data, by their names."""
+        """Return the ID of each data volume, by its Name tag."""
         found = self.ec2.describe_volumes(Filters=[{"Name": "tag:Name", "Values": ["shop-*-data"]}])[
             "Volumes"
         ]
@@ -106,5 +114,7 @@ class Account:
         }
 
     def snapshots(self) -> set[str]:
-        """The volumes that a snapshot was made of."""
-        return {each["VolumeId"] for each in self.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]}
+        """Return the IDs of the volumes that have a snapshot."""
+        return {
+            snapshot["VolumeId"] for snapshot in self.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]
+        }

@@ -1,7 +1,8 @@
-"""Bare systems for a first boot, and the archive that each of them installs from.
+"""Minimal operating system images for first-boot tests, each with the package repository that it installs
+from.
 
-Where Debian's packages come from, there is no system with RPMs. So `red_hat` is a Debian that says that it is
-RHEL 9: its dnf and rpm are the real ones, and all packages are stand-ins.
+The Debian mirror offers no RPM-based system, so `red_hat` builds a Debian that identifies itself as RHEL 9.
+Its dnf and rpm are real, but all of its RPM packages are stubs.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from typing import Any
 SSM = "s3.eu-west-1.amazonaws.com/amazon-ssm-agent"
 AGENT = "packages.example.com/kagemusha"
 ARCHIVE = "archive.example.com"
-# What the stand-ins bring, by the name of each: where, and what.
+# The path and content of the single file in each stub package, by package name.
 BROUGHT = {
     SSM: ("usr/lib/systemd/system/amazon-ssm-agent.service", "[Unit]\n"),
     AGENT: ("opt/kagemusha/bin/python", '#!/bin/sh\nexec /usr/bin/python3 "$@"\n'),
 }
-FETCHED = "gpgv mdadm xfsprogs python3-boto3"  # the last is in the agent's own package
-# $1: the bare tree. What the first boot will ask for is fetched while there is a way out.
+FETCHED = "gpgv mdadm xfsprogs python3-boto3"  # The real agent package bundles boto3.
+# $1 is the image's root. Download the packages that the first boot needs while the network is available.
 FETCH = (
     f'chroot "$1" apt-get install --download-only --yes --quiet --no-install-recommends {FETCHED} >/dev/null'
 )
@@ -54,17 +55,17 @@ createrepo_c --quiet /made' >/dev/null 2>&1"""
 
 @dataclass(frozen=True)
 class Bare:
-    """A system, and what there is outside of it."""
+    """A minimal system image and the remote files that its first boot can download."""
 
     tree: Path
-    world: Path  # as outside.py serves it
-    suffix: str  # of its packages
-    files: Mapping[str, str]  # where it installs from, and what it says of itself
-    asks: str  # what it does when it needs more than there is
+    world: Path  # The directory that outside.py serves.
+    suffix: str  # The file extension of the system's packages.
+    files: Mapping[str, str]  # Files to add to the image: repository settings and os-release.
+    asks: str  # The package manager command that fails when the network is unavailable.
 
 
 def debian(folder: Path, suite: str) -> Bare:
-    """A bare Debian."""
+    """Build a minimal Debian image of the release `suite`, and its repository."""
     tree, world = folder / "root", folder / "world"
     world.mkdir()
     make_tree(suite, tree, "python3", FETCH, f"copy-out /var/cache/apt/archives {world}")
@@ -77,12 +78,12 @@ def debian(folder: Path, suite: str) -> Bare:
 
 
 def red_hat(folder: Path) -> Bare:
-    """A Debian with dnf that says that it is RHEL, hardened so that it wants packages signed."""
+    """Build a Debian image with dnf that identifies itself as RHEL and requires signed local packages."""
     tree, world, specs = folder / "root", folder / "world", folder / "specs"
     specs.mkdir()
-    others = {each: (f"usr/share/{each}", "") for each in ("mdadm", "xfsprogs")}
-    for name, (brings, content) in (BROUGHT | others).items():
-        text = SPEC.format(name=Path(name).name, brings=brings, content=content)
+    others = {package: (f"usr/share/{package}", "") for package in ("mdadm", "xfsprogs")}
+    for name, (path, content) in (BROUGHT | others).items():
+        text = SPEC.format(name=Path(name).name, brings=path, content=content)
         (specs / f"{Path(name).name}.spec").write_text(text)
     world.mkdir()
     packages = "python3,python3-boto3,dnf,rpm,createrepo-c"
@@ -101,24 +102,27 @@ def red_hat(folder: Path) -> Bare:
 
 
 def make_tree(suite: str, to: Path, packages: str, *hooks: str) -> None:
-    """A Debian with these packages; `mmdebstrap` says what a hook is."""
+    """Bootstrap a Debian with `packages` in `to`. Each hook is passed to `mmdebstrap --customize-hook`."""
     run(
         *("unshare", "--mount", "mmdebstrap", "--mode=root", "--variant=minbase", "--quiet"),
         *("--dpkgopt=force-unsafe-io", f"--include={packages}"),
-        *(f"--customize-hook={each}" for each in hooks),
+        *(f"--customize-hook={hook}" for hook in hooks),
         *(suite, to),
     )
 
 
 def sign_shells(bare: Bare, like: Mapping[str, Any]) -> str:
-    """Have the SSM agent where AWS has it, signed, for the first boot `like`; where that is."""
+    """Publish the stub SSM agent with a signature at its AWS download location, and return that location.
+
+    `like` holds the globals of the first-boot program, which determine the location.
+    """
     packages = like["Apt" if bare.suffix == ".deb" else "Dnf"]
     machine = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
     place = f"{Path(SSM).parent}/amazon-ssm-eu-west-1/{like['SSM_VERSION']}/{packages.ssm.format(machine)}"
     file = bare.world / place
     file.parent.mkdir(parents=True)
     (bare.world / f"{SSM}{bare.suffix}").rename(file)
-    with tempfile.TemporaryDirectory() as home:  # its path is short, as gpg's agent needs it
+    with tempfile.TemporaryDirectory() as home:  # gpg-agent needs a short socket path.
         gpg = ("gpg", "--homedir", home, "--batch", "--passphrase", "")
         run(*gpg, "--quick-generate-key", "tests", "ed25519", "sign", "never")
         run(*gpg, "--detach-sign", file)
@@ -128,12 +132,12 @@ def sign_shells(bare: Bare, like: Mapping[str, Any]) -> str:
 
 
 def run(*argv: object) -> None:
-    """With a time limit; CalledProcessError if it fails."""
-    subprocess.run([str(each) for each in argv], check=True, timeout=500, capture_output=True)
+    """Run a command with a timeout. Raise `CalledProcessError` if it fails."""
+    subprocess.run([str(argument) for argument in argv], check=True, timeout=500, capture_output=True)
 
 
 def _deb(to: Path, depends: str, brings: str, content: str) -> None:
-    """A package of the name that `to` has, with one file."""
+    """Build a Debian package at `to` that is named after that file and contains one file."""
     tree = to.parent / f"{to.stem}.tree"
     about = f"Package: {to.stem}\nVersion: 1\nArchitecture: all\nMaintainer: tests\nDepends: {depends}\n"
     for path, text in ((brings, content), ("DEBIAN/control", f"{about}Description: a stand-in\n")):
@@ -144,7 +148,7 @@ def _deb(to: Path, depends: str, brings: str, content: str) -> None:
 
 
 def _archive(folder: Path) -> None:
-    """Make a Debian archive of the packages in a folder."""
+    """Write the index files that make the packages in `folder` an apt repository."""
     about = ""
     for package in sorted(folder.glob("*.deb")):
         control = subprocess.run(

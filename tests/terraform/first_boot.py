@@ -1,4 +1,4 @@
-"""The harness for the tests of the first boot."""
+"""A harness that runs a node's first-boot program with fake commands and downloads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ SSM = "https://s3.eu-west-1.amazonaws.com/amazon-ssm-eu-west-1/3.3.5390.0/debian
 
 
 class FirstBoot:
-    """The program on a machine where these packages are installed and these sources can be reached."""
+    """The first-boot program, loaded with its commands and downloads replaced by fakes.
+
+    `installed` holds the installed packages, `downloads` the content of each reachable URL, and `calls` the
+    commands and downloads of the last boot.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, place: Path, *installed: str) -> None:
         spec = importlib.util.spec_from_file_location("first_boot", PROGRAM)
@@ -41,8 +45,8 @@ class FirstBoot:
         key.write_bytes(base64.b64decode(KEY))
         monkeypatch.setattr(self.program, "SSM_KEY", str(key))
         self.asked: list[str] = []
-        self.suggests = "mdadm, fence-agents"  # the agent's package
-        self.fails = ""  # a command that begins so
+        self.suggests = "mdadm, fence-agents"  # The packages that the agent's package suggests.
+        self.fails = ""  # Commands that start with this prefix fail.
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
         self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
         self.program.CHECKS.write_text("AUTOCHECK=true\nAUTOSCAN=true\n")
@@ -52,14 +56,16 @@ class FirstBoot:
         monkeypatch.setattr("shutil.which", {"gpgv": "/usr/bin/gpgv"}.get)
 
     def run(self, *command: str) -> None:
-        words = " ".join(each for each in command if not each.startswith("-"))
+        words = " ".join(argument for argument in command if not argument.startswith("-"))
         self.asked.append(re.sub("/tmp/.*/package", "package", words))
         if self.fails and words.startswith(self.fails):
             raise self.program.Missing(f"`{words}` failed")
         if command[0] == "gpgv" and subprocess.run(command, capture_output=True, check=False).returncode:
             raise self.program.Missing("it isn't signed")
         if command[:2] == ("apt-get", "install"):
-            self.installed |= {each for each in command if each in (*self.program.MIRROR, "nbdkit")}
+            self.installed |= {
+                argument for argument in command if argument in (*self.program.MIRROR, "nbdkit")
+            }
 
     def told(self, *command: str) -> str:
         if command[:-1] == self.program.Apt.suggestions:
@@ -73,7 +79,7 @@ class FirstBoot:
         return self.reached[source]
 
     def boot(self, **settings: object) -> str:
-        """What it asked for until it ended; then what was missing, if something was."""
+        """Run the first boot, and return its commands and downloads, one per line, followed by any error."""
         self.asked.clear()
         wanted = {"region": "eu-west-1", "domain": "amazonaws.com", "package": PACKAGE, "ssm_agent": None}
         try:
@@ -83,7 +89,7 @@ class FirstBoot:
         return "\n".join(self.asked)
 
 
-# What a key that nobody has said of the six letters "signed".
+# A throwaway OpenPGP public key, and its signature of the bytes b"signed".
 KEY = (
     "mDMEXgvhABYJKwYBBAHaRw8BAQdAC0VUFMSzOEvJQzRhYAhjewg1ducrrFvbNVd/L+TAJhK0B2V4YW1wbGWIkAQTFggAOBYhBFo6"
     "4Jbf+EoHlttZo2fx021VpyqtBQJeC+EAAhsDBQsJCAcCBhUKCQgLAgQWAgMBAh4BAheAAAoJEGfx021VpyqtZw4A/RVV8FOAJkI9"

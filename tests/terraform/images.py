@@ -1,4 +1,4 @@
-"""Debian's images on the test server, as Debian offers them on AWS."""
+"""Registers images on the mock AWS server that look like Debian's official AMIs."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from moto.ec2 import ec2_backends
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
 
-ACCOUNT, DEBIAN = "123456789012", "136693071363"  # moto's own, and Debian's
+ACCOUNT, DEBIAN = "123456789012", "136693071363"  # The account IDs of moto and of Debian.
 
 
 def offer_debian(ec2: EC2Client) -> dict[str, str]:
-    """One for each processor, in the client's region: Debian's name of the processor -> the image."""
-    made = {}
-    for machine in ("amd64", "arm64"):
-        name = f"debian-12-{machine}-20261201"
-        made[machine] = ec2.register_image(Name=name, RootDeviceName="/dev/xvda")["ImageId"]
-        ec2_backends[ACCOUNT][ec2.meta.region_name].amis[made[machine]].owner_id = DEBIAN
-    return made
+    """Register a Debian image for each architecture in the client's region. Return the IDs by
+    architecture.
+    """
+    images = {}
+    for architecture in ("amd64", "arm64"):
+        name = f"debian-12-{architecture}-20261201"
+        images[architecture] = ec2.register_image(Name=name, RootDeviceName="/dev/xvda")["ImageId"]
+        ec2_backends[ACCOUNT][ec2.meta.region_name].amis[images[architecture]].owner_id = DEBIAN
+    return images

@@ -1,11 +1,11 @@
-"""Prints everything there is in AWS, of each kind that the lab makes: kind -> ids."""
+"""Prints, as JSON, the IDs of all AWS resources of each type that the lab creates."""
 
 import json
 from typing import Any
 
 import boto3
 
-LISTED = [  # service, operation, the answer's list, what names each of them
+LISTED = [  # Service, operation, key of the list in the response, and key of each item's ID.
     ("cloudwatch", "describe_alarms", "MetricAlarms", "AlarmName"),
     ("cloudwatch", "list_dashboards", "DashboardEntries", "DashboardName"),
     ("dynamodb", "list_tables", "TableNames", None),
@@ -28,36 +28,36 @@ LISTED = [  # service, operation, the answer's list, what names each of them
     ("sns", "list_topics", "Topics", "TopicArn"),
     ("ssm", "describe_parameters", "Parameters", "Name"),
 ]
-# What AWS still tells of for a while after it is gone.
+# States in which AWS still lists a resource for a while after its deletion.
 GONE = {"terminated", "deleted"}
 
 
 def main() -> None:
-    """Ask for each kind."""
-    client: Any = boto3.client  # the services' stubs aren't all installed
+    """List the resources of each type and print them."""
+    client: Any = boto3.client  # Type stubs are not installed for all of these services.
     found = {}
-    for service, operation, answer, name in LISTED:
-        listed = getattr(client(service), operation)()[answer]
-        found[f"{service} {answer}"] = sorted(each if name is None else each[name] for each in listed)
+    for service, operation, list_key, name in LISTED:
+        listed = getattr(client(service), operation)()[list_key]
+        found[f"{service} {list_key}"] = sorted(item if name is None else item[name] for item in listed)
     ec2 = boto3.client("ec2")
     found["ec2 Snapshots"] = [
-        each["VolumeId"] for each in ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]
+        item["VolumeId"] for item in ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]
     ]
     found["ec2 NatGateways"] = [
-        each["NatGatewayId"]
-        for each in ec2.describe_nat_gateways()["NatGateways"]
-        if each["State"] not in GONE
+        item["NatGatewayId"]
+        for item in ec2.describe_nat_gateways()["NatGateways"]
+        if item["State"] not in GONE
     ]
     found["ec2 Endpoints"] = [
-        each["VpcEndpointId"]
-        for each in ec2.describe_vpc_endpoints()["VpcEndpoints"]
-        if each["State"] not in GONE
+        item["VpcEndpointId"]
+        for item in ec2.describe_vpc_endpoints()["VpcEndpoints"]
+        if item["State"] not in GONE
     ]
     found["ec2 Instances"] = [
-        each["InstanceId"]
+        item["InstanceId"]
         for reservation in ec2.describe_instances()["Reservations"]
-        for each in reservation["Instances"]
-        if each["State"]["Name"] not in GONE
+        for item in reservation["Instances"]
+        if item["State"]["Name"] not in GONE
     ]
     print(json.dumps(found))
 

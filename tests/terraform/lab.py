@@ -1,10 +1,16 @@
-"""The reference cluster that Terraform made: real agents, with the cluster.toml, key and roles it put out.
+"""The reference cluster as Terraform creates it: real agents with the generated cluster.toml, key and IAM
+roles.
 
-What is replaced in that cluster.toml, for nodes are namespaces here: the key's path, the process that a
-power cut ends (`self_fence`), the watchdog device (it is the whole kernel's), the scripts (each call is
-written down before it runs the example's), the times of heartbeats, checks and calls of AWS, and for the
-mirror and the XFS on it (kernels of their own) a directory of the node's disk. Addresses, route tables, the
-arbiter's table, the topic and the network device are as Terraform wrote them.
+Because the nodes are Linux namespaces, these parts of cluster.toml are replaced:
+- The path of the key file.
+- `self_fence`, which kills the node's process to simulate a power cut.
+- The watchdog device, which belongs to the shared kernel.
+- The scripts, which log each call before they run the example's scripts.
+- The timing of heartbeats, checks and AWS calls.
+- The mirror and its XFS, which need a kernel per node. A directory on the node's disk replaces them.
+
+Addresses, route tables, the arbiter's table, the SNS topic and the network device stay as Terraform wrote
+them.
 """
 
 from __future__ import annotations
@@ -29,9 +35,9 @@ from tests.machines.settings import Settings
 from tests.terraform import tool
 
 APPLY_LIMIT_S = 900.0
-ACCOUNT = "123456789012"  # moto's own
+ACCOUNT = "123456789012"  # moto's account ID.
 OPERATOR = tool.SETTINGS | {"AWS_ENDPOINT_URL": cloud.URL, "AWS_DEFAULT_REGION": REGION}
-AT_ONCE = {  # each resource mostly waits for AWS
+AT_ONCE = {  # Creating a resource mostly means waiting for AWS.
     f"TF_CLI_ARGS_{each}": "-parallelism=40" for each in ("apply", "plan", "destroy")
 }
 PACKAGE = {"source": "https://packages.example.com/kagemusha.deb", "sha256": "0" * 64}
@@ -42,7 +48,7 @@ ADDED = {
     "instance_type",
     "zones",
     "interfaces",
-}  # weren't in the first release
+}  # Names of Terraform resources that the first release did not have.
 REGISTER_IMAGE = """
 print(json.dumps(client("ec2").register_image(
     Name="debian-12", RootDeviceName="/dev/xvda", VirtualizationType="hvm",
@@ -64,13 +70,13 @@ print(json.dumps(found["UserData"]["Value"]))
 
 
 class TerraformLab(Cluster):
-    """The lab applied to the test server; its nodes are machines of namespaces."""
+    """The lab configuration applied to the mock AWS server, with nodes that run in Linux namespaces."""
 
     def __init__(self, settings: Settings, modules: Path) -> None:
         super().__init__(settings)
         self.folder = modules / "lab"
         self.outputs: dict[str, Any] = {}
-        self.before: dict[str, list[str]] = {}  # what there was in AWS before
+        self.before: dict[str, list[str]] = {}  # The AWS resources that existed before the apply.
 
     def _furnish(self) -> World:
         self._start_cloud("bare")
@@ -81,14 +87,14 @@ class TerraformLab(Cluster):
         self.before = self.inventory()
         self.terraform("apply", "-auto-approve")
         shown = json.loads(self.terraform("output", "-json"))
-        self.outputs = {name: each["value"] for name, each in shown.items()}
+        self.outputs = {name: output["value"] for name, output in shown.items()}
         world = self._world()
         self.cloud.adopt(world)
         return world
 
     def _world(self) -> World:
         nodes = self.outputs["nodes"]
-        ids = [each for node in nodes.values() for each in node["interface_ids"]]
+        ids = [interface_id for node in nodes.values() for interface_id in node["interface_ids"]]
         known = self.python(INTERFACES, *ids)
         return World(
             region=REGION,
@@ -102,8 +108,8 @@ class TerraformLab(Cluster):
                     node["instance_id"],
                     node["zone"],
                     tuple(
-                        WorldInterface(each, f"eth{index}", *known[each])
-                        for index, each in enumerate(node["interface_ids"])
+                        WorldInterface(interface_id, f"eth{index}", *known[interface_id])
+                        for index, interface_id in enumerate(node["interface_ids"])
                     ),
                 )
                 for name, node in nodes.items()
@@ -111,9 +117,11 @@ class TerraformLab(Cluster):
         )
 
     def _hand_out_key(self) -> None:
-        """By the program that each node's user data brings, with the node's own role."""
+        """Fetch the cluster key on each node with the program from its user data and with its own IAM
+        role.
+        """
         for name in NODES:
-            files = {each["path"]: each["content"] for each in self.user_data(name)["write_files"]}
+            files = {file["path"]: file["content"] for file in self.user_data(name)["write_files"]}
             folder = self.disk(name) / "etc"
             program = self.disk(name) / "kagemusha-configure"
             program.write_text(files["/usr/local/sbin/kagemusha-configure"])
@@ -124,13 +132,13 @@ class TerraformLab(Cluster):
         return str(self.outputs["cluster_toml"])
 
     def user_data(self, node: str) -> dict[str, Any]:
-        """What the node does at its first boot, as cloud-init reads it."""
+        """Return the node's user data, parsed as cloud-init configuration."""
         packed = self.python(USER_DATA, self.outputs["nodes"][node]["instance_id"])
         found: dict[str, Any] = yaml.safe_load(gzip.decompress(base64.b64decode(packed)))
         return found
 
     def destroy(self) -> str:
-        """Take everything away; a machine whose instance stands still has no power from then on."""
+        """Run `terraform destroy`, and power off each node as soon as its instance stops running."""
         return self.terraform("destroy", "-auto-approve", "-refresh=false", meanwhile=self._cut_power)
 
     def _cut_power(self) -> None:
@@ -140,40 +148,49 @@ class TerraformLab(Cluster):
                 self.power_off(node.name)
 
     def planned(self, *arguments: str) -> dict[str, str]:
-        """What a plan would do to what: address -> action."""
-        told = self.terraform("plan", "-json", "-refresh=false", *arguments)
-        changes = [json.loads(line).get("change") for line in told.splitlines()]
-        return {each["resource"]["addr"]: each["action"] for each in changes if each}
+        """Run `terraform plan`, and return the planned action for each resource address."""
+        output = self.terraform("plan", "-json", "-refresh=false", *arguments)
+        changes = [json.loads(line).get("change") for line in output.splitlines()]
+        return {change["resource"]["addr"]: change["action"] for change in changes if change}
 
     def state_of_before(self) -> Path:
-        """The state as the lab had it before there was a module `cluster`."""
+        """Write a copy of the state in the layout from before the `cluster` module existed. Return its
+        path.
+        """
         state = json.loads((self.folder / "terraform.tfstate").read_text())
-        managed = [each for each in state["resources"] if each["mode"] == "managed"]
-        state["resources"] = [each for each in managed if each["name"] not in ADDED]
-        for each in state["resources"]:
-            own = each.pop("module", "").removeprefix("module.cluster").removeprefix(".")
-            if own or each["name"] == "virtual_ip":
-                each["module"] = own or "module.network"
-            if own and each["type"].startswith("aws_iam"):
-                for instance in each["instances"]:
+        managed = [resource for resource in state["resources"] if resource["mode"] == "managed"]
+        state["resources"] = [resource for resource in managed if resource["name"] not in ADDED]
+        for resource in state["resources"]:
+            own = resource.pop("module", "").removeprefix("module.cluster").removeprefix(".")
+            if own or resource["name"] == "virtual_ip":
+                resource["module"] = own or "module.network"
+            if own and resource["type"].startswith("aws_iam"):
+                for instance in resource["instances"]:
                     del instance["index_key"]
-            if own and each["type"] == "aws_instance":
+            if own and resource["type"] == "aws_instance":
                 interfaces = self._interfaces(own.split('"')[1])
-                each["instances"][0]["attributes"] |= {"launch_template": [], "network_interface": interfaces}
+                resource["instances"][0]["attributes"] |= {
+                    "launch_template": [],
+                    "network_interface": interfaces,
+                }
         file = self.folder / "before.tfstate"
         file.write_text(json.dumps(state))
         return file
 
     def _interfaces(self, node: str) -> list[dict[str, Any]]:
-        """As the first release named them, in the instance itself."""
+        """Return the node's network interfaces as inline blocks of the instance, as in the first release."""
         found = self.outputs["nodes"][node]["interface_ids"]
         same = {"delete_on_termination": False, "network_card_index": 0}
         return [
-            same | {"device_index": index, "network_interface_id": each} for index, each in enumerate(found)
+            same | {"device_index": index, "network_interface_id": interface_id}
+            for index, interface_id in enumerate(found)
         ]
 
     def terraform(self, *arguments: str, meanwhile: Callable[[], None] = lambda: None) -> str:
-        """Run it within the VPC, where the test server is; what it printed."""
+        """Run Terraform in the VPC's namespace, where the mock server listens, and return its output.
+
+        `meanwhile` is called repeatedly while Terraform runs.
+        """
         log = f"terraform-{arguments[0]}.log"
         (self.logs / log).unlink(missing_ok=True)
         env = tool.SETTINGS | AT_ONCE
@@ -190,23 +207,23 @@ class TerraformLab(Cluster):
         return process.log.read_text()
 
     def python(self, program: str, *arguments: str, env: Mapping[str, str] = OPERATOR) -> Any:
-        """Run a program of a few lines that asks AWS; what it printed, decoded."""
+        """Run a short boto3 program in the VPC's namespace, and return its output decoded as JSON."""
         start = "import boto3, json, sys\nclient = boto3.client\n"
         argv = (sys.executable, "-c", start + program, *arguments)
         return json.loads(self.vpc.run(*argv, env=env, within_s=60))
 
     def use_roles(self) -> None:
-        """Let each agent call AWS with its node's role, and nothing more."""
+        """Make each agent call AWS with only the credentials of its node's IAM role."""
         for name in NODES:
             self.agents[name] = self._supervised(name, **self.role(name))
 
     def role(self, node: str) -> dict[str, str]:
-        """The keys of a session of the node's role, as environment variables."""
+        """Assume the node's IAM role, and return the session's credentials as environment variables."""
         key, secret, token = self.python(ROLE, self.outputs["nodes"][node]["role_name"])
         return {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": secret, "AWS_SESSION_TOKEN": token}
 
     def inventory(self) -> dict[str, list[str]]:
-        """Everything there is in AWS, of each kind that Terraform makes."""
+        """Return the IDs of all AWS resources of each type that the lab creates."""
         argv = (sys.executable, "-m", "tests.terraform.inventory")
         found: dict[str, list[str]] = json.loads(self.vpc.run(*argv, env=OPERATOR, within_s=60))
         return found

@@ -1,8 +1,9 @@
-"""All that a first boot reaches by a proxy: a distribution's archive, packages by TLS, and Parameter Store.
+"""An HTTP proxy that imitates everything a first boot contacts: a repository, HTTPS downloads and Parameter
+Store.
 
-`python3 outside.py FOLDER`: FOLDER/HOST/PATH is what https://HOST/PATH and http://HOST/PATH answer. Each host
-has the key and certificate of FOLDER/tls.pem. FOLDER/asked gets a line for each file that is asked for. A
-parameter's value is its name.
+Usage: `python3 outside.py FOLDER`. The file FOLDER/HOST/PATH is served for both https://HOST/PATH and
+http://HOST/PATH. All hosts use the key and certificate in FOLDER/tls.pem. Each requested file is logged to
+FOLDER/asked. The value of every parameter is its name.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ PORT = 3128
 
 
 class Outside(BaseHTTPRequestHandler):
-    """One connection of a client to the proxy, and through it."""
+    """The handler of one client connection, which answers proxied requests itself."""
 
     folder: Path
     tls: ssl.SSLContext
     protocol_version = "HTTP/1.1"
 
     def do_CONNECT(self) -> None:
-        """Be the host that is asked for."""
+        """Accept the tunnel and terminate TLS as the requested host."""
         self.send_response(200)
         self.end_headers()
         self.connection = self.tls.wrap_socket(self.connection, server_side=True)
@@ -33,16 +34,16 @@ class Outside(BaseHTTPRequestHandler):
         self.close_connection = False
 
     def do_GET(self) -> None:
-        """A file."""
+        """Log the request and serve the file."""
         url = urlsplit(self.path)
         name = unquote(f"{url.netloc or self.headers['Host']}{url.path}")
-        with (self.folder / "asked").open("a") as asked:
-            asked.write(f"{name}\n")
+        with (self.folder / "asked").open("a") as log:
+            log.write(f"{name}\n")
         file = self.folder / name
         self._answer(200 if file.is_file() else 404, file.read_bytes() if file.is_file() else b"")
 
     def do_POST(self) -> None:
-        """Parameter Store's GetParameter."""
+        """Respond to Parameter Store's GetParameter."""
         name = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["Name"]
         self._answer(200, json.dumps({"Parameter": {"Value": name}}).encode())
 
@@ -54,7 +55,7 @@ class Outside(BaseHTTPRequestHandler):
 
 
 def main() -> None:
-    """Serve for ever."""
+    """Create FOLDER/ready and serve until the process is killed."""
     Outside.folder = Path(sys.argv[1])
     Outside.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     Outside.tls.load_cert_chain(Outside.folder / "tls.pem")

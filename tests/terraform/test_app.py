@@ -1,4 +1,4 @@
-"""The lab's app answers 200 with what the database said, and 503 while there is none."""
+"""Tests that the lab's application returns 200 with the database's reply, and 503 without a database."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def get(port: int) -> tuple[int, bytes]:
 
 @pytest.fixture
 def app() -> Iterator[tuple[int, int]]:
-    """Its port, and the port at which it looks for its database."""
+    """Start the application, and yield its port and the port on which it expects the database."""
     port, database = free_port(), free_port()
     running = subprocess.Popen([sys.executable, str(APP), str(port), "127.0.0.1", str(database)])
 
@@ -45,7 +45,7 @@ def app() -> Iterator[tuple[int, int]]:
         running.wait(10)
 
 
-def test_it_answers_200_with_what_the_database_said_and_503_without_one(app: tuple[int, int]) -> None:
+def test_app_returns_database_reply_or_503_without_database(app: tuple[int, int]) -> None:
     port, database = app
     assert get(port)[0] == 503
     with socket.create_server(("127.0.0.1", database)) as listener:

@@ -1,7 +1,8 @@
-"""The first boot of a bare system, by its own package manager: without a way out, behind a proxy, again.
+"""Tests of the first boot on a minimal system with its real package manager: offline, through a proxy, and
+repeated.
 
-The archive, the packages and Parameter Store are served on the machine itself. Stand-ins take the places of
-the agent's package, which tests/packaging shows, of the SSM agent's and of `systemctl`.
+The repository, the packages and Parameter Store are served locally. Stubs replace `systemctl`, the SSM
+agent's package and the agent's package, which tests/packaging covers.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ SYSTEMCTL = """#!/bin/sh
 [ "$1" != cat ] || exec cat "/usr/lib/systemd/system/$2"
 echo "$@" >>/tmp/systemctl.log
 """
-# $1: the proxy, or nothing.
+# $1 is the proxy's URL, or empty for no proxy.
 BOOT = """
 rm -f /tmp/systemctl.log
 export SSL_CERT_FILE=/tmp/tls.pem AWS_CA_BUNDLE=/tmp/tls.pem http_proxy=$1 https_proxy=$1
@@ -39,7 +40,7 @@ kagemusha-first-boot
 
 @pytest.fixture(scope="module", params=["bookworm", "trixie", "rhel"])
 def bare(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Bare:
-    """A bare system, and what there is outside of it."""
+    """Build a minimal system image and the remote files that it can download."""
     if os.geteuid() != 0:
         pytest.skip("only root can make a bare system")
     folder = tmp_path_factory.mktemp(request.param)
@@ -54,13 +55,13 @@ def bare(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 @pytest.fixture(scope="module")
 def shells(bare: Bare) -> str:
-    """Where AWS offers the SSM agent, with its signature."""
+    """Publish the signed SSM agent, and return its download location."""
     return sign_shells(bare, runpy.run_path(str(FILES / "kagemusha_first_boot.py")))
 
 
 @pytest.fixture
 def root(bare: Bare, shells: str, tmp_path: Path) -> Iterator[ScratchRoot]:
-    """One that has just booted: with what user data writes, and no way out."""
+    """Yield a freshly booted system that has the files from the user data but no network access."""
     with ScratchRoot(tmp_path, bare.tree) as root:
         digest = hashlib.sha256((bare.world / f"{AGENT}{bare.suffix}").read_bytes()).hexdigest()
         agent = {"source": f"https://{AGENT}{bare.suffix}", "sha256": digest}
@@ -83,7 +84,7 @@ def root(bare: Bare, shells: str, tmp_path: Path) -> Iterator[ScratchRoot]:
         yield root
 
 
-def test_a_first_boot_says_what_it_lacks_and_ends_well_once_there_is_a_proxy(
+def test_first_boot_fails_offline_and_succeeds_through_proxy(
     root: ScratchRoot, bare: Bare, shells: str
 ) -> None:
     with pytest.raises(CommandFailed) as failed:

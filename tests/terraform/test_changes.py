@@ -1,4 +1,4 @@
-"""Changes of a cluster's settings: none of them stops both nodes, or takes their roles away."""
+"""Tests that changing a cluster's Terraform settings never stops both nodes or revokes their IAM roles."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.terraform.account import Account
 
 pytestmark = pytest.mark.timeout(1_800)
 LARGER = {"instance_type": "t3.large"}
-# As data.aws_ssm_parameter gives it.
+# The image ID is a sensitive value, as it is when it comes from data.aws_ssm_parameter.
 IMAGE = {"image_id": "${local.image}"}
 OTHER: dict[str, Any] = IMAGE | {
     "device": "enp39s0",
@@ -33,7 +33,7 @@ PENDING = 'resource "terraform_data" "pending" {}\n'
 
 @pytest.fixture(scope="module")
 def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Account]:
-    """One with the example applied; each node has got a larger type by itself."""
+    """Yield an account with the example applied, in which each node overrides the instance type."""
     folder = tool.copy_modules(tmp_path_factory.mktemp("changes")) / "examples/existing-vpc"
     tool.initialise_like(modules / "examples/existing-vpc", folder)
     with AwsServer() as server:
@@ -46,13 +46,14 @@ def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         made.ec2.close()
 
 
-def test_each_node_has_its_own_device_and_may_read_its_own_package(account: Account, tmp_path: Path) -> None:
+def test_per_node_device_and_package_appear_in_config_and_policy(account: Account, tmp_path: Path) -> None:
     state = json.loads((account.folder / "terraform.tfstate").read_text())
     cluster = state["outputs"]["cluster"]["value"]
     file = tmp_path / "cluster.toml"
     file.write_text(cluster["cluster_toml"])
     assert main(["check", "--offline", str(file)]) == 0
-    assert file.read_text().count('node.db-02.device = "enp39s0"') == 2  # the address's and the route's
+    # Once for the address and once for the route.
+    assert file.read_text().count('node.db-02.device = "enp39s0"') == 2
     assert "arn:aws:s3:::example-packages/kagemusha.deb" in cluster["policies"]["first_boot"]
 
 
@@ -127,7 +128,7 @@ def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account
 
 
 def test_only_a_new_cluster_replicates_over_the_second_interface(account: Account) -> None:
-    """The state of an earlier version lacks the tags that this one sets at creation, and the TOML key."""
+    """The state of an earlier version lacks the `comm_path` key and the tags that this version sets."""
     state, key = _state(account), 'comm_path = "replication"\n'
     assert key in state["outputs"]["cluster"]["value"]["cluster_toml"]
     for resource in state["resources"]:
@@ -142,7 +143,7 @@ def test_only_a_new_cluster_replicates_over_the_second_interface(account: Accoun
     assert [address for address, change in planned.items() if change["actions"] != ["no-op"]] == []
 
 
-def test_a_pending_change_that_the_cluster_waits_for_and_a_common_type_touch_no_node(
+def test_pending_dependency_and_shared_instance_type_change_no_instance(
     account: Account,
 ) -> None:
     module = account.folder / "main.tf"
@@ -158,15 +159,15 @@ def test_a_pending_change_that_the_cluster_waits_for_and_a_common_type_touch_no_
     assert not [each for each in planned if ".aws_instance." in each]
 
 
-def test_what_a_node_s_old_role_may_do_goes_after_it_has_the_new_one(account: Account) -> None:
-    """By the order of a plan alone: the server never shows the instance's new profile."""
+def test_old_role_is_destroyed_only_after_instance_gets_new_role(account: Account) -> None:
+    """Only the order of the plan is checked, because the mock server never reports a new instance profile."""
     settings = IMAGE | LARGER | {"iam_role_path": "/clusters/"}
     account.set({"db-01": {}, "db-02": OTHER}, deletion_protection=False, **settings)
     tool.terraform(account.folder, "plan", "-refresh=false", "-out=planned")
     before = tool.order(tool.terraform(account.folder, "graph", "-type=apply", "-plan=planned"))
     for name in ("db-01", "db-02"):
         node = f'module.cluster.module.node["{name}"]'
-        # Its role, its profile and three policies; the cluster key it has already.
+        # Expect the role, the profile and three policies. The node already has the cluster key.
         gone = [
             each
             for each in before

@@ -1,7 +1,8 @@
-"""What checkov finds in the modules is what they explain: no finding without its reason, nor the other way.
+"""Tests that checkov's findings in the modules exactly match the documented exceptions.
 
-It runs on a copy without the exceptions (`# checkov:skip=CHECK:reason`, beside what they are about), and what
-fails there is compared with them. checkov has an environment of its own, build/checkov, made from its lock.
+An exception is a `# checkov:skip=CHECK:reason` comment inside the resource. checkov runs on a copy without
+these comments, and its failed checks are compared with them. It is installed from its lock file into a
+separate virtual environment, build/checkov.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def run(*argv: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def checkov() -> str:
-    """The program, of exactly the locked versions."""
+    """Install the locked version of checkov if necessary, and return the path of its program."""
     stamp, wanted = PLACE / "lock", hashlib.sha256(LOCK.read_bytes()).hexdigest()
     if not stamp.exists() or stamp.read_text() != wanted:
         shutil.rmtree(PLACE, ignore_errors=True)
@@ -51,7 +52,7 @@ def checkov() -> str:
 
 
 def exceptions(root: Path) -> dict[Finding, str]:
-    """Those in the code, each with its reason."""
+    """Return the reason for each `checkov:skip` comment under `root`."""
     return {
         (check, f"/{file.relative_to(root)}", f"{kind}.{name}"): reason
         for file in root.rglob("*.tf")
@@ -61,7 +62,7 @@ def exceptions(root: Path) -> dict[Finding, str]:
 
 
 def failed(checkov: str, root: Path) -> set[Finding]:
-    """What fails there; several instances of one resource count once."""
+    """Run checkov and return its failed checks. Several instances of one resource count once."""
     argv = ("-d", str(root), "--framework", "terraform", "--skip-download", "--compact", "--quiet")
     done = run(checkov, *argv, "--soft-fail", "--output", "json")
     assert done.returncode == 0, done.stderr[-2_000:]
@@ -75,15 +76,15 @@ def failed(checkov: str, root: Path) -> set[Finding]:
 
 
 def _plain(resource: str) -> str:
-    """aws_instance.this, of module.node["db-01"].aws_instance.this."""
+    """Reduce an address such as `module.node["db-01"].aws_instance.this` to `aws_instance.this`."""
     return ".".join(re.sub(r"\[[^]]*\]", "", resource).split(".")[-2:])
 
 
-def test_every_finding_is_explained_and_every_explanation_needed(checkov: str, tmp_path: Path) -> None:
+def test_checkov_findings_equal_documented_exceptions(checkov: str, tmp_path: Path) -> None:
     root = tool.copy_modules(tmp_path)
     explained = exceptions(root)
     assert all(len(reason) > 20 for reason in explained.values())
     for file in root.rglob("*.tf"):
-        # checkov can take this count for 0, and would then skip the node's role and its policies.
+        # checkov may evaluate this count as 0, and would then skip the node's role and its policies.
         file.write_text(EXCEPTION.sub("", file.read_text()).replace("  count = local.own_role\n", ""))
     assert failed(checkov, root) == set(explained)

@@ -1,4 +1,6 @@
-"""What a node fetches at its first boot, and again after each change of its cluster.toml."""
+"""Tests of `kagemusha-configure`, which fetches a node's cluster key and cluster.toml from Parameter
+Store.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +19,13 @@ PROGRAM = PROJECT / "terraform/modules/node/files/kagemusha_configure.py"
 
 
 class Store:
-    """Parameter Store, in which every parameter's value is its name."""
+    """A fake Parameter Store client in which the value of every parameter is its name."""
 
     def get_parameter(self, **wanted: object) -> dict[str, dict[str, object]]:
         return {"Parameter": {"Value": wanted["Name"]}}
 
 
-def test_a_key_that_was_rotated_on_the_node_stays_and_cluster_toml_is_replaced(
+def test_configure_keeps_rotated_key_and_replaces_cluster_toml(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(boto3, "client", lambda *_, **__: Store())
@@ -40,8 +42,12 @@ def test_a_key_that_was_rotated_on_the_node_stays_and_cluster_toml_is_replaced(
     assert (tmp_path / "cluster.toml").read_text() == "second\n"
 
 
-def test_what_can_t_be_had_is_said_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """kagemusha-first-boot.service asks again; whoever asks by hand isn't kept waiting."""
+def test_unavailable_parameter_fails_immediately_with_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """kagemusha-first-boot.service does the retrying, so an operator who runs the program never has to
+    wait.
+    """
 
     class Closed:
         def get_parameter(self, **wanted: object) -> None:
@@ -65,7 +71,7 @@ def test_what_can_t_be_had_is_said_at_once(tmp_path: Path, monkeypatch: pytest.M
             "cluster.toml",
             RuntimeError("credentials are still expired"),
             "still expired",
-        ),  # a clock that is wrong
+        ),  # This error is caused by a wrong clock.
     ):
         failures.append(failure)
         (tmp_path / "parameters.json").write_text(json.dumps({"region": "eu-west-1", file: f"/one/{file}"}))

@@ -1,6 +1,7 @@
-"""Plans alone: the lab in a region without a zone "c", beside another, with Graviton; without its scripts.
+"""Plan-only tests of the lab and the network module with non-default settings.
 
-And a network that is made together with the node that its virtual IP leads to.
+They cover a region without a zone "c", other address ranges, Graviton instances, a missing examples/
+directory, and a network that is created together with the target of its virtual IP.
 """
 
 from __future__ import annotations
@@ -54,14 +55,14 @@ resource "aws_network_interface" "node" {
 
 @pytest.fixture
 def server() -> Iterator[AwsServer]:
-    """An AWS where nothing was made."""
+    """Yield an empty mock AWS server."""
     with AwsServer() as server:
         yield server
 
 
 @pytest.fixture
 def images(server: AwsServer) -> dict[str, str]:
-    """Debian's in that region, by processor."""
+    """Register Debian images in the region, and return their IDs by architecture."""
     keys = {"aws_access_key_id": "AKIA", "aws_secret_access_key": "secret"}
     with closing(boto3.client("ec2", region_name=REGION, endpoint_url=server.url, **keys)) as ec2:
         return offer_debian(ec2)
@@ -69,16 +70,14 @@ def images(server: AwsServer) -> dict[str, str]:
 
 @pytest.fixture
 def lab(modules: Path, server: AwsServer, images: dict[str, str], tmp_path: Path) -> Path:
-    """The lab's folder, with these settings."""
+    """Return an initialised copy of the lab that is configured with `SETTINGS`."""
     folder = tool.copy_modules(tmp_path) / "lab"
     tool.initialise_like(modules / "lab", folder)
     (folder / "test.auto.tfvars.json").write_text(json.dumps(SETTINGS | {"endpoint": server.url}))
     return folder
 
 
-def test_zones_ranges_and_images_follow_the_region_and_the_variables(
-    lab: Path, images: dict[str, str]
-) -> None:
+def test_zones_ranges_and_images_follow_region_and_variables(lab: Path, images: dict[str, str]) -> None:
     tool.terraform(lab, "plan", "-out=planned")
     planned = json.loads(tool.terraform(lab, "show", "-json", "planned"))["resource_changes"]
     made = [each for each in planned if each["mode"] == "managed"]
@@ -92,13 +91,13 @@ def test_zones_ranges_and_images_follow_the_region_and_the_variables(
     assert every("aws_instance", "instance_type") == {"t4g.medium", "t4g.micro"}
 
 
-def test_terraform_without_the_rest_of_the_repository_plans_nothing(lab: Path) -> None:
+def test_plan_fails_without_examples_directory(lab: Path) -> None:
     shutil.rmtree(lab.parents[1] / "examples")
     with pytest.raises(tool.TerraformFailed, match="There is no examples/garoon"):
         tool.terraform(lab, "plan")
 
 
-def test_a_network_leads_the_virtual_ip_to_a_node_that_is_made_with_it(lab: Path) -> None:
+def test_network_routes_virtual_ip_to_interface_created_in_same_plan(lab: Path) -> None:
     for file in lab.glob("*.tf"):
         if file.stem not in ("provider_override", "providers", "variables", "versions"):
             file.unlink()

@@ -1,6 +1,6 @@
-"""The example for a VPC that is there, applied to the test server in the VPC of the reference cluster.
+"""Tests of the existing-vpc example, applied to the reference cluster's VPC on the mock AWS server.
 
-It gets a third node, and nodes with different processors, by settings that the example leaves alone.
+Overrides add a third node and give the nodes different CPU architectures.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ ARM = {
 
 @pytest.fixture
 def account(modules_of_each: Path) -> Iterator[Account]:
-    """One in which nothing was applied yet."""
+    """Yield an account in which nothing has been applied yet."""
     with AwsServer() as server:
         made = Account(server, modules_of_each / "examples/existing-vpc")
         yield made
         made.ec2.close()
 
 
-def test_a_cluster_moves_into_a_vpc_and_loses_nodes_and_data_only_when_it_is_meant_to(
+def test_cluster_in_existing_vpc_deletes_nodes_and_data_only_on_request(
     account: Account,
 ) -> None:
     amd64, arm64 = account.images.values()
     account.apply(protected=True, db_01={}, db_02=ARM, db_03={})
     assert account.made() == {"shop-db-01": amd64, "shop-db-02": arm64, "shop-db-03": amd64}
-    tool.terraform(account.folder, "plan", "-detailed-exitcode")  # 2 would be: something to change
+    tool.terraform(account.folder, "plan", "-detailed-exitcode")  # Exits with 2 if there are pending changes.
     copies = account.copies()
     assert copies.keys() == {"shop-db-01-data", "shop-db-02-data", "shop-db-03-data"}
 
@@ -50,20 +50,20 @@ def test_a_cluster_moves_into_a_vpc_and_loses_nodes_and_data_only_when_it_is_mea
     assert len(account.made()) == 3
     assert account.copies() == copies
 
-    # db-03 may go; db-01 gets another processor, and keeps its data.
+    # Allow the deletion of db-03. db-01 changes its CPU architecture and keeps its data volume.
     account.apply(protected=True, db_01=ARM, db_02=ARM, db_03={"deletion_protection": False})
     assert account.made() == {"shop-db-01": arm64, "shop-db-02": arm64, "shop-db-03": amd64}
     assert account.copies() == copies
 
     tool.terraform(account.folder, "state", "rm", 'module.cluster.module.node["db-03"].aws_ebs_volume.data')
-    in_force = without_node(_cluster_toml(account), "db-03")  # by `kage node remove`
+    in_force = without_node(_cluster_toml(account), "db-03")  # As `kage node remove` does.
     account.set({"db-01": ARM, "db-02": ARM}, deletion_protection=False, replaced=["db-03"])
     account.applied()
     assert account.made().keys() == {"shop-db-01", "shop-db-02"}
     assert account.copies() == copies
     assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(in_force)
 
-    # db-02 gets other addresses; the file is what `kage node replace` would make of it.
+    # Change the addresses of db-02. The resulting file must equal the one that `kage node replace` writes.
     paths = {"cluster": "10.0.6.44", "replication": "10.0.14.44"}
     nodes = {"db-01": ARM, "db-02": ARM | {"addresses": list(paths.values())}}
     account.set(nodes, deletion_protection=False, replaced=["db-03", "db-02"])

@@ -1,4 +1,4 @@
-"""What a node's first boot does, with a system that only writes down what it is asked for."""
+"""Tests of a node's first-boot program, with fake commands and downloads that record their calls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from botocore.credentials import Credentials
 from agent.doctor import host
 from tests.terraform.first_boot import PACKAGE, PROGRAM, SSM, FirstBoot
 
-RELEASES = {  # the lines of /etc/os-release that count -> what it installs
+RELEASES = {  # The relevant lines of /etc/os-release, and the expected package suffix or error.
     'ID=debian\nVERSION_ID="12"': ".deb",
     'ID=debian\nVERSION_ID="13"': ".deb",
     'ID=ubuntu\nID_LIKE=debian\nVERSION_ID="24.04"': ".deb",
@@ -30,7 +30,7 @@ RELEASES = {  # the lines of /etc/os-release that count -> what it installs
 }
 
 
-def test_mount_points_are_there_before_anything_can_fail(
+def test_mount_points_are_created_even_if_installation_fails(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path)
@@ -40,7 +40,7 @@ def test_mount_points_are_there_before_anything_can_fail(
         assert (tmp_path / "mnt/data").is_dir()
 
 
-def test_a_supported_system_is_known_by_its_release_file_and_others_are_refused(
+def test_os_release_selects_package_format_or_is_rejected(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     program = FirstBoot(monkeypatch, tmp_path).program
@@ -53,7 +53,7 @@ def test_a_supported_system_is_known_by_its_release_file_and_others_are_refused(
         assert found == expected
 
 
-def test_the_way_in_comes_first_and_a_second_boot_installs_nothing_again(
+def test_ssm_agent_is_installed_first_and_second_boot_installs_nothing(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path)
@@ -85,7 +85,7 @@ def test_nbdkit_is_installed_only_for_a_package_that_suggests_it(
     assert "apt-get install nbdkit\nkagemusha-configure" in machine.boot()
 
 
-def test_a_configuration_is_fetched_until_an_agent_accepts_it_and_an_images_own_counts_as_none(
+def test_configuration_is_fetched_unless_accepted_since_first_boot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "kagemusha")
@@ -98,10 +98,10 @@ def test_a_configuration_is_fetched_until_an_agent_accepts_it_and_an_images_own_
     assert "kagemusha-configure" not in machine.boot()
 
 
-def test_what_is_missing_is_said_and_holds_up_only_what_needs_it(
+def test_failed_step_is_reported_and_blocks_only_dependent_steps(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """An image that brings all but shells, without a way out: the agent runs, and the unit tries again."""
+    """With no network and an image that lacks only the SSM agent, the agent starts and the unit retries."""
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
     machine.reached = {}
     asked = machine.boot(package=None).splitlines()
@@ -117,7 +117,7 @@ def test_what_is_missing_is_said_and_holds_up_only_what_needs_it(
     assert machine.boot().endswith("\n`apt-get update` failed")
 
 
-def test_a_package_is_installed_only_if_it_is_the_one_that_was_named(
+def test_package_with_wrong_digest_or_format_is_not_installed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "amazon-ssm-agent")
@@ -129,7 +129,7 @@ def test_a_package_is_installed_only_if_it_is_the_one_that_was_named(
 
 
 @pytest.mark.parametrize("lacks_something", [False, True])
-def test_an_rpm_s_distribution_is_asked_only_for_what_the_rpm_needs_besides(
+def test_rpm_install_uses_repositories_only_for_missing_dependencies(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lacks_something: bool
 ) -> None:
     program = FirstBoot(monkeypatch, tmp_path).program
@@ -145,7 +145,7 @@ def test_an_rpm_s_distribution_is_asked_only_for_what_the_rpm_needs_besides(
     assert asked == ([False, True] if lacks_something else [False])
 
 
-def test_an_ssm_agent_without_a_digest_is_installed_only_if_aws_signed_it(
+def test_ssm_agent_without_digest_requires_valid_signature(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
@@ -156,10 +156,8 @@ def test_an_ssm_agent_without_a_digest_is_installed_only_if_aws_signed_it(
     assert "install" not in asked
 
 
-def test_without_gpgv_the_ssm_agent_still_comes_first_or_the_node_says_at_once_what_is_missing(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """As on Debian 13, whose apt does without gpgv."""
+def test_missing_gpgv_is_installed_first_or_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Debian 13 has no gpgv, because its apt does not need it."""
     machine = FirstBoot(monkeypatch, tmp_path)
     monkeypatch.setattr("shutil.which", lambda _: None)
     assert machine.boot().startswith(f"apt-get update\napt-get install gpgv\nfetch {SSM}\n")
@@ -170,7 +168,7 @@ def test_without_gpgv_the_ssm_agent_still_comes_first_or_the_node_says_at_once_w
     assert said.endswith("take an image that has it, or name `ssm_agent` with its SHA-256")
 
 
-def test_a_network_that_fails_holds_up_neither_the_way_in_nor_the_agent(
+def test_second_interface_failure_blocks_neither_ssm_agent_nor_agent(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path)
@@ -183,22 +181,22 @@ def test_a_network_that_fails_holds_up_neither_the_way_in_nor_the_agent(
     assert asked[-1].startswith("the agent runs, but there is no second comm path: `nmcli connection up")
 
 
-def test_the_page_names_the_key_of_aws_that_counts() -> None:
+def test_readme_lists_fingerprint_of_bundled_ssm_signing_key() -> None:
     packet = PROGRAM.with_name("amazon-ssm-agent.gpg").read_bytes()
     fingerprint = hashlib.sha1(packet[: 3 + int.from_bytes(packet[1:3])]).hexdigest().upper()
     assert " ".join(re.findall("....", fingerprint)) in (PROGRAM.parents[1] / "README.md").read_text()
 
 
-def test_systemd_networkd_leaves_virtual_addresses_alone_on_every_link(
+def test_networkd_is_configured_to_keep_virtual_addresses_on_every_link(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """As `kage doctor` asks for it, wherever the distribution's image has its file."""
+    """The setting must satisfy `kage doctor` wherever the image keeps its .network file."""
     machine = FirstBoot(monkeypatch, tmp_path)
     links, network = tmp_path / "links", tmp_path / "network"
     links.mkdir()
     (links / "4711").write_text("ADMIN_STATE=unmanaged\n")
     file = "/run/systemd/network/10-netplan-all-en.network"
-    (links / "1").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")  # lo, everywhere
+    (links / "1").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")  # Interface 1 is always lo.
     assert host._networkd(links, [network]) == {"lo": ""}
     machine.program.keep_addresses(links, network)
     machine.program.keep_addresses(links, network)
@@ -206,9 +204,7 @@ def test_systemd_networkd_leaves_virtual_addresses_alone_on_every_link(
     assert machine.asked == ["networkctl reload"] * 2
 
 
-def test_a_package_in_a_bucket_is_asked_for_with_the_role_s_signature(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_s3_request_signature_matches_botocore(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     program = FirstBoot(monkeypatch, tmp_path).program
     keys = {"AccessKeyId": "AKIA", "SecretAccessKey": "secret", "Token": "token+/="}
     ours = program.signed("s3.eu-west-1.amazonaws.com", "/packages/a%20b.deb", "eu-west-1", keys)
@@ -222,7 +218,7 @@ def test_a_package_in_a_bucket_is_asked_for_with_the_role_s_signature(
     assert headers["authorization"].endswith(f"Signature={signature}")
 
 
-def test_nothing_is_read_without_tls(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_plain_http_download_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     program = FirstBoot(monkeypatch, tmp_path).program
     with pytest.raises(urllib.error.URLError, match="unknown url type: http"):
         program.read(urllib.request.Request("http://127.0.0.1:9/kagemusha.deb"))

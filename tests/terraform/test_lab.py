@@ -1,7 +1,7 @@
-"""The lab applied to the test server, and the agents run on what was made, from the cluster.toml it put out.
+"""Tests of the lab applied to the mock AWS server, with real agents that use the generated cluster.toml.
 
-The tests share one apply; the last one destroys it. Real AWS isn't asked: its quotas, IAM's conditions, and
-what an instance's boot makes of its user data are not shown here.
+The tests share one apply, and the last test destroys it. They do not use real AWS, so they do not cover
+quotas, IAM conditions, or the execution of user data at boot.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.terraform.lab import ACCOUNT, ADDED, OPERATOR, TerraformLab
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
-# Their own words for "no".
+# A program that tries permitted and forbidden calls, and prints "allowed" or the error code for each.
 ATTEMPT = """
 from botocore.exceptions import ClientError
 ec2, ssm, dynamodb, sns = map(client, ("ec2", "ssm", "dynamodb", "sns"))
@@ -80,7 +80,9 @@ print(json.dumps([
 
 @pytest.fixture(scope="module")
 def made(modules: Path) -> Iterator[TerraformLab]:
-    """The lab, applied, with no agent running yet; everything ends with the process of the test server."""
+    """Yield the applied lab, with no agent running yet. Its resources exist only in the mock server's
+    process.
+    """
     with TerraformLab({}, modules) as lab:
         yield lab
 
@@ -90,7 +92,7 @@ def _logs(request: pytest.FixtureRequest, made: TerraformLab) -> None:
     request.node.stash[LOGS] = made.log_tails
 
 
-def test_cluster_toml_is_finished_and_the_policy_is_the_one_that_kage_prints_for_it(
+def test_generated_config_is_valid_and_policy_matches_kage_iam_policy(
     made: TerraformLab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "cluster.toml"
@@ -104,7 +106,7 @@ def test_cluster_toml_is_finished_and_the_policy_is_the_one_that_kage_prints_for
     assert all(each in made.outputs["cluster_toml"] for each in made.world.route_tables)
 
 
-def test_the_nodes_have_one_key_that_is_in_no_state_and_no_user_data(made: TerraformLab) -> None:
+def test_nodes_share_key_that_is_absent_from_state_and_user_data(made: TerraformLab) -> None:
     files = [made.disk(node) / "etc/cluster.key" for node in NODES]
     assert len({file.read_text() for file in files}) == 1
     assert isinstance(load(files[0]), Keyring)
@@ -117,16 +119,16 @@ def test_the_nodes_have_one_key_that_is_in_no_state_and_no_user_data(made: Terra
     ]
 
 
-def test_nobody_gets_in_from_everywhere_and_instances_are_asked_by_imdsv2_alone(made: TerraformLab) -> None:
+def test_no_ingress_is_open_to_internet_and_imdsv2_is_required(made: TerraformLab) -> None:
     groups, instances = made.python(SHOWN, made.world.vpc_id)
-    assert len(groups) == 4  # AWS's own among them, without a rule
+    assert len(groups) == 4  # Includes the VPC's default group, which has no rules.
     assert len(instances) == 5
     assert not [name for name, rules in groups.items() if "0.0.0.0/0" in json.dumps(rules)]
     assert not [name for name, rules in groups.items() if any(rule["IpProtocol"] == "-1" for rule in rules)]
     assert set(instances.values()) == {"required"}
 
 
-def test_a_node_s_role_may_do_its_own_work_and_nothing_else(made: TerraformLab) -> None:
+def test_node_role_allows_only_required_operations(made: TerraformLab) -> None:
     about = {
         "own_table": made.world.route_tables[0],
         "other_table": made.outputs["public_route_table_id"],
@@ -145,11 +147,11 @@ def test_a_node_s_role_may_do_its_own_work_and_nothing_else(made: TerraformLab) 
         made.cloud.enforce_iam(enforced=False)
     allowed = {name for name, answer in answers.items() if answer == "allowed"}
     assert allowed == {"own route", "own vote", "own key", "own notices"}, answers
-    denials = {"AccessDenied", "AccessDeniedException", "403"}  # the last is how moto words DynamoDB's
+    denials = {"AccessDenied", "AccessDeniedException", "403"}  # moto returns "403" for DynamoDB.
     assert {answers[name] for name in answers.keys() - allowed} <= denials, answers
 
 
-def test_agents_fail_over_with_the_nodes_own_roles(made: TerraformLab) -> None:
+def test_failover_succeeds_with_iam_roles_enforced(made: TerraformLab) -> None:
     made.use_roles()
     made.cloud.enforce_iam(enforced=True)
     try:
@@ -168,20 +170,20 @@ def test_agents_fail_over_with_the_nodes_own_roles(made: TerraformLab) -> None:
         made.cloud.enforce_iam(enforced=False)
 
 
-def test_after_that_and_a_key_s_rotation_terraform_has_nothing_to_put_right(made: TerraformLab) -> None:
+def test_plan_is_empty_after_failover_and_key_rotation(made: TerraformLab) -> None:
     made.python(ROTATED, made.outputs["parameters"]["key"])
-    made.terraform("plan", "-detailed-exitcode")  # 2 would be: something to change
+    made.terraform("plan", "-detailed-exitcode")  # Exits with 2 if there are pending changes.
 
 
-def test_new_settings_touch_no_node_but_the_one_that_they_are_for(made: TerraformLab) -> None:
+def test_new_settings_affect_only_explicitly_replaced_node(made: TerraformLab) -> None:
     (made.folder / "new.tfvars.json").write_text(json.dumps(NEW))
     replaced = 'module.cluster.module.node["db-02"].aws_instance.this'
     planned = made.planned("-var-file=new.tfvars.json", f"-replace={replaced}")
     touched = {each: how for each, how in planned.items() if re.search("aws_(instance|ebs|network)", each)}
-    assert touched == {replaced: "replace"}  # its copy of the data stays, too
+    assert touched == {replaced: "replace"}  # The node's data volume is not replaced either.
 
 
-def test_a_lab_of_before_the_module_cluster_goes_on(made: TerraformLab) -> None:
+def test_state_from_before_cluster_module_migrates_without_replacement(made: TerraformLab) -> None:
     planned = made.planned(f"-state={made.state_of_before()}")
     assert set(planned.values()) <= {"create", "move"}, planned
     assert {
@@ -189,13 +191,13 @@ def test_a_lab_of_before_the_module_cluster_goes_on(made: TerraformLab) -> None:
     } == ADDED
 
 
-def test_destroy_leaves_nothing_though_an_agent_runs(made: TerraformLab) -> None:
-    """No route is taken away before the instances: an agent makes one again that is missing."""
+def test_destroy_removes_all_resources_while_agent_runs(made: TerraformLab) -> None:
+    """Instances must be destroyed before the routes, because a running agent recreates a missing route."""
     assert made.in_service("db-02")
     assert made.inventory() != made.before
     steps = [line.partition(": ") for line in made.destroy().splitlines()]
     left = {kind: set(ids) ^ set(made.before[kind]) for kind, ids in made.inventory().items()}
-    assert len(left.pop("ec2 Snapshots")) == len(NODES)  # of the data, as it was asked for
+    assert len(left.pop("ec2 Snapshots")) == len(NODES)  # The final snapshots of the data volumes.
     assert not any(left.values()), left
     gone = [at for at, (what, _, how) in enumerate(steps) if _is_instance(what) and "complete" in how]
     routes = [at for at, (what, _, how) in enumerate(steps) if _is_route(what) and "Destroying" in how]

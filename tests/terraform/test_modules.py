@@ -1,4 +1,6 @@
-"""Each module by itself: well formed, and the promises in its tests/*.tftest.hcl, with a mocked provider."""
+"""Tests of the Terraform modules in isolation: formatting, validation, READMEs and their
+tests/*.tftest.hcl.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,11 @@ from tests.terraform import tool
 from tests.terraform.write_tables import readme, tables
 
 FOLDERS = [*(f"modules/{name}" for name in tool.MODULES), *tool.ROOTS]
-# Terraform 1.11 can't mock an ephemeral resource, which the others hold: test_lab.py shows their promises.
+# Terraform 1.11 cannot mock the ephemeral resource that the other modules contain. test_lab.py covers them.
 MOCKED = [each for each in FOLDERS if (PROJECT / "terraform" / each / "tests").is_dir()]
 WRONG = {
     "name": "Garoon",
-    "region": "tokyo",  # so that the provider isn't even configured
+    "region": "tokyo",  # An invalid region ensures that the provider is never configured.
     "zone_letters": ["a", "a"],
     "image_id": "debian-12",
     "node_type": "large",
@@ -35,14 +37,14 @@ def test_everything_is_formatted(modules: Path) -> None:
     assert tool.terraform(modules, "fmt", "-check", "-recursive", "-diff") == ""
 
 
-def test_each_major_version_of_the_provider_accepts_all_and_warns_of_nothing(modules_of_each: Path) -> None:
+def test_lab_validates_without_warnings_for_each_provider_version(modules_of_each: Path) -> None:
     told = json.loads(tool.terraform(modules_of_each / "lab", "validate", "-json"))
     assert told["valid"]
     assert told["diagnostics"] == []
 
 
 @pytest.mark.parametrize("folder", MOCKED)
-def test_a_module_keeps_its_promises(modules: Path, folder: str) -> None:
+def test_module_passes_its_terraform_tests(modules: Path, folder: str) -> None:
     report = tool.terraform(modules / folder, "test")
     passed = re.search(r"Success! (\d+) passed, 0 failed\.", report)
     assert passed, report
@@ -50,7 +52,7 @@ def test_a_module_keeps_its_promises(modules: Path, folder: str) -> None:
     assert int(passed[1]) == len(re.findall(r"^run ", written, re.MULTILINE))
 
 
-def test_no_instance_boots_before_its_way_out_is_there(modules: Path) -> None:
+def test_instances_are_created_after_their_outbound_routes(modules: Path) -> None:
     before = tool.order(tool.terraform(modules / "lab", "graph", "-type=plan"))
     for instance, way in (
         ("module.cluster.module.node.aws_instance.this", "nodes"),
@@ -59,7 +61,7 @@ def test_no_instance_boots_before_its_way_out_is_there(modules: Path) -> None:
         assert f"module.network.aws_route.out_of_{way} (expand)" in before[f"{instance} (expand)"]
 
 
-def test_the_lab_says_everything_that_is_wrong_at_once(modules: Path) -> None:
+def test_plan_reports_all_invalid_variables_at_once(modules: Path) -> None:
     package = {"source": "https://packages.example.com/kagemusha.deb", "sha256": "0" * 64}
     (modules / "lab/wrong.tfvars.json").write_text(json.dumps(WRONG | {"package": package}))
     with pytest.raises(tool.TerraformFailed) as failed:
@@ -69,7 +71,7 @@ def test_the_lab_says_everything_that_is_wrong_at_once(modules: Path) -> None:
     assert refused == list(WRONG), failed.value
 
 
-def test_a_broken_promise_is_noticed(modules: Path, tmp_path: Path) -> None:
+def test_terraform_tests_detect_broken_module(modules: Path, tmp_path: Path) -> None:
     folder = tool.copy_modules(tmp_path) / "modules/arbiter"
     main = folder / "main.tf"
     main.write_text(main.read_text().replace('"PAY_PER_REQUEST"', '"PROVISIONED"').replace('"id"', '"key"'))
@@ -79,12 +81,12 @@ def test_a_broken_promise_is_noticed(modules: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_a_readme_has_every_variable_and_output_with_its_description(folder: str) -> None:
+def test_readme_tables_match_variables_and_outputs(folder: str) -> None:
     place = PROJECT / "terraform" / folder
     assert (place / "README.md").read_text() == readme(place), "python -m tests.terraform.write_tables"
 
 
-def test_a_variable_without_a_description_is_noticed(tmp_path: Path) -> None:
+def test_variable_without_description_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "variables.tf").write_text('variable "name" {\n  type = string\n}\n')
     with pytest.raises(ValueError, match="name: no description"):
         tables(tmp_path)

@@ -1,4 +1,6 @@
-"""The first boot zeroes the first MiB of a new data volume, and of no volume that may hold data."""
+"""Tests that the first boot zeroes the first MiB of a new data volume, but never of one that may hold
+data.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def test_new_random_volume_is_initialised_only_once(machine: FirstBoot, tmp_path
     disk.write_bytes(NOISE)
     machine.boot(new_disk=str(disk))
     assert disk.read_bytes() == bytes(MIB) + NOISE[MIB:]
-    disk.write_bytes(NOISE)  # the operator has written encrypted data since
+    disk.write_bytes(NOISE)  # Simulate encrypted data that the operator has written since.
     machine.boot(new_disk=str(disk))
     assert disk.read_bytes() == NOISE
 
@@ -82,7 +84,7 @@ def test_volume_that_is_attached_late_is_initialised_by_the_retry(machine: First
 def test_block_device_is_initialised_unless_it_is_in_use(
     machine: FirstBoot, tmp_path: Path, in_use: bool
 ) -> None:
-    """A device in use is no failure: the first boot would otherwise be repeated forever."""
+    """A device in use must not count as a failure, or the first boot would be retried forever."""
     image = tmp_path / "disk"
     image.write_bytes(NOISE)
     device = subprocess.check_output(("losetup", "--find", "--show", image), text=True, timeout=30).strip()

@@ -1,4 +1,4 @@
-"""Every region that botocore knows can be written, in cluster.toml and in Terraform."""
+"""Tests that cluster.toml and the Terraform variables accept every region that botocore knows."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ REGIONS = [
 
 
 def pattern(file: Path, variable: str) -> re.Pattern[str]:
-    """What a variable's validation has it match."""
+    """Return the regular expression with which `file` validates a Terraform variable."""
     found = re.search(rf'regex\("([^"]+)", var\.{variable}\)', file.read_text())
     assert found is not None, file
     return re.compile(found[1])
 
 
 @pytest.mark.parametrize("region", REGIONS)
-def test_no_region_is_refused(region: str) -> None:
+def test_every_known_region_is_accepted(region: str) -> None:
     assert msgspec.convert(region, Region) == region
     terraform = PROJECT / "terraform"
     assert pattern(terraform / "lab/variables.tf", "region").match(region)

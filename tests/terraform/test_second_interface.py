@@ -1,4 +1,6 @@
-"""Both comm paths of a node, by what configures its network: the real daemons, on machines of their own."""
+"""Tests that the first boot configures a node's second interface, with real systemd-networkd and
+NetworkManager.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ pytestmark = pytest.mark.long
 FILES = PROJECT / "terraform/modules/node/files"
 ADDRESS = "10.0.12.4"
 SECOND = {"mac": "02:00:00:00:00:01", "address": ADDRESS, "prefix": "24", "router": "10.0.12.1"}
-WRITTEN = {  # by user data, with these permissions
+WRITTEN = {  # The path and mode of each file that the user data writes.
     "network": ("/etc/systemd/network/05-kagemusha-second.network", "644"),
     "nmconnection": ("/etc/NetworkManager/system-connections/kagemusha-second.nmconnection", "600"),
 }
@@ -28,7 +30,7 @@ for each in 0 1; do
     ip link set switch$each up
 done
 """
-# What an image has: each interface asks for an address. Nobody answers here.
+# As in a stock image, the daemons configure DHCP on the interfaces. No DHCP server responds in this test.
 START = """
 mount -t sysfs -o ro sysfs /sys # as in a container: nobody asks udev
 echo 0123456789abcdef0123456789abcdef >/etc/machine-id
@@ -68,7 +70,7 @@ LED = f"ip route get 10.0.14.4 from {ADDRESS}"
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A Debian with both daemons."""
+    """Build a Debian image that has both network daemons."""
     if os.geteuid() != 0:
         pytest.skip("only root can make a bare system")
     made = tmp_path_factory.mktemp("network") / "root"
@@ -78,7 +80,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(params=DAEMONS)
 def node(request: pytest.FixtureRequest, image: Path, tmp_path: Path) -> Iterator[ScratchRoot]:
-    """A node with two interfaces, which one of them has configured as any image does."""
+    """Yield a node with two interfaces, which one of the daemons has configured as in a stock image."""
     with ScratchRoot(tmp_path, image) as root:
         root.machine.run("sh", "-ec", INTERFACES)
         root.run(f"{START}{DAEMONS[request.param]}")
@@ -89,12 +91,12 @@ def node(request: pytest.FixtureRequest, image: Path, tmp_path: Path) -> Iterato
         yield root
 
 
-def test_what_is_sent_from_the_second_address_leaves_by_the_second_interface(node: ScratchRoot) -> None:
+def test_traffic_from_second_address_is_routed_through_second_interface(node: ScratchRoot) -> None:
     node.run(f"! {LED}")
     node.run(SET_UP)
     led = f"timeout 20 sh -c 'until {LED} 2>/dev/null; do sleep 0.1; done'"
     assert "via 10.0.12.1 dev eth1 table 2" in node.run(led)
     node.run("ip address add 10.1.0.20/32 dev eth1")
     before = node.run("ip -4 address show dev eth1; ip rule")
-    node.run(SET_UP)  # as the unit does every half minute, as long as something is missing
+    node.run(SET_UP)  # The first-boot unit repeats this every 30 s while any step fails.
     assert node.run("ip -4 address show dev eth1; ip rule") == before

@@ -1,4 +1,4 @@
-"""Where neither a mirror nor the registry has the provider: nothing passes for tested, and it is said why."""
+"""Tests that an unavailable AWS provider is reported with its cause and never lets a test pass silently."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.machines.machine import PROJECT
 from tests.terraform import tool
 
 
-def test_without_a_mirror_and_the_registry_it_says_so(
+def test_init_without_mirror_or_registry_reports_both_causes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(tool, "mirrors", list)
@@ -26,7 +26,7 @@ def test_without_a_mirror_and_the_registry_it_says_so(
     assert "the registry doesn't answer" in str(said.value)
 
 
-def test_a_run_in_which_nothing_may_be_skipped_fails_without_the_provider(tmp_path: Path) -> None:
+def test_missing_provider_fails_run_when_skips_are_forbidden(tmp_path: Path) -> None:
     some = "tests/terraform/test_modules.py::test_everything_is_formatted"
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", some],

@@ -1,8 +1,10 @@
-"""Terraform, on a copy of the project's modules, with providers from mirrors or the registry.
+"""Runs Terraform on a copy of the project's modules, with providers from local mirrors or the registry.
 
-Invariants: nothing is written into the project's own folder; every call has a time limit, and its output goes
-to a file, never to a pipe that may be closed before the provider has ended; the environment is given, so no
-setting of whoever runs the tests counts, and no credentials of theirs.
+Invariants:
+- Nothing is written to the project's own directory.
+- Every call has a timeout.
+- Output goes to a file, because a pipe might be closed before the provider has exited.
+- The environment is set explicitly, so the user's settings and credentials are never used.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ PROVIDER = "registry.terraform.io/hashicorp/aws"
 MIRROR_VARIABLE = "TF_PROVIDER_MIRROR"
 MODULES = ("cluster", "network", "node", "arbiter", "cluster_key", "observability")
 ROOTS = ("lab", "examples/existing-vpc")
-MAJORS = {"5": "~> 5.100", "6": "~> 6.0"}  # the provider's major versions that the modules are for
+MAJORS = {"5": "~> 5.100", "6": "~> 6.0"}  # The supported major versions of the AWS provider.
 LIMIT_S = 300.0
 LOCK = ".terraform.lock.hcl"
 SETTINGS = {
-    "CHECKPOINT_DISABLE": "1",  # asks nobody for newer versions
+    "CHECKPOINT_DISABLE": "1",  # Disables the check for newer versions.
     "TF_IN_AUTOMATION": "1",
     "TF_INPUT": "0",
-    # Terraform and its provider live for seconds, of which collecting garbage takes a third.
+    # Terraform and its provider run only for seconds, and garbage collection would take a third of that time.
     "GOGC": "off",
     "GOMEMLIMIT": "1GiB",
     "AWS_ACCESS_KEY_ID": "AKIATERRAFORM",
@@ -39,39 +41,45 @@ SETTINGS = {
 
 
 class TerraformFailed(Exception):
-    """A call ended badly; the end of what it printed."""
+    """A Terraform command failed. The message includes the end of its output."""
 
 
 class NotHere(Exception):
-    """This machine lacks what is needed; the text says what, and how to get it."""
+    """Terraform or the AWS provider is not available on this host. The message gives the details."""
 
 
 def mirrors() -> list[Path]:
-    """Folders that hold the registry's name: those of TF_PROVIDER_MIRROR, else the customary ones."""
-    if told := os.environ.get(MIRROR_VARIABLE):
-        places = [Path(each) for each in told.split(os.pathsep)]
-        if lacking := [str(each) for each in places if not (each / PROVIDER).is_dir()]:
+    """Return the directories that mirror the AWS provider: those in TF_PROVIDER_MIRROR, or the default
+    ones.
+    """
+    if configured := os.environ.get(MIRROR_VARIABLE):
+        places = [Path(place) for place in configured.split(os.pathsep)]
+        if lacking := [str(place) for place in places if not (place / PROVIDER).is_dir()]:
             raise NotHere(f"{MIRROR_VARIABLE}={lacking[0]}: there is no {PROVIDER} in it")
         return places
     places = [Path.home() / ".terraform.d/plugins", *map(Path, _CUSTOMARY), *sorted(Path("/opt").glob("*"))]
-    places += sorted(PROJECT.glob("build/providers/*/plugins"))  # of `make providers`
-    return [each for each in places if (each / PROVIDER).is_dir()]
+    places += sorted(PROJECT.glob("build/providers/*/plugins"))  # `make providers` creates these.
+    return [place for place in places if (place / PROVIDER).is_dir()]
 
 
 _CUSTOMARY = ("/usr/local/share/terraform/plugins", "/usr/share/terraform/plugins")
 
 
 def majors() -> list[str]:
-    """The provider's major versions in mirrors, the newest last; without a mirror all, by the registry."""
+    """Return the provider's major versions in the mirrors, oldest first, or all supported ones without a
+    mirror.
+    """
     try:
-        found = {each.name.split(".")[0] for place in mirrors() for each in (place / PROVIDER).iterdir()}
-    except NotHere:  # `initialise` says it
+        found = {
+            version.name.split(".")[0] for place in mirrors() for version in (place / PROVIDER).iterdir()
+        }
+    except NotHere:  # `initialise` reports this error.
         found = set()
-    return [each for each in MAJORS if each in found] or list(MAJORS)
+    return [major for major in MAJORS if major in found] or list(MAJORS)
 
 
 def find_terraform() -> str:
-    """The program."""
+    """Return the path of the `terraform` program, or raise `ToolUnavailableError`."""
     found = shutil.which("terraform")
     if found is None:
         raise NotHere("terraform >= 1.11 is not installed: https://developer.hashicorp.com/terraform/install")
@@ -79,7 +87,7 @@ def find_terraform() -> str:
 
 
 def copy_modules(to: Path) -> Path:
-    """A copy of terraform/ and of what it refers to; the copy's terraform folder."""
+    """Copy terraform/ and the example that it refers to into `to`, and return the copy of terraform/."""
     for name in ("terraform", "examples/garoon"):
         ignored = shutil.ignore_patterns(".terraform*", "*.tfstate*", "*.tfvars*", "__pycache__")
         shutil.copytree(PROJECT / name, to / name, ignore=ignored)
@@ -87,12 +95,12 @@ def copy_modules(to: Path) -> Path:
 
 
 def command(folder: Path, *arguments: str) -> list[str]:
-    """The command line for one module's folder."""
+    """Return the command line that runs Terraform in `folder`."""
     return [find_terraform(), f"-chdir={folder}", *arguments, "-no-color"]
 
 
 def terraform(folder: Path, *arguments: str, within_s: float = LIMIT_S) -> str:
-    """Run it to its end; what it printed. Raises TerraformFailed unless it exits with 0."""
+    """Run Terraform in `folder` and return its output. Raise `TerraformError` unless it exits with 0."""
     log = folder / f"{arguments[0]}.log"
     with log.open("wb") as out:
         code = subprocess.run(
@@ -110,20 +118,20 @@ def terraform(folder: Path, *arguments: str, within_s: float = LIMIT_S) -> str:
 
 
 def tail(log: Path, lines: int = 60) -> str:
-    """The end of what it printed."""
+    """Return the last `lines` lines of a log file."""
     return "\n".join(log.read_text(errors="replace").splitlines()[-lines:])
 
 
 def initialise(folder: Path, major: str) -> None:
-    """`terraform init` with that major version of the provider, from a mirror where there is one."""
+    """Run `terraform init` with the given major version of the provider, from a mirror if there is one."""
     places = mirrors()
     wanted = f'aws = {{ source = "hashicorp/aws", version = "{MAJORS[major]}" }}'
     (folder / "provider_override.tf").write_text(
         f"terraform {{\n  required_providers {{\n    {wanted}\n  }}\n}}\n"
     )
     try:
-        terraform(folder, "init", "-backend=false", *(f"-plugin-dir={each}" for each in places))
-        # Without its digest the provider's hundreds of MB aren't read again by each command.
+        terraform(folder, "init", "-backend=false", *(f"-plugin-dir={place}" for place in places))
+        # Remove the hashes, so that each command does not verify hundreds of MB of the provider again.
         (folder / LOCK).write_text(re.sub(r"(?s)  hashes = \[.*?\]\n", "", (folder / LOCK).read_text()))
     except TerraformFailed as error:
         if not places and "registry.terraform.io" in str(error):
@@ -135,7 +143,7 @@ def initialise(folder: Path, major: str) -> None:
 
 
 def initialise_like(first: Path, folder: Path) -> None:
-    """The same for another folder, in a fraction of the time: the provider isn't looked for again."""
+    """Initialise `folder` by copying the providers of `first`, which is much faster than `terraform init`."""
     shutil.copytree(first / ".terraform/providers", folder / ".terraform/providers", symlinks=True)
     for name in (LOCK, "provider_override.tf"):
         shutil.copyfile(first / name, folder / name)
@@ -144,11 +152,11 @@ def initialise_like(first: Path, folder: Path) -> None:
 
 
 def order(graph: str) -> dict[str, set[str]]:
-    """What `terraform graph` says: each step, and all that has to be done before it."""
+    """Parse the output of `terraform graph`, and return the transitive dependencies of each step."""
     needs: dict[str, set[str]] = {}
     name = r'"\[root\] ((?:[^"\\]|\\.)+)"'
-    for one, other in re.findall(f"{name} -> {name}", graph):
-        needs.setdefault(one.replace("\\", ""), set()).add(other.replace("\\", ""))
+    for source, dependency in re.findall(f"{name} -> {name}", graph):
+        needs.setdefault(source.replace("\\", ""), set()).add(dependency.replace("\\", ""))
     before = {}
     for step in needs:
         found, left = set[str](), [step]
@@ -161,6 +169,6 @@ def order(graph: str) -> dict[str, set[str]]:
 
 
 def folders(root: Path) -> Iterator[Path]:
-    """Every module's folder, the lab's and the example's."""
+    """Yield the directories of all modules, of the lab and of the example."""
     yield from (root / "modules" / name for name in MODULES)
     yield from (root / name for name in ROOTS)

@@ -1,8 +1,8 @@
-"""Writes the tables of variables and outputs in the READMEs of the modules and the lab, from their code.
+"""Generates the tables of variables and outputs in the Terraform READMEs from the .tf files.
 
     python -m tests.terraform.write_tables
 
-Everything from the line "## Variables" on is written anew; a test compares the two.
+Everything from the line "## Variables" onward is overwritten. A test checks that the READMEs are up to date.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FIELD = re.compile(
 
 
 def tables(folder: Path) -> str:
-    """Both tables, as Markdown."""
+    """Return the tables of a module's variables and outputs as Markdown."""
     lines = [START, "| name | type | default | |", "|---|---|---|---|"]
     for name, fields in _blocks(folder / "variables.tf"):
         default = f"`{_flat(fields['default'])}`" if "default" in fields else "**required**"
@@ -33,7 +33,7 @@ def tables(folder: Path) -> str:
 
 
 def readme(folder: Path) -> str:
-    """The README with its tables as they should be."""
+    """Return the text of a module's README with regenerated tables."""
     return (folder / "README.md").read_text().partition(START)[0] + tables(folder)
 
 
@@ -53,7 +53,7 @@ def _text(quoted: str) -> str:
 
 
 def main() -> None:
-    """Write them all."""
+    """Regenerate the tables in all READMEs."""
     for folder in tool.folders(PROJECT / "terraform"):
         (folder / "README.md").write_text(readme(folder))
 
