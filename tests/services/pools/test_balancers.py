@@ -61,9 +61,9 @@ class Balanced:
         assert dict(command.arguments)["pool"] == SHOP
         self.told.append(dict(command.arguments)["name"])
         self.unknown = dict(command.arguments)["unknown"]
-        members = [{"name": AT[node], **each} for node, each in (self.members or {}).items()]
-        told = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
-        return SimpleNamespace(accepted=self.members is not None, text=json.dumps(told))
+        members = [{"name": AT[node], **backend} for node, backend in (self.members or {}).items()]
+        status = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
+        return SimpleNamespace(accepted=self.members is not None, text=json.dumps(status))
 
     def look(
         self, *runs: NodeId, state: InstanceState = InstanceState.UP, met: tuple[NodeId, ...] = tuple(AT)

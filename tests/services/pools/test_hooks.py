@@ -39,12 +39,12 @@ class Machine:
         """Run an agent until all given hooks have finished or one blocks, and return the hook results."""
         made = Errands(make_context("w1", state_dir=self.home), self._run_program)
 
-        async def life() -> None:
+        async def run_hooks() -> None:
             self._began = asyncio.Event()
             work = asyncio.gather(*(made.run(each) for each in asked))
             await asyncio.wait([work, asyncio.create_task(self._began.wait())], return_when="FIRST_COMPLETED")
 
-        asyncio.run(life())
+        asyncio.run(run_hooks())
         return made.ran
 
 

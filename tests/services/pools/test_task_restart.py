@@ -47,8 +47,8 @@ class Worker:
         if self.report_fails:
             raise RuntimeError("injected")
         self.ran = dict(report.ran)
-        errand = Errand(pool="shop", roll=7, program="upgrade")
-        return Assignment(ask="a", number=1, runs=[], errands=[errand], config="text", digest="new")
+        hook = Errand(pool="shop", roll=7, program="upgrade")
+        return Assignment(ask="a", number=1, runs=[], errands=[hook], config="text", digest="new")
 
     async def _work(self, what: str, **_: object) -> Result:
         self.started.append(what)
