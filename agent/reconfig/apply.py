@@ -162,7 +162,7 @@ class ConfigCoordinator:
         finally:
             self._busy = "", 0.0
         unreachable = (node for node in self._staying() if node not in {me, *reachable})
-        message = join_lines(
+        summary = join_lines(
             say("apply-version", number=number) if number else "",
             _lines(commits),
             arbiter_note,
@@ -173,7 +173,7 @@ class ConfigCoordinator:
             local_result.status
             if all(response.accepted for response in commits.values())
             else Status.REJECTED,
-            message,
+            summary,
             warnings,
         )
 

@@ -307,7 +307,7 @@ class Reloader:
             if not previewed:
                 await self.judge.check_readable_everywhere(config)
             try:
-                status, message = Status.DONE, await self._put_in_force(config, asked=asked)
+                status, summary = Status.DONE, await self._put_in_force(config, asked=asked)
                 await self._drop_what_waits()
             except NeedsRestart as error:
                 if not may_restart(error):
@@ -316,12 +316,12 @@ class Reloader:
                 # Without this record, an agent that is killed before its turn reports the manual steps.
                 with suppress(OSError):
                     await self._disk.do(self.renewal.note)
-                status, message = Status.PENDING, say("restart-for-config")
+                status, summary = Status.PENDING, say("restart-for-config")
         except Refusal as error:
             self._tell_refused(error.message, digest, again=asked)
             return Result.rejected(error.message)
         self.refused = None
-        return Result(status, message, _new_notes(before, config))
+        return Result(status, summary, _new_notes(before, config))
 
     async def _drop_what_waits(self) -> None:
         """Cancel a pending rolling restart, because a later change has superseded its configuration."""
