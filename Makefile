@@ -117,7 +117,7 @@ packages: setup-packages ## Build the wheel, the Debian package and the RPM in d
 audit: setup-audit ## Check the dependencies for known vulnerabilities
 	$(PYTHON) -m packages.audit $(ARGS)
 
-release: setup-packages ## Build everything for a release in dist/ (docs/releasing.md)
+release: setup-packages ## Build everything for a release in dist/ (docs/development/releasing.md)
 	$(PYTHON) -m packages --release $(ARGS)
 
 lock: setup-lint ## Regenerate the lock files (ARGS=--upgrade for newer versions)

@@ -31,7 +31,7 @@ plugins:
   - search:
       lang: [en, ja]
 hooks:
-  - tests/docs/places.py # kits, decisions, and what nobody placed below
+  - tests/docs/navigation_hook.py # kits, decisions, and what nobody placed below
 
 markdown_extensions:
   - tables
@@ -52,37 +52,37 @@ nav:
   - Why: README.md
   - 日本語: README.ja.md
   - Start:
-      - Quick start: docs/quickstart.md
-      - Concepts: docs/concepts.md
-      - On AWS, step by step: docs/aws.md
-      - Packages: docs/packages.md
-      - Supported systems: docs/systems.md
-      - Terraform: docs/terraform.md
-      - Coming from LifeKeeper: docs/lifekeeper.md
-      - Coming from Pacemaker: docs/pacemaker.md
-      - Compared with others: docs/comparison.md
+      - Quick start: docs/tutorials/quickstart.md
+      - Concepts: docs/explanation/concepts.md
+      - On AWS, step by step: docs/tutorials/aws.md
+      - Packages: docs/how-to/install.md
+      - Supported systems: docs/reference/supported-systems.md
+      - Terraform: docs/how-to/terraform.md
+      - Coming from LifeKeeper: docs/how-to/migrate-from-lifekeeper.md
+      - Coming from Pacemaker: docs/how-to/migrate-from-pacemaker.md
+      - Compared with others: docs/explanation/comparison.md
   - Operate:
-      - Install, watch, change: docs/operating.md
-      - Failures: docs/failures.md
-      - Under systemd: docs/systemd.md
-      - The console: docs/console.md
-      - The command line: docs/cli.md
-      - JSON and the API: docs/api.md
-      - Alarms, and what to do: docs/alarms.md
-      - Notices: docs/notices.md
-      - Metrics: docs/metrics.md
-      - Replicated data: docs/mirror.md
-      - Convert a filesystem: docs/mirror-convert.md
-      - Backups: docs/backups.md
-      - Applications on several nodes: docs/pools.md
-      - Kits: docs/kits.md
-      - Write a kit: docs/writing-kits.md
+      - Install, watch, change: docs/how-to/change-configuration.md
+      - Failures: docs/explanation/failures.md
+      - Under systemd: docs/reference/systemd.md
+      - The console: docs/how-to/console.md
+      - The command line: docs/how-to/monitor.md
+      - JSON and the API: docs/reference/api.md
+      - Alarms, and what to do: docs/reference/alarms.md
+      - Notices: docs/how-to/notifications.md
+      - Metrics: docs/reference/metrics.md
+      - Replicated data: docs/explanation/replication.md
+      - Convert a filesystem: docs/how-to/convert-to-mirror.md
+      - Backups: docs/how-to/back-up-data.md
+      - Applications on several nodes: docs/how-to/pools.md
+      - Kits: docs/how-to/choose-kits.md
+      - Write a kit: docs/how-to/write-a-kit.md
   - Safety:
-      - What is promised: docs/safety.md
-      - The quorum and its arbiter: docs/arbiters.md
-      - Fencing: docs/fencing.md
-      - Security: docs/SECURITY.md
-      - Benchmarks: docs/benchmarks.md
+      - What is promised: docs/explanation/safety.md
+      - The quorum and its arbiter: docs/explanation/quorum.md
+      - Fencing: docs/explanation/fencing.md
+      - Security: docs/explanation/security.md
+      - Benchmarks: docs/reference/benchmarks.md
   - Kits: []
   - Terraform modules: []
   - Examples: []
@@ -91,15 +91,15 @@ nav:
       - The kits' parameters: docs/reference/kits.md
       - Every verb of kage: docs/reference/cli.md
       - Events: docs/reference/events.md
-      - Limits: docs/limits.md
-      - Versions: docs/versions.md
+      - Limits: docs/reference/limits.md
+      - Versions: docs/reference/compatibility.md
       - A mirror's copies: docs/reference/copies.md
   - Project:
-      - Architecture: docs/architecture.md
-      - Protocol: docs/protocol.md
-      - Simulation: docs/simulation.md
-      - The lab: docs/lab.md
-      - Releasing: docs/releasing.md
+      - Architecture: docs/development/architecture.md
+      - Protocol: docs/development/protocol.md
+      - Simulation: docs/development/simulation.md
+      - The lab: docs/development/lab.md
+      - Releasing: docs/development/releasing.md
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
       - Reporting a vulnerability: SECURITY.md

@@ -22,42 +22,49 @@ from agent import version
 from agent.comm import keys
 from agent.config.errors import ConfigError
 from agent.config.model import Config
-from agent.config.resolve.workers import is_worker, seen_by
+from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId
-from agent.executor.factory import KitBroken
-from agent.reconfig.history import HISTORY, ConfigHistory
+from agent.executor.factory import KitCreationError
+from agent.reconfig.history import HISTORY_FILE, ConfigHistory
 from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.key_reload import KeyFile
-from agent.reconfig.reload import READ_LIMIT_S, Reloader
+from agent.reconfig.reload import READ_TIMEOUT_S, Reloader
 from agent.reconfig.rolling_restart import RollingRestart
-from agent.reconfig.startup import Contradiction, StartupConfig, begin_with, begin_with_keys
+from agent.reconfig.startup import (
+    MissingHierarchyError,
+    StartupConfig,
+    select_startup_config,
+    select_startup_keys,
+)
 from agent.reconfig.validation import ChangeValidator
 from agent.runtime.agent import Agent
 from agent.runtime.supervisor import Job, critical, restartable
 from agent.storage.state import StoreError
 from agent.system import log, sd_notify
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 from agent.system.hostname import this_node
-from agent.system.instance_lock import AlreadyInUse, only_agent, say_back_soon
-from agent.system.memory import give_back_large_blocks
-from agent.system.realtime import take_precedence
-from agent.system.text import plain
-from recovery_kits.linux.sockets import holders
+from agent.system.instance_lock import DirectoryInUseError, lock_directories, mark_restarting
+from agent.system.memory import tune_malloc
+from agent.system.realtime import enable_realtime
+from agent.system.text import sanitize
+from recovery_kits.linux.sockets import port_holders
 
 if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
     from agent.api.views.services import Services
 
-LEAVE_WITHIN_S = 8.4  # This long after SIGTERM or SIGINT, the process dumps its stack traces and exits.
-LET_GO_S = 1.5  # the time for cleanup after the agent has stopped, before the process is forced to exit
-LOADED_WITHIN_S = 6.0  # the time that a stopping agent waits for an import in progress
-KEEP_AGAIN_S = 60.0  # the interval between attempts to save the active configuration after a failure
-READY_WITHIN_S = 20.0  # After this time, systemd is sent READY even if the arbiter is not available yet.
+SHUTDOWN_TIMEOUT_S = 8.4  # This long after SIGTERM or SIGINT, the process dumps its stack traces and exits.
+CLEANUP_TIMEOUT_S = (
+    1.5  # the time for cleanup after the agent has stopped, before the process is forced to exit
+)
+IMPORT_TIMEOUT_S = 6.0  # the time that a stopping agent waits for an import in progress
+SAVE_RETRY_S = 60.0  # the interval between attempts to save the active configuration after a failure
+READY_TIMEOUT_S = 20.0  # After this time, systemd is sent READY even if the arbiter is not available yet.
 
 _log = logging.getLogger(__name__)
 
 
-class CannotStart(Exception):
+class StartupError(Exception):
     """The agent cannot start with its configuration or arguments. The message gives the cause and the fix."""
 
 
@@ -66,15 +73,17 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
 
     The code is 0 after a clean shutdown, 1 after a failure, and 2 if the agent cannot start.
     """
-    log.begin()
-    give_back_large_blocks()
+    log.configure()
+    tune_malloc()
     try:
-        with only_agent((state_dir, runtime_dir)):
+        with lock_directories((state_dir, runtime_dir)):
             installed = version()
-            startup = begin_with(config_path, state_dir, installed, partial(_seen_here, node=node))
+            startup = select_startup_config(
+                config_path, state_dir, installed, partial(_localize_config, node=node)
+            )
             config = startup.config
-            me = _who_am_i(config, node)
-            keyring = begin_with_keys(config, state_dir)
+            me = _resolve_node_name(config, node)
+            keyring = select_startup_keys(config, state_dir)
             open_agent = partial(
                 Agent.open,
                 me,
@@ -84,31 +93,33 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
                 runtime_dir=runtime_dir,
                 version=installed,
             )
-            return _run_to_the_end(open_agent, startup, runtime_dir / "agent.sock")
+            return _run_event_loop(open_agent, startup, runtime_dir / "agent.sock")
     except (
-        *(ConfigError, Contradiction, CannotStart, keys.KeyFileError),
-        *(AlreadyInUse, KitBroken, StoreError),
+        *(ConfigError, MissingHierarchyError, StartupError, keys.KeyFileError),
+        *(DirectoryInUseError, KitCreationError, StoreError),
     ) as error:
-        return _refuse(str(error))
+        return _fail_startup(str(error))
     except OSError as error:
-        return _refuse(_where_and_why(error))
+        return _fail_startup(_describe_os_error(error))
 
 
-def build_reloader(agent: Agent, beginning: StartupConfig | None = None) -> Reloader:
+def build_reloader(agent: Agent, startup: StartupConfig | None = None) -> Reloader:
     """Construct the services that change this node's configuration and keys."""
-    context, disk = agent.context, Disk(READ_LIMIT_S)
-    history = ConfigHistory(agent.state_dir / HISTORY, agent.me)
+    context, disk = agent.context, DiskRunner(READ_TIMEOUT_S)
+    history = ConfigHistory(agent.state_dir / HISTORY_FILE, agent.me)
     return Reloader(
         context,
         agent,
         disk,
-        judge=ChangeValidator(
-            context, agent.node, disk, beginning=beginning, build_kits=agent.try_on, notices=agent.notices.all
+        validator=ChangeValidator(
+            context, agent.node, disk, startup=startup, build_kits=agent.build_kits, notices=agent.notices.all
         ),
         key_file=KeyFile(context, agent.comm, disk),
-        renewal=RollingRestart(context, agent.node, JointRestart(context, agent.node.parts, agent), history),
-        book=history,
-        beginning=beginning,
+        rolling_restart=RollingRestart(
+            context, agent.node, JointRestart(context, agent.node.context, agent), history
+        ),
+        history=history,
+        startup=startup,
     )
 
 
@@ -120,49 +131,54 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.api.views.drills import Drills
     from agent.api.views.services import Services
     from agent.reconfig.apply import ConfigCoordinator
-    from agent.reconfig.drift import Unlike
-    from agent.services.approvals import Tasks
-    from agent.services.drill_store import DrillBook
-    from agent.services.drills import Drilling, Faults
-    from agent.services.explain import Explaining
+    from agent.reconfig.drift import HierarchyConflicts
+    from agent.services.approvals import Approvals
+    from agent.services.drill_store import DrillStore
+    from agent.services.drills import DrillRunner, Faults
+    from agent.services.explain import Explainer
     from agent.services.health_policies import HierarchyHealth
-    from agent.services.name_collision import OnlyCluster
+    from agent.services.name_collision import NameCollisionDetector
     from agent.services.pools.coordinator import Coordinator
-    from agent.services.pools.cpu_usage import Usage
-    from agent.services.pools.worker import WorkerDuty
-    from agent.services.scheduled_events import Announcements
-    from agent.services.what_if import Planning
+    from agent.services.pools.cpu_usage import CpuSampler
+    from agent.services.pools.worker import PoolWorker
+    from agent.services.scheduled_events import ScheduledEventMonitor
+    from agent.services.what_if import IncidentSimulator
 
-    context, external = agent.context, agent.outside
-    announcements, health = Announcements(context), HierarchyHealth(context, agent.consumption, agent.feed)
+    context, external = agent.context, agent.external
+    announcements, health = (
+        ScheduledEventMonitor(context),
+        HierarchyHealth(context, agent.consumption, agent.feed),
+    )
     pools = (
-        WorkerDuty(
+        PoolWorker(
             context,
-            activate=reloader.take_up,
+            activate=reloader.apply_and_wait,
             run_program=agent.run_program,
-            consumption=agent.consumption,
-            usage=Usage(),
+            usage_meter=agent.consumption,
+            cpu_sampler=CpuSampler(),
         )
         if is_worker(agent.me, agent.config)
         else Coordinator(context)
     )
     faults = Faults(
         fence_this_node=agent.fence_this_node,
-        drop_path=agent.comm.deafen,
-        fail_resource=agent.pretences.fail,
+        drop_path=agent.comm.simulate_path_failure,
+        fail_resource=agent.fault_injector.fail,
         depart=agent.feed,
     )
     return Services(
         reloader=reloader,
-        applying=ConfigCoordinator(context, reloader, Unlike(context, agent.feed)),
+        config_coordinator=ConfigCoordinator(context, reloader, HierarchyConflicts(context, agent.feed)),
         announcements=announcements,
-        only_cluster=OnlyCluster(context, external.arbiter, external.warm, lambda: agent.keyring.ids),
+        collision_detector=NameCollisionDetector(
+            context, external.arbiter, external.warmed_up, lambda: agent.keyring.ids
+        ),
         pools=pools,
         health=health,
-        tasks=Tasks(context, announcements.open, pools.open, health.open),
-        explaining=Explaining(context),
-        planning=Planning(context, agent.history.known, agent.comm.incarnation),
-        drills=Drills(context, Drilling(context, faults), DrillBook(context), agent.notices.add),
+        tasks=Approvals(context, announcements.pending_tasks, pools.pending_tasks, health.pending_tasks),
+        explainer=Explainer(context),
+        planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
+        drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
     )
 
 
@@ -183,7 +199,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         readiness=agent.readiness,
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
-        missing_protections=lambda: agent.lifeline.troubles,
+        missing_protections=lambda: agent.self_fence_timers.problems,
         failing_tasks=agent.supervisor.failing,
     )
     core = CoreCommands(agent.context, agent.feed)
@@ -199,55 +215,57 @@ class _Signals:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._terminate)
         # `systemctl reload` sends SIGHUP.
-        loop.add_signal_handler(signal.SIGHUP, lambda: _put_one(self.changes, asked=True))
+        loop.add_signal_handler(signal.SIGHUP, lambda: _queue_reload(self.changes, explicit=True))
 
     def _terminate(self) -> None:
-        faulthandler.dump_traceback_later(LEAVE_WITHIN_S, exit=True)
+        faulthandler.dump_traceback_later(SHUTDOWN_TIMEOUT_S, exit=True)
         self.stop.set()
 
 
-def _run_to_the_end(
-    open_agent: Callable[[], Awaitable[Agent]], beginning: StartupConfig, socket_path: Path
+def _run_event_loop(
+    open_agent: Callable[[], Awaitable[Agent]], startup: StartupConfig, socket_path: Path
 ) -> int:
     """Run the agent in a new event loop, complete a pending rolling restart, and return the exit code."""
     try:
         with asyncio.Runner() as runner:
             signals = _Signals(runner.get_loop())
             agent = runner.run(_open(open_agent))
-            reloader = build_reloader(agent, beginning)
+            reloader = build_reloader(agent, startup)
             try:
                 runner.run(_run(agent, reloader, signals, socket_path))
             except ExceptionGroup as group:
                 # Log now, because the process may be forced to exit while the runner waits for a thread.
-                _say_why(agent, group)
+                _report_failure(agent, group)
                 return 1
-        if reloader.renewal.comes_back:
-            say_back_soon(socket_path.parent)
+        if reloader.rolling_restart.is_restarting:
+            mark_restarting(socket_path.parent)
             # CLEANUP_TIMEOUT_S still applies, so a hung disk cannot prevent the restart.
-            reloader.renewal.finish()
+            reloader.rolling_restart.finish()
     finally:
         faulthandler.cancel_dump_traceback_later()
     return 0
 
 
-def _say_why(agent: Agent, group: ExceptionGroup[Exception]) -> None:
+def _report_failure(agent: Agent, group: ExceptionGroup[Exception]) -> None:
     """Log the exceptions that terminated the agent, or raise StartupError or OSError if it never started."""
-    leaves = list(dict.fromkeys(_leaves(group)))
+    leaves = list(dict.fromkeys(_leaf_exceptions(group)))
     if not agent.running.is_set() and all(isinstance(leaf, OSError) for leaf in leaves):
-        if conflict := _who_has_the_ports(agent):
-            raise CannotStart(conflict) from None
+        if conflict := _describe_port_conflict(agent):
+            raise StartupError(conflict) from None
         raise leaves[0] from None
     for leaf in leaves:
         _log.critical("The agent is exiting because of an unexpected error: %s", leaf, exc_info=leaf)
 
 
 async def _open(open_agent: Callable[[], Awaitable[Agent]]) -> Agent:
-    for feature in take_precedence():
+    for feature in enable_realtime():
         _log.info("The agent is running without %s", feature)
     try:
         return await open_agent()
     except BaseException:
-        faulthandler.dump_traceback_later(LET_GO_S, exit=True)  # A hung disk must not prevent the exit.
+        faulthandler.dump_traceback_later(
+            CLEANUP_TIMEOUT_S, exit=True
+        )  # A hung disk must not prevent the exit.
         raise
 
 
@@ -260,7 +278,7 @@ async def _run(agent: Agent, reloader: Reloader, signals: _Signals, socket_path:
         await run_agent(agent, reloader, signals.changes, socket_path, critical("signals", stop_on_signal))
     finally:
         # Force the exit if a kit ignores its cancellation or a disk hangs.
-        faulthandler.dump_traceback_later(LET_GO_S, exit=True)
+        faulthandler.dump_traceback_later(CLEANUP_TIMEOUT_S, exit=True)
 
 
 async def run_agent(
@@ -271,10 +289,10 @@ async def run_agent(
         tasks = agent.supervisor.start(
             group,
             *jobs,
-            critical("systemd", partial(_tell_systemd, agent)),
+            critical("systemd", partial(_notify_systemd, agent)),
             restartable("services", partial(_serve, agent, reloader, socket_path)),
             restartable("reload", partial(_reload_on_change, agent, reloader, changes)),
-            restartable("rolling restart", reloader.renewal.run),
+            restartable("rolling restart", reloader.rolling_restart.run),
         )
         await agent.run()
         sd_notify.notify("STOPPING=1")
@@ -288,8 +306,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     Importing the web server takes a third of the startup time, and heartbeats must not wait for it.
     """
     await agent.running.wait()
-    await _load("agent.api.views.facade")
-    await _load("agent.api.server")
+    await _import_in_thread("agent.api.views.facade")
+    await _import_in_thread("agent.api.server")
     from agent.api.server import serve, serve_console
 
     services = build_services(agent, reloader)
@@ -298,9 +316,9 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     jobs = [
         restartable("api", partial(serve, backend, socket_path)),
         restartable("console api", partial(serve_console, backend, console)),
-        restartable("configurations", services.applying.run),
+        restartable("configurations", services.config_coordinator.run),
         restartable("announcements", services.announcements.run),
-        restartable("only cluster", services.only_cluster.run),
+        restartable("cluster name check", services.collision_detector.run),
         restartable("pools", services.pools.run),
     ]
     # A worker's instances are monitored by the pool coordinator instead.
@@ -310,7 +328,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         agent.supervisor.start(group, *jobs)
 
 
-async def _load(module: str) -> ModuleType:
+async def _import_in_thread(module: str) -> ModuleType:
     """Import a module in a worker thread, so that the event loop is not blocked.
 
     If cancelled, wait up to `IMPORT_TIMEOUT_S` for the import, which on a busy host can outlast
@@ -320,10 +338,10 @@ async def _load(module: str) -> ModuleType:
     try:
         return await asyncio.shield(loading)
     finally:
-        await asyncio.wait((loading,), timeout=LOADED_WITHIN_S)
+        await asyncio.wait((loading,), timeout=IMPORT_TIMEOUT_S)
 
 
-async def _tell_systemd(agent: Agent) -> None:
+async def _notify_systemd(agent: Agent) -> None:
     """Send READY to systemd once the arbiter client is initialized, then keep feeding systemd's watchdog.
 
     Until then, this node may depend on a peer's vote. A tool that restarts the agents one at a time waits for
@@ -331,10 +349,10 @@ async def _tell_systemd(agent: Agent) -> None:
     """
     await agent.running.wait()
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(READY_WITHIN_S):
-            await agent.outside.warm.wait()
+        async with asyncio.timeout(READY_TIMEOUT_S):
+            await agent.external.warmed_up.wait()
     sd_notify.notify("READY=1")
-    await sd_notify.feed_watchdog(lambda: agent.works)
+    await sd_notify.feed_watchdog(lambda: agent.is_responsive)
 
 
 async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool]) -> None:
@@ -343,66 +361,66 @@ async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Q
     Also retry saving the active configuration while that fails.
     """
     await agent.running.wait()
-    file_watcher = await _load("agent.reconfig.file_watcher")
+    file_watcher = await _import_in_thread("agent.reconfig.file_watcher")
     with contextlib.ExitStack() as stack:
         for path in (agent.config.source, agent.config.key_file):
-            stack.enter_context(file_watcher.ConfigWatch(path, lambda: _put_one(changes)))
-        await reloader.begin()  # The files may have changed since they were read at startup.
+            stack.enter_context(file_watcher.ConfigWatch(path, lambda: _queue_reload(changes)))
+        await reloader.start()  # The files may have changed since they were read at startup.
         while True:
             try:
-                async with asyncio.timeout(KEEP_AGAIN_S if reloader.unkept else None):
+                async with asyncio.timeout(SAVE_RETRY_S if reloader.save_error else None):
                     explicit = await changes.get()
             except TimeoutError:
-                await reloader.keep()
+                await reloader.save_active()
             else:
-                await (reloader.reload() if explicit else reloader.changed())
+                await (reloader.reload() if explicit else reloader.handle_file_change())
 
 
-def _who_has_the_ports(agent: Agent) -> str:
+def _describe_port_conflict(agent: Agent) -> str:
     """Return an error message that names the program using a comm path's port, or "" if there is none."""
     for path in agent.config.paths:
         address = str(path.addresses[agent.me])
-        for program in holders(address, path.port):
+        for program in port_holders(address, path.port):
             return f"{address} port {path.port} is in use by {program}. Stop it, or change cluster.port."
     return ""
 
 
-def _put_one(changes: asyncio.Queue[bool], *, asked: bool = False) -> None:
+def _queue_reload(changes: asyncio.Queue[bool], *, explicit: bool = False) -> None:
     """Queue a reload, merging it with one that is already queued. The result is explicit if either was."""
     if changes.full():
-        asked = changes.get_nowait() or asked
-    changes.put_nowait(asked)
+        explicit = changes.get_nowait() or explicit
+    changes.put_nowait(explicit)
 
 
-def _who_am_i(config: Config, node: str | None) -> NodeId:
+def _resolve_node_name(config: Config, node: str | None) -> NodeId:
     me = this_node(config.cluster.nodes, node)
     if me is None:
         name, known = node or socket.gethostname(), ", ".join(config.cluster.nodes)
-        raise CannotStart(
+        raise StartupError(
             f"{config.source}: no node is named {name!r} (configured nodes: {known}). "
             "Set the hostname to one of these names, or select a node with kage agent --node NAME."
         )
     return me
 
 
-def _seen_here(config: Config, node: str | None) -> Config:
+def _localize_config(config: Config, node: str | None) -> Config:
     """Return this node's view of `config`, or `config` unchanged if it does not list this node."""
     me = this_node([*config.cluster.nodes, *config.guests], node)
-    return config if me is None else seen_by(me, config)
+    return config if me is None else config_for_node(me, config)
 
 
-def _refuse(why: str) -> int:
-    print(plain(why), file=sys.stderr)  # noqa: T201 (a startup error goes to stderr, not to the log)
+def _fail_startup(reason: str) -> int:
+    print(sanitize(reason), file=sys.stderr)  # noqa: T201 (a startup error goes to stderr, not to the log)
     return 2
 
 
-def _where_and_why(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     return ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
 
 
-def _leaves(group: ExceptionGroup[Exception]) -> list[Exception]:
+def _leaf_exceptions(group: ExceptionGroup[Exception]) -> list[Exception]:
     return [
         leaf
         for error in group.exceptions
-        for leaf in (_leaves(error) if isinstance(error, ExceptionGroup) else [error])
+        for leaf in (_leaf_exceptions(error) if isinstance(error, ExceptionGroup) else [error])
     ]

@@ -14,31 +14,31 @@ from packages import audit
 from packages.deb import build_deb
 from packages.papers import sign, write_checksums, write_sbom
 from packages.rpm import build_rpm
-from packages.target import DEBIAN_MACHINES, ROOT, MachineKind, call
+from packages.target import DEBIAN_MACHINES, ROOT, BuildTarget, call
 from packages.tree import stage
-from packages.wheel import build_sdist, build_wheel, source_date_epoch, version_of
+from packages.wheel import build_sdist, build_wheel, source_date_epoch, wheel_version
 
-TOOLS = {"dpkg-deb": "dpkg", "rpmbuild": "rpm"}
+REQUIRED_TOOLS = {"dpkg-deb": "dpkg", "rpmbuild": "rpm"}
 
 
 def main(argv: Sequence[str]) -> None:
     """Build the artifacts that the command line selects, and print the path of each."""
-    parser = _options()
+    parser = _build_parser()
     options = parser.parse_args(argv)
     if options.sign and not options.release:
         parser.error("--sign requires --release")
-    if missing := [package for tool, package in TOOLS.items() if shutil.which(tool) is None]:
+    if missing := [package for tool, package in REQUIRED_TOOLS.items() if shutil.which(tool) is None]:
         raise SystemExit(f"packages: install {' and '.join(missing)} first, or run `make setup` as root")
     if options.release:
-        _may_be_released()
+        _require_releasable()
     out: Path = options.out
     out.mkdir(parents=True, exist_ok=True)
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
-    targets = [MachineKind(python=options.python, machine=machine) for machine in options.machine]
+    targets = [BuildTarget(python=options.python, machine=machine) for machine in options.machine]
     artifacts = {wheel}
     for target in targets:
-        artifacts |= _native(wheel, target, epoch, out, with_sbom=options.release)
+        artifacts |= _build_native_packages(wheel, target, epoch, out, with_sbom=options.release)
     if options.release:
         artifacts.add(build_sdist(out, epoch))
         sums = write_checksums(sorted(artifacts), out)
@@ -46,9 +46,11 @@ def main(argv: Sequence[str]) -> None:
     sys.stdout.writelines(f"{path}\n" for path in sorted(artifacts))
 
 
-def _native(wheel: Path, target: MachineKind, epoch: str, out: Path, *, with_sbom: bool) -> set[Path]:
+def _build_native_packages(
+    wheel: Path, target: BuildTarget, epoch: str, out: Path, *, with_sbom: bool
+) -> set[Path]:
     """Build the Debian package, the RPM and optionally the SBOM for one target, and return their paths."""
-    version = version_of(wheel)
+    version = wheel_version(wheel)
     with TemporaryDirectory(prefix="kagemusha-tree-") as directory:
         tree = Path(directory)
         stage(tree, wheel, target, epoch)
@@ -56,7 +58,7 @@ def _native(wheel: Path, target: MachineKind, epoch: str, out: Path, *, with_sbo
         return files | {write_sbom(tree, version, epoch, out)} if with_sbom else files
 
 
-def _may_be_released() -> None:
+def _require_releasable() -> None:
     """Exit unless the working tree is clean and the dependency audit passes."""
     if changed := call("git", "status", "--porcelain"):
         raise SystemExit(f"packages: cannot build a release with uncommitted changes:\n{changed}")
@@ -64,7 +66,7 @@ def _may_be_released() -> None:
         raise SystemExit("packages: cannot build a release: the dependency audit did not pass")
 
 
-def _options() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m packages", description=__doc__)
     parser.add_argument("--out", type=Path, default=ROOT / "dist", help="output directory (default: dist)")
     parser.add_argument(

@@ -15,9 +15,9 @@ from tempfile import TemporaryDirectory
 
 from packages.target import ROOT
 
-LIMIT_S = 300
+TIMEOUT_S = 300
 LOCK = ROOT / "requirements/runtime.lock"
-KNOWN_HOLE = "urllib3==1.24.1"  # CVE-2019-11324
+KNOWN_VULNERABLE = "urllib3==1.24.1"  # CVE-2019-11324
 # Advisories that do not affect the agent, each with the reason for ignoring it.
 IGNORED: dict[str, str] = {}
 
@@ -33,31 +33,31 @@ def main(argv: Sequence[str]) -> int:
         "--if-reachable", action="store_true", help="warn and exit with 0 if the advisories are unreachable"
     )
     options = parser.parse_args(argv)
-    if not reachable():
+    if not advisories_reachable():
         sys.stderr.write(
             "audit: NOT AUDITED: PyPI's advisories are unreachable from this host.\n"
             "audit: run `make audit` with access to https://pypi.org/pypi/. A release requires the audit.\n"
         )
         return 0 if options.if_reachable else 3
-    result = _pip_audit("--strict", "--require-hashes", "--requirement", str(LOCK), *_ignored())
+    result = _pip_audit("--strict", "--require-hashes", "--requirement", str(LOCK), *_ignore_options())
     sys.stdout.write(result.stdout + result.stderr)
     return 1 if result.returncode else 0
 
 
-def reachable() -> bool:
+def advisories_reachable() -> bool:
     """Return whether the advisories are reachable, by auditing a version that is known to be vulnerable."""
     with TemporaryDirectory(prefix="kagemusha-audit-") as directory:
-        (requirements := Path(directory) / "hole.txt").write_text(KNOWN_HOLE)
+        (requirements := Path(directory) / "hole.txt").write_text(KNOWN_VULNERABLE)
         # The empty cache directory prevents a cached response from hiding an outage.
         arguments = ("--no-deps", "--aliases", "--cache-dir", directory, "--requirement", str(requirements))
         return "CVE-2019-11324" in _pip_audit(*arguments).stdout
 
 
-def _ignored() -> list[str]:
+def _ignore_options() -> list[str]:
     return [argument for advisory in IGNORED for argument in ("--ignore-vuln", advisory)]
 
 
-def _pip_audit(*words: str) -> subprocess.CompletedProcess[str]:
+def _pip_audit(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [
             sys.executable,
@@ -66,11 +66,11 @@ def _pip_audit(*words: str) -> subprocess.CompletedProcess[str]:
             "--disable-pip",
             "--progress-spinner=off",
             "--timeout=15",
-            *words,
+            *arguments,
         ],
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
 

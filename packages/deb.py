@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from packages.target import MachineKind, call, native_version
+from packages.target import BuildTarget, call, native_version
 
 SCRIPTS = Path(__file__).parent / "scripts"
 CONTROL = """\
@@ -29,7 +29,7 @@ Description: high-availability cluster agent for AWS
 """
 
 
-def build_deb(tree: Path, version: str, target: MachineKind, *, epoch: str, out: Path) -> Path:
+def build_deb(tree: Path, version: str, target: BuildTarget, *, epoch: str, out: Path) -> Path:
     """Build the Debian package of `tree` in the directory `out` and return its path. `tree` is not
     modified.
     """

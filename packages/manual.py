@@ -7,7 +7,12 @@ from collections.abc import Iterable, Iterator
 
 from agent.cli.exits import MEANINGS
 from agent.cli.parser import CONFIG, KEY_FILE, SOCKET, STATE_DIR, build_parser
-from agent.cli.parser.introspection import explained, shared_options, shown, verbs
+from agent.cli.parser.introspection import (
+    format_argument,
+    format_argument_help,
+    iter_subcommands,
+    shared_options,
+)
 
 FILES = {
     CONFIG: "The cluster configuration, which is identical on every node.",
@@ -23,50 +28,50 @@ ENVIRONMENT = {
 }
 
 
-def page(version: str) -> str:
+def render_page(version: str) -> str:
     """Return the manual page as roff source that uses the man macros."""
     parser = build_parser()
     return "\n".join(
         [
-            f'.TH KAGE 1 "" "Kagemusha {_text(version)}" "Kagemusha"',
+            f'.TH KAGE 1 "" "Kagemusha {_escape(version)}" "Kagemusha"',
             ".SH NAME",
             r"kage \- manage a Kagemusha high\-availability cluster on AWS",
             ".SH SYNOPSIS",
             r".B kage",
             "SUBCOMMAND [ARGUMENTS] [OPTIONS]",
             ".SH GLOBAL OPTIONS",
-            *_options(shared_options(parser)),
+            *_option_rows(shared_options(parser)),
             ".SH SUBCOMMANDS",
             *(
                 line
-                for subcommand in verbs(parser)
+                for subcommand in iter_subcommands(parser)
                 for line in (
-                    f".SS {_text(subcommand.usage)}",
-                    _text(f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}."),
-                    *_options((*subcommand.arguments, *subcommand.options)),
+                    f".SS {_escape(subcommand.usage)}",
+                    _escape(f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}."),
+                    *_option_rows((*subcommand.arguments, *subcommand.options)),
                 )
             ),
             ".SH EXIT STATUS",
-            *_table({str(code): meaning.replace("`", "") for code, meaning in MEANINGS.items()}),
+            *_tagged_paragraphs({str(code): meaning.replace("`", "") for code, meaning in MEANINGS.items()}),
             ".SH ENVIRONMENT",
-            *_table(ENVIRONMENT),
+            *_tagged_paragraphs(ENVIRONMENT),
             ".SH FILES",
-            *_table(FILES),
+            *_tagged_paragraphs(FILES),
             "",
         ]
     )
 
 
-def _options(actions: Iterable[Action]) -> Iterator[str]:
-    return _table({shown(action): explained(action) for action in actions})
+def _option_rows(actions: Iterable[Action]) -> Iterator[str]:
+    return _tagged_paragraphs({format_argument(action): format_argument_help(action) for action in actions})
 
 
-def _table(rows: dict[str, str]) -> Iterator[str]:
+def _tagged_paragraphs(rows: dict[str, str]) -> Iterator[str]:
     for name, text in rows.items():
-        yield from (".TP", f".B {_text(name)}", _text(text))
+        yield from (".TP", f".B {_escape(name)}", _escape(text))
 
 
-def _text(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape `text` for roff, including a leading character that roff would interpret as a request."""
     escaped = text.replace("\\", r"\e").replace("-", r"\-").replace('"', r"\(dq").replace("…", "...")
     return rf"\&{escaped}" if escaped.startswith((".", "'")) else escaped

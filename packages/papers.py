@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from packages.target import ROOT, call
-from packages.tree import HOME
+from packages.tree import VENV_PATH
 
 SIGNERS = ROOT / "packages/signers"  # The "allowed signers" file; see ssh-keygen(1).
 # The namespace and principal of the signature. A signature for another purpose, such as a commit, is
@@ -28,7 +28,7 @@ def write_sbom(tree: Path, version: str, epoch: str, out: Path) -> Path:
     sbom = out / f"kagemusha-{version}.cdx.json"
     call(
         *(sys.executable, "-m", "cyclonedx_py", "environment", "--output-reproducible"),
-        *("--output-file", sbom.absolute(), tree / HOME / "bin/python"),
+        *("--output-file", sbom.absolute(), tree / VENV_PATH / "bin/python"),
         env={**os.environ, "SOURCE_DATE_EPOCH": epoch},
     )
     document = json.loads(sbom.read_text())

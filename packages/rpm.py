@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from packages.target import MachineKind, call, native_version
+from packages.target import BuildTarget, call, native_version
 
 SCRIPTS = Path(__file__).parent / "scripts"
 SPEC = """\
@@ -34,14 +34,14 @@ cp --archive {tree}/. %{{buildroot}}/
 %files -f {files}
 """
 # Directories that are shared with other packages, and that this package must therefore not own.
-SHARED = {
+SHARED_DIRECTORIES = {
     *("usr", "usr/bin", "usr/lib", "usr/share", "usr/share/doc", "usr/lib/systemd", "usr/lib/systemd/system"),
     *("usr/lib/tmpfiles.d", "etc", "opt", "usr/share/man", "usr/share/man/man1", "usr/share/bash-completion"),
     *("usr/share/bash-completion/completions", "usr/share/zsh", "usr/share/zsh/site-functions"),
 }
 
 
-def build_rpm(tree: Path, version: str, target: MachineKind, *, epoch: str, out: Path) -> Path:
+def build_rpm(tree: Path, version: str, target: BuildTarget, *, epoch: str, out: Path) -> Path:
     """Build the RPM of `tree` in the directory `out` and return its path."""
     native = native_version(version)
     with TemporaryDirectory(prefix="kagemusha-rpm-") as directory:
@@ -84,7 +84,7 @@ def _files(tree: Path) -> list[str]:
     lines = ["%defattr(-,root,root,-)"]
     for path in sorted(tree.rglob("*")):
         name = path.relative_to(tree)
-        if str(name) in SHARED:
+        if str(name) in SHARED_DIRECTORIES:
             continue
         kind = "%dir " if path.is_dir() and not path.is_symlink() else ""
         lines.append(f'{kind}"/{name}"')

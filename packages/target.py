@@ -9,12 +9,12 @@ from pathlib import Path
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[1]
-LIMIT_S = 600  # Per build command. The slowest one downloads 30 MB of wheels.
+COMMAND_TIMEOUT_S = 600  # Per build command. The slowest one downloads 30 MB of wheels.
 DEBIAN_MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 @dataclass(frozen=True, kw_only=True)
-class MachineKind:
+class BuildTarget:
     """The Python version and processor architecture that a package's compiled libraries are built for."""
 
     python: str  # For example, "3.11".
@@ -60,7 +60,7 @@ def call(*argv: str | Path, env: dict[str, str] | None = None, cwd: Path = ROOT)
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        timeout=LIMIT_S,
+        timeout=COMMAND_TIMEOUT_S,
         check=False,
     )
     if result.returncode != 0:

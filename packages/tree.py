@@ -17,14 +17,14 @@ from pathlib import Path
 
 from agent.cli.tools.completion import script
 from packages import manual
-from packages.target import ROOT, MachineKind, call
-from packages.wheel import version_of
+from packages.target import ROOT, BuildTarget, call
+from packages.wheel import wheel_version
 
-HOME = Path("opt/kagemusha")
+VENV_PATH = Path("opt/kagemusha")
 # Wheels with these tags need at most glibc 2.28, so they run on Debian 12, Ubuntu 24.04, Amazon Linux 2023
 # and RHEL 9.
 MANYLINUX = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux2010", "manylinux1")
-UNITS = {".service", ".slice", ".target", ".socket", ".timer"}
+UNIT_SUFFIXES = {".service", ".slice", ".target", ".socket", ".timer"}
 # -I isolates the agent from the caller's PYTHON* variables and user site-packages.
 LAUNCHER = """\
 #!/opt/kagemusha/bin/python -I
@@ -36,20 +36,20 @@ sys.exit(main())
 """
 
 
-def stage(root: Path, wheel: Path, target: MachineKind, epoch: str) -> None:
+def stage(root: Path, wheel: Path, target: BuildTarget, epoch: str) -> None:
     """Fill the empty directory `root` with all files that a package installs."""
-    _environment(root / HOME, wheel, target)
+    _create_environment(root / VENV_PATH, wheel, target)
     (root / "usr/bin").mkdir(parents=True)
     (root / "usr/bin/kage").symlink_to("/opt/kagemusha/bin/kage")
     (root / "etc/kagemusha").mkdir(parents=True)
-    _units(root / "usr/lib")
-    _shells_and_manual(root / "usr/share", version_of(wheel), target)
-    _documents(root / "usr/share/doc/kagemusha")
+    _copy_units(root / "usr/lib")
+    _write_completions_and_manual(root / "usr/share", wheel_version(wheel), target)
+    _copy_documents(root / "usr/share/doc/kagemusha")
     _compile(root, target)
-    _settle(root, int(epoch))
+    _normalize_metadata(root, int(epoch))
 
 
-def _environment(home: Path, wheel: Path, target: MachineKind) -> None:
+def _create_environment(home: Path, wheel: Path, target: BuildTarget) -> None:
     """Create and populate a virtual environment like `python -m venv`, without running the target's
     Python.
     """
@@ -61,7 +61,7 @@ def _environment(home: Path, wheel: Path, target: MachineKind) -> None:
         "--no-index",
         "--find-links",
         str(wheel.parent.absolute()),
-        f"kagemusha=={version_of(wheel)}",
+        f"kagemusha=={wheel_version(wheel)}",
     )
     _install(packages, target, *arguments)
     (home / "pyvenv.cfg").write_text(
@@ -79,7 +79,7 @@ def _environment(home: Path, wheel: Path, target: MachineKind) -> None:
     launcher.chmod(0o755)
 
 
-def _install(packages: Path, target: MachineKind, *what: str) -> None:
+def _install(packages: Path, target: BuildTarget, *arguments: str) -> None:
     """Install the given requirements, without their dependencies, for the target's Python and architecture.
 
     Only the libraries are kept. The scripts that pip generates contain paths of the build host, and documents
@@ -89,14 +89,14 @@ def _install(packages: Path, target: MachineKind, *what: str) -> None:
     call(
         *(sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"),
         *("--no-deps", "--only-binary=:all:", "--implementation=cp", f"--python-version={target.python}"),
-        *(*platforms, f"--target={packages}", *what),
+        *(*platforms, f"--target={packages}", *arguments),
     )
     for directory in ("bin", "share"):
         if (packages / directory).exists():
             shutil.rmtree(packages / directory)
 
 
-def _compile(root: Path, target: MachineKind) -> None:
+def _compile(root: Path, target: BuildTarget) -> None:
     """Precompile the bytecode, so that the package owns it and nothing is written to /opt/kagemusha later.
 
     Python does not check this bytecode against its source on import, so timestamps are irrelevant. The
@@ -117,17 +117,17 @@ def _compile(root: Path, target: MachineKind) -> None:
         "-p",
         "/",
     )
-    call(python, "-I", *arguments, root / HOME / "lib")
+    call(python, "-I", *arguments, root / VENV_PATH / "lib")
 
 
-def _units(lib: Path) -> None:
+def _copy_units(lib: Path) -> None:
     """Copy the units, their helper programs and the tmpfiles.d configuration from systemd/ into `lib`."""
     for source in sorted((ROOT / "systemd").rglob("*")):
         if source.is_dir():
             continue
         if source.parent.suffix == ".d" and source.suffix == ".conf":
             destination = lib / source.relative_to(ROOT / "systemd")
-        elif source.parent.name == "systemd" and source.suffix in UNITS:
+        elif source.parent.name == "systemd" and source.suffix in UNIT_SUFFIXES:
             destination = lib / "systemd/system" / source.name
         elif source.parent.name == "systemd" and os.access(source, os.X_OK):
             destination = lib / "kagemusha" / source.name
@@ -137,32 +137,32 @@ def _units(lib: Path) -> None:
         shutil.copy(source, destination)
 
 
-def _shells_and_manual(share: Path, version: str, target: MachineKind) -> None:
+def _write_completions_and_manual(share: Path, version: str, target: BuildTarget) -> None:
     """Write the shell completion scripts and the manual page kage(1).
 
     The zsh script is written twice, because Debian searches a different directory than other distributions.
     """
-    program = Path("/") / HOME / f"lib/python{target.python}/site-packages/agent/cli/names.py"
-    bash, zsh = (script(shell, f"/{HOME}/bin/python", program).encode() for shell in ("bash", "zsh"))
+    program = Path("/") / VENV_PATH / f"lib/python{target.python}/site-packages/agent/cli/names.py"
+    bash, zsh = (script(shell, f"/{VENV_PATH}/bin/python", program).encode() for shell in ("bash", "zsh"))
     for name, content in {
         "bash-completion/completions/kage": bash,
         "zsh/vendor-completions/_kage": zsh,
         "zsh/site-functions/_kage": zsh,
-        "man/man1/kage.1.gz": gzip.compress(manual.page(version).encode(), mtime=0),
+        "man/man1/kage.1.gz": gzip.compress(manual.render_page(version).encode(), mtime=0),
     }.items():
         (share / name).parent.mkdir(parents=True, exist_ok=True)
         (share / name).write_bytes(content)
 
 
-def _documents(to: Path) -> None:
-    to.mkdir(parents=True)
+def _copy_documents(destination: Path) -> None:
+    destination.mkdir(parents=True)
     for name in ("README.md", "CHANGELOG.md"):
-        shutil.copyfile(ROOT / name, to / name)
-    shutil.copyfile(ROOT / "LICENSE", to / "copyright")
-    shutil.copytree(ROOT / "examples", to / "examples", ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copyfile(ROOT / name, destination / name)
+    shutil.copyfile(ROOT / "LICENSE", destination / "copyright")
+    shutil.copytree(ROOT / "examples", destination / "examples", ignore=shutil.ignore_patterns("__pycache__"))
 
 
-def _settle(root: Path, epoch_s: int) -> None:
+def _normalize_metadata(root: Path, epoch_s: int) -> None:
     """Set fixed modes and timestamps, so that the tree does not depend on the build user, host or time."""
     for path in sorted(root.rglob("*"), reverse=True):
         if not path.is_symlink():

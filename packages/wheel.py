@@ -43,6 +43,6 @@ def _build(target: str, out: Path, epoch: str, root: Path) -> Path:
     return out / Path(output.split()[-1]).name
 
 
-def version_of(wheel: Path) -> str:
+def wheel_version(wheel: Path) -> str:
     """Return the version in a wheel's file name."""
     return wheel.name.split("-")[1]

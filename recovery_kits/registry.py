@@ -31,16 +31,16 @@ BUILT_IN = {
     for name in sorted(example.parent.name for example in Path(__file__).parent.glob("*/example.toml"))
 }
 
-_journal = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
-class Kits(Mapping[str, type[Kit[Any]]]):
+class KitRegistry(Mapping[str, type[Kit[Any]]]):
     """A lazily loaded mapping from kind to kit class. `broken` maps each kind that failed to load to the
     reason.
     """
 
     def __init__(self, points: Mapping[str, EntryPoint]) -> None:
-        self._points = dict(sorted(points.items()))
+        self._entry_points = dict(sorted(points.items()))
         self._loaded: dict[str, type[Kit[Any]]] = {}
         self._broken: dict[str, str] = {}
         self.broken = MappingProxyType(self._broken)
@@ -52,21 +52,21 @@ class Kits(Mapping[str, type[Kit[Any]]]):
         if kind not in self._loaded:
             if kind in self._broken:
                 raise KeyError(kind)
-            self._load(kind, self._points[kind])
+            self._load(kind, self._entry_points[kind])
         return self._loaded[kind]
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over all kinds, except those that have failed to load."""
-        return (kind for kind in self._points if kind not in self._broken)
+        return (kind for kind in self._entry_points if kind not in self._broken)
 
     def __len__(self) -> int:
         """Return the number of kinds, excluding those that have failed to load."""
-        return len(self._points) - len(self._broken)
+        return len(self._entry_points) - len(self._broken)
 
     def _load(self, kind: str, point: EntryPoint) -> None:
         try:
             kit = point.load()
-            reason = _objection(kind, kit)
+            reason = _validate_kit_class(kind, kit)
         except Exception as error:  # noqa: BLE001 (third-party code may raise anything)
             reason = f"{type(error).__name__}: {error}"
         else:
@@ -74,24 +74,24 @@ class Kits(Mapping[str, type[Kit[Any]]]):
                 self._loaded[kind] = kit
                 return
         self._broken[kind] = f"{point.value}: {reason}"
-        _journal.warning("cannot load the kit %s: %s", kind, self._broken[kind])
+        _log.warning("cannot load the kit %s: %s", kind, self._broken[kind])
         raise KeyError(kind)
 
 
 @functools.cache
-def kits() -> Kits:
+def kits() -> KitRegistry:
     """Return the registry of all kits. A third-party kit with the same name as a built-in kit is ignored."""
     points = {point.name: point for point in entry_points(group=GROUP)}
     for kind, value in BUILT_IN.items():
         if kind in points and points[kind].value != value:
-            _journal.warning(
+            _log.warning(
                 "ignoring the kit %s from %s: a built-in kit has the same name", kind, points[kind].value
             )
         points[kind] = EntryPoint(kind, value, GROUP)
-    return Kits(points)
+    return KitRegistry(points)
 
 
-def _objection(kind: str, kit: object) -> str | None:
+def _validate_kit_class(kind: str, kit: object) -> str | None:
     """Return the reason why `kit` is not a valid kit class for `kind`, or None if it is valid."""
     if not (isinstance(kit, type) and issubclass(kit, Kit)):
         return "not a subclass of recovery_kits.contract.Kit"

@@ -149,7 +149,7 @@ class Subject:
         loop.
         """
         kit = self._kit(self._parameters, self._tools)
-        return self._loop.run(_longest_hold(getattr(kit, action)()))
+        return self._loop.run(_longest_block_s(getattr(kit, action)()))
 
     def require(self, health: Health, after: str) -> None:
         """Assert that `quick_check` reports `health`, unless the kit cannot check this resource.
@@ -321,7 +321,7 @@ def _to_loopback_only(connect: Callable[[socket.socket, Any], T]) -> Callable[[s
     return guarded
 
 
-async def _longest_hold(action: Coroutine[Any, Any, Any]) -> float:
+async def _longest_block_s(action: Coroutine[Any, Any, Any]) -> float:
     """Run `action`, and return the longest time in seconds that it blocked the event loop.
 
     An iteration in which the thread never slept is measured in CPU time, which excludes preemption by other
@@ -329,9 +329,13 @@ async def _longest_hold(action: Coroutine[Any, Any, Any]) -> float:
     """
     task, longest_s = asyncio.create_task(action), 0.0
     while not task.done():
-        wall_start_s, cpu_start_s, switches = time.monotonic(), time.thread_time(), _waits()
+        wall_start_s, cpu_start_s, switches = (
+            time.monotonic(),
+            time.thread_time(),
+            _voluntary_context_switches(),
+        )
         await asyncio.sleep(0)
-        slept = _waits() != switches
+        slept = _voluntary_context_switches() != switches
         longest_s = max(
             longest_s, (time.monotonic() - wall_start_s) if slept else time.thread_time() - cpu_start_s
         )
@@ -339,6 +343,6 @@ async def _longest_hold(action: Coroutine[Any, Any, Any]) -> float:
     return longest_s
 
 
-def _waits() -> int:
+def _voluntary_context_switches() -> int:
     """Return the number of voluntary context switches of this thread, which is how often it has blocked."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw

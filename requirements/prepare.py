@@ -36,11 +36,11 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 VENV = ROOT / ".venv"
-RECORD = "holds.json"  # The manifest's file name in .venv.
+MANIFEST_FILE = "holds.json"  # The manifest's file name in .venv.
 EVERYTHING = "everything"  # The target that `make setup` uses.
-ALWAYS = ("runtime", "build")  # The lock files that every target needs.
+BASE_LOCKS = ("runtime", "build")  # The lock files that every target needs.
 SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # These directories are not in every user's PATH.
-LIMIT_S = 900.0
+TIMEOUT_S = 900.0
 # Maps each of pip's index settings to the environment variables that give uv the same setting.
 INDEX_SETTINGS = {
     "index-url": ("UV_DEFAULT_INDEX",),
@@ -54,12 +54,12 @@ INDEX_SETTINGS = {
 }
 
 
-class CannotPrepare(Exception):
+class SetupError(Exception):
     """Setup failed. The message gives the reason and, if there is one, the remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Needs:
+class Dependencies:
     """The combined dependencies of a set of Makefile targets."""
 
     locks: tuple[str, ...]
@@ -68,7 +68,7 @@ class Needs:
 
 
 @dataclass(kw_only=True)
-class Record:
+class Manifest:
     """The manifest in .venv that records which lock files and project definition are installed."""
 
     whole: bool = True  # False during an installation, and permanently if it was interrupted.
@@ -79,13 +79,13 @@ class Record:
 def main(targets: Sequence[str]) -> int:
     """Install the dependencies of `targets`, or of all targets if none is given, and return the exit code."""
     try:
-        require_plain_path()
+        require_decodable_path()
         table = tomllib.loads((ROOT / "requirements/needs.toml").read_text())
-        with alone():
-            needs = needed(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
-            install_debian(missing(needs.debian, table["known-by"]))
+        with checkout_lock():
+            needs = resolve_dependencies(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
+            install_debian(missing_packages(needs.debian, table["known-by"]))
             install_python(needs)
-    except CannotPrepare as error:
+    except SetupError as error:
         print(f"setup: {error}", file=sys.stderr)
         return 1
     except PermissionError as error:
@@ -100,7 +100,7 @@ def main(targets: Sequence[str]) -> int:
     return 0
 
 
-def require_plain_path() -> None:
+def require_decodable_path() -> None:
     """Raise SetupError unless the locale's encoding can decode the checkout's path.
 
     Python reads that path from .venv in the locale's encoding, and fails to start if it cannot decode it.
@@ -108,37 +108,37 @@ def require_plain_path() -> None:
     try:
         os.fsencode(ROOT).decode(locale.getencoding())
     except UnicodeDecodeError:
-        raise CannotPrepare(
+        raise SetupError(
             "the locale cannot encode the checkout's path: set LC_ALL=C.UTF-8, or move the checkout"
         ) from None
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Print a progress message."""
     print(f"setup: {text}", flush=True)
 
 
 @contextlib.contextmanager
-def alone() -> Iterator[None]:
+def checkout_lock() -> Iterator[None]:
     """Hold an exclusive lock that keeps other setups out of this checkout.
 
     The lock is taken on the requirements directory, so no lock file is left behind.
     """
     folder = os.open(ROOT / "requirements", os.O_RDONLY)
     try:
-        announced, deadline = False, time.monotonic() + LIMIT_S
+        announced, deadline = False, time.monotonic() + TIMEOUT_S
         while True:
             try:
                 fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise CannotPrepare(
-                        f"timed out after {LIMIT_S:.0f} s waiting for another setup in this checkout. "
+                    raise SetupError(
+                        f"timed out after {TIMEOUT_S:.0f} s waiting for another setup in this checkout. "
                         "Stop that setup and retry."
                     ) from None
                 if not announced:
-                    say("waiting for another setup in this checkout to finish")
+                    log("waiting for another setup in this checkout to finish")
                 announced = True
                 time.sleep(0.2)
         yield
@@ -146,11 +146,11 @@ def alone() -> Iterator[None]:
         os.close(folder)
 
 
-def needed(table: Mapping[str, Any], targets: Sequence[str], *, root: bool) -> Needs:
+def resolve_dependencies(table: Mapping[str, Any], targets: Sequence[str], *, root: bool) -> Dependencies:
     """Return the combined dependencies of `targets`. Raise SetupError if `table` lacks one of the targets."""
     known = table["target"]
     if unknown := sorted(set(targets) - set(known)):
-        raise CannotPrepare(
+        raise SetupError(
             f"unknown target {', '.join(unknown)}. requirements/needs.toml defines: {', '.join(known)}"
         )
     chosen = list(known.values()) if EVERYTHING in targets else [known[target] for target in targets]
@@ -159,10 +159,12 @@ def needed(table: Mapping[str, Any], targets: Sequence[str], *, root: bool) -> N
         return tuple(dict.fromkeys(name for target in chosen for key in keys for name in target.get(key, ())))
 
     debian = union("debian", "root") if root else union("debian")
-    return Needs(locks=(*ALWAYS, *union("python")), debian=tuple(sorted(debian)), source=union("source"))
+    return Dependencies(
+        locks=(*BASE_LOCKS, *union("python")), debian=tuple(sorted(debian)), source=union("source")
+    )
 
 
-def missing(packages: Sequence[str], known_by: Mapping[str, Sequence[str]]) -> list[str]:
+def missing_packages(packages: Sequence[str], known_by: Mapping[str, Sequence[str]]) -> list[str]:
     """Return the Debian packages that are not installed, including pythonX.Y-venv if ensurepip is missing."""
     path = os.environ.get("PATH", "") + SBIN
     paths = {"include": sysconfig.get_path("include")}
@@ -190,41 +192,39 @@ def install_debian(packages: Sequence[str]) -> None:
         return
     names = " ".join(packages)
     if shutil.which("apt-get") is None:
-        raise CannotPrepare(
+        raise SetupError(
             f"apt-get not found. Install the equivalents of these Debian packages and retry: {names}"
         )
     if os.geteuid() != 0:
-        raise CannotPrepare(
-            f"Debian packages are missing; install them with: sudo apt-get install -y {names}"
-        )
-    say(f"installing Debian packages: {names}")
+        raise SetupError(f"Debian packages are missing; install them with: sudo apt-get install -y {names}")
+    log(f"installing Debian packages: {names}")
     install = ("apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages)
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     if not run(install, environment).returncode:
         return
     run(("apt-get", "update", "-qq"), environment)  # The package index may be missing or out of date.
     if (result := run(install, environment)).returncode:
-        raise CannotPrepare(f"apt-get failed to install {names}: {last_words(result)}")
+        raise SetupError(f"apt-get failed to install {names}: {output_tail(result)}")
 
 
-def install_python(needs: Needs) -> None:
+def install_python(needs: Dependencies) -> None:
     """Ensure that .venv contains the project and at least the packages in the required lock files."""
     wanted = {name: _hash(ROOT / f"requirements/{name}.lock") for name in needs.locks}
     project = _hash(ROOT / "pyproject.toml")
-    record = read_record(VENV)
-    if VENV.exists() and (reason := unfit(VENV, record, wanted)):
-        say(f"recreating .venv: {reason}")
+    record = read_manifest(VENV)
+    if VENV.exists() and (reason := rebuild_reason(VENV, record, wanted)):
+        log(f"recreating .venv: {reason}")
         shutil.rmtree(VENV)
-        record = Record()
+        record = Manifest()
     new = [name for name, lock in wanted.items() if record.locks.get(name) != lock]
     if not new and record.project == project:
         return
     started = time.monotonic()
-    write_record(VENV, replace(record, whole=False))
+    write_manifest(VENV, replace(record, whole=False))
     if not (VENV / "bin/uv").exists():
-        say(f"creating .venv with Python {sys.version.split()[0]}")
+        log(f"creating .venv with Python {sys.version.split()[0]}")
         make_venv(VENV)
-    say(f"installing Python packages: {', '.join(new)}" if new else "reinstalling the project")
+    log(f"installing Python packages: {', '.join(new)}" if new else "reinstalling the project")
     python = VENV / "bin/python"
     if new:
         locks = [argument for name in new for argument in ("--requirement", f"requirements/{name}.lock")]
@@ -233,21 +233,21 @@ def install_python(needs: Needs) -> None:
     for name in needs.source:
         source = ("--no-build-isolation", "--require-hashes", "--requirement", f"requirements/{name}.lock")
         if run(*uv_install(python, *source)).returncode:
-            say(f"cannot build the optional Python package {name}; the agent works without it")
-    write_record(VENV, Record(whole=True, project=project, locks=record.locks | wanted))
-    say(f"Python packages are ready after {time.monotonic() - started:.0f} s")
+            log(f"cannot build the optional Python package {name}; the agent works without it")
+    write_manifest(VENV, Manifest(whole=True, project=project, locks=record.locks | wanted))
+    log(f"Python packages are ready after {time.monotonic() - started:.0f} s")
 
 
-def uv_install(python: Path, *what: str) -> tuple[list[str], dict[str, str]]:
+def uv_install(python: Path, *arguments: str) -> tuple[list[str], dict[str, str]]:
     """Return the uv command and environment that install packages for `python`, without their dependencies.
 
     uv is configured to use the same package indexes as pip.
     """
     uv = [str(VENV / "bin/uv"), "pip", "install", "--quiet", "--no-deps", "--python", str(python)]
-    return [*uv, *what], {**os.environ, **index_settings(pip_settings(VENV), os.environ)}
+    return [*uv, *arguments], {**os.environ, **index_settings(pip_settings(VENV), os.environ)}
 
 
-def unfit(venv: Path, record: Record, wanted: Mapping[str, str]) -> str:
+def rebuild_reason(venv: Path, record: Manifest, wanted: Mapping[str, str]) -> str:
     """Return the reason why the virtual environment must be recreated, or "" if it can be reused."""
     if not record.whole:
         return "its setup was interrupted"
@@ -271,9 +271,9 @@ def make_venv(venv: Path) -> None:
         not (venv / "bin/pip").exists()
         and (result := run((sys.executable, "-m", "venv", str(venv)))).returncode
     ):
-        raise CannotPrepare(f"{sys.executable} failed to create {venv}: {last_words(result)}")
+        raise SetupError(f"{sys.executable} failed to create {venv}: {output_tail(result)}")
     if overrides := [name for name in ("target", "prefix", "root") if pip_settings(venv).get(name)]:
-        raise CannotPrepare(
+        raise SetupError(
             f"pip is configured to install outside {venv}: "
             f"unset {', '.join(f'PIP_{name.upper()}' for name in overrides)}, "
             f"or remove {', '.join(overrides)} from pip's configuration files (`pip config debug` lists them)"
@@ -297,7 +297,7 @@ def pip_settings(venv: Path) -> dict[str, str]:
     return settings
 
 
-def index_settings(pip: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+def index_settings(pip: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
     """Translate pip's index settings into environment variables for uv, which does not read pip's settings.
 
     UV_ variables that are already set in `environment` take precedence.
@@ -306,40 +306,40 @@ def index_settings(pip: Mapping[str, str], own: Mapping[str, str]) -> dict[str, 
         variable: ("," if name == "find-links" else " ").join(values)
         for name, variables in INDEX_SETTINGS.items()
         for variable in variables
-        if (values := [value for value in pip.get(name, "").split() if _may_be(value)])
-        and not (variable.startswith("UV_") and variable in own)
+        if (values := [value for value in pip.get(name, "").split() if _is_usable_location(value)])
+        and not (variable.startswith("UV_") and variable in environment)
     }
     # Like pip, search all indexes for the version that the lock file pins.
     return {"UV_INDEX_STRATEGY": "unsafe-best-match", "UV_PYTHON_DOWNLOADS": "never"} | translated
 
 
-def _may_be(place: str) -> bool:
+def _is_usable_location(location: str) -> bool:
     """Return False for a local path that does not exist, which pip would skip but uv would reject."""
-    path = place.removeprefix("file://")
+    path = location.removeprefix("file://")
     return not path.startswith("/") or Path(path).exists()
 
 
-def read_record(venv: Path) -> Record:
+def read_manifest(venv: Path) -> Manifest:
     """Return the manifest of a virtual environment, or an empty manifest if it was created by hand."""
     try:
-        return Record(**json.loads((venv / RECORD).read_text()))
+        return Manifest(**json.loads((venv / MANIFEST_FILE).read_text()))
     except FileNotFoundError:
-        return Record()
+        return Manifest()
     except (TypeError, ValueError):  # The file is truncated, or another version of this script wrote it.
-        return Record(whole=False)
+        return Manifest(whole=False)
 
 
-def write_record(venv: Path, record: Record) -> None:
+def write_manifest(venv: Path, record: Manifest) -> None:
     """Write the manifest of a virtual environment."""
     venv.mkdir(exist_ok=True)
-    (venv / RECORD).write_text(json.dumps(asdict(record), indent=2) + "\n")
+    (venv / MANIFEST_FILE).write_text(json.dumps(asdict(record), indent=2) + "\n")
 
 
 def fetch(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run a command that installs Python packages. Raise SetupError with its last output if it fails."""
     if (result := run(command, environment)).returncode:
-        raise CannotPrepare(
-            f"cannot install the Python packages: {last_words(result)}\n"
+        raise SetupError(
+            f"cannot install the Python packages: {output_tail(result)}\n"
             "setup: they are downloaded from the index in pip's settings (`pip config list`), by default PyPI"
         )
 
@@ -356,19 +356,19 @@ def run(
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=LIMIT_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        raise CannotPrepare(f"{' '.join(command[:3])} … timed out after {LIMIT_S:.0f} s") from error
+        raise SetupError(f"{' '.join(command[:3])} … timed out after {TIMEOUT_S:.0f} s") from error
 
 
-def last_words(done: subprocess.CompletedProcess[str]) -> str:
+def output_tail(result: subprocess.CompletedProcess[str]) -> str:
     """Return the last three lines of a command's output, which usually explain a failure, or its exit
     code.
     """
-    lines = [line.strip() for line in (done.stdout + done.stderr).splitlines() if line.strip()]
-    return "\n  ".join(["", *lines[-3:]]) if lines else f"exit code {done.returncode}"
+    lines = [line.strip() for line in (result.stdout + result.stderr).splitlines() if line.strip()]
+    return "\n  ".join(["", *lines[-3:]]) if lines else f"exit code {result.returncode}"
 
 
 def _hash(file: Path) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support import reset_guard, suites
-from tests.support.logs import LOGS, cause, pressure
+from tests.support.logs import LOGS, failure_summary, host_pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
 
@@ -94,9 +94,9 @@ def pytest_runtest_makereport(
     if report.failed:
         if call.excinfo is not None and (failures := os.environ.get("KAGE_FAILURES")):
             with Path(failures).open("a") as file:
-                file.write(cause(item, call.excinfo))
+                file.write(failure_summary(item, call.excinfo))
         for node in item.listchain():
             if LOGS in node.stash:
                 report.sections.append(("logs of the test hosts", node.stash[LOGS]()))
-                report.sections.append(("CPU, I/O and memory pressure on this host", pressure()))
+                report.sections.append(("CPU, I/O and memory pressure on this host", host_pressure()))
     return report

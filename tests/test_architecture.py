@@ -133,7 +133,7 @@ def _walk(tree: ast.AST) -> Iterator[ast.AST]:
         yield from _walk(node)
 
 
-def within(module: str, part: str) -> bool:
+def is_within(module: str, part: str) -> bool:
     return module == part or module.startswith(part + ".")
 
 
@@ -145,11 +145,11 @@ def position(module: str, scope: str) -> tuple[int, int] | None:
         for group, names in enumerate(groups.split("|"))
         for name in names.split()
     }
-    matches = [name for name in places if within(module, name) and (name != "agent" or module == name)]
+    matches = [name for name in places if is_within(module, name) and (name != "agent" or module == name)]
     return places[max(matches, key=len)] if matches else None
 
 
-def impure(found: list[Import]) -> list[str]:
+def impure_imports(found: list[Import]) -> list[str]:
     """Return the imports by which a PURE package depends on impure code.
 
     A PURE package may import only PURE packages, and standard library modules that are not in IMPURE.
@@ -158,13 +158,13 @@ def impure(found: list[Import]) -> list[str]:
     return [
         str(edge)
         for edge in found
-        if any(within(edge.importer, part) for part in PURE)
-        and not any(within(edge.target, part) for part in PURE)
+        if any(is_within(edge.importer, part) for part in PURE)
+        and not any(is_within(edge.target, part) for part in PURE)
         and edge.target.partition(".")[0] not in pure
     ]
 
 
-def upward(found: list[Import]) -> list[str]:
+def layer_violations(found: list[Import]) -> list[str]:
     """Return the imports that violate LAYERS or ALLOWED."""
     return [
         str(edge)
@@ -175,7 +175,7 @@ def upward(found: list[Import]) -> list[str]:
 
 def _points_down(edge: Import) -> bool:
     for scope in LAYERS:
-        if not scope or (within(edge.importer, scope) and within(edge.target, scope)):
+        if not scope or (is_within(edge.importer, scope) and is_within(edge.target, scope)):
             importer, target = position(edge.importer, scope), position(edge.target, scope)
             if importer is None or target is None or (importer != target and importer[0] <= target[0]):
                 return False
@@ -183,13 +183,13 @@ def _points_down(edge: Import) -> bool:
 
 
 def _is_allowed(edge: Import) -> bool:
-    package = next((name for name in ALLOWED if within(edge.importer, name)), None)
+    package = next((name for name in ALLOWED if is_within(edge.importer, name)), None)
     if package is None or edge.target == "agent":
         return True
-    return any(within(edge.target, name) for name in (package, *ALLOWED[package]))
+    return any(is_within(edge.target, name) for name in (package, *ALLOWED[package]))
 
 
-def circle(found: list[Import]) -> list[str]:
+def find_import_cycle(found: list[Import]) -> list[str]:
     """Return the modules of one import cycle, or an empty list if there is no cycle."""
     graph = dict[str, set[str]]()
     for edge in found:
@@ -202,14 +202,14 @@ def circle(found: list[Import]) -> list[str]:
     return []
 
 
-def kits_by_name(found: list[Import], kits: set[str]) -> list[str]:
+def forbidden_kit_imports(found: list[Import], kits: set[str]) -> list[str]:
     """Return the imports of a specific recovery kit by packages that must be independent of all kits."""
     kit_agnostic = ("agent.core", "agent.config", "agent.comm")
     return [
         str(edge)
         for edge in found
-        if any(within(edge.importer, part) for part in kit_agnostic)
-        and any(within(edge.target, kit) for kit in kits)
+        if any(is_within(edge.importer, part) for part in kit_agnostic)
+        and any(is_within(edge.target, kit) for kit in kits)
     ]
 
 
@@ -229,20 +229,20 @@ def project_imports() -> list[Import]:
 
 
 def test_core_and_planners_import_only_pure_modules(project_imports: list[Import]) -> None:
-    assert impure(project_imports) == []
+    assert impure_imports(project_imports) == []
 
 
 def test_imports_respect_layers_even_under_type_checking() -> None:
-    assert upward(imports(ROOT, for_types=True)) == []
+    assert layer_violations(imports(ROOT, for_types=True)) == []
 
 
 def test_product_has_no_import_cycles(project_imports: list[Import]) -> None:
-    assert circle(project_imports) == []
+    assert find_import_cycle(project_imports) == []
 
 
 def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Import]) -> None:
     assert kits(ROOT)
-    assert kits_by_name(project_imports, kits(ROOT)) == []
+    assert forbidden_kit_imports(project_imports, kits(ROOT)) == []
 
 
 def test_only_the_composition_root_imports_agent() -> None:
@@ -274,7 +274,12 @@ def tree(tmp_path: Path) -> Path:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(source)
     found = imports(tmp_path)
-    assert not impure(found) + upward(found) + circle(found) + kits_by_name(found, {"recovery_kits.ip"})
+    assert (
+        not impure_imports(found)
+        + layer_violations(found)
+        + find_import_cycle(found)
+        + forbidden_kit_imports(found, {"recovery_kits.ip"})
+    )
     return tmp_path
 
 
@@ -283,7 +288,7 @@ def tree(tmp_path: Path) -> Path:
 )
 def test_impure_import_in_core_is_detected(tree: Path, source: str) -> None:
     (tree / "agent/core/ids.py").write_text(f"def f():\n    {source}\n")
-    assert len(impure(imports(tree))) == 1
+    assert len(impure_imports(imports(tree))) == 1
 
 
 @pytest.mark.parametrize(
@@ -303,18 +308,18 @@ def test_impure_import_in_core_is_detected(tree: Path, source: str) -> None:
 def test_import_that_violates_layers_is_detected(tree: Path, module: str, source: str) -> None:
     (tree / module).parent.mkdir(exist_ok=True)
     (tree / module).write_text(source)
-    assert len(upward(imports(tree))) == 1
+    assert len(layer_violations(imports(tree))) == 1
 
 
 def test_import_cycle_is_reported_with_its_modules(tree: Path) -> None:
     (tree / "agent/core/ids.py").write_text("from agent.core.node import y\n")
-    assert set(circle(imports(tree))) == {"agent.core.ids", "agent.core.node"}
+    assert set(find_import_cycle(imports(tree))) == {"agent.core.ids", "agent.core.node"}
 
 
 def test_import_under_type_checking_creates_no_cycle(tree: Path) -> None:
     source = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from agent.core.node import y\n"
     (tree / "agent/core/ids.py").write_text(source)
-    assert circle(imports(tree)) == []
+    assert find_import_cycle(imports(tree)) == []
 
 
 @pytest.mark.parametrize("statement", ["from agent.runtime.agent import Agent", "from . import agent"])
@@ -326,4 +331,6 @@ def test_import_of_agent_under_type_checking_is_found(tree: Path, statement: str
 
 def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
     (tree / "agent/config/__init__.py").write_text("from recovery_kits.ip import IpKit\n")
-    assert kits_by_name(imports(tree), {"recovery_kits.ip"}) == ["agent.config imports recovery_kits.ip"]
+    assert forbidden_kit_imports(imports(tree), {"recovery_kits.ip"}) == [
+        "agent.config imports recovery_kits.ip"
+    ]

@@ -15,7 +15,7 @@ import pytest
 from botocore import xform_name
 from botocore.session import Session
 
-from tests.docs.alarms import raised
+from tests.docs.alarms import alarm_kinds
 from tests.docs.reference import FOLDER, PAGES
 
 ROOT = Path(__file__).parents[1]
@@ -27,7 +27,7 @@ DOCUMENTS = sorted(
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)")
 AWS = re.compile(r"aws (?:ec2|dynamodb|s3api|iam|route53|elbv2|autoscaling|sns|ses|cloudwatch|sts) [a-z-]+.*")
 # Global options of the AWS CLI, which are not part of an operation's API model.
-OUTSIDE_THE_MODEL = {"region", "profile", "output", "query", "dry-run", "no-dry-run"}
+GLOBAL_CLI_OPTIONS = {"region", "profile", "output", "query", "dry-run", "no-dry-run"}
 
 
 def ids(paths: list[Path]) -> list[str]:
@@ -51,7 +51,7 @@ def commands(document: Path) -> Iterator[str]:
                 yield found.group()
 
 
-def objection(command: str) -> str:
+def aws_command_error(command: str) -> str:
     """Return the reason why the AWS CLI would reject `command`, or "" if the command is valid."""
     _, service, operation, *words = shlex.split(re.split(r"[|>]", command, maxsplit=1)[0])
     model = Session().get_service_model("s3" if service == "s3api" else service)
@@ -63,7 +63,7 @@ def objection(command: str) -> str:
     shape = model.operation_model(known[operation]).input_shape
     members = {xform_name(name, "-") for name in (shape.members if shape is not None else ())}
     required = {xform_name(name, "-") for name in (shape.required_members if shape is not None else ())}
-    given = {word[2:].split("=")[0] for word in words if word.startswith("--")} - OUTSIDE_THE_MODEL
+    given = {word[2:].split("=")[0] for word in words if word.startswith("--")} - GLOBAL_CLI_OPTIONS
     given = {name.removeprefix("no-") if name not in members else name for name in given}
     if unknown := given - members:
         return f"{operation} knows no --{min(unknown)}"
@@ -71,24 +71,25 @@ def objection(command: str) -> str:
     return f"{operation} wants --{min(lacking)}" if lacking else ""
 
 
-SHOWN = sorted({command for document in DOCUMENTS for command in commands(document)})
+DOCUMENTED_COMMANDS = sorted({command for document in DOCUMENTS for command in commands(document)})
 
 
-@pytest.mark.parametrize("command", [each for each in SHOWN if "…" not in each.split("--")[0]])
+@pytest.mark.parametrize("command", [each for each in DOCUMENTED_COMMANDS if "…" not in each.split("--")[0]])
 def test_documented_aws_commands_match_api_models(command: str) -> None:
-    assert objection(command) == ""
+    assert aws_command_error(command) == ""
 
 
 def test_invalid_aws_command_is_detected() -> None:
-    assert objection("aws ec2 replace-routes") == "ec2 has no replace-routes"
-    assert objection("aws ec2 stop-instances --force") == "stop-instances wants --instance-ids"
+    assert aws_command_error("aws ec2 replace-routes") == "ec2 has no replace-routes"
+    assert aws_command_error("aws ec2 stop-instances --force") == "stop-instances wants --instance-ids"
     assert (
-        objection("aws ec2 reboot-instances --instance-ids i-0 --hard") == "reboot-instances knows no --hard"
+        aws_command_error("aws ec2 reboot-instances --instance-ids i-0 --hard")
+        == "reboot-instances knows no --hard"
     )
-    assert objection("aws ec2 reboot-instances --instance-ids i-0 --region r") == ""
+    assert aws_command_error("aws ec2 reboot-instances --instance-ids i-0 --region r") == ""
 
 
-NAMED = re.compile(r"\btest_[a-z0-9_]+")
+TEST_NAME_PATTERN = re.compile(r"\btest_[a-z0-9_]+")
 TESTS = {path.stem for path in ROOT.glob("tests/**/test_*.py")} | {
     name
     for path in ROOT.glob("tests/**/test_*.py")
@@ -97,17 +98,19 @@ TESTS = {path.stem for path in ROOT.glob("tests/**/test_*.py")} | {
 
 
 def test_tests_named_in_documentation_exist() -> None:
-    named = {(path.name, name) for path in DOCUMENTS for name in NAMED.findall(path.read_text())}
+    named = {(path.name, name) for path in DOCUMENTS for name in TEST_NAME_PATTERN.findall(path.read_text())}
     assert named
     assert sorted(each for each in named if each[1] not in TESTS) == []
 
 
 def test_every_threat_model_claim_names_a_test() -> None:
-    page = (ROOT / "docs/SECURITY.md").read_text()
+    page = (ROOT / "docs/explanation/security.md").read_text()
     table = page.partition("## Threats")[2].partition("\n### ")[0]
     cells = [line.split(" | ")[2] for line in table.splitlines() if line.startswith("| **")]
     assert len(cells) > 10
-    assert [claim for cell in cells for claim in cell.split("; ") if not NAMED.search(claim)] == []
+    assert [
+        claim for cell in cells for claim in cell.split("; ") if not TEST_NAME_PATTERN.search(claim)
+    ] == []
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -121,7 +124,7 @@ def test_reference_folder_contains_only_generated_pages() -> None:
 
 def test_alarm_page_has_exactly_one_section_per_alarm() -> None:
     told = re.findall(r"^### `([a-z-]+)`$", (ROOT / "docs" / "alarms.md").read_text(), re.MULTILINE)
-    assert sorted(told) == sorted(kind.value for kind in raised())
+    assert sorted(told) == sorted(kind.value for kind in alarm_kinds())
 
 
 def test_architecture_page_names_every_package() -> None:

@@ -18,8 +18,8 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from agent.api.analysis.event_filter import Wanted
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.errors import ApiError, NotOffered, Unreachable
 from agent.api.reports import (
     AnswerReport,
@@ -43,10 +43,10 @@ from agent.api.reports import (
 )
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.mirrors import MirrorReport
-from agent.api.transport.caller import headers
+from agent.api.transport.caller import caller_headers
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
-from agent.system.instance_lock import is_back_soon
+from agent.system.instance_lock import is_restarting
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server
 LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
-class _Error(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     error: str
     hint: str = ""
 
@@ -82,7 +82,7 @@ class AgentClient:
 
     def status(self) -> StatusReport:
         """Return the cluster status as the local agent sees it, with a health verdict for each hierarchy."""
-        return judged(self._get("/v1/status", StatusReport))
+        return with_verdicts(self._get("/v1/status", StatusReport))
 
     def events(self, limit: int, after: int = 0) -> list[EventView]:
         """Return the local node's newest `limit` events, oldest first.
@@ -95,23 +95,23 @@ class AgentClient:
         """Return the local node's newest `limit` failover, switchover and start timelines, newest first."""
         return self._get(f"/v1/timelines?limit={limit}", list[TimelineReport])
 
-    def history(self, wanted: Wanted) -> HistoryReport:
+    def history(self, wanted: HistoryQuery) -> HistoryReport:
         """Return the events of all nodes that match the query. Raise `NotOffered` if the agent is too old."""
-        return self._get(f"/v1/history/events?{_query(wanted)}", HistoryReport)
+        return self._get(f"/v1/history/events?{_query_string(wanted)}", HistoryReport)
 
-    def all_timelines(self, wanted: Wanted) -> TimelinesReport:
+    def all_timelines(self, wanted: HistoryQuery) -> TimelinesReport:
         """Return the takeover timelines of all nodes that match the query.
 
         Raise `NotOffered` if the agent is too old.
         """
-        return self._get(f"/v1/history/timelines?{_query(wanted)}", TimelinesReport)
+        return self._get(f"/v1/history/timelines?{_query_string(wanted)}", TimelinesReport)
 
-    def availability(self, wanted: Wanted) -> AvailabilityReport:
+    def availability(self, wanted: HistoryQuery) -> AvailabilityReport:
         """Return the uptime and the outages of each hierarchy in the queried period.
 
         Raise `NotOffered` if the agent is too old.
         """
-        return self._get(f"/v1/history/availability?{_query(wanted)}", AvailabilityReport)
+        return self._get(f"/v1/history/availability?{_query_string(wanted)}", AvailabilityReport)
 
     def ready(self) -> list[ReadyView]:
         """Return, for each hierarchy, whether its standby nodes are ready to take over.
@@ -154,11 +154,11 @@ class AgentClient:
 
         `name` is the name of the hierarchy or the tag of one of its resources.
         """
-        return self._get(f"/v1/hierarchies/{_part(name)}/explain", list[ExplanationView])
+        return self._get(f"/v1/hierarchies/{_path_segment(name)}/explain", list[ExplanationView])
 
     def plan(self, wanted: PlanWanted) -> PlanReport:
         """Simulate an event, such as a node loss, and return its predicted effect on each hierarchy."""
-        return self._ask("POST", "/v1/plan", msgspec.json.encode(wanted), PlanReport)
+        return self._request("POST", "/v1/plan", msgspec.json.encode(wanted), PlanReport)
 
     def plan_config(self, text: str, name: str) -> PlanReport:
         """Predict how applying the configuration `text` would affect the running services.
@@ -166,7 +166,7 @@ class AgentClient:
         The request can take up to `APPLIED_WITHIN_S` seconds.
         """
         body = msgspec.json.encode({"text": text, "name": name})
-        return self._ask("POST", "/v1/config/plan", body, PlanReport)
+        return self._request("POST", "/v1/config/plan", body, PlanReport)
 
     def drill(self, wanted: PlanWanted) -> AnswerReport:
         """Start a drill, which causes the given event, such as the loss of a node, in the live cluster."""
@@ -177,7 +177,7 @@ class AgentClient:
 
         Return the report with the storage location filled in.
         """
-        return self._ask("POST", "/v1/drills/report", msgspec.json.encode(report), DrillReport)
+        return self._request("POST", "/v1/drills/report", msgspec.json.encode(report), DrillReport)
 
     def drills(self) -> DrillsReport:
         """Return the drill reports stored on all nodes, newest first."""
@@ -189,7 +189,7 @@ class AgentClient:
 
     def config_of(self, node: str) -> ConfigText:
         """Return the text of the active configuration on `node`."""
-        return self._get(f"/v1/config/nodes/{_part(node)}", ConfigText)
+        return self._get(f"/v1/config/nodes/{_path_segment(node)}", ConfigText)
 
     def depart(self) -> AnswerReport:
         """Make the agent hand over or stop all its services, because its host is about to stop."""
@@ -204,7 +204,7 @@ class AgentClient:
         that the operator confirms to be powered off.
         """
         body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off})
-        return self._command(f"/v1/hierarchies/{_part(name)}/in-service", body)
+        return self._command(f"/v1/hierarchies/{_path_segment(name)}/in-service", body)
 
     def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:
         """Stop a hierarchy, given by its name or one of its resource tags, and keep it stopped on all nodes.
@@ -212,22 +212,24 @@ class AgentClient:
         `with_all` marks the stop as part of a cluster-wide stop, which `kage in-service --all` reverses.
         """
         body = msgspec.json.encode({"with_all": True}) if with_all else None
-        return self._command(f"/v1/hierarchies/{_part(name)}/out-of-service", body)
+        return self._command(f"/v1/hierarchies/{_path_segment(name)}/out-of-service", body)
 
     def recover(self, tag: str) -> AnswerReport:
         """Recover a resource and clear the recorded failures of its hierarchy."""
-        return self._command(f"/v1/resources/{_part(tag)}/recover")
+        return self._command(f"/v1/resources/{_path_segment(tag)}/recover")
 
     def stop_alone(self, tag: str, *, above: bool) -> AnswerReport:
         """Stop one resource while the rest of its hierarchy keeps running.
 
         With `above`, also stop the resources that depend on it.
         """
-        return self._command(f"/v1/resources/{_part(tag)}/stop", msgspec.json.encode({"above": above}))
+        return self._command(
+            f"/v1/resources/{_path_segment(tag)}/stop", msgspec.json.encode({"above": above})
+        )
 
     def start_alone(self, tag: str) -> AnswerReport:
         """Start a resource that was stopped with `stop_alone`."""
-        return self._command(f"/v1/resources/{_part(tag)}/start")
+        return self._command(f"/v1/resources/{_path_segment(tag)}/start")
 
     def maintain(
         self, name: str | None, *, for_ms: int | None, why: str = "", stop: bool = False, move: bool = False
@@ -256,7 +258,7 @@ class AgentClient:
         `name` is the name of the hierarchy or the tag of one of its resources.
         """
         body = msgspec.json.encode({"take": take})
-        return self._command(f"/v1/hierarchies/{_part(name)}/confirm", body)
+        return self._command(f"/v1/hierarchies/{_path_segment(name)}/confirm", body)
 
     def mirrors(self) -> list[MirrorReport]:
         """Return the status of every mirror (replicated resource)."""
@@ -264,11 +266,13 @@ class AgentClient:
 
     def mirror(self, tag: str) -> MirrorReport:
         """Return the status of the mirror (replicated resource) with the given tag."""
-        return self._get(f"/v1/mirrors/{_part(tag)}", MirrorReport)
+        return self._get(f"/v1/mirrors/{_path_segment(tag)}", MirrorReport)
 
     def ask_mirror(self, tag: str, verb: str, body: Mapping[str, object] | None = None) -> AnswerReport:
-        """Run the subcommand `verb` on a mirror. docs/api.md lists the subcommands and their bodies."""
-        return self._command(f"/v1/mirrors/{_part(tag)}/{verb}", msgspec.json.encode(body or {}))
+        """Run the subcommand `verb` on a mirror. docs/reference/api.md lists the subcommands and
+        their bodies.
+        """
+        return self._command(f"/v1/mirrors/{_path_segment(tag)}/{verb}", msgspec.json.encode(body or {}))
 
     def pools(self) -> list[PoolReport]:
         """Return the backend pools of all load balancers."""
@@ -287,7 +291,9 @@ class AgentClient:
 
     def switch_rule(self, name: str, *, on: bool, for_s: float | None = None) -> AnswerReport:
         """Enable or disable a load balancer rule, for `for_s` seconds or until it is switched again."""
-        return self._command(f"/v1/rules/{_part(name)}", msgspec.json.encode({"on": on, "for_s": for_s}))
+        return self._command(
+            f"/v1/rules/{_path_segment(name)}", msgspec.json.encode({"on": on, "for_s": for_s})
+        )
 
     def run_pools(self) -> list[PoolShown]:
         """Return the status of the managed pools, whose instances the cluster starts and stops."""
@@ -313,7 +319,7 @@ class AgentClient:
         body = {"do": do, "node": node, "mode": mode, "for_s": for_s}
         body |= {"program": program, "settle_s": settle_s}
         body |= {"with_all": True} if with_all else {}  # Older agents reject this field.
-        return self._command(f"/v1/instances/{_part(name)}", msgspec.json.encode(body))
+        return self._command(f"/v1/instances/{_path_segment(name)}", msgspec.json.encode(body))
 
     def together(self) -> list[Together]:
         """Return the order in which a cluster-wide start or stop processes hierarchies and pools."""
@@ -323,23 +329,23 @@ class AgentClient:
         """Return the agent's metrics in the Prometheus text format."""
         status, data = self._exchange("GET", "/v1/metrics", None)
         if status != 200:
-            raise self._refusal(status, data)
+            raise self._response_error(status, data)
         return data.decode(errors="replace")
 
     def _get(self, target: str, report: type[T]) -> T:
-        return self._ask("GET", target, None, report)
+        return self._request("GET", target, None, report)
 
-    def _ask(self, method: str, target: str, body: bytes | None, report: type[T]) -> T:
+    def _request(self, method: str, target: str, body: bytes | None, report: type[T]) -> T:
         status, data = self._exchange(method, target, body)
         if status != 200:
-            raise self._refusal(status, data)
+            raise self._response_error(status, data)
         return self._decode(data, report)
 
     def _command(self, target: str, body: bytes | None = None) -> AnswerReport:
         status, data = self._exchange("POST", target, body)
         # A 409 response also carries an `AnswerReport`, with the reason for the rejection.
         if status not in (200, 409):
-            raise self._refusal(status, data)
+            raise self._response_error(status, data)
         return self._decode(data, AnswerReport)
 
     def _exchange(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
@@ -347,25 +353,25 @@ class AgentClient:
         try:
             # The server may reject a request before reading all of it. Its response then gives the reason.
             with suppress(BrokenPipeError):
-                connection.request(method, target, body, {"Connection": "close", **headers()})
+                connection.request(method, target, body, {"Connection": "close", **caller_headers()})
             response = connection.getresponse()
             data = response.read(LARGEST_ANSWER_BYTES + 1)
         except (OSError, http.client.HTTPException) as exc:
-            raise self._unreachable(exc) from exc
+            raise self._connection_error(exc) from exc
         finally:
             connection.close()
         if len(data) > LARGEST_ANSWER_BYTES:
-            raise self._strange(f"the response is larger than {LARGEST_ANSWER_BYTES} bytes")
+            raise self._protocol_error(f"the response is larger than {LARGEST_ANSWER_BYTES} bytes")
         return response.status, data
 
-    def _unreachable(self, exc: Exception) -> Unreachable:
+    def _connection_error(self, exc: Exception) -> Unreachable:
         match exc:
-            case FileNotFoundError() | ConnectionRefusedError() if _is_held(self._path.parent):
+            case FileNotFoundError() | ConnectionRefusedError() if _is_locked(self._path.parent):
                 return Unreachable(
                     f"the agent that uses {self._path.parent} is running but does not accept requests yet",
                     "it is still starting; try again in a moment",
                 )
-            case FileNotFoundError() | ConnectionRefusedError() if is_back_soon(self._path.parent):
+            case FileNotFoundError() | ConnectionRefusedError() if is_restarting(self._path.parent):
                 return Unreachable(
                     f"the agent that uses {self._path.parent} is restarting to load a new configuration",
                     "applications keep running; try again in a moment",
@@ -395,18 +401,18 @@ class AgentClient:
                     f"cannot connect to {self._path}: {exc.strerror or exc}", "check the --socket option"
                 )
             case _:
-                return self._strange(str(exc) or type(exc).__name__)
+                return self._protocol_error(str(exc) or type(exc).__name__)
 
-    def _refusal(self, status: int, data: bytes) -> ApiError:
+    def _response_error(self, status: int, data: bytes) -> ApiError:
         if status == 503:
             return Unreachable(
                 f"the agent at {self._path} rejected the request because it has too many open requests",
                 "try again in a moment; `ss -xp` shows the other clients",
             )
         try:
-            body = msgspec.json.decode(data, type=_Error)
+            body = msgspec.json.decode(data, type=_ErrorBody)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            return self._strange(f"HTTP {status}")
+            return self._protocol_error(f"HTTP {status}")
         # This suffix means that the route does not exist. An unknown object name has a different message.
         if status == 404 and body.error.endswith(": Not Found"):
             return NotOffered(
@@ -419,28 +425,29 @@ class AgentClient:
         try:
             return msgspec.json.decode(data, type=report)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-            raise self._strange(str(exc)) from exc
+            raise self._protocol_error(str(exc)) from exc
 
-    def _strange(self, what: str) -> Unreachable:
+    def _protocol_error(self, detail: str) -> Unreachable:
         return Unreachable(
-            f"the server at {self._path} sent a response that this version of kage cannot read: {what[:200]}",
+            f"the server at {self._path} sent a response that this version "
+            f"of kage cannot read: {detail[:200]}",
             "check the --socket option, and run `kage version` to check that the agent and kage have the "
             "same version",
         )
 
 
-def _query(wanted: Wanted) -> str:
+def _query_string(wanted: HistoryQuery) -> str:
     fields = {name: value for name, value in msgspec.to_builtins(wanted).items() if value is not None}
     return urlencode(
         {name: int(value) if value is True else value for name, value in fields.items() if value}
     )
 
 
-def _part(name: str) -> str:
+def _path_segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def _is_held(directory: Path) -> bool:
+def _is_locked(directory: Path) -> bool:
     """Return whether an agent holds the instance lock (`agent.system.instance_lock`) on `directory`.
 
     The lock is looked up in /proc/locks, because trying to acquire it could prevent an agent from starting.

@@ -14,7 +14,7 @@ class ApiError(Exception):
         self.text, self.hint = text, hint
 
 
-class NotOffered(ApiError):
+class NotOffered(ApiError):  # noqa: N818
     """The running agent does not implement the requested operation.
 
     This happens when the package was upgraded, so that `kage` is new, but the agent has not been restarted
@@ -22,5 +22,5 @@ class NotOffered(ApiError):
     """
 
 
-class Unreachable(ApiError):
+class Unreachable(ApiError):  # noqa: N818
     """No valid response was received from the agent. A command may or may not have been executed."""

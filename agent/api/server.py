@@ -21,19 +21,26 @@ from starlette.routing import Route
 
 from agent import version
 from agent.api.routes.backend import Backend
-from agent.api.routes.cluster import Endpoints
+from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.openapi import openapi
 from agent.api.routes.table import operations
-from agent.api.transport.caller import KnowsAsker
+from agent.api.transport.caller import CallerMiddleware
 from agent.api.transport.listener import serve_on
-from agent.api.transport.responses import HttpError, on_defect, on_http, on_refused, on_timeout, to_json
+from agent.api.transport.responses import (
+    HttpError,
+    on_http_error,
+    on_internal_error,
+    on_routing_error,
+    on_timeout,
+    to_json,
+)
 
 CONSOLE_GROUP = "kagemusha-console"
 
 _log = logging.getLogger(__name__)
 
 
-def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlette:
+def _build_application(backend: Backend, api: ClusterEndpoints, *, console: bool) -> Starlette:
     offered = [operation for operation in operations(backend, api) if operation.console or not console]
 
     async def describe(_request: Request) -> Response:
@@ -41,20 +48,20 @@ def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlett
 
     return Starlette(
         routes=[*(operation.route() for operation in offered), Route("/v1/openapi.json", describe)],
-        middleware=[Middleware(KnowsAsker)],
+        middleware=[Middleware(CallerMiddleware)],
         exception_handlers={
-            HttpError: on_refused,
-            HTTPException: on_http,
+            HttpError: on_http_error,
+            HTTPException: on_routing_error,
             TimeoutError: on_timeout,
-            Exception: on_defect,
+            Exception: on_internal_error,
         },
     )
 
 
 async def serve(backend: Backend, socket_path: Path) -> None:
     """Serve the full API on the Unix socket `socket_path` until cancelled, then remove the socket."""
-    api = Endpoints(backend)
-    await serve_on(socket_path, _application(backend, api, console=False), api.end)
+    api = ClusterEndpoints(backend)
+    await serve_on(socket_path, _build_application(backend, api, console=False), api.shut_down)
 
 
 async def serve_console(backend: Backend, directory: Path) -> None:
@@ -62,17 +69,20 @@ async def serve_console(backend: Backend, directory: Path) -> None:
 
     If the socket cannot be created, log a warning and return, because the agent works without a console.
     """
-    api = Endpoints(backend, believed=False)
+    api = ClusterEndpoints(backend, privileged=False)
     try:
-        group = _make_way(directory)
+        group = _prepare_socket_directory(directory)
         await serve_on(
-            directory / "agent.sock", _application(backend, api, console=True), api.end, group=group
+            directory / "agent.sock",
+            _build_application(backend, api, console=True),
+            api.shut_down,
+            group=group,
         )
     except OSError as error:
         _log.warning("cannot serve the API for the web console: %s: %s", error.filename, error.strerror)
 
 
-def _make_way(directory: Path) -> int | None:
+def _prepare_socket_directory(directory: Path) -> int | None:
     """Create the directory of the console's socket, and return the ID of the group that may use it.
 
     The installation packages create that group. If it does not exist, return None: the console then runs as

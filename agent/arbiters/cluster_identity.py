@@ -25,12 +25,12 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.config.model import Config
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 
-BOTH_RUN = 2  # This many alternating writes prove that both clusters are running.
+COLLISION_TURNS = 2  # This many alternating writes prove that both clusters are running.
 
 
-class ClusterMark(msgspec.Struct, frozen=True):
+class ClusterFingerprint(msgspec.Struct, frozen=True):
     """The key IDs and node addresses that distinguish a cluster from another cluster with the same name."""
 
     keys: tuple[str, ...]  # The IDs of the cluster keys, the active key first.
@@ -39,14 +39,14 @@ class ClusterMark(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return ", ".join(f"{node} ({', '.join(addresses[:1])})" for node, addresses in self.nodes.items())
 
-    def is_same_cluster(self, other: ClusterMark) -> bool:
+    def is_same_cluster(self, other: ClusterFingerprint) -> bool:
         """Return whether both fingerprints describe the same cluster, that is, share a key and a node.
 
         A running cluster may rotate keys and replace nodes, but never all of them at once.
         """
-        return not set(self.keys).isdisjoint(other.keys) and self.has_node_of(other)
+        return not set(self.keys).isdisjoint(other.keys) and self.shares_node_with(other)
 
-    def has_node_of(self, other: ClusterMark) -> bool:
+    def shares_node_with(self, other: ClusterFingerprint) -> bool:
         """Return whether both fingerprints contain a node with the same name and at least one common
         address.
         """
@@ -55,7 +55,7 @@ class ClusterMark(msgspec.Struct, frozen=True):
         )
 
 
-class Marks(msgspec.Struct, frozen=True):
+class Fingerprints(msgspec.Struct, frozen=True):
     """The document, stored next to the arbiter's votes, with the fingerprints of the clusters that use one
     name.
 
@@ -63,11 +63,11 @@ class Marks(msgspec.Struct, frozen=True):
     """
 
     kagemusha: str = "written by kage check"
-    newest: ClusterMark | None = None
-    before: ClusterMark | None = None  # Another cluster's fingerprint, which `newest` replaced.
+    newest: ClusterFingerprint | None = None
+    before: ClusterFingerprint | None = None  # Another cluster's fingerprint, which `newest` replaced.
     turns: int = 0  # How many times one cluster has replaced another cluster's fingerprint.
 
-    def after_look_of(self, mine: ClusterMark, *, settled: bool) -> Marks:
+    def after_poll(self, own: ClusterFingerprint, *, settled: bool) -> Fingerprints:
         """Return the document that should be stored after the cluster with the fingerprint `own` has polled
         it.
 
@@ -75,69 +75,74 @@ class Marks(msgspec.Struct, frozen=True):
         fingerprint is removed.
         """
         if self.newest is None:
-            return Marks(newest=mine)
-        if not mine.is_same_cluster(self.newest):
-            return Marks(newest=mine, before=self.newest, turns=self.turns + 1)
+            return Fingerprints(newest=own)
+        if not own.is_same_cluster(self.newest):
+            return Fingerprints(newest=own, before=self.newest, turns=self.turns + 1)
         updated = replace(self, before=None, turns=0) if settled else self
-        is_current = mine.keys[0] in self.newest.keys and mine.nodes == self.newest.nodes
-        return updated if is_current else replace(updated, newest=mine)
+        is_current = own.keys[0] in self.newest.keys and own.nodes == self.newest.nodes
+        return updated if is_current else replace(updated, newest=own)
 
 
 @dataclass(frozen=True)
-class Namesake:
+class NameCollision:
     """Another cluster that has the same name as this cluster and has used the same arbiter."""
 
     name: str
-    mine: ClusterMark
-    its: ClusterMark
-    runs: bool  # True if the other cluster is known to be running. Otherwise, it may no longer exist.
+    own: ClusterFingerprint
+    other: ClusterFingerprint
+    is_running: bool  # True if the other cluster is known to be running. Otherwise, it may no longer exist.
 
     @property
     def warning(self) -> Phrase:
         """Return a message that describes the name collision and its remedy."""
-        return say("clauses", clauses=[self.problem, self.remedy])
+        return message("clauses", clauses=[self.problem, self.remedy])
 
     @property
     def problem(self) -> Phrase:
         """Return a message that describes the name collision and lists the nodes of both clusters."""
-        other_nodes, own_nodes = str(self.its), str(self.mine)
-        return say(
-            "namesake-runs" if self.runs else "namesake-was", name=self.name, its=other_nodes, mine=own_nodes
+        other_nodes, own_nodes = str(self.other), str(self.own)
+        return message(
+            "namesake-runs" if self.is_running else "namesake-was",
+            name=self.name,
+            its=other_nodes,
+            mine=own_nodes,
         )
 
     @property
     def remedy(self) -> Phrase:
         """Return a message that tells the operator how to resolve the name collision."""
-        return say("compare-keys" if self.its.has_node_of(self.mine) else "rename-cluster")
+        return message("compare-keys" if self.other.shares_node_with(self.own) else "rename-cluster")
 
 
-def mark_of(config: Config, key_ids: Sequence[bytes]) -> ClusterMark:
+def cluster_fingerprint(config: Config, key_ids: Sequence[bytes]) -> ClusterFingerprint:
     """Return the fingerprint of the cluster that has this configuration and these key IDs."""
     nodes = {
         str(node): tuple(str(path.addresses[node]) for path in config.paths if node in path.addresses)
         for node in config.cluster.nodes
     }
-    return ClusterMark(tuple(key_id.hex() for key_id in key_ids), nodes)
+    return ClusterFingerprint(tuple(key_id.hex() for key_id in key_ids), nodes)
 
 
-def namesake(name: str, mine: ClusterMark, marks: Marks) -> Namesake | None:
+def find_name_collision(
+    name: str, own: ClusterFingerprint, fingerprints: Fingerprints
+) -> NameCollision | None:
     """Return the name collision if `fingerprints` includes a cluster other than `own`, and otherwise None."""
-    for other in (marks.newest, marks.before):
-        if other is not None and not mine.is_same_cluster(other):
-            return Namesake(name, mine, other, runs=marks.turns >= BOTH_RUN)
+    for other in (fingerprints.newest, fingerprints.before):
+        if other is not None and not own.is_same_cluster(other):
+            return NameCollision(name, own, other, is_running=fingerprints.turns >= COLLISION_TURNS)
     return None
 
 
-def encode_marks(marks: Marks) -> bytes:
+def encode_fingerprints(fingerprints: Fingerprints) -> bytes:
     """Encode the fingerprint document as JSON for storage in the arbiter."""
-    return msgspec.json.encode(marks)
+    return msgspec.json.encode(fingerprints)
 
 
-def decode_marks(content: bytes) -> Marks:
+def decode_fingerprints(content: bytes) -> Fingerprints:
     """Decode the fingerprint document. An unreadable document is treated as empty, so that it is
     overwritten.
     """
     try:
-        return msgspec.json.decode(content, type=Marks)
+        return msgspec.json.decode(content, type=Fingerprints)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return Marks()
+        return Fingerprints()

@@ -15,37 +15,37 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from agent.arbiters.cluster_identity import Marks, decode_marks, encode_marks
+from agent.arbiters.cluster_identity import Fingerprints, decode_fingerprints, encode_fingerprints
 from agent.arbiters.contract import (
-    ArbiterRefused,
-    ArbiterUnanswered,
-    Conflict,
+    ArbiterRefusedError,
+    ArbiterUnavailableError,
     Record,
     Version,
+    WriteConflictError,
 )
-from agent.arbiters.documents import RecordOfLaterVersion, UnreadableRecord, decode, encode
-from agent.arbiters.store import DocumentStore, Mismatch
+from agent.arbiters.documents import UnreadableRecordError, UnsupportedFormatError, decode, encode
+from agent.arbiters.store import DocumentStore, VersionMismatchError
 from agent.aws.errors import AwsError, AwsFault
 from agent.core.ids import HierarchyId
 from recovery_kits.contract import Finding
 
 WRITE_SHARE = 2 / 3  # The share of the timeout for a write. The rest is for reading the record back.
 # The document for `kage check` and cluster fingerprints. Its name is not a valid hierarchy name.
-PROBE = ".check"
-NEVER_A_VERSION = Version("0" * 32)
+PROBE_DOCUMENT = ".check"
+NONEXISTENT_VERSION = Version("0" * 32)
 
 
 class ConditionalArbiter:
     """The `Arbiter` implementation, which stores one cluster's records in a `DocumentStore`."""
 
-    def __init__(self, store: DocumentStore, *, limit_s: float) -> None:
-        self._store, self._limit_s = store, limit_s
+    def __init__(self, store: DocumentStore, *, timeout_s: float) -> None:
+        self._store, self._timeout_s = store, timeout_s
 
     async def read(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
         """Return the hierarchy's record and its version, or None if there is no record yet."""
-        with _in_our_words(self._store):
-            async with asyncio.timeout(self._limit_s):
-                return await self._held(hierarchy)
+        with _translate_errors(self._store):
+            async with asyncio.timeout(self._timeout_s):
+                return await self._read_record(hierarchy)
 
     async def write(self, hierarchy: HierarchyId, record: Record, expected: Version | None) -> Version:
         """Store `record` if the current version is `expected`, and return the new version.
@@ -53,65 +53,67 @@ class ConditionalArbiter:
         Raise `WriteConflictError` if the arbiter holds a different version.
         """
         assert record.register.hierarchy == hierarchy, record
-        deadline = asyncio.get_running_loop().time() + self._limit_s
-        with _in_our_words(self._store):
+        deadline = asyncio.get_running_loop().time() + self._timeout_s
+        with _translate_errors(self._store):
             try:
-                async with asyncio.timeout(self._limit_s * WRITE_SHARE):
+                async with asyncio.timeout(self._timeout_s * WRITE_SHARE):
                     return await self._store.put(hierarchy, encode(record), expected)
-            except Mismatch:
+            except VersionMismatchError:
                 write_error = ""
             except TimeoutError:
-                write_error = f"the write to the arbiter timed out after {self._limit_s * WRITE_SHARE:g} s"
+                write_error = f"the write to the arbiter timed out after {self._timeout_s * WRITE_SHARE:g} s"
             except AwsError as error:
                 if not error.unanswered or error.kind is AwsFault.THROTTLED:
                     raise  # The write was definitely not applied.
                 write_error = str(error)
-            return await self._find_out(hierarchy, record, expected, doubt=write_error, deadline=deadline)
+            return await self._resolve_write(
+                hierarchy, record, expected, write_error=write_error, deadline=deadline
+            )
 
     async def validate(self) -> list[Finding]:
         """Test access and conditional writes on a separate probe document, and return any problems."""
         try:
             await self.warm_up()
-            with _in_our_words(self._store):
-                async with asyncio.timeout(4 * self._limit_s):
+            with _translate_errors(self._store):
+                async with asyncio.timeout(4 * self._timeout_s):
                     return await self._probe()
-        except ArbiterRefused as error:
-            return [Finding(error.text, error.step)]
-        except ArbiterUnanswered as error:
+        except ArbiterRefusedError as error:
+            return [Finding(error.text, error.remedy)]
+        except ArbiterUnavailableError as error:
             remedy = "check the network, the security groups, the VPC endpoint and the AWS Health Dashboard"
             return [Finding(f"the arbiter is not responding: {error}", remedy, certain=False)]
 
-    async def marks(self) -> tuple[Marks, Version | None]:
+    async def read_fingerprints(self) -> tuple[Fingerprints, Version | None]:
         """Return the fingerprints that clusters with this name have stored in the arbiter, and their
         version.
         """
-        with _in_our_words(self._store):
-            async with asyncio.timeout(self._limit_s):
-                content, version = await self._beside() or (b"", None)
-                return decode_marks(content), version
+        with _translate_errors(self._store):
+            async with asyncio.timeout(self._timeout_s):
+                content, version = await self._read_probe_document() or (b"", None)
+                return decode_fingerprints(content), version
 
-    async def leave(self, marks: Marks, expected: Version | None) -> None:
+    async def write_fingerprints(self, fingerprints: Fingerprints, expected: Version | None) -> None:
         """Store the cluster fingerprints if their current version is `expected`. Otherwise, do nothing."""
-        with _in_our_words(self._store), suppress(Mismatch):
-            async with asyncio.timeout(self._limit_s):
-                await self._store.put(PROBE, encode_marks(marks), expected)
+        with _translate_errors(self._store), suppress(VersionMismatchError):
+            async with asyncio.timeout(self._timeout_s):
+                await self._store.put(PROBE_DOCUMENT, encode_fingerprints(fingerprints), expected)
 
     async def warm_up(self) -> None:
         """Load the store's client ahead of the first time-critical call. Raise `ArbiterError` on failure."""
-        with _in_our_words(self._store):
+        with _translate_errors(self._store):
             await self._store.load()
 
     def close(self) -> None:
         """Release the store's threads and connections."""
         self._store.close()
 
-    async def _find_out(
+    async def _resolve_write(
         self,
         hierarchy: HierarchyId,
         record: Record,
         expected: Version | None,
         *,
-        doubt: str,
+        write_error: str,
         deadline: float,
     ) -> Version:
         """Read the record back to determine the outcome of a write, and return its version if it was applied.
@@ -122,74 +124,84 @@ class ConditionalArbiter:
         """
         try:
             async with asyncio.timeout_at(deadline):
-                current = await self._held(hierarchy)
+                current = await self._read_record(hierarchy)
         except (AwsError, TimeoutError) as error:
-            cause, read_error = doubt or "another node wrote first", str(error) or "the request timed out"
-            raise ArbiterUnanswered(f"{cause}; reading the record back failed: {read_error}") from error
+            cause, read_error = (
+                write_error or "another node wrote first",
+                str(error) or "the request timed out",
+            )
+            raise ArbiterUnavailableError(f"{cause}; reading the record back failed: {read_error}") from error
         found, version = current or (None, None)
         if found and version and found.nonce == record.nonce:
             return version
-        if doubt and version == expected:
-            raise ArbiterUnanswered(
-                f"{doubt}; the write has not been applied, but may still be applied later"
+        if write_error and version == expected:
+            raise ArbiterUnavailableError(
+                f"{write_error}; the write has not been applied, but may still be applied later"
             )
-        raise Conflict(found, version)
+        raise WriteConflictError(found, version)
 
-    async def _held(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
+    async def _read_record(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
         try:
             stored = await self._store.get(hierarchy)
             return stored and (decode(stored[0], hierarchy), stored[1])
-        except UnreadableRecord as error:
+        except UnreadableRecordError as error:
             delete = "delete the record while the nodes can reach each other, and it will be recreated"
             remedy = f"find out where the record came from, then {delete}"
-            if isinstance(error, RecordOfLaterVersion):
+            if isinstance(error, UnsupportedFormatError):
                 remedy = (
                     "install the version that wrote the record (`kage nodes` shows each node's version), or "
                     f"{delete}"
                 )
-            raise ArbiterRefused(f"cannot use {self._store.place(hierarchy)}: {error}", remedy) from error
+            raise ArbiterRefusedError(
+                f"cannot use {self._store.location(hierarchy)}: {error}", remedy
+            ) from error
 
-    async def _beside(self) -> tuple[bytes, Version] | None:
+    async def _read_probe_document(self) -> tuple[bytes, Version] | None:
         """Return the probe document, which holds the cluster fingerprints, and its version, or None if
         absent.
         """
         try:
-            return await self._store.get(PROBE)
-        except UnreadableRecord as error:
-            text = f"cannot use {self._store.place(PROBE)}: {error}"
-            raise ArbiterRefused(text, "delete the document, and it will be recreated") from error
+            return await self._store.get(PROBE_DOCUMENT)
+        except UnreadableRecordError as error:
+            text = f"cannot use {self._store.location(PROBE_DOCUMENT)}: {error}"
+            raise ArbiterRefusedError(text, "delete the document, and it will be recreated") from error
 
     async def _probe(self) -> list[Finding]:
-        content = encode_marks(Marks())
-        if await self._beside() is None:
+        content = encode_fingerprints(Fingerprints())
+        if await self._read_probe_document() is None:
             # A concurrent check on another node may create the document first.
-            await self._kept(content, None)
-        if not await self._kept(content, None) or not await self._kept(content, NEVER_A_VERSION):
+            await self._is_write_rejected(content, None)
+        if not await self._is_write_rejected(content, None) or not await self._is_write_rejected(
+            content, NONEXISTENT_VERSION
+        ):
             problem = (
-                f"the store overwrote {self._store.place(PROBE)} although the write condition was not met"
+                f"the store overwrote {self._store.location(PROBE_DOCUMENT)} "
+                "although the write condition was not met"
             )
             return [
                 Finding(problem, "use Amazon DynamoDB or S3, because this store ignores write conditions")
             ]
         return []
 
-    async def _kept(self, content: bytes, expected: Version | None) -> bool:
+    async def _is_write_rejected(self, content: bytes, expected: Version | None) -> bool:
         """Attempt a conditional write of the probe document, and return whether the store rejected it."""
         try:
-            await self._store.put(PROBE, content, expected)
-        except Mismatch:
+            await self._store.put(PROBE_DOCUMENT, content, expected)
+        except VersionMismatchError:
             return True
         return False
 
 
 @contextmanager
-def _in_our_words(store: DocumentStore) -> Iterator[None]:
+def _translate_errors(store: DocumentStore) -> Iterator[None]:
     """Convert timeouts and AWS errors to `ArbiterUnavailableError` or `ArbiterRefusedError`."""
     try:
         yield
     except TimeoutError as error:
-        raise ArbiterUnanswered("the request to the arbiter timed out") from error
+        raise ArbiterUnavailableError("the request to the arbiter timed out") from error
     except AwsError as error:
         if error.unanswered:
-            raise ArbiterUnanswered(str(error)) from error
-        raise ArbiterRefused(f"{error.operation}: {error.code}: {error.text}", store.step(error)) from error
+            raise ArbiterUnavailableError(str(error)) from error
+        raise ArbiterRefusedError(
+            f"{error.operation}: {error.code}: {error.text}", store.remedy(error)
+        ) from error

@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NewType, Protocol
 
-from agent.arbiters.cluster_identity import Marks
+from agent.arbiters.cluster_identity import Fingerprints
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintenance, Register
 from agent.core.model import FIRST_VOTERS, VoterList
@@ -51,24 +51,24 @@ class ArbiterError(Exception):
     """The base class of errors after which the arbiter's vote is unknown."""
 
 
-class ArbiterUnanswered(ArbiterError):
+class ArbiterUnavailableError(ArbiterError):
     """The arbiter is temporarily unavailable because of a timeout, throttling or an AWS failure. Retry
     later.
     """
 
 
-class ArbiterRefused(ArbiterError):
+class ArbiterRefusedError(ArbiterError):
     """The arbiter cannot be used until an operator acts.
 
     Typical causes are a missing permission, a missing table or bucket, and an unreadable record.
     """
 
-    def __init__(self, text: str, step: str) -> None:
-        super().__init__(f"{text} ({step})")
-        self.text, self.step = text, step  # `remedy` is the action that the operator should take.
+    def __init__(self, text: str, remedy: str) -> None:
+        super().__init__(f"{text} ({remedy})")
+        self.text, self.remedy = text, remedy  # `remedy` is the action that the operator should take.
 
 
-class Conflict(Exception):
+class WriteConflictError(Exception):
     """A conditional write was rejected because the arbiter holds a different version than the writer
     expected.
     """
@@ -111,13 +111,13 @@ class Arbiter(Protocol):
         This method does not touch any hierarchy's record and does not raise.
         """
 
-    async def marks(self) -> tuple[Marks, Version | None]:
+    async def read_fingerprints(self) -> tuple[Fingerprints, Version | None]:
         """Return the fingerprints that clusters with this name have stored in the arbiter, and their version.
 
         The version is None if no fingerprint document exists yet.
         """
 
-    async def leave(self, marks: Marks, expected: Version | None) -> None:
+    async def write_fingerprints(self, fingerprints: Fingerprints, expected: Version | None) -> None:
         """Store the cluster fingerprints if their current version is `expected`. Otherwise, do nothing."""
 
     async def warm_up(self) -> None:

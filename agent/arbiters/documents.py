@@ -17,18 +17,18 @@ import msgspec
 from agent.arbiters.contract import Record
 from agent.core.ids import HierarchyId
 
-FORMAT, LATER = 1, 2
+BASE_FORMAT, EXTENDED_FORMAT = 1, 2
 
 
-class UnreadableRecord(ValueError):
+class UnreadableRecordError(ValueError):
     """A stored document is not a valid arbiter record for the hierarchy. The message gives the reason."""
 
 
-class RecordOfLaterVersion(UnreadableRecord):
+class UnsupportedFormatError(UnreadableRecordError):
     """A stored arbiter record has a format that only a later release can read."""
 
 
-class _Head(msgspec.Struct, frozen=True):
+class _Header(msgspec.Struct, frozen=True):
     kagemusha: int
 
 
@@ -40,21 +40,23 @@ class _Document(msgspec.Struct, frozen=True):
 def encode(record: Record) -> bytes:
     """Encode an arbiter record as JSON, in the oldest format that earlier releases can use safely."""
     fits_base_format = not record.long and record.voter_list.number == 0
-    return msgspec.json.encode(_Document(FORMAT if fits_base_format else LATER, record))
+    return msgspec.json.encode(_Document(BASE_FORMAT if fits_base_format else EXTENDED_FORMAT, record))
 
 
 def decode(content: bytes, hierarchy: HierarchyId) -> Record:
     """Decode the arbiter record of `hierarchy` from JSON, or raise `UnreadableRecordError`."""
     try:
-        format_number = msgspec.json.decode(content, type=_Head).kagemusha
-        if format_number not in {FORMAT, LATER}:
-            raise RecordOfLaterVersion(
+        format_number = msgspec.json.decode(content, type=_Header).kagemusha
+        if format_number not in {BASE_FORMAT, EXTENDED_FORMAT}:
+            raise UnsupportedFormatError(
                 f"the record has format {format_number}, but this version of Kagemusha supports only formats "
-                f"{FORMAT} and {LATER}"
+                f"{BASE_FORMAT} and {EXTENDED_FORMAT}"
             )
         record = msgspec.json.decode(content, type=_Document).record
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise UnreadableRecord(f"the document is corrupt or is not a Kagemusha record: {error}") from error
+        raise UnreadableRecordError(
+            f"the document is corrupt or is not a Kagemusha record: {error}"
+        ) from error
     if record.register.hierarchy != hierarchy:
-        raise UnreadableRecord(f"the record belongs to another hierarchy, {record.register.hierarchy}")
+        raise UnreadableRecordError(f"the record belongs to another hierarchy, {record.register.hierarchy}")
     return record

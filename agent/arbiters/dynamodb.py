@@ -15,8 +15,8 @@ import hashlib
 from typing import Any
 
 from agent.arbiters.contract import Version
-from agent.arbiters.documents import UnreadableRecord
-from agent.arbiters.store import Mismatch
+from agent.arbiters.documents import UnreadableRecordError
+from agent.arbiters.store import VersionMismatchError
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.aws.errors import UNAUTHORIZED_CODES
 from agent.config.schema.arbiter import DynamoDbParameters
@@ -58,7 +58,9 @@ class DynamoDbStore:
             return None
         content = item.get("document", {}).get("S", "").encode()
         if item.get("version", {}).get("S") != digest(content):
-            raise UnreadableRecord("the item's version attribute does not match the digest of its document")
+            raise UnreadableRecordError(
+                "the item's version attribute does not match the digest of its document"
+            )
         return content, digest(content)
 
     async def put(self, name: str, content: bytes, expected: Version | None) -> Version:
@@ -79,15 +81,15 @@ class DynamoDbStore:
             await self._call("put_item", Item={key: {"S": value} for key, value in item.items()}, **condition)
         except AwsError as error:
             if error.code == "ConditionalCheckFailedException":
-                raise Mismatch from error
+                raise VersionMismatchError from error
             raise
         return digest(content)
 
-    def place(self, name: str) -> str:
+    def location(self, name: str) -> str:
         """Return the item ID and table name of a document, for use in messages."""
         return f'the item "{self._id(name)}" of the DynamoDB table {self._table}'
 
-    def step(self, error: AwsError) -> str:
+    def remedy(self, error: AwsError) -> str:
         """Return the action that the operator should take when DynamoDB rejects a request with `error`."""
         if error.code in UNAUTHORIZED_CODES:
             return f"{error.step} on the table {self._table}"

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from agent.arbiters.conditional import PROBE, WRITE_SHARE, ConditionalArbiter
+from agent.arbiters.conditional import PROBE_DOCUMENT, WRITE_SHARE, ConditionalArbiter
 from agent.arbiters.dynamodb import DynamoDbStore
 from agent.arbiters.s3 import S3Store
 from agent.aws import AwsSession
 from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 from recovery_kits.contract import Permission
 
-LEAST_LIMIT_S, MOST_LIMIT_S = 0.2, 5.0  # The bounds of a call's timeout, regardless of `dead_after`.
+MIN_TIMEOUT_S, MAX_TIMEOUT_S = 0.2, 5.0  # The bounds of a call's timeout, regardless of `dead_after`.
 
 
-def limit_s(dead_after_ms: int) -> float:
+def call_timeout_s(dead_after_ms: int) -> float:
     """Return the timeout of one arbiter call in seconds.
 
     It is a third of `dead_after`, within fixed bounds, so that an owner can retry before its lease expires.
     """
-    return min(max(dead_after_ms / 3_000, LEAST_LIMIT_S), MOST_LIMIT_S)
+    return min(max(dead_after_ms / 3_000, MIN_TIMEOUT_S), MAX_TIMEOUT_S)
 
 
 def open_arbiter(
@@ -28,7 +28,7 @@ def open_arbiter(
     *,
     region: str | None,
     dead_after_ms: int,
-    precede: Callable[[], None] | None = None,
+    thread_setup: Callable[[], None] | None = None,
 ) -> ConditionalArbiter:
     """Create the arbiter client for the named cluster. `region` applies if `parameters` specify none.
 
@@ -36,20 +36,20 @@ def open_arbiter(
     session, so that votes and recovery kits never wait for each other's calls. `thread_setup` runs in that
     session's worker threads (see `precede` of `AwsSession`).
     """
-    timeout_s = limit_s(dead_after_ms)
+    timeout_s = call_timeout_s(dead_after_ms)
     # A worker thread then times out at about the same time as its caller.
     write_ms = round(timeout_s * WRITE_SHARE * 1_000)
     aws = AwsSession(
         parameters.region or region,
         connect_timeout_ms=write_ms // 2,
         read_timeout_ms=write_ms,
-        precede=precede,
+        precede=thread_setup,
     )
     match parameters:
         case DynamoDbParameters():
-            return ConditionalArbiter(DynamoDbStore(parameters, cluster, aws), limit_s=timeout_s)
+            return ConditionalArbiter(DynamoDbStore(parameters, cluster, aws), timeout_s=timeout_s)
         case S3Parameters():
-            return ConditionalArbiter(S3Store(parameters, cluster, aws), limit_s=timeout_s)
+            return ConditionalArbiter(S3Store(parameters, cluster, aws), timeout_s=timeout_s)
 
 
 def arbiter_permissions(
@@ -60,4 +60,4 @@ def arbiter_permissions(
         case DynamoDbParameters():
             return DynamoDbStore.permissions(parameters, cluster)
         case S3Parameters():
-            return S3Store.permissions(parameters, cluster, (*hierarchies, PROBE))
+            return S3Store.permissions(parameters, cluster, (*hierarchies, PROBE_DOCUMENT))

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.arbiters.contract import Version
-from agent.arbiters.store import Mismatch
+from agent.arbiters.store import VersionMismatchError
 from agent.aws import AwsError, AwsSession
 from agent.aws.errors import UNAUTHORIZED_CODES
 from agent.config.schema.arbiter import S3Parameters
@@ -72,15 +72,15 @@ class S3Store:
         except AwsError as error:
             # NoSuchKey means that If-Match found no object.
             if error.code in ("PreconditionFailed", "NoSuchKey"):
-                raise Mismatch from error
+                raise VersionMismatchError from error
             raise
         return Version(response["ETag"])
 
-    def place(self, name: str) -> str:
+    def location(self, name: str) -> str:
         """Return the s3:// URL of a document, for use in messages."""
         return f"s3://{self._bucket}/{self._key(name)}"
 
-    def step(self, error: AwsError) -> str:
+    def remedy(self, error: AwsError) -> str:
         """Return the action that the operator should take when S3 rejects a request with `error`."""
         if error.code in UNAUTHORIZED_CODES:
             needed = f"{error.step} on {self._bucket}/{self._prefix}*"

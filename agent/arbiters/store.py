@@ -8,7 +8,7 @@ from agent.arbiters.contract import Version
 from agent.aws.errors import AwsError
 
 
-class Mismatch(Exception):
+class VersionMismatchError(Exception):
     """The version condition of `DocumentStore.put` was not met, so nothing was written."""
 
 
@@ -28,10 +28,10 @@ class DocumentStore(Protocol):
         fails. Different contents always have different versions.
         """
 
-    def place(self, name: str) -> str:
+    def location(self, name: str) -> str:
         """Return the location of a document, for use in messages."""
 
-    def step(self, error: AwsError) -> str:
+    def remedy(self, error: AwsError) -> str:
         """Return the action that the operator should take when AWS rejects a request with `error`."""
 
     async def load(self) -> None:

@@ -19,24 +19,26 @@ from typing import Any
 from botocore.awsrequest import AWSPreparedRequest
 from botocore.response import StreamingBody
 
-from agent.aws.credentials import KeptCredentials
-from agent.aws.error_mapping import in_our_words
+from agent.aws.credentials import CachedCredentials
+from agent.aws.error_mapping import translate_errors
 from agent.aws.guard import CallGuard, GuardedBody
 from agent.aws.setup import CallLimits, new_session
 from recovery_kits.contract import Authority
 
-LONGEST_BODY = 65_536
+MAX_BODY_BYTES = 65_536
 
 
 class Client:
     """A thread-safe, blocking client for one AWS service."""
 
-    def __init__(self, service: str, region: str, credentials: KeptCredentials, limits: CallLimits) -> None:
+    def __init__(self, service: str, region: str, credentials: CachedCredentials, limits: CallLimits) -> None:
         """Create the botocore client. Raise AwsError if that fails or if no credentials are available."""
         self._service, self._role = service, credentials.role
-        self._thread = threading.local()  # `guard` is the CallGuard of this thread's current call, or None.
+        self._thread_local = (
+            threading.local()
+        )  # `guard` is the CallGuard of this thread's current call, or None.
         credentials.get_frozen_credentials()
-        with in_our_words(service, "make a client", self._role):
+        with translate_errors(service, "make a client", self._role):
             session = new_session()
             session.register_component("credential_provider", credentials)
             self._client = session.create_client(service, region, config=limits.config())
@@ -48,7 +50,7 @@ class Client:
         """Return the endpoint URL, such as https://ec2.ap-northeast-1.amazonaws.com."""
         return str(self._client.meta.endpoint_url)
 
-    def takes(self, method: str) -> Collection[str]:
+    def parameter_names(self, method: str) -> Collection[str]:
         """Return the names of the parameters that an API method, such as "describe_volumes", accepts."""
         meta = self._client.meta
         shape = meta.service_model.operation_model(meta.method_to_api_mapping[method]).input_shape
@@ -66,12 +68,12 @@ class Client:
         `authority` is given and has expired, the request is not sent and the error's kind is NO_AUTHORITY.
         """
         operation = self._client.meta.method_to_api_mapping[method]
-        self._thread.guard = CallGuard(operation, authority) if authority else None
-        with in_our_words(self._service, operation, self._role):
+        self._thread_local.guard = CallGuard(operation, authority) if authority else None
+        with translate_errors(self._service, operation, self._role):
             response: dict[str, Any] = getattr(self._client, method)(**parameters)
             if isinstance(body := response.get("Body"), StreamingBody):
                 with contextlib.closing(body):
-                    response["Body"] = body.read(LONGEST_BODY)
+                    response["Body"] = body.read(MAX_BODY_BYTES)
             return response
 
     def close(self) -> None:
@@ -84,7 +86,7 @@ class Client:
         botocore calls this hook in the calling thread, after it has signed the request and before it sends
         it.
         """
-        guard: CallGuard | None = self._thread.guard
+        guard: CallGuard | None = self._thread_local.guard
         if guard is not None:
             guard()
             payload = request.body.encode() if isinstance(request.body, str) else request.body

@@ -27,44 +27,46 @@ from botocore.credentials import (
     create_assume_role_refresher,
 )
 
-from agent.aws.error_mapping import in_our_words
-from agent.aws.errors import CREDENTIALS_STEP, AwsError, AwsFault
+from agent.aws.error_mapping import translate_errors
+from agent.aws.errors import CREDENTIALS_HINT, AwsError, AwsFault
 from agent.aws.metadata import require_no_role
 from agent.aws.setup import CallLimits, new_session
 
 # Credentials are refreshed this long before they expire. IMDS has new ones by then, and the margin covers a
 # temporary IMDS outage.
 RENEW_BEFORE_S = 900
-READ_AGAIN_S = 300  # the interval at which the node's own credentials are reloaded
-ROLE_LIFE_S = 3_600  # AWS's maximum for role chaining, which applies because the instance already has a role
+RELOAD_INTERVAL_S = 300  # the interval at which the node's own credentials are reloaded
+ROLE_SESSION_DURATION_S = (
+    3_600  # AWS's maximum for role chaining, which applies because the instance already has a role
+)
 METADATA_TIMEOUT_S = 1.0
-ASSUME = "AssumeRole"
+ASSUME_ROLE = "AssumeRole"
 
 
-class KeptCredentials(Credentials):
+class CachedCredentials(Credentials):
     """The cached credentials of one IAM identity, shared by all of its clients. Thread-safe."""
 
     def __init__(self, load: Callable[[], Credentials | None], role: str | None = None) -> None:
         super().__init__("", "", method="kept")  # Callers use only `get_frozen_credentials`.
         self.role = role  # the role's ARN, or None for the node's own credentials
         self._load = load
-        self._kept: tuple[Credentials, ReadOnlyCredentials] | None = None
-        self._loaded_s = 0.0
-        self._loading = threading.Lock()
+        self._cached: tuple[Credentials, ReadOnlyCredentials] | None = None
+        self._loaded_at_s = 0.0
+        self._load_lock = threading.Lock()
 
     @property
-    def due(self) -> bool:
+    def needs_refresh(self) -> bool:
         """Return whether the cached credentials expire soon, or are the node's own and due for a reload."""
-        stale = self.role is None and time.monotonic() - self._loaded_s >= READ_AGAIN_S
-        return self._kept is not None and (stale or _ends(self._kept[0], RENEW_BEFORE_S))
+        stale = self.role is None and time.monotonic() - self._loaded_at_s >= RELOAD_INTERVAL_S
+        return self._cached is not None and (stale or _expires_within(self._cached[0], RENEW_BEFORE_S))
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
         """Return the cached credentials, loading them first if they are missing or have expired.
 
         botocore calls this method to sign each request. Raise AwsError if the credentials cannot be loaded.
         """
-        cached = self._kept
-        return cached[1] if cached and not _ends(cached[0], 0) else self.renew(early=False)
+        cached = self._cached
+        return cached[1] if cached and not _expires_within(cached[0], 0) else self.renew(early=False)
 
     def renew(self, *, early: bool = True) -> ReadOnlyCredentials:
         """Load new credentials if necessary, and return the current ones. Block, and raise AwsError on
@@ -73,18 +75,18 @@ class KeptCredentials(Credentials):
         With `early`, credentials are reloaded as soon as `needs_refresh` is true. Without it, they are
         reloaded only after they have expired.
         """
-        with self._loading:
-            if self._kept and not (self.due if early else _ends(self._kept[0], 0)):
-                return self._kept[1]  # Another thread has already refreshed them.
-            with in_our_words("sts", ASSUME if self.role else "credentials", self.role):
+        with self._load_lock:
+            if self._cached and not (self.needs_refresh if early else _expires_within(self._cached[0], 0)):
+                return self._cached[1]  # Another thread has already refreshed them.
+            with translate_errors("sts", ASSUME_ROLE if self.role else "credentials", self.role):
                 loaded = self._load()
                 frozen = loaded.get_frozen_credentials() if loaded else None
             if loaded is None or frozen is None:
                 text = "no AWS credentials were found"
                 raise AwsError(
-                    AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=CREDENTIALS_STEP
+                    AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=CREDENTIALS_HINT
                 )
-            self._loaded_s, self._kept = time.monotonic(), (loaded, frozen)
+            self._loaded_at_s, self._cached = time.monotonic(), (loaded, frozen)
             return frozen
 
     def load_credentials(self) -> Credentials:
@@ -97,17 +99,27 @@ class KeptCredentials(Credentials):
         """Do nothing. Subclasses that have network connections close them here."""
 
 
-class Assumed(KeptCredentials):
+class AssumedRoleCredentials(CachedCredentials):
     """The cached credentials of an IAM role, obtained from STS AssumeRole with the node's own credentials."""
 
     def __init__(
-        self, own: KeptCredentials, role: str, session_name: str, *, region: str, limits: CallLimits
+        self,
+        source_credentials: CachedCredentials,
+        role: str,
+        session_name: str,
+        *,
+        region: str,
+        limits: CallLimits,
     ) -> None:
-        with in_our_words("sts", ASSUME, role):
+        with translate_errors("sts", ASSUME_ROLE, role):
             session = new_session()
-            session.register_component("credential_provider", own)
+            session.register_component("credential_provider", source_credentials)
             self._sts: Any = session.create_client("sts", region, config=limits.config())
-        request = {"RoleArn": role, "RoleSessionName": session_name, "DurationSeconds": ROLE_LIFE_S}
+        request = {
+            "RoleArn": role,
+            "RoleSessionName": session_name,
+            "DurationSeconds": ROLE_SESSION_DURATION_S,
+        }
         assume = create_assume_role_refresher(self._sts, request)
         super().__init__(lambda: DeferredRefreshableCredentials(assume, "assume-role"), role)
 
@@ -116,12 +128,12 @@ class Assumed(KeptCredentials):
         self._sts.close()
 
 
-def own_credentials() -> KeptCredentials:
+def node_credentials() -> CachedCredentials:
     """Return a cache for the node's own credentials, which come from the environment or the instance role."""
-    return KeptCredentials(_find_own)
+    return CachedCredentials(_find_node_credentials)
 
 
-def _find_own() -> Credentials | None:
+def _find_node_credentials() -> Credentials | None:
     """Find the node's own credentials. Return None only if the instance definitely has no role, or IMDS is
     disabled.
 
@@ -134,5 +146,5 @@ def _find_own() -> Credentials | None:
     return credentials
 
 
-def _ends(credentials: Credentials, within_s: int) -> bool:
-    return isinstance(credentials, RefreshableCredentials) and credentials.refresh_needed(within_s)
+def _expires_within(credentials: Credentials, seconds: int) -> bool:
+    return isinstance(credentials, RefreshableCredentials) and credentials.refresh_needed(seconds)

@@ -19,11 +19,11 @@ from botocore.exceptions import (
 )
 from botocore.parsers import ResponseParserError
 
-from agent.aws.errors import CREDENTIALS_STEP, AwsError, AwsFault, answered
+from agent.aws.errors import CREDENTIALS_HINT, AwsError, AwsFault, error_from_response
 
 
 @contextlib.contextmanager
-def in_our_words(service: str, operation: str, role: str | None = None) -> Iterator[None]:
+def translate_errors(service: str, operation: str, role: str | None = None) -> Iterator[None]:
     """Convert every exception raised inside the `with` block into an AwsError.
 
     `role` is the ARN of the assumed role, if any. botocore raises more than its own exception types:
@@ -39,7 +39,7 @@ def in_our_words(service: str, operation: str, role: str | None = None) -> Itera
         details = error.response.get("Error", {})
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         code, text = details.get("Code", "?"), details.get("Message", "")
-        raise answered(service, operation, code, text=text, status=status, role=role) from error
+        raise error_from_response(service, operation, code, text=text, status=status, role=role) from error
     except HTTPClientError as error:
         cause = error.kwargs.get("error")
         if isinstance(cause, AwsError):  # botocore mistook the CallGuard's error for a broken connection.
@@ -47,7 +47,7 @@ def in_our_words(service: str, operation: str, role: str | None = None) -> Itera
         code, text = type(error).__name__, str(error)
         raise AwsError(AwsFault.NETWORK, operation, code, text=text, role=role) from error
     except (BotoCoreError, ResponseParserError) as error:
-        kind, step = _own_failure(error)
+        kind, step = _classify_botocore_error(error)
         raise AwsError(
             kind, operation, type(error).__name__, text=str(error), step=step, role=role
         ) from error
@@ -57,18 +57,18 @@ def in_our_words(service: str, operation: str, role: str | None = None) -> Itera
             operation,
             type(error).__name__,
             text=str(error),
-            step=_other_step(error),
+            step=_hint_for_unexpected_error(error),
             role=role,
         ) from error
 
 
-def _other_step(error: Exception) -> str:
+def _hint_for_unexpected_error(error: Exception) -> str:
     if isinstance(error, ValueError) and "endpoint" in str(error):
         return "start the endpoint URL with https:// in AWS_ENDPOINT_URL or ~/.aws/config"
     return "check that this host's clock is correct" if "expired" in str(error) else ""
 
 
-def _own_failure(error: Exception) -> tuple[AwsFault, str]:
+def _classify_botocore_error(error: Exception) -> tuple[AwsFault, str]:
     """Return the failure kind and suggested fix for an error that botocore raised without a readable
     response.
     """
@@ -76,7 +76,7 @@ def _own_failure(error: Exception) -> tuple[AwsFault, str]:
         case MetadataRetrievalError() | CredentialRetrievalError():
             return AwsFault.NETWORK, "check that this instance has IMDSv2 enabled"
         case NoCredentialsError() | PartialCredentialsError():
-            return AwsFault.AUTH, CREDENTIALS_STEP
+            return AwsFault.AUTH, CREDENTIALS_HINT
         case ParamValidationError():
             return AwsFault.REFUSED, ""
         case ResponseParserError():  # EC2 returned status 500 with a body that cannot be parsed.

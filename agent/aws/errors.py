@@ -22,7 +22,9 @@ class AwsFault(Enum):
     NO_AUTHORITY = "not sent"
 
 
-UNANSWERED = frozenset({AwsFault.THROTTLED, AwsFault.NETWORK, AwsFault.SERVER, AwsFault.NO_AUTHORITY})
+INCONCLUSIVE_FAULTS = frozenset(
+    {AwsFault.THROTTLED, AwsFault.NETWORK, AwsFault.SERVER, AwsFault.NO_AUTHORITY}
+)
 UNAUTHORIZED_CODES = frozenset(
     {"AccessDenied", "AccessDeniedException", "AuthorizationError", "UnauthorizedOperation"}
 )
@@ -71,9 +73,9 @@ SERVER_CODES = frozenset(
     }
 )
 NOT_FOUND_CODES = frozenset({"NoSuchBucket", "NoSuchHostedZone", "NoSuchKey", "ResourceNotFoundException"})
-OWN_ROLE = "the node's role"
+NODE_ROLE = "the node's role"
 IAM_NAMES = {"elbv2": "elasticloadbalancing"}  # IAM service prefixes that differ from botocore's names
-CREDENTIALS_STEP = "check that the instance has an instance profile and that its clock is correct"
+CREDENTIALS_HINT = "check that the instance has an instance profile and that its clock is correct"
 
 
 class AwsError(Exception):
@@ -101,7 +103,7 @@ class AwsError(Exception):
         This is true for throttling, network errors, server errors and expired authority. A kit reports such a
         failure as `Unanswered` or `Check.unknown`, which does not cause a failover.
         """
-        return self.kind in UNANSWERED
+        return self.kind in INCONCLUSIVE_FAULTS
 
     @property
     def maybe_applied(self) -> bool:
@@ -114,23 +116,23 @@ class AwsError(Exception):
         return self.unanswered and self.kind is not AwsFault.NO_AUTHORITY
 
 
-def answered(
+def error_from_response(
     service: str, operation: str, code: str, *, text: str, status: int, role: str | None = None
 ) -> AwsError:
     """Build an AwsError from the error code, message and HTTP status of an AWS error response."""
-    kind, step = _meaning(service, operation, code, status=status, role=role)
+    kind, step = _classify_response(service, operation, code, status=status, role=role)
     return AwsError(kind, operation, code, text=text, step=step, role=role)
 
 
-def _meaning(
+def _classify_response(
     service: str, operation: str, code: str, *, status: int, role: str | None
 ) -> tuple[AwsFault, str]:
     if code in THROTTLE_CODES or status == TOO_MANY_REQUESTS:
         return AwsFault.THROTTLED, ""
     if code in UNAUTHORIZED_CODES:
-        return AwsFault.AUTH, _grant(service, operation, role)
+        return AwsFault.AUTH, _permission_hint(service, operation, role)
     if code in CREDENTIAL_CODES:
-        return AwsFault.AUTH, CREDENTIALS_STEP
+        return AwsFault.AUTH, CREDENTIALS_HINT
     if code in SERVER_CODES or status >= 500:
         return AwsFault.SERVER, ""
     if code in NOT_FOUND_CODES or code.endswith("NotFound"):
@@ -138,9 +140,9 @@ def _meaning(
     return AwsFault.REFUSED, ""
 
 
-def _grant(service: str, operation: str, role: str | None) -> str:
+def _permission_hint(service: str, operation: str, role: str | None) -> str:
     if operation == "AssumeRole":
         return (
             "grant sts:AssumeRole on that role to the node's role, and make that role trust the node's role"
         )
-    return f"grant {IAM_NAMES.get(service, service)}:{operation} to {role or OWN_ROLE}"
+    return f"grant {IAM_NAMES.get(service, service)}:{operation} to {role or NODE_ROLE}"

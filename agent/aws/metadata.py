@@ -24,11 +24,11 @@ ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore also honours
 MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # "IPv6" on an instance without IPv4; botocore honours it too.
 DEFAULT_ENDPOINT, IPV6_ENDPOINT = "http://169.254.169.254", "http://[fd00:ec2::254]"
 OPERATION = "instance metadata"
-TOKEN_LIFE_S = 60
-MISSING = "404"  # the `AwsError.code` for a metadata path that does not exist
-LONGEST_PAGE = 65_536
-UNREACHABLE_STEP = "enable the metadata service (IMDSv2) of this EC2 instance"
-DEVICE_STEP = "correct `device` for this node"
+TOKEN_TTL_S = 60
+NOT_FOUND_CODE = "404"  # the `AwsError.code` for a metadata path that does not exist
+MAX_RESPONSE_BYTES = 65_536
+UNREACHABLE_HINT = "enable the metadata service (IMDSv2) of this EC2 instance"
+DEVICE_HINT = "correct `device` for this node"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,7 @@ class Machine:
                 OPERATION,
                 "NoSuchDevice",
                 text=f"the network device {device} does not exist",
-                step=DEVICE_STEP,
+                step=DEVICE_HINT,
             )
         try:
             return self.interfaces[mac]
@@ -65,11 +65,11 @@ class Machine:
                 raise AwsError(AwsFault.SERVER, OPERATION, "NotYetListed", text=text) from None
             text = f"{device} ({mac}) is not an ENI attached to {self.instance_id}"
             raise AwsError(
-                AwsFault.NOT_FOUND, OPERATION, "NoSuchInterface", text=text, step=DEVICE_STEP
+                AwsFault.NOT_FOUND, OPERATION, "NoSuchInterface", text=text, step=DEVICE_HINT
             ) from None
 
 
-def links() -> frozenset[str]:
+def local_mac_addresses() -> frozenset[str]:
     """Return the current MAC addresses of this host's network devices, or raise AwsError.
 
     The call takes a fraction of a millisecond.
@@ -97,7 +97,7 @@ def read_machine(timeout_s: float) -> Machine:
 
     The function makes a few requests and blocks for up to `timeout_s` on each.
     """
-    return _connected(timeout_s, _read)
+    return _with_connection(timeout_s, _read_machine)
 
 
 def read_account(timeout_s: float) -> tuple[str, str]:
@@ -105,10 +105,10 @@ def read_account(timeout_s: float) -> tuple[str, str]:
 
     The function blocks for up to `timeout_s` on each request.
     """
-    return _connected(timeout_s, _read_account)
+    return _with_connection(timeout_s, _read_account)
 
 
-def read_pages(names: Iterable[str], timeout_s: float) -> dict[str, str]:
+def read_metadata(names: Iterable[str], timeout_s: float) -> dict[str, str]:
     """Read the given paths below /latest/meta-data from IMDSv2, and return their contents by path.
 
     Paths that do not exist are omitted. Block for up to `timeout_s` on each request, and raise AwsError on
@@ -116,19 +116,19 @@ def read_pages(names: Iterable[str], timeout_s: float) -> dict[str, str]:
     """
 
     def read(connection: http.client.HTTPConnection) -> dict[str, str]:
-        token, contents = _token(connection), dict[str, str]()
+        token, contents = _token_header(connection), dict[str, str]()
         for name in names:
             try:
-                contents[name] = _ask(connection, "GET", f"/latest/meta-data/{name}", token)
+                contents[name] = _request(connection, "GET", f"/latest/meta-data/{name}", token)
             except AwsError as error:
-                if error.code != MISSING:
+                if error.code != NOT_FOUND_CODE:
                     raise
         return contents
 
-    return _connected(timeout_s, read)
+    return _with_connection(timeout_s, read)
 
 
-def answers(timeout_s: float) -> bool:
+def is_imds_reachable(timeout_s: float) -> bool:
     """Return whether the calling thread can open a TCP connection to IMDS within `timeout_s`.
 
     The function blocks and sends no request.
@@ -146,21 +146,23 @@ def require_no_role(timeout_s: float) -> None:
 
     The function blocks for up to `timeout_s` on each request.
     """
-    _connected(timeout_s, _require_no_role)
+    _with_connection(timeout_s, _require_no_role)
 
 
 def _require_no_role(connection: http.client.HTTPConnection) -> None:
     try:
-        role = _ask(connection, "GET", "/latest/meta-data/iam/security-credentials/", _token(connection))
+        role = _request(
+            connection, "GET", "/latest/meta-data/iam/security-credentials/", _token_header(connection)
+        )
     except AwsError as error:
-        if error.code != MISSING:
+        if error.code != NOT_FOUND_CODE:
             raise
         return
     text = f"the credentials of the role {role} are not available yet"
     raise AwsError(AwsFault.SERVER, OPERATION, "NoCredentials", text=text)
 
 
-def _connected(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]) -> T:
+def _with_connection(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]) -> T:
     url = _url()
     connection = http.client.HTTPConnection("", timeout=timeout_s)
     try:
@@ -169,7 +171,7 @@ def _connected(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]
         return read(connection)
     except (OSError, ValueError, http.client.HTTPException) as error:  # ValueError: a malformed endpoint URL
         code, text = type(error).__name__, f"no response from {url}: {error}"
-        raise AwsError(AwsFault.NETWORK, OPERATION, code, text=text, step=UNREACHABLE_STEP) from error
+        raise AwsError(AwsFault.NETWORK, OPERATION, code, text=text, step=UNREACHABLE_HINT) from error
     finally:
         connection.close()
 
@@ -180,27 +182,29 @@ def _url() -> str:
 
 
 def _read_account(connection: http.client.HTTPConnection) -> tuple[str, str]:
-    text = _ask(connection, "GET", "/latest/dynamic/instance-identity/document", _token(connection))
+    text = _request(
+        connection, "GET", "/latest/dynamic/instance-identity/document", _token_header(connection)
+    )
     try:
         document = json.loads(text)
         return str(document["accountId"]), str(document["region"])
     except (ValueError, TypeError, KeyError) as error:
         reason = "cannot parse the instance identity document"
         raise AwsError(
-            AwsFault.SERVER, OPERATION, "Unreadable", text=reason, step=UNREACHABLE_STEP
+            AwsFault.SERVER, OPERATION, "Unreadable", text=reason, step=UNREACHABLE_HINT
         ) from error
 
 
-def _token(connection: http.client.HTTPConnection) -> dict[str, str]:
-    ttl_header = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_LIFE_S)}
-    return {"X-aws-ec2-metadata-token": _ask(connection, "PUT", "/latest/api/token", ttl_header)}
+def _token_header(connection: http.client.HTTPConnection) -> dict[str, str]:
+    ttl_header = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_TTL_S)}
+    return {"X-aws-ec2-metadata-token": _request(connection, "PUT", "/latest/api/token", ttl_header)}
 
 
-def _read(connection: http.client.HTTPConnection) -> Machine:
-    token = _token(connection)
+def _read_machine(connection: http.client.HTTPConnection) -> Machine:
+    token = _token_header(connection)
 
     def get(name: str) -> str:
-        return _ask(connection, "GET", f"/latest/meta-data/{name}", token)
+        return _request(connection, "GET", f"/latest/meta-data/{name}", token)
 
     def interfaces() -> Iterator[tuple[str, str]]:
         for line in get("network/interfaces/macs/").splitlines():
@@ -209,7 +213,7 @@ def _read(connection: http.client.HTTPConnection) -> Machine:
                 yield mac.lower(), get(f"network/interfaces/macs/{mac}/interface-id")
             # A detached interface stays listed for minutes, without its attributes.
             except AwsError as error:
-                if error.code != MISSING:
+                if error.code != NOT_FOUND_CODE:
                     raise
 
     return Machine(
@@ -220,10 +224,12 @@ def _read(connection: http.client.HTTPConnection) -> Machine:
     )
 
 
-def _ask(connection: http.client.HTTPConnection, method: str, path: str, headers: Mapping[str, str]) -> str:
+def _request(
+    connection: http.client.HTTPConnection, method: str, path: str, headers: Mapping[str, str]
+) -> str:
     connection.request(method, path, headers=dict(headers))
     reply = connection.getresponse()
-    body = reply.read(LONGEST_PAGE).decode("latin1").strip()
+    body = reply.read(MAX_RESPONSE_BYTES).decode("latin1").strip()
     if reply.status == 200 and body:
         return body
     transient = reply.status >= 500 or reply.status == 200  # An empty body also counts as a server error.
@@ -231,4 +237,4 @@ def _ask(connection: http.client.HTTPConnection, method: str, path: str, headers
     text = f"{method} {path} returned HTTP {reply.status}{'' if body else ' with an empty body'}"
     if reply.status == TOO_MANY_REQUESTS:  # All processes on this host share the IMDS rate limit.
         raise AwsError(AwsFault.THROTTLED, OPERATION, str(reply.status), text=text)
-    raise AwsError(kind, OPERATION, str(reply.status), text=text, step=UNREACHABLE_STEP)
+    raise AwsError(kind, OPERATION, str(reply.status), text=text, step=UNREACHABLE_HINT)

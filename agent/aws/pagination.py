@@ -12,42 +12,44 @@ from typing import Any
 
 from agent.aws.errors import AwsError, AwsFault
 
-PAGE = 100  # the largest page size that every list operation accepts
-MOST_PAGES = 50  # A query that returns more pages is rejected as too broad.
-AGAIN_S = 0.2  # the delay before the single retry of a throttled page
-TOKEN, LENGTH = "NextToken", "MaxResults"
+PAGE_SIZE = 100  # the largest page size that every list operation accepts
+MAX_PAGES = 50  # A query that returns more pages is rejected as too broad.
+RETRY_DELAY_S = 0.2  # the delay before the single retry of a throttled page
+NEXT_TOKEN, MAX_RESULTS = "NextToken", "MaxResults"
 
-Ask = Callable[[Mapping[str, Any]], Awaitable[dict[str, Any]]]
+FetchPage = Callable[[Mapping[str, Any]], Awaitable[dict[str, Any]]]
 
 
-async def whole(takes: Collection[str], parameters: Mapping[str, Any], ask: Ask) -> dict[str, Any]:
+async def fetch_all_pages(
+    accepted_parameters: Collection[str], parameters: Mapping[str, Any], fetch_page: FetchPage
+) -> dict[str, Any]:
     """Fetch every page with `fetch_page` and return the merged response, or raise AwsError.
 
     `accepted_parameters` are the parameter names that the operation accepts. If `parameters` already contains
     NextToken or MaxResults, the caller handles pagination itself and gets only that page.
     """
-    if parameters.keys() & {TOKEN, LENGTH}:
-        return await ask(parameters)
+    if parameters.keys() & {NEXT_TOKEN, MAX_RESULTS}:
+        return await fetch_page(parameters)
     # EC2 rejects MaxResults in a request that names object IDs.
-    if {TOKEN, LENGTH} <= set(takes) and parameters.keys() <= {"Filters"}:
-        parameters = {**parameters, LENGTH: PAGE}
+    if {NEXT_TOKEN, MAX_RESULTS} <= set(accepted_parameters) and parameters.keys() <= {"Filters"}:
+        parameters = {**parameters, MAX_RESULTS: PAGE_SIZE}
     merged: dict[str, Any] = {}
-    for _ in range(MOST_PAGES):
+    for _ in range(MAX_PAGES):
         try:
-            page = await ask(parameters)
+            page = await fetch_page(parameters)
         except AwsError as error:
             if not (merged and error.kind is AwsFault.THROTTLED):
                 raise
             # Retry once here, because a retry by the caller would fetch all earlier pages again.
-            await asyncio.sleep(AGAIN_S)
-            page = await ask(parameters)
-        token = page.pop(TOKEN, None)
+            await asyncio.sleep(RETRY_DELAY_S)
+            page = await fetch_page(parameters)
+        token = page.pop(NEXT_TOKEN, None)
         for name, value in page.items():
             merged[name] = merged.get(name, []) + value if isinstance(value, list) else value
         if not token:
             return merged
-        parameters = {**parameters, TOKEN: token}
-    text = f"the result has more than {MOST_PAGES} pages"
+        parameters = {**parameters, NEXT_TOKEN: token}
+    text = f"the result has more than {MAX_PAGES} pages"
     raise AwsError(
         AwsFault.REFUSED,
         "EC2 list request",

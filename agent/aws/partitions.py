@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-USUAL = "aws"  # the partition of most regions, also used for regions that botocore does not know
+DEFAULT_PARTITION = "aws"  # the partition of most regions, also used for regions that botocore does not know
 
 
 @cache
-def _listed() -> list[dict[str, Any]]:
+def _load_partitions() -> list[dict[str, Any]]:
     file = resources.files("botocore") / "data/partitions.json"
     partitions: list[dict[str, Any]] = msgspec.json.decode(file.read_bytes())["partitions"]
     return partitions
@@ -21,7 +21,7 @@ def _listed() -> list[dict[str, Any]]:
 
 def partition_of(region: str) -> str:
     """Return the partition of `region`, such as "aws-cn", which follows "arn:" in its ARNs."""
-    for partition in _listed():
+    for partition in _load_partitions():
         if region in partition["regions"] or re.match(partition["regionRegex"], region):
             return str(partition["id"])
-    return USUAL
+    return DEFAULT_PARTITION

@@ -16,13 +16,13 @@ from typing import Any
 from agent.aws.partitions import partition_of
 from recovery_kits.contract import Permission
 
-LONGEST_INLINE = 10_240  # IAM's limit for all inline policies of a role, in non-whitespace characters
-ANYTHING = frozenset({"*"})
-_LOOKING = ("Describe", "Get", "List", "Search")  # name prefixes of read-only actions
+MAX_INLINE_POLICY_SIZE = 10_240  # IAM's limit for all inline policies of a role, in non-whitespace characters
+ANY_RESOURCE = frozenset({"*"})
+_READ_ONLY_PREFIXES = ("Describe", "Get", "List", "Search")  # name prefixes of read-only actions
 
 
 @dataclass(frozen=True, kw_only=True)
-class Home:
+class ArnScope:
     """The values for the {region} and {account} placeholders in ARNs. An unknown value is "*" (any)."""
 
     region: str = "*"
@@ -40,28 +40,28 @@ class Home:
         return arn
 
 
-def document(permissions: Iterable[Permission], home: Home) -> dict[str, Any]:
+def build_policy(permissions: Iterable[Permission], scope: ArnScope) -> dict[str, Any]:
     """Return the IAM policy document that allows exactly `permissions`."""
-    sids, resources = _by_action(permissions, home)
+    sids, resources = _group_by_action(permissions, scope)
     merged: dict[tuple[frozenset[str], str], list[str]] = defaultdict(list)
     for (action, condition), arns in resources.items():
-        merged[frozenset(arns) if "*" not in arns else ANYTHING, condition].append(action)
+        merged[frozenset(arns) if "*" not in arns else ANY_RESOURCE, condition].append(action)
     statements = [
         _statement(actions, arns, json.loads(condition), [sids[action, condition] for action in actions])
         for (arns, condition), actions in merged.items()
     ]
     statements.sort(key=lambda statement: (statement["Sid"], statement["Action"], statement["Resource"]))
-    _number(statements)
+    _make_sids_unique(statements)
     return {"Version": "2012-10-17", "Statement": statements}
 
 
-def size(policy: Mapping[str, Any]) -> int:
+def policy_size(policy: Mapping[str, Any]) -> int:
     """Return the length of a policy as IAM counts it, which excludes whitespace."""
     return len("".join(json.dumps(policy).split()))
 
 
-def _by_action(
-    permissions: Iterable[Permission], home: Home
+def _group_by_action(
+    permissions: Iterable[Permission], scope: ArnScope
 ) -> tuple[dict[tuple[str, str], set[str]], dict[tuple[str, str], set[str]]]:
     """Group the permissions by (action, condition), and return the statement IDs and the ARNs of each group.
 
@@ -70,14 +70,14 @@ def _by_action(
     sids: dict[tuple[str, str], set[str]] = defaultdict(set)
     resources: dict[tuple[str, str], set[str]] = defaultdict(set)
     for permission in permissions:
-        condition = json.dumps(_plain(permission.conditions), sort_keys=True)
+        condition = json.dumps(_normalize_conditions(permission.conditions), sort_keys=True)
         for action in permission.actions:
             sids[action, condition].add(permission.why)
-            resources[action, condition].update(map(home.fill, permission.resources))
+            resources[action, condition].update(map(scope.fill, permission.resources))
     return sids, resources
 
 
-def _plain(conditions: Mapping[str, Mapping[str, str | Sequence[str]]]) -> dict[str, Any]:
+def _normalize_conditions(conditions: Mapping[str, Mapping[str, str | Sequence[str]]]) -> dict[str, Any]:
     return {
         operator: {key: value if isinstance(value, str) else sorted(value) for key, value in test.items()}
         for operator, test in conditions.items()
@@ -85,11 +85,11 @@ def _plain(conditions: Mapping[str, Mapping[str, str | Sequence[str]]]) -> dict[
 
 
 def _statement(
-    actions: list[str], resources: Set[str], condition: dict[str, Any], reasons: list[set[str]]
+    actions: list[str], resources: Set[str], condition: dict[str, Any], sids: list[set[str]]
 ) -> dict[str, Any]:
-    read_only = all(action.partition(":")[2].startswith(_LOOKING) for action in actions)
-    unrestricted_read = read_only and resources == ANYTHING and not condition
-    sid = "Look" if unrestricted_read else "And".join(sorted(set().union(*reasons)))
+    read_only = all(action.partition(":")[2].startswith(_READ_ONLY_PREFIXES) for action in actions)
+    unrestricted_read = read_only and resources == ANY_RESOURCE and not condition
+    sid = "Look" if unrestricted_read else "And".join(sorted(set().union(*sids)))
     statement: dict[str, Any] = {
         "Sid": sid,
         "Effect": "Allow",
@@ -99,7 +99,7 @@ def _statement(
     return statement | ({"Condition": condition} if condition else {})
 
 
-def _number(statements: list[dict[str, Any]]) -> None:
+def _make_sids_unique(statements: list[dict[str, Any]]) -> None:
     """Append a number to each repeated statement ID (Sid), because IAM requires them to be unique."""
     seen: dict[str, int] = defaultdict(int)
     for statement in statements:

@@ -26,25 +26,25 @@ CHANGES = Rate(burst=50, per_s=5.0)  # EC2's full quota, so that this limit does
 ROUTE53 = Rate(burst=10, per_s=2.0)
 
 
-class Bucket:
+class TokenBucket:
     """A token bucket. When it is empty, callers reserve future tokens in FIFO order and get a time to
     wait.
     """
 
     def __init__(self, rate: Rate, clock_s: Callable[[], float] = time.monotonic) -> None:
         self.rate, self._clock_s = rate, clock_s
-        self._tokens, self._at_s = float(rate.burst), clock_s()
+        self._tokens, self._refilled_at_s = float(rate.burst), clock_s()
 
-    def take(self, patience_s: float) -> float | None:
+    def take(self, max_wait_s: float) -> float | None:
         """Reserve a token and return the number of seconds to wait before using it.
 
         Return None and reserve nothing if the wait would exceed `max_wait_s`.
         """
         now_s = self._clock_s()
-        self._tokens = min(self.rate.burst, self._tokens + (now_s - self._at_s) * self.rate.per_s)
-        self._at_s = now_s
+        self._tokens = min(self.rate.burst, self._tokens + (now_s - self._refilled_at_s) * self.rate.per_s)
+        self._refilled_at_s = now_s
         wait_s = max(0.0, (1 - self._tokens) / self.rate.per_s)
-        if wait_s > patience_s:
+        if wait_s > max_wait_s:
             return None
         self._tokens -= 1
         return wait_s

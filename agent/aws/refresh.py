@@ -14,13 +14,15 @@ from collections.abc import Awaitable, Callable
 
 from agent.aws.errors import AwsError
 
-LOOK_EVERY_S = 10.0
-AGAIN = 5  # the number of IMDS reads after an interface change, because IMDS may lag behind the kernel
+POLL_INTERVAL_S = 10.0
+IDENTITY_REREADS = (
+    5  # the number of IMDS reads after an interface change, because IMDS may lag behind the kernel
+)
 
 _log = logging.getLogger(__name__)
 
 
-class Upkeep:
+class SessionRefresher:
     """The background refresh task of one AWS session. A failed refresh is logged once and retried."""
 
     def __init__(
@@ -35,16 +37,16 @@ class Upkeep:
         the identity. `refresh` rereads the instance identity after `links_changed` has returned true.
         """
         self._renewals, self._links_changed, self._refresh = renewals, links_changed, refresh
-        self._again = 0
-        self._failing = set[str]()
+        self._rereads_left = 0
+        self._logged_failures = set[str]()
 
     async def run(self) -> None:
         """Call `poll` every `POLL_INTERVAL_S` until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            await self.look()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self.poll()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Refresh the credentials that are due, and reread the instance identity after an interface
         change.
         """
@@ -53,19 +55,19 @@ class Upkeep:
                 f"cannot renew the AWS credentials of {identity}; they remain valid until they expire", renew
             )
         if self._links_changed():
-            self._again = AGAIN
-        if self._again:
-            self._again -= 1
+            self._rereads_left = IDENTITY_REREADS
+        if self._rereads_left:
+            self._rereads_left -= 1
             await self._try(
                 "cannot reread the instance metadata after a network interface changed", self._refresh
             )
 
-    async def _try(self, trouble: str, work: Callable[[], Awaitable[object]]) -> None:
+    async def _try(self, failure_message: str, work: Callable[[], Awaitable[object]]) -> None:
         try:
             await work()
         except AwsError as error:
-            if trouble not in self._failing:
-                self._failing.add(trouble)
-                _log.warning("%s: %s", trouble, error)
+            if failure_message not in self._logged_failures:
+                self._logged_failures.add(failure_message)
+                _log.warning("%s: %s", failure_message, error)
         else:
-            self._failing.discard(trouble)
+            self._logged_failures.discard(failure_message)

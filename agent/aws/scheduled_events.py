@@ -13,7 +13,7 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 
 from agent.aws.errors import AwsError, AwsFault
-from agent.aws.metadata import OPERATION, read_pages
+from agent.aws.metadata import OPERATION, read_metadata
 
 SCHEDULED, SPOT = "events/maintenance/scheduled", "spot/instance-action"
 
@@ -35,21 +35,21 @@ def read_announcements(timeout_s: float = 1.0) -> tuple[Announcement, ...]:
 
     The function makes three requests and blocks for up to `timeout_s` on each.
     """
-    metadata = read_pages((SCHEDULED, SPOT), timeout_s)
+    metadata = read_metadata((SCHEDULED, SPOT), timeout_s)
     try:
-        return tuple(_announced(metadata))
+        return tuple(_parse_announcements(metadata))
     except (ValueError, TypeError, KeyError) as error:
         text = f"cannot parse the scheduled events of this instance: {error!r}"
         raise AwsError(AwsFault.SERVER, OPERATION, "Unreadable", text=text) from error
 
 
-def _announced(pages: Mapping[str, str]) -> Iterator[Announcement]:
-    for event in json.loads(pages.get(SCHEDULED, "[]")):
+def _parse_announcements(metadata: Mapping[str, str]) -> Iterator[Announcement]:
+    for event in json.loads(metadata.get(SCHEDULED, "[]")):
         if event["State"] == "active":
             begins = parsedate_to_datetime(event["NotBefore"]).timestamp()
             ends = parsedate_to_datetime(event["NotAfter"]).timestamp() if event.get("NotAfter") else begins
             yield Announcement(id=event["EventId"], code=event["Code"], begins=begins, ends=ends)
-    if SPOT in pages:
-        spot = json.loads(pages[SPOT])
+    if SPOT in metadata:
+        spot = json.loads(metadata[SPOT])
         at = datetime.fromisoformat(spot["time"]).timestamp()
         yield Announcement(id=f"spot {spot['time']}", code=f"spot-{spot['action']}", begins=at, ends=at)

@@ -50,16 +50,16 @@ def new_session() -> Session:
     session.set_config_variable("ec2_metadata_v1_disabled", True)
     data_path: str = session.get_config_variable("data_path") or ""
     folders = [str(Path(folder).expanduser()) for folder in data_path.split(os.pathsep) if folder]
-    session.register_component("data_loader", Models(folders, LeanModelFiles()))
+    session.register_component("data_loader", ModelLoader(folders, LeanModelFileLoader()))
     return session
 
 
 # Endpoint prefixes of the services whose prefix differs from their botocore name.
-_AS_ENDPOINT = {"elbv2": "elasticloadbalancing", "ses": "email", "cloudwatch": "monitoring"}
-_ENDPOINTS = frozenset(_AS_ENDPOINT.get(service, service) for service in get_args(Service))
+_ENDPOINT_PREFIXES = {"elbv2": "elasticloadbalancing", "ses": "email", "cloudwatch": "monitoring"}
+_ENDPOINTS = frozenset(_ENDPOINT_PREFIXES.get(service, service) for service in get_args(Service))
 
 
-class Models(Loader):
+class ModelLoader(Loader):
     """A botocore model loader that avoids scanning the directories of the 400 services that the agent never
     calls.
     """
@@ -71,7 +71,7 @@ class Models(Loader):
         return list(get_args(Service))
 
 
-class ModelFiles(JSONFileLoader):
+class ModelFileLoader(JSONFileLoader):
     """A loader for botocore's JSON model files that needs a quarter of the default loader's time and less
     memory.
     """
@@ -83,7 +83,7 @@ class ModelFiles(JSONFileLoader):
         return msgspec.json.decode(text) if (text := _read(file_path)) is not None else None
 
 
-class LeanModelFiles(ModelFiles):
+class LeanModelFileLoader(ModelFileLoader):
     """A model file loader that saves 8 MB by omitting unused parts of the EC2 model and the endpoint list.
 
     These two files are the largest. They are decoded in small pieces, because decoding holds the GIL and
@@ -93,19 +93,21 @@ class LeanModelFiles(ModelFiles):
     def load_file(self, file_path: str) -> Any:
         """Decode a model file, omitting unused parts if it is the EC2 model or the endpoint list."""
         if Path(file_path).match("ec2/*/service-2"):
-            return _ec2(file_path)
+            return _load_ec2_model(file_path)
         if Path(file_path).name == "endpoints":
-            return _endpoints(file_path)
+            return _load_endpoints(file_path)
         return super().load_file(file_path)
 
 
-class _Shapes(Mapping[str, Any]):
+class _LazyShapes(Mapping[str, Any]):
     """The shapes (data types) of an API model, decoded on access. Only a few dozen out of thousands are
     used.
     """
 
     def __init__(self, shapes: Mapping[str, msgspec.Raw]) -> None:
-        self._encoded = {name: msgspec.json.encode(_lean(shape)) for name, shape in shapes.items()}
+        self._encoded = {
+            name: msgspec.json.encode(_strip_documentation(shape)) for name, shape in shapes.items()
+        }
 
     def __getitem__(self, name: str) -> Any:
         return msgspec.json.decode(self._encoded[name])
@@ -118,38 +120,41 @@ class _Shapes(Mapping[str, Any]):
 
 
 @cache  # The clients of all roles share one copy.
-def _ec2(file_path: str) -> dict[str, Any] | None:
+def _load_ec2_model(file_path: str) -> dict[str, Any] | None:
     if (text := _read(file_path)) is None:
         return None
-    model = _pieces(text)
-    operations = {name: _lean(operation) for name, operation in _pieces(model.pop("operations")).items()}
-    shapes = _Shapes(_pieces(model.pop("shapes")))
-    return {**_decoded(model), "operations": operations, "shapes": shapes}
+    model = _split_object(text)
+    operations = {
+        name: _strip_documentation(operation)
+        for name, operation in _split_object(model.pop("operations")).items()
+    }
+    shapes = _LazyShapes(_split_object(model.pop("shapes")))
+    return {**_decode_values(model), "operations": operations, "shapes": shapes}
 
 
-def _endpoints(file_path: str) -> dict[str, Any] | None:
+def _load_endpoints(file_path: str) -> dict[str, Any] | None:
     if (text := _read(file_path)) is None:
         return None
-    content, partitions = _pieces(text), []
+    content, partitions = _split_object(text), []
     for partition in msgspec.json.decode(content.pop("partitions"), type=list[dict[str, msgspec.Raw]]):
         used_services = {
             name: service
-            for name, service in _pieces(partition.pop("services")).items()
+            for name, service in _split_object(partition.pop("services")).items()
             if name in _ENDPOINTS
         }
-        partitions.append({**_decoded(partition), "services": _decoded(used_services)})
-    return {**_decoded(content), "partitions": partitions}
+        partitions.append({**_decode_values(partition), "services": _decode_values(used_services)})
+    return {**_decode_values(content), "partitions": partitions}
 
 
-def _pieces(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
+def _split_object(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
     return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
 
 
-def _decoded(pieces: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
+def _decode_values(pieces: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
     return {name: msgspec.json.decode(raw) for name, raw in pieces.items()}
 
 
-def _lean(piece: msgspec.Raw) -> dict[str, Any]:
+def _strip_documentation(piece: msgspec.Raw) -> dict[str, Any]:
     """Decode an operation or a shape of an API model and remove its documentation strings."""
     decoded: dict[str, Any] = msgspec.json.decode(piece)
     for item in (decoded, *decoded.get("members", {}).values()):

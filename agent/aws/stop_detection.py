@@ -10,28 +10,28 @@ Invariants:
 
 from __future__ import annotations
 
-SETTLED_S, SETTLED_LOOKS = 10.0, 5
-ON = frozenset({"running", "stopping"})
+MIN_STOPPED_S, MIN_STOPPED_POLLS = 10.0, 5
+POWERED_ON_STATES = frozenset({"running", "stopping"})
 
 
-class SwitchedOff:
+class StopDetector:
     """Tracks the successive states of one EC2 instance to detect a confirmed transition to `stopped`."""
 
     def __init__(self) -> None:
         # The times of the consecutive `stopped` results, or None if no powered-on state has preceded them.
-        self._off_at_s: list[float] | None = None
+        self._stopped_at_s: list[float] | None = None
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard all observed states, because newer information about the instance has superseded them."""
-        self._off_at_s = None
+        self._stopped_at_s = None
 
-    def settled(self, state: str, now_s: float) -> bool:
+    def observe(self, state: str, now_s: float) -> bool:
         """Record an instance state, and return whether the instance was seen to stop and has stayed
         stopped.
         """
         if state != "stopped":
-            self._off_at_s = [] if state in ON else None
-        elif self._off_at_s is not None:
-            self._off_at_s.append(now_s)
-        stopped_at_s = self._off_at_s or []
-        return len(stopped_at_s) >= SETTLED_LOOKS and stopped_at_s[-1] - stopped_at_s[0] >= SETTLED_S
+            self._stopped_at_s = [] if state in POWERED_ON_STATES else None
+        elif self._stopped_at_s is not None:
+            self._stopped_at_s.append(now_s)
+        stopped_at_s = self._stopped_at_s or []
+        return len(stopped_at_s) >= MIN_STOPPED_POLLS and stopped_at_s[-1] - stopped_at_s[0] >= MIN_STOPPED_S

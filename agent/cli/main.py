@@ -25,33 +25,33 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Do not fail on an icon that the terminal's encoding cannot represent.
         sys.stdout.reconfigure(errors="replace")
     try:
-        code = _verb(options.run)(options)
+        code = _load_handler(options.run)(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return exits.INTERRUPTED
     except BrokenPipeError:
-        _let_go_of_stdout()
+        _discard_stdout()
         return exits.BROKEN_PIPE
     # For example, the disk is full when writing stdout or creating a temporary directory.
     except OSError as exc:
-        _let_go_of_stdout()
+        _discard_stdout()
         text = ": ".join(str(part) for part in (exc.filename, exc.strerror) if part)
         hint = "use sudo" if isinstance(exc, PermissionError) and os.geteuid() != 0 else ""
-        return _complain(text, hint, exits.REFUSED)
+        return _report_error(text, hint, exits.REFUSED)
     except ApiError as exc:
         code = exits.NO_AGENT if isinstance(exc, Unreachable) else exits.REFUSED
-        return _complain(exc.text, exc.hint, code)
+        return _report_error(exc.text, exc.hint, code)
     return code
 
 
-def _complain(text: str, hint: str, code: int) -> int:
-    from agent.cli.ui.terminal import complain  # noqa: PLC0415 (a lazy import keeps startup fast)
+def _report_error(text: str, hint: str, code: int) -> int:
+    from agent.cli.ui.terminal import print_error  # noqa: PLC0415 (a lazy import keeps startup fast)
 
-    complain(text, hint)
+    print_error(text, hint)
     return code
 
 
-def _let_go_of_stdout() -> None:
+def _discard_stdout() -> None:
     """Redirect stdout to /dev/null after an I/O error, discarding any buffered output.
 
     Otherwise Python would flush the buffer at exit and fail a second time.
@@ -60,12 +60,12 @@ def _let_go_of_stdout() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _verb(run: str) -> Callable[[Namespace], int]:
+def _load_handler(target: str) -> Callable[[Namespace], int]:
     """Import and return the subcommand handler named by a "module:function" string.
 
     Importing only the selected handler's module keeps startup fast.
     """
-    module, _, name = run.partition(":")
+    module, _, name = target.partition(":")
     function: Callable[[Namespace], int] = getattr(import_module(f"agent.cli.{module}"), name)
     return function
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-MOST_BYTES = 1 << 24
+MAX_RESPONSE_BYTES = 1 << 24
 
 
 def _resources(status: dict[str, Any]) -> list[Any]:
@@ -35,19 +35,19 @@ KINDS: dict[str, Callable[[dict[str, Any]], Iterable[str]]] = {
 }
 
 
-def ask(path: str) -> bytes:
+def fetch_status(path: str) -> bytes:
     """Return the JSON status report of the agent that listens on the Unix socket `path`. Raises OSError."""
     with socket.socket(socket.AF_UNIX) as agent:
         agent.connect(path)
         agent.sendall(b"GET /v1/status HTTP/1.0\r\nHost: localhost\r\n\r\n")
         response = b""
-        while len(response) < MOST_BYTES and (chunk := agent.recv(1 << 16)):
+        while len(response) < MAX_RESPONSE_BYTES and (chunk := agent.recv(1 << 16)):
             response += chunk
     return response.partition(b"\r\n\r\n")[2]
 
 
 if __name__ == "__main__":
     try:
-        print("\n".join(sorted(set(KINDS[sys.argv[2]](json.loads(ask(sys.argv[1])))))))  # noqa: T201
+        print("\n".join(sorted(set(KINDS[sys.argv[2]](json.loads(fetch_status(sys.argv[1])))))))  # noqa: T201
     except (OSError, ValueError, LookupError, TypeError):
         sys.exit(1)

@@ -32,10 +32,10 @@ from agent.comm.wire import (
     HEADER,
     MAGIC,
     TAG_BYTES,
-    BadDatagram,
     DropReason,
+    FrameDecryptor,
     FrameKind,
-    Opener,
+    InvalidFrameError,
     node_hash,
     nonce,
     path_hash,
@@ -50,7 +50,7 @@ _LENGTH = struct.Struct(">I")
 
 
 @dataclass(frozen=True)
-class Ends:
+class Endpoints:
     """The client node, server node and comm path of a TCP connection."""
 
     client: NodeId
@@ -66,21 +66,21 @@ class Channel:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        says: ChaCha20Poly1305,
-        hears: ChaCha20Poly1305,
+        send_cipher: ChaCha20Poly1305,
+        receive_cipher: ChaCha20Poly1305,
     ) -> None:
         self._reader, self._writer = reader, writer
-        self._says, self._hears = says, hears
-        self._said = self._heard = 0  # Frame counters. The hello was frame 0.
+        self._send_cipher, self._receive_cipher = send_cipher, receive_cipher
+        self._frames_sent = self._frames_received = 0  # Frame counters. The hello was frame 0.
 
     async def send(self, body: bytes) -> None:
         """Encrypt and send one frame. Raise OSError if the connection is broken.
 
         `body` must not exceed `MAX_FRAME_BYTES - TAG_BYTES`.
         """
-        self._said += 1
+        self._frames_sent += 1
         length = _LENGTH.pack(len(body) + TAG_BYTES)
-        self._writer.write(length + self._says.encrypt(nonce(self._said), body, length))
+        self._writer.write(length + self._send_cipher.encrypt(nonce(self._frames_sent), body, length))
         await self._writer.drain()
 
     async def receive(self) -> bytes:
@@ -91,12 +91,12 @@ class Channel:
         prefix = await self._reader.readexactly(_LENGTH.size)
         (length,) = _LENGTH.unpack(prefix)
         if not TAG_BYTES <= length <= MAX_FRAME_BYTES:
-            raise BadDatagram(DropReason.LENGTH)
+            raise InvalidFrameError(DropReason.LENGTH)
         ciphertext = await self._reader.readexactly(length)
-        self._heard += 1
-        return _decrypt(self._hears, nonce(self._heard), ciphertext, prefix)
+        self._frames_received += 1
+        return _decrypt(self._receive_cipher, nonce(self._frames_received), ciphertext, prefix)
 
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Return whether either side has closed the connection."""
         return self._reader.at_eof() or self._writer.is_closing()
 
@@ -105,13 +105,13 @@ class Channel:
         self._writer.transport.abort()
 
 
-async def greet(
+async def client_handshake(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     keyring: Keyring,
     *,
-    ends: Ends,
-    opens: int = 0,  # The highest wire version that the server is known to support.
+    endpoints: Endpoints,
+    peer_version: int = 0,  # The highest wire version that the server is known to support.
 ) -> Channel:
     """Perform the client side of the handshake, and return the encrypted channel.
 
@@ -119,14 +119,14 @@ async def greet(
     """
     magic, _, server_nonce = _GREETING.unpack(await reader.readexactly(_GREETING.size))
     if magic != MAGIC:
-        raise BadDatagram(DropReason.MAGIC)
-    client_nonce, version = secrets.token_bytes(_NONCE_BYTES), keyring.version_for(opens)
+        raise InvalidFrameError(DropReason.MAGIC)
+    client_nonce, version = secrets.token_bytes(_NONCE_BYTES), keyring.version_for(peer_version)
     send_cipher, receive_cipher = _ciphers(
-        keyring, version, keyring.newest, ends=ends, nonces=server_nonce + client_nonce
+        keyring, version, keyring.active_id, endpoints=endpoints, nonces=server_nonce + client_nonce
     )
     header = HEADER.pack(
-        MAGIC, version, FrameKind.HELLO, keyring.newest, node_hash(ends.client), node_hash(ends.server),
-        path_hash(ends.path), ends.incarnation, 0,
+        MAGIC, version, FrameKind.HELLO, keyring.active_id, node_hash(endpoints.client),
+        node_hash(endpoints.server), path_hash(endpoints.path), endpoints.incarnation, 0,
     )  # fmt: skip
     hello = header + client_nonce
     writer.write(hello + send_cipher.encrypt(nonce(0), b"", hello))
@@ -134,15 +134,15 @@ async def greet(
     return Channel(reader, writer, send_cipher, receive_cipher)
 
 
-async def welcome(
+async def server_handshake(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     keyring: Keyring,
     *,
-    opener: Opener,
+    decryptor: FrameDecryptor,
     me: NodeId,
     path: PathId,
-) -> tuple[Ends, Channel]:
+) -> tuple[Endpoints, Channel]:
     """Perform the server side of the handshake, and return the authenticated endpoints and the channel.
 
     Raise OSError, EOFError or `InvalidFrameError` if the client does not authenticate as a known peer.
@@ -150,23 +150,23 @@ async def welcome(
     server_nonce = secrets.token_bytes(_NONCE_BYTES)
     writer.write(_GREETING.pack(MAGIC, min(keyring.wire), server_nonce))
     hello = await reader.readexactly(_HELLO_BYTES)
-    header = opener.check(memoryview(hello), FrameKind.HELLO, path_hash(path))
-    endpoints = Ends(header.sender, me, path, header.incarnation)
+    header = decryptor.check_header(memoryview(hello), FrameKind.HELLO, path_hash(path))
+    endpoints = Endpoints(header.sender, me, path, header.incarnation)
     client_nonce = hello[HEADER.size : HEADER.size + _NONCE_BYTES]
     receive_cipher, send_cipher = _ciphers(
-        keyring, header.version, header.key_id, ends=endpoints, nonces=server_nonce + client_nonce
+        keyring, header.version, header.key_id, endpoints=endpoints, nonces=server_nonce + client_nonce
     )
     _decrypt(receive_cipher, nonce(0), hello[-TAG_BYTES:], hello[:-TAG_BYTES])
     return endpoints, Channel(reader, writer, send_cipher, receive_cipher)
 
 
 def _ciphers(
-    keyring: Keyring, version: int, key_id: bytes, *, ends: Ends, nonces: bytes
+    keyring: Keyring, version: int, key_id: bytes, *, endpoints: Endpoints, nonces: bytes
 ) -> tuple[ChaCha20Poly1305, ChaCha20Poly1305]:
     """Derive the ciphers of a connection: client to server first, then server to client."""
     context = (
-        ends.client.encode(), ends.server.encode(), ends.path.encode(),
-        ends.incarnation.to_bytes(8, "big"), nonces,
+        endpoints.client.encode(), endpoints.server.encode(), endpoints.path.encode(),
+        endpoints.incarnation.to_bytes(8, "big"), nonces,
     )  # fmt: skip
     client, server = (
         keyring.cipher(version, key_id, direction, *context) for direction in (b"client says", b"server says")
@@ -174,8 +174,8 @@ def _ciphers(
     return client, server
 
 
-def _decrypt(cipher: ChaCha20Poly1305, its_nonce: bytes, sealed: bytes, header: bytes) -> bytes:
+def _decrypt(cipher: ChaCha20Poly1305, frame_nonce: bytes, ciphertext: bytes, header: bytes) -> bytes:
     try:
-        return cipher.decrypt(its_nonce, sealed, header)
+        return cipher.decrypt(frame_nonce, ciphertext, header)
     except InvalidTag:
-        raise BadDatagram(DropReason.SEAL) from None
+        raise InvalidFrameError(DropReason.SEAL) from None

@@ -20,10 +20,9 @@ from typing import Annotated, TypeVar, assert_never
 import msgspec
 
 from agent.comm.keys import KEY_ID_BYTES, MAX_KEYS
-from agent.comm.wire import BadDatagram, DropReason
+from agent.comm.wire import DropReason, InvalidFrameError
 from agent.core.ids import RequestId
 from agent.core.messages import (
-    Aside,
     AskKit,
     BringInService,
     Command,
@@ -31,17 +30,18 @@ from agent.core.messages import (
     Forward,
     Maintain,
     Message,
-    Question,
     Recover,
     Reply,
     Report,
+    RpcMessage,
+    RpcRequest,
+    RpcResponse,
     TakeOutOfService,
-    Told,
     TrustReplica,
     VoteReply,
     VoteRequest,
 )
-from agent.core.protocol_version import FIRST, understood
+from agent.core.protocol_version import FIRST_VERSION, replace_unknown_values
 
 CHALLENGE_BYTES = 8
 MAX_ECHOES = 4  # The number of incarnations of one peer whose challenges a heartbeat can echo.
@@ -50,11 +50,11 @@ NO_REPORT = msgspec.Raw(b"\xc0")  # The msgpack nil, sent if there is no report 
 _Challenge = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
 _KeyId = Annotated[bytes, msgspec.Meta(min_length=KEY_ID_BYTES, max_length=KEY_ID_BYTES)]
 _T = TypeVar("_T")
-MAX_LABEL = 40  # In characters.
-_Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
+MAX_LABEL_LENGTH = 40  # In characters.
+_Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL_LENGTH)]
 
 
-class Echoed(msgspec.Struct, frozen=True, array_like=True):
+class ChallengeEcho(msgspec.Struct, frozen=True, array_like=True):
     """A challenge that a heartbeat returns to the node that issued it.
 
     `held_us` is the time in microseconds between receiving the challenge and echoing it.
@@ -64,7 +64,7 @@ class Echoed(msgspec.Struct, frozen=True, array_like=True):
     held_us: Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Known(msgspec.Struct, frozen=True, array_like=True):
+class KnownReport(msgspec.Struct, frozen=True, array_like=True):
     """The identity of the latest state report that a node has received from a peer."""
 
     incarnation: int
@@ -79,23 +79,25 @@ class HeartbeatFrame(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     sequence: Annotated[int, msgspec.Meta(ge=0)]  # Counts heartbeats to this peer on this path.
     challenge: _Challenge  # A new random value in each heartbeat, which the receiver must echo.
-    echoes: Annotated[tuple[Echoed, ...], msgspec.Meta(max_length=MAX_ECHOES)]
+    echoes: Annotated[tuple[ChallengeEcho, ...], msgspec.Meta(max_length=MAX_ECHOES)]
     leaving: bool  # True if the sender's agent is shutting down cleanly.
     version: _Label  # The sender's software version.
     config_digest: _Label
-    known: Known | None  # The latest report of the receiver that the sender has.
+    known: KnownReport | None  # The latest report of the receiver that the sender has.
     revision: int | None  # The revision of the sender's report, or None if it has no report yet.
     report: msgspec.Raw = NO_REPORT
     # The IDs of the sender's cluster keys, the active key first.
     keys: Annotated[tuple[_KeyId, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()
     opens: Annotated[int, msgspec.Meta(ge=1)] = 1  # The highest wire version that the sender can decrypt.
-    vocabulary: Annotated[int, msgspec.Meta(ge=FIRST)] = FIRST  # The sender's protocol version.
+    vocabulary: Annotated[int, msgspec.Meta(ge=FIRST_VERSION)] = (
+        FIRST_VERSION  # The sender's protocol version.
+    )
     # How long after this heartbeat the sender may run resources under the grants that answer it. 0: unknown.
     runs_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 @dataclass(frozen=True)
-class UnreadableLetter:
+class UnreadableMessage:
     """An authentic message from another release of the agent whose content this release cannot decode."""
 
     request: RequestId | None = None  # Set for a forwarded operator command, which needs an error reply.
@@ -114,7 +116,7 @@ class _Forward(msgspec.Struct, frozen=True, array_like=True):
     user: str = ""
 
 
-class _Letter(msgspec.Struct, frozen=True, array_like=True):
+class _Envelope(msgspec.Struct, frozen=True, array_like=True):
     id: Annotated[int, msgspec.Meta(ge=0)]
     content: _Tagged
 
@@ -128,7 +130,7 @@ _COMMANDS: dict[str, type[Command]] = {
     "ask-kit": AskKit,
     "maintain": Maintain,
 }
-Letter = Report | Message | Aside  # Everything that is sent over TCP.
+TcpMessage = Report | Message | RpcMessage  # Everything that is sent over TCP.
 _COMMAND_KINDS = {command_type: kind for kind, command_type in _COMMANDS.items()}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -157,11 +159,11 @@ def decode_report(frame: HeartbeatFrame) -> Report | None:
         return None
     report = _decode_report(frame.report)
     if report.revision != frame.revision:
-        raise BadDatagram(DropReason.BODY)
+        raise InvalidFrameError(DropReason.BODY)
     return report
 
 
-def encode_letter(letter_id: int, content: Letter) -> bytes:
+def encode_message(message_id: int, content: TcpMessage) -> bytes:
     """Encode a message for a TCP connection.
 
     `message_id` increases within one run of the agent. A retransmission uses the same ID.
@@ -175,32 +177,32 @@ def encode_letter(letter_id: int, content: Letter) -> bytes:
             tagged = _Tagged("vote-request", msgspec.Raw(_encode(content)))
         case VoteReply():
             tagged = _Tagged("vote-reply", msgspec.Raw(_encode(content)))
-        case Question():
+        case RpcRequest():
             tagged = _Tagged("question", msgspec.Raw(_encode(content)))
-        case Told():
+        case RpcResponse():
             tagged = _Tagged("told", msgspec.Raw(_encode(content)))
         case Forward(request=request, command=command, user=user):
             inner = _Tagged(_COMMAND_KINDS[type(command)], msgspec.Raw(_encode(command)))
             tagged = _Tagged("forward", msgspec.Raw(_encode(_Forward(request, inner, user))))
         case _:
             assert_never(content)
-    return _encode(_Letter(letter_id, tagged))
+    return _encode(_Envelope(message_id, tagged))
 
 
-def decode_letter(body: bytes) -> tuple[int, Letter | UnreadableLetter]:
+def decode_message(body: bytes) -> tuple[int, TcpMessage | UnreadableMessage]:
     """Decode a TCP message and return its ID and content.
 
     Undecodable content is returned as an `UnreadableMessage`. Raise `InvalidFrameError` if the envelope with
     the ID cannot be decoded either.
     """
-    envelope = _decode(body, _Letter)
+    envelope = _decode(body, _Envelope)
     try:
         return envelope.id, _decode_content(envelope.content)
-    except BadDatagram:
-        return envelope.id, UnreadableLetter()
+    except InvalidFrameError:
+        return envelope.id, UnreadableMessage()
 
 
-def _decode_content(content: _Tagged) -> Letter | UnreadableLetter:
+def _decode_content(content: _Tagged) -> TcpMessage | UnreadableMessage:
     match content.kind:
         case "report":
             return _decode_report(content.fields)
@@ -211,16 +213,16 @@ def _decode_content(content: _Tagged) -> Letter | UnreadableLetter:
         case "vote-reply":
             return _decode(content.fields, VoteReply)
         case "question":
-            return _decode(content.fields, Question)
+            return _decode(content.fields, RpcRequest)
         case "told":
-            return _decode(content.fields, Told)
+            return _decode(content.fields, RpcResponse)
         case "forward":
             return _decode_forward(_decode(content.fields, _Forward))
         case _:
-            return UnreadableLetter()
+            return UnreadableMessage()
 
 
-def _decode_forward(forward: _Forward) -> Forward | UnreadableLetter:
+def _decode_forward(forward: _Forward) -> Forward | UnreadableMessage:
     """Decode an operator command that a peer forwarded, or return an `UnreadableMessage`.
 
     Unlike a report, a command gets no fallback for unknown values, because a fallback could change its
@@ -228,26 +230,26 @@ def _decode_forward(forward: _Forward) -> Forward | UnreadableLetter:
     """
     command_type = _COMMANDS.get(forward.command.kind)
     if command_type is None:
-        return UnreadableLetter(forward.request)
+        return UnreadableMessage(forward.request)
     try:
         command = _decode(forward.command.fields, command_type)
-    except BadDatagram:
-        return UnreadableLetter(forward.request)
+    except InvalidFrameError:
+        return UnreadableMessage(forward.request)
     return Forward(request=forward.request, command=command, user=forward.user)
 
 
 def _decode_report(encoded: msgspec.Raw) -> Report:
     try:
         return _decode(encoded, Report)
-    except BadDatagram:  # The cause may be only an enum value from a newer release.
+    except InvalidFrameError:  # The cause may be only an enum value from a newer release.
         try:
-            return msgspec.convert(understood(msgspec.msgpack.decode(encoded)), Report)
+            return msgspec.convert(replace_unknown_values(msgspec.msgpack.decode(encoded)), Report)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise BadDatagram(DropReason.BODY) from None
+            raise InvalidFrameError(DropReason.BODY) from None
 
 
-def _decode(body: bytes | msgspec.Raw, its_type: type[_T]) -> _T:
+def _decode(body: bytes | msgspec.Raw, type_: type[_T]) -> _T:
     try:
-        return msgspec.msgpack.decode(body, type=its_type)
+        return msgspec.msgpack.decode(body, type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise BadDatagram(DropReason.BODY) from None
+        raise InvalidFrameError(DropReason.BODY) from None

@@ -21,34 +21,34 @@ from functools import partial
 from types import MappingProxyType
 
 from agent.comm import sockets
-from agent.comm.channel import Channel, Ends, greet
+from agent.comm.channel import Channel, Endpoints, client_handshake
 from agent.comm.codec import (
-    MAX_LABEL,
+    MAX_LABEL_LENGTH,
     MAX_REPORT_BYTES,
     NO_REPORT,
-    Echoed,
+    ChallengeEcho,
     HeartbeatFrame,
-    Known,
-    Letter,
-    UnreadableLetter,
+    KnownReport,
+    TcpMessage,
+    UnreadableMessage,
     decode_report,
     encode_report,
 )
 from agent.comm.heartbeats import Heartbeats
 from agent.comm.inbox import Inbox
-from agent.comm.keys import Keyring, objections
+from agent.comm.keys import Keyring, key_change_blockers
 from agent.comm.outbox import PeerOutbox
 from agent.comm.paths import PeerSession
-from agent.comm.stats import CommCounters, CommTrouble, PathStats, PeerInfo, Tally
-from agent.comm.wire import INCARNATION_BITS, BadDatagram, DropReason, Opener, Sealer
+from agent.comm.stats import CommCounters, CommFailure, PathStats, PeerInfo, Tally
+from agent.comm.wire import INCARNATION_BITS, DropReason, FrameDecryptor, FrameEncryptor, InvalidFrameError
 from agent.config.model import Address, PathAddresses
 from agent.core.events import Event, HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId, later
-from agent.core.messages import Aside, Message, Question, Reply, Report, Told
+from agent.core.messages import Message, Reply, Report, RpcMessage, RpcRequest, RpcResponse
 from agent.core.model import Heartbeat
-from agent.core.protocol_version import KINDS, NEWEST
+from agent.core.protocol_version import CURRENT_VERSION, NEW_MESSAGE_TYPES
 
-_GOODBYES = 3  # A goodbye is not acknowledged, so it is sent several times.
+_GOODBYE_COUNT = 3  # A goodbye is not acknowledged, so it is sent several times.
 _GOODBYE_PAUSE_S = 0.02
 
 
@@ -58,16 +58,16 @@ class _Peer:
 
     session: PeerSession
     outbox: PeerOutbox
-    known: Known | None = None  # The peer's latest report that was passed to the core.
-    heard: tuple[int, HeartbeatFrame] | None = None  # The peer's incarnation and latest heartbeat.
-    posted_at: Instant | None = None  # When this node's report was last queued for the peer.
+    known_report: KnownReport | None = None  # The peer's latest report that was passed to the core.
+    last_heartbeat: tuple[int, HeartbeatFrame] | None = None  # The peer's incarnation and latest heartbeat.
+    report_queued_at: Instant | None = None  # When this node's report was last queued for the peer.
 
     @property
     def info(self) -> PeerInfo | None:
         """Return the details of the peer's agent, or None if no heartbeat has been accepted from it yet."""
-        if self.heard is None:
+        if self.last_heartbeat is None:
             return None
-        incarnation, frame = self.heard
+        incarnation, frame = self.last_heartbeat
         return PeerInfo(
             version=frame.version,
             config_digest=frame.config_digest,
@@ -97,48 +97,51 @@ class Comm:
         clock_ms: Callable[[], Instant],
         on_event: Callable[[Event], None],
         runs_ms: int = 0,
-        guests: Mapping[NodeId, Mapping[PathId, Address]] = MappingProxyType({}),
+        rpc_only_peers: Mapping[NodeId, Mapping[PathId, Address]] = MappingProxyType({}),
     ) -> None:
-        assert max(len(config_digest), len(version)) <= MAX_LABEL, (config_digest, version)
+        assert max(len(config_digest), len(version)) <= MAX_LABEL_LENGTH, (config_digest, version)
         self.me, self.config_digest = me, config_digest
         self.text_digest = ""  # The digest of the configuration file's bytes, which earlier releases compare.
         self.incarnation = secrets.randbits(INCARNATION_BITS)
         self.keyring, self._heartbeat, self._version = keyring, heartbeat, version
         self._clock_ms, self._on_event, self._runs_ms = clock_ms, on_event, runs_ms
-        self.on_aside: Callable[[NodeId, Aside], None] = lambda _sender, _message: None
+        self.on_rpc: Callable[[NodeId, RpcMessage], None] = lambda _sender, _message: None
         self._tally = Tally()
         own_paths = sorted((path for path in paths if me in path.addresses), key=lambda path: path.priority)
         self._paths = {path.name: path for path in own_paths}
         names = dict.fromkeys(node for path in own_paths for node in path.addresses if node != me)
-        self._peers = {name: self._peer(name) for name in names}
-        self._guests = {
+        self._peers = {name: self._create_peer(name) for name in names}
+        self._rpc_only_peers = {
             name: {path: addresses[path] for path in self._paths if path in addresses}
-            for name, addresses in guests.items()
+            for name, addresses in rpc_only_peers.items()
         }
-        self._guest_boxes = {name: self._outbox(name, partial(list, self._guests[name])) for name in guests}
-        decryptor = Opener(keyring, me, [*names, *guests])
+        self._rpc_only_outboxes = {
+            name: self._create_outbox(name, partial(list, self._rpc_only_peers[name]))
+            for name in rpc_only_peers
+        }
+        decryptor = FrameDecryptor(keyring, me, [*names, *rpc_only_peers])
         self._heartbeats = Heartbeats(
             self._paths,
             me,
             {name: peer.session for name, peer in self._peers.items()},
-            sealer=Sealer(keyring, me, self.incarnation),
-            opener=decryptor,
+            encryptor=FrameEncryptor(keyring, me, self.incarnation),
+            decryptor=decryptor,
             interval_ms=heartbeat.interval_ms,
             clock_ms=clock_ms,
-            compose=self._compose,
-            on_heard=self._heartbeat_heard,
+            build_heartbeat=self._build_heartbeat,
+            on_heartbeat=self._handle_heartbeat,
             tally=self._tally,
         )
         self._inbox = Inbox(
             me,
             keyring,
             decryptor,
-            handshake_s=heartbeat.dead_after_ms / 2_000,
-            deliver=self._letter_heard,
+            handshake_timeout_s=heartbeat.dead_after_ms / 2_000,
+            deliver=self._handle_message,
             tally=self._tally,
         )
         self._report: Report | None = None
-        self._riding = NO_REPORT  # The encoded report, if it is short enough for heartbeats.
+        self._embedded_report = NO_REPORT  # The encoded report, if it is short enough for heartbeats.
         self._leaving = False
 
     async def run(self) -> None:
@@ -154,24 +157,27 @@ class Comm:
                 for name, path in self._paths.items():
                     peers = [address for node, address in path.addresses.items() if node != self.me]
                     rpc_addresses = [
-                        addresses[name] for addresses in self._guests.values() if name in addresses
+                        addresses[name] for addresses in self._rpc_only_peers.values() if name in addresses
                     ]
                     remotes = frozenset(map(str, (*peers, *rpc_addresses)))
                     group.create_task(self._inbox.accept(name, listeners[name], remotes, group))
-                for name, sock in self._heartbeats.ears(stack):
+                for name, sock in self._heartbeats.receive_sockets(stack):
                     group.create_task(self._heartbeats.listen(name, sock))
-                for outbox in (*(peer.outbox for peer in self._peers.values()), *self._guest_boxes.values()):
+                for outbox in (
+                    *(peer.outbox for peer in self._peers.values()),
+                    *self._rpc_only_outboxes.values(),
+                ):
                     group.create_task(outbox.run())
-                group.create_task(self._heartbeats.beat())
+                group.create_task(self._heartbeats.send_periodically())
 
-    def deafen(self, path: PathId, for_ms: int) -> None:
+    def simulate_path_failure(self, path: PathId, duration_ms: int) -> None:
         """Treat a comm path as down for `duration_ms`, except for peers that are reachable on no other
         path.
         """
         # The path is used again after this much silence on the others. The threshold is high enough that one
         # late heartbeat does not end the simulation, and low enough that most of a lease remains.
         fallback_after_ms = max(3 * self._heartbeat.interval_ms // 2, self._heartbeat.dead_after_ms // 4)
-        self._heartbeats.deafen(path, later(self._clock_ms(), for_ms), fallback_after_ms)
+        self._heartbeats.simulate_path_failure(path, later(self._clock_ms(), duration_ms), fallback_after_ms)
 
     def publish(self, report: Report) -> None:
         """Publish a new state report, and send a heartbeat on every comm path immediately.
@@ -180,39 +186,39 @@ class Comm:
         """
         encoded = encode_report(report)
         fits = len(bytes(encoded)) <= MAX_REPORT_BYTES
-        self._report, self._riding = report, encoded if fits else NO_REPORT
-        self._heartbeats.send_everywhere()
+        self._report, self._embedded_report = report, encoded if fits else NO_REPORT
+        self._heartbeats.send_to_all()
         if not fits:
             for peer in self._peers.values():
                 if peer.session.routes(self._clock_ms()):  # Other peers get the report when they return.
-                    self._post_report(peer)
+                    self._queue_report(peer)
 
     def send(self, to: NodeId, message: Message) -> None:
         """Queue a message for the best comm path that is up. If no path is up, it is dropped and counted."""
         self._peers[to].outbox.put(message)
 
-    def why_no_aside(self, to: NodeId) -> str:
+    def rpc_unavailable_reason(self, to: NodeId) -> str:
         """Return the reason why RPC messages cannot be sent to a node, or an empty string if there is none.
 
         The result is always empty for an RPC-only peer, whose liveness is unknown because it sends no
         heartbeats.
         """
-        if to in self._guests:
+        if to in self._rpc_only_peers:
             return ""
         peer = self._peers[to]
         if not peer.session.routes(self._clock_ms()):
             return "the node is unreachable"
-        if (info := peer.info) is None or info.vocabulary < KINDS[Question]:
+        if (info := peer.info) is None or info.vocabulary < NEW_MESSAGE_TYPES[RpcRequest]:
             return "the node's agent is an older version that does not support this request"
         return ""
 
-    def say_aside(self, to: NodeId, aside: Aside) -> None:
+    def send_rpc(self, to: NodeId, message: RpcMessage) -> None:
         """Queue an RPC message, which has a lower priority than reports and core messages.
 
         The message uses the best comm path that is up. If no path is up, it is dropped and counted.
         """
-        outbox = self._guest_boxes.get(to)
-        (self._peers[to].outbox if outbox is None else outbox).put_aside(aside)
+        outbox = self._rpc_only_outboxes.get(to)
+        (self._peers[to].outbox if outbox is None else outbox).put_rpc(message)
 
     async def goodbye(self) -> None:
         """Notify every peer that this agent is shutting down cleanly.
@@ -220,8 +226,8 @@ class Comm:
         This takes 60 ms. The caller should cancel `run` afterwards.
         """
         self._leaving = True
-        for _ in range(_GOODBYES):
-            self._heartbeats.send_everywhere()
+        for _ in range(_GOODBYE_COUNT):
+            self._heartbeats.send_to_all()
             await asyncio.sleep(_GOODBYE_PAUSE_S)
 
     def path_stats(self) -> dict[NodeId, tuple[PathStats, ...]]:
@@ -249,7 +255,7 @@ class Comm:
         instead, so that identical configurations have identical digests.
         """
         return {
-            name: replace(info, config_digest=self.config_digest) if self._counts_bytes(peer) else info
+            name: replace(info, config_digest=self.config_digest) if self._uses_text_digest(peer) else info
             for name, peer in self._peers.items()
             if (info := peer.info) is not None
         }
@@ -259,7 +265,7 @@ class Comm:
         """Return the IDs of the loaded cluster keys, starting with the active key."""
         return self.keyring.ids
 
-    def why_not(self, keyring: Keyring) -> list[str]:
+    def key_change_blockers(self, keyring: Keyring) -> list[str]:
         """Return the reasons why activating `keyring` would cut off a reachable peer, or an empty list."""
         at = self._clock_ms()
         peer_keys = {
@@ -267,46 +273,49 @@ class Comm:
             for name, peer in self._peers.items()
             if (info := peer.info) is not None and info.keys and peer.session.routes(at)
         }
-        return objections(keyring, self.keyring, peer_keys)
+        return key_change_blockers(keyring, self.keyring, peer_keys)
 
     def use_keys(self, keyring: Keyring) -> None:
         """Activate `keyring`, starting with the next datagram. Close all TCP connections if a key was
         removed.
         """
         dropped = set(self.keyring.ids) - set(keyring.ids)
-        self.keyring.become(keyring)
+        self.keyring.replace_keys(keyring)
         if dropped:
-            self._inbox.hang_up()
-            for outbox in (*(peer.outbox for peer in self._peers.values()), *self._guest_boxes.values()):
-                outbox.hang_up()
-        self._heartbeats.send_everywhere()
+            self._inbox.close_connections()
+            for outbox in (
+                *(peer.outbox for peer in self._peers.values()),
+                *self._rpc_only_outboxes.values(),
+            ):
+                outbox.close_connection()
+        self._heartbeats.send_to_all()
 
     def counters(self) -> CommCounters:
         """Return the heartbeat and drop counters since this agent started."""
         return self._tally.counters()
 
-    def _peer(self, name: NodeId) -> _Peer:
+    def _create_peer(self, name: NodeId) -> _Peer:
         session = PeerSession(
             self._heartbeat, [path.name for path in self._paths.values() if name in path.addresses]
         )
-        return _Peer(session, self._outbox(name, lambda: session.routes(self._clock_ms())))
+        return _Peer(session, self._create_outbox(name, lambda: session.routes(self._clock_ms())))
 
-    def _outbox(self, name: NodeId, routes: Callable[[], list[PathId]]) -> PeerOutbox:
+    def _create_outbox(self, name: NodeId, routes: Callable[[], list[PathId]]) -> PeerOutbox:
         def dial(path: PathId) -> Awaitable[Channel]:
             return self._dial(name, path)
 
         timeout_ms = self._heartbeat.dead_after_ms
-        return PeerOutbox(dial, routes, self._clock_ms, within_ms=timeout_ms, tally=self._tally)
+        return PeerOutbox(dial, routes, self._clock_ms, timeout_ms=timeout_ms, tally=self._tally)
 
-    def _counts_bytes(self, peer: _Peer) -> bool:
+    def _uses_text_digest(self, peer: _Peer) -> bool:
         """Return whether the peer runs an earlier release with a byte-identical configuration file.
 
         Such a peer must be sent `text_digest`, or it would conclude that the configurations differ.
         """
-        return peer.heard is not None and peer.heard[1].config_digest == self.text_digest
+        return peer.last_heartbeat is not None and peer.last_heartbeat[1].config_digest == self.text_digest
 
-    def _compose(
-        self, name: NodeId, sequence: int, challenge: bytes, echoes: tuple[Echoed, ...]
+    def _build_heartbeat(
+        self, name: NodeId, sequence: int, challenge: bytes, echoes: tuple[ChallengeEcho, ...]
     ) -> HeartbeatFrame:
         peer = self._peers[name]
         return HeartbeatFrame(
@@ -315,117 +324,125 @@ class Comm:
             echoes=echoes,
             leaving=self._leaving,
             version=self._version,
-            config_digest=self.text_digest if self._counts_bytes(peer) else self.config_digest,
-            known=peer.known,
+            config_digest=self.text_digest if self._uses_text_digest(peer) else self.config_digest,
+            known=peer.known_report,
             revision=self._report.revision if self._report is not None else None,
-            report=self._riding,
+            report=self._embedded_report,
             keys=self.keyring.ids,
-            vocabulary=NEWEST,
+            vocabulary=CURRENT_VERSION,
             runs_ms=self._runs_ms,
             opens=max(self.keyring.wire),
         )
 
-    def _heartbeat_heard(self, heard: HeartbeatHeard, frame: HeartbeatFrame) -> None:
-        if heard.answers is None:
+    def _handle_heartbeat(self, event: HeartbeatHeard, frame: HeartbeatFrame) -> None:
+        if event.answers is None:
             # The heartbeat does not prove that the peer is alive. The core must still know about it, because
             # the next heartbeat from this node may echo it and thereby renew a grant to the peer.
-            self._on_event(heard)
+            self._on_event(event)
             return
-        name, incarnation, at = heard.peer, heard.incarnation, heard.at
+        name, incarnation, at = event.peer, event.incarnation, event.at
         peer = self._peers[name]
-        peer.heard = incarnation, frame
+        peer.last_heartbeat = incarnation, frame
         if not frame.leaving:
-            self._on_event(heard)
-        if frame.revision is not None and self._is_news(peer, incarnation, frame.revision):
-            self._report_on_heartbeat(name, peer, incarnation, frame=frame, at=at)
+            self._on_event(event)
+        if frame.revision is not None and self._is_new_report(peer, incarnation, frame.revision):
+            self._handle_embedded_report(name, peer, incarnation, frame=frame, at=at)
         if frame.leaving:
-            peer.session.leave()
+            peer.session.mark_left()
             self._on_event(PeerLeft(at, name, incarnation))
-        elif self._report is not None and frame.known != Known(self.incarnation, self._report.revision):
-            self._remind(peer, at)
+        elif self._report is not None and frame.known != KnownReport(self.incarnation, self._report.revision):
+            self._resend_report(peer, at)
 
-    def _report_on_heartbeat(
+    def _handle_embedded_report(
         self, name: NodeId, peer: _Peer, incarnation: int, *, frame: HeartbeatFrame, at: Instant
     ) -> None:
         try:
             report = decode_report(frame)
-        except BadDatagram as error:  # The heartbeat itself remains valid as proof that the peer is alive.
+        except (
+            InvalidFrameError
+        ) as error:  # The heartbeat itself remains valid as proof that the peer is alive.
             self._tally.drop(error.reason)
             return
         if report is not None:
-            self._report_heard(name, peer, incarnation, report=report, at=at)
+            self._handle_report(name, peer, incarnation, report=report, at=at)
 
-    def _letter_heard(self, name: NodeId, incarnation: int, content: Letter | UnreadableLetter) -> None:
+    def _handle_message(
+        self, name: NodeId, incarnation: int, content: TcpMessage | UnreadableMessage
+    ) -> None:
         """Dispatch a TCP message from a peer to the core or to the RPC layer.
 
         Raise `InvalidFrameError`, so that the message is not acknowledged, if it is not from the peer's
         current incarnation or if an RPC-only peer sent anything other than an RPC message.
         """
-        if name in self._guests:
-            if not isinstance(content, Question | Told):
-                raise BadDatagram(DropReason.SENDER)
-            self.on_aside(name, content)
+        if name in self._rpc_only_peers:
+            if not isinstance(content, RpcRequest | RpcResponse):
+                raise InvalidFrameError(DropReason.SENDER)
+            self.on_rpc(name, content)
             return
         peer, at = self._peers[name], self._clock_ms()
         if incarnation != peer.session.incarnation:
-            raise BadDatagram(DropReason.OLD_LIFE)  # A newly started peer retransmits the message.
-        if isinstance(content, UnreadableLetter):
-            self._tally.drop(CommTrouble.UNREADABLE)
+            raise InvalidFrameError(DropReason.OLD_LIFE)  # A newly started peer retransmits the message.
+        if isinstance(content, UnreadableMessage):
+            self._tally.drop(CommFailure.UNREADABLE)
             if content.request:
                 text = (
                     f"the agent on {self.me} (version {self._version}) does not support this command. "
                     "Install the same version on all nodes."
                 )
                 peer.outbox.put(Reply(request=content.request, accepted=False, text=text))
-        elif isinstance(content, Question | Told):
-            self.on_aside(name, content)
+        elif isinstance(content, RpcRequest | RpcResponse):
+            self.on_rpc(name, content)
         elif not isinstance(content, Report):
             self._on_event(MessageHeard(at, name, content))
         elif peer.session.left:
             self._tally.drop(DropReason.OLD_LIFE)
-        elif self._is_news(peer, incarnation, content.revision):
-            self._report_heard(name, peer, incarnation, report=content, at=at)
+        elif self._is_new_report(peer, incarnation, content.revision):
+            self._handle_report(name, peer, incarnation, report=content, at=at)
 
-    def _report_heard(
+    def _handle_report(
         self, name: NodeId, peer: _Peer, incarnation: int, *, report: Report, at: Instant
     ) -> None:
-        peer.known = Known(incarnation, report.revision)
+        peer.known_report = KnownReport(incarnation, report.revision)
         self._on_event(ReportHeard(at, name, incarnation, report))
 
     @staticmethod
-    def _is_news(peer: _Peer, incarnation: int, revision: int) -> bool:
-        known = peer.known
+    def _is_new_report(peer: _Peer, incarnation: int, revision: int) -> bool:
+        known = peer.known_report
         return known is None or known.incarnation != incarnation or known.revision < revision
 
-    def _remind(self, peer: _Peer, at: Instant) -> None:
+    def _resend_report(self, peer: _Peer, at: Instant) -> None:
         """Resend this node's report over TCP to a peer that lacks the latest revision.
 
         Do nothing if heartbeats carry the report, or if it was queued less than half of `dead_after` ago.
         """
         resend_after_ms = self._heartbeat.dead_after_ms // 2
-        if self._riding == NO_REPORT and (peer.posted_at is None or at - peer.posted_at >= resend_after_ms):
-            self._post_report(peer)
+        if self._embedded_report == NO_REPORT and (
+            peer.report_queued_at is None or at - peer.report_queued_at >= resend_after_ms
+        ):
+            self._queue_report(peer)
 
-    def _post_report(self, peer: _Peer) -> None:
+    def _queue_report(self, peer: _Peer) -> None:
         assert self._report is not None
-        peer.posted_at = self._clock_ms()
+        peer.report_queued_at = self._clock_ms()
         peer.outbox.put_report(self._report)
 
     async def _dial(self, peer: NodeId, path: PathId) -> Channel:
-        setup, rpc_addresses = self._paths[path], self._guests.get(peer)
+        setup, rpc_addresses = self._paths[path], self._rpc_only_peers.get(peer)
         address, peer_version = (
-            (setup.addresses[peer], self._peers[peer].session.opens)
+            (setup.addresses[peer], self._peers[peer].session.wire_version)
             if rpc_addresses is None
             # Every release that has RPC-only peers supports this wire version.
             else (rpc_addresses[path], max(self.keyring.wire))
         )
-        endpoints = Ends(self.me, peer, path, self.incarnation)
+        endpoints = Endpoints(self.me, peer, path, self.incarnation)
         with contextlib.ExitStack() as undo:
             sock = undo.enter_context(sockets.outgoing(setup.addresses[self.me]))
             loop = asyncio.get_running_loop()
             await loop.sock_connect(sock, (str(address), setup.port))
             reader, writer = await asyncio.open_connection(sock=sock)
             undo.callback(writer.transport.abort)
-            channel = await greet(reader, writer, self.keyring, ends=endpoints, opens=peer_version)
+            channel = await client_handshake(
+                reader, writer, self.keyring, endpoints=endpoints, peer_version=peer_version
+            )
             undo.pop_all()
             return channel

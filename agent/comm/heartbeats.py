@@ -23,16 +23,22 @@ from contextlib import ExitStack
 from msgspec.structs import replace
 
 from agent.comm import sockets
-from agent.comm.codec import CHALLENGE_BYTES, Echoed, HeartbeatFrame, decode_heartbeat, encode_heartbeat
+from agent.comm.codec import (
+    CHALLENGE_BYTES,
+    ChallengeEcho,
+    HeartbeatFrame,
+    decode_heartbeat,
+    encode_heartbeat,
+)
 from agent.comm.paths import ClockReading, PeerSession
-from agent.comm.stats import CommTrouble, Tally
+from agent.comm.stats import CommFailure, Tally
 from agent.comm.wire import (
     MAX_DATAGRAM_BYTES,
-    BadDatagram,
     DropReason,
+    FrameDecryptor,
+    FrameEncryptor,
     FrameKind,
-    Opener,
-    Sealer,
+    InvalidFrameError,
     node_hash,
     path_hash,
 )
@@ -41,9 +47,9 @@ from agent.core.events import HeartbeatHeard
 from agent.core.ids import Instant, NodeId, PathId
 
 # Builds a heartbeat from the peer, the sequence number, the challenge and the echoes.
-Compose = Callable[[NodeId, int, bytes, tuple[Echoed, ...]], HeartbeatFrame]
+HeartbeatBuilder = Callable[[NodeId, int, bytes, tuple[ChallengeEcho, ...]], HeartbeatFrame]
 # Also receives heartbeats without a valid echo, because this node may still echo their challenge.
-OnHeard = Callable[[HeartbeatHeard, HeartbeatFrame], None]
+HeartbeatHandler = Callable[[HeartbeatHeard, HeartbeatFrame], None]
 
 
 class Heartbeats:
@@ -55,18 +61,18 @@ class Heartbeats:
         me: NodeId,
         sessions: Mapping[NodeId, PeerSession],
         *,
-        sealer: Sealer,
-        opener: Opener,
+        encryptor: FrameEncryptor,
+        decryptor: FrameDecryptor,
         interval_ms: int,
         clock_ms: Callable[[], Instant],
-        compose: Compose,
-        on_heard: OnHeard,
+        build_heartbeat: HeartbeatBuilder,
+        on_heartbeat: HeartbeatHandler,
         tally: Tally,
     ) -> None:
         self._paths, self._me, self._sessions = paths, me, sessions
-        self._sealer, self._opener, self._tally = sealer, opener, tally
+        self._encryptor, self._decryptor, self._tally = encryptor, decryptor, tally
         self._interval_s, self._clock_ms = interval_ms / 1_000, clock_ms
-        self._compose, self._on_heard = compose, on_heard
+        self._build_heartbeat, self._on_heartbeat = build_heartbeat, on_heartbeat
         self._node_hashes = {node: node_hash(node) for node in sessions}
         self._path_hashes = {name: path_hash(name) for name in paths}
         self._sockets: dict[PathId, socket.socket] = {}
@@ -75,8 +81,8 @@ class Heartbeats:
             for name, path in paths.items()
             for node, address in path.addresses.items()
         }
-        self._deaf_until: dict[PathId, Instant] = {}
-        self._needed_after_ms = 0
+        self._suppressed_until: dict[PathId, Instant] = {}
+        self._fallback_after_ms = 0
 
     def open(self, stack: ExitStack) -> None:
         """Bind one UDP socket per comm path, which `stack` closes. Raise OSError if a port is in use."""
@@ -84,7 +90,7 @@ class Heartbeats:
         for name, path in self._paths.items():
             self._sockets[name] = stack.enter_context(sockets.udp(path.addresses[self._me], path.port))
 
-    def ears(self, stack: ExitStack) -> Iterator[tuple[PathId, socket.socket]]:
+    def receive_sockets(self, stack: ExitStack) -> Iterator[tuple[PathId, socket.socket]]:
         """Yield every socket that needs a `listen` task, together with its comm path.
 
         Each path has one unconnected socket for any sender, and one connected socket for each peer to which
@@ -98,102 +104,102 @@ class Heartbeats:
                 ):
                     yield name, stack.enter_context(sock)
 
-    def deafen(self, path: PathId, until: Instant, needed_after_ms: int) -> None:
+    def simulate_path_failure(self, path: PathId, until: Instant, fallback_after_ms: int) -> None:
         """Treat a comm path as down until `until`, for a failure drill.
 
         The path is still used for a peer that has been silent on all other paths for `fallback_after_ms`.
         """
-        self._deaf_until[path], self._needed_after_ms = until, needed_after_ms
+        self._suppressed_until[path], self._fallback_after_ms = until, fallback_after_ms
 
-    async def beat(self) -> None:
+    async def send_periodically(self) -> None:
         """Send heartbeats to all peers on all comm paths in every interval, until cancelled."""
         loop = asyncio.get_running_loop()
         due = loop.time()
         while True:
-            self.send_everywhere()
+            self.send_to_all()
             due, now = due + self._interval_s, loop.time()
             if due <= now:  # The loop is late by a whole interval or more.
                 due = now + self._interval_s
             await asyncio.sleep(due - now)
 
-    def send_everywhere(self) -> None:
+    def send_to_all(self) -> None:
         """Send one heartbeat to every peer on every comm path. Do nothing while the sockets are closed."""
         for path in self._sockets:
             for peer, session in self._sessions.items():
                 if path in session.paths:
-                    self._send(peer, path, session.opens)
+                    self._send(peer, path, session.wire_version)
 
-    async def listen(self, path: PathId, ear: socket.socket) -> None:
+    async def listen(self, path: PathId, sock: socket.socket) -> None:
         """Receive heartbeats on one socket of a comm path until cancelled."""
         loop = asyncio.get_running_loop()
         buffer = memoryview(bytearray(MAX_DATAGRAM_BYTES + 1))  # The extra byte reveals oversized datagrams.
         while True:
             failed: asyncio.Future[None] = loop.create_future()
-            loop.add_reader(ear, self._hear, path, ear, buffer, failed)
+            loop.add_reader(sock, self._on_readable, path, sock, buffer, failed)
             try:
                 await failed
             finally:
-                loop.remove_reader(ear)
-            self._tally.drop(CommTrouble.RECEIVE_FAILED)
+                loop.remove_reader(sock)
+            self._tally.drop(CommFailure.RECEIVE_FAILED)
             await asyncio.sleep(self._interval_s)
 
-    def _hear(
-        self, path: PathId, ear: socket.socket, buffer: memoryview, failed: asyncio.Future[None]
+    def _on_readable(
+        self, path: PathId, sock: socket.socket, buffer: memoryview, failed: asyncio.Future[None]
     ) -> None:
         """Read and process one datagram in the event loop's reader callback, which avoids waking a task.
 
         If more datagrams are waiting, the loop calls this method again in its next iteration.
         """
         try:
-            length = ear.recv_into(buffer)
+            length = sock.recv_into(buffer)
         except (BlockingIOError, ConnectionRefusedError):
             return  # A refusal only means that the peer's port was closed to an earlier heartbeat.
         except OSError:
             failed.set_result(None)
             return
         try:
-            self._take(path, buffer[:length])
+            self._handle_datagram(path, buffer[:length])
         except Exception as defect:  # noqa: BLE001 (`listen` re-raises it; the loop would only log it)
             failed.set_exception(defect)
 
-    def _send(self, peer: NodeId, path: PathId, opens: int) -> None:
+    def _send(self, peer: NodeId, path: PathId, peer_version: int) -> None:
         challenge = secrets.token_bytes(CHALLENGE_BYTES)
         session = self._sessions[peer]
-        sequence, echoes = session.paths[path].sending(challenge, self._now(), session.incarnation)
-        body = encode_heartbeat(self._compose(peer, sequence, challenge, echoes))
+        sequence, echoes = session.paths[path].prepare_heartbeat(challenge, self._now(), session.incarnation)
+        body = encode_heartbeat(self._build_heartbeat(peer, sequence, challenge, echoes))
         to = self._node_hashes[peer], self._path_hashes[path]
-        datagram = self._sealer.seal(*to, body, opens=opens, turn=sequence - 1)
+        datagram = self._encryptor.encrypt(*to, body, peer_version=peer_version, attempt=sequence - 1)
         try:
             self._sockets[path].sendto(datagram, self._remotes[peer, path])
         except OSError:
-            self._tally.drop(CommTrouble.SEND_FAILED)
+            self._tally.drop(CommFailure.SEND_FAILED)
         else:
             self._tally.sent += 1
 
-    def _take(self, path: PathId, datagram: memoryview) -> None:
+    def _handle_datagram(self, path: PathId, datagram: memoryview) -> None:
         try:
-            header = self._opener.check(datagram, FrameKind.HEARTBEAT, self._path_hashes[path])
+            header = self._decryptor.check_header(datagram, FrameKind.HEARTBEAT, self._path_hashes[path])
             session = self._sessions.get(header.sender)
             if session is None:  # The sender is an RPC-only peer (see `agent.comm.comm`).
-                raise BadDatagram(DropReason.SENDER)
+                raise InvalidFrameError(DropReason.SENDER)
             path_session = session.paths.get(path)
             if path_session is None:
-                raise BadDatagram(DropReason.MISDIRECTED)
+                raise InvalidFrameError(DropReason.MISDIRECTED)
             if not path_session.is_new(header.incarnation, header.counter):
-                raise BadDatagram(DropReason.REPLAY)
-            frame = decode_heartbeat(self._opener.unseal(header, datagram))
-        except BadDatagram as error:
+                raise InvalidFrameError(DropReason.REPLAY)
+            frame = decode_heartbeat(self._decryptor.decrypt(header, datagram))
+        except InvalidFrameError as error:
             self._tally.drop(error.reason)
             return
         now = self._now()
         is_unconfirmed = header.incarnation != session.incarnation or not path_session.is_up(now.at)
-        if self._is_deaf(path, session, now.at):
+        if self._is_suppressed(path, session, now.at):
             # Without echoes the heartbeat looks like one from a one-way link, which the core already handles.
             frame = replace(frame, echoes=())
         try:
-            echoed_at = session.hear(path, header.incarnation, header.counter, frame=frame, now=now)
-            self._tally.heard += 1
-        except BadDatagram as error:
+            echoed_at = session.receive(path, header.incarnation, header.counter, frame=frame, now=now)
+            self._tally.accepted += 1
+        except InvalidFrameError as error:
             echoed_at = None
             self._tally.drop(error.reason)
         event = HeartbeatHeard(
@@ -206,26 +212,26 @@ class Heartbeats:
             vocabulary=frame.vocabulary,
             runs_ms=frame.runs_ms,
         )
-        self._on_heard(event, frame)
+        self._on_heartbeat(event, frame)
         # Reply immediately, so that a restarted peer is accepted without waiting for the next interval. Use
         # the wire version from this heartbeat, because the peer may have been downgraded.
-        if is_unconfirmed and path_session.may_prompt(now.at):
+        if is_unconfirmed and path_session.allow_immediate_reply(now.at):
             self._send(header.sender, path, frame.opens)
 
-    def _is_deaf(self, path: PathId, session: PeerSession, at: Instant) -> bool:
+    def _is_suppressed(self, path: PathId, session: PeerSession, at: Instant) -> bool:
         """Return whether a drill currently suppresses this peer's heartbeats on `path`.
 
         Heartbeats are suppressed only while the peer is reachable on another path. After a short silence on
         the other paths, `path` is used again.
         """
-        if at >= self._deaf_until.get(path, at):
+        if at >= self._suppressed_until.get(path, at):
             return False
-        suppressed = {name for name, until in self._deaf_until.items() if at < until}
+        suppressed = {name for name, until in self._suppressed_until.items() if at < until}
         others = (
-            path_session.counted_at for name, path_session in session.paths.items() if name not in suppressed
+            path_session.accepted_at for name, path_session in session.paths.items() if name not in suppressed
         )
         return any(
-            accepted_at is not None and at - accepted_at < self._needed_after_ms for accepted_at in others
+            accepted_at is not None and at - accepted_at < self._fallback_after_ms for accepted_at in others
         )
 
     def _now(self) -> ClockReading:

@@ -20,18 +20,18 @@ from collections import defaultdict
 from collections.abc import Callable, Set
 from functools import partial
 
-from agent.comm.channel import Channel, Ends, welcome
-from agent.comm.codec import Letter, UnreadableLetter, decode_letter
+from agent.comm.channel import Channel, Endpoints, server_handshake
+from agent.comm.codec import TcpMessage, UnreadableMessage, decode_message
 from agent.comm.keys import Keyring
 from agent.comm.outbox import ACK_BYTES
-from agent.comm.stats import CommTrouble, Tally
-from agent.comm.wire import BadDatagram, Opener
+from agent.comm.stats import CommFailure, Tally
+from agent.comm.wire import FrameDecryptor, InvalidFrameError
 from agent.core.ids import NodeId, PathId
 
-MAX_UNPROVEN = 8  # The maximum number of unauthenticated connections from one address.
+MAX_UNAUTHENTICATED = 8  # The maximum number of unauthenticated connections from one address.
 # Longer than the client's idle timeout, so the client closes first. Also bounds how long an attacker can
 # delay a message.
-IDLE_S = 15.0
+IDLE_TIMEOUT_S = 15.0
 _ACCEPT_PAUSE_S = 0.1  # The delay after a failed accept, for example with too many open files.
 
 
@@ -42,19 +42,21 @@ class Inbox:
         self,
         me: NodeId,
         keyring: Keyring,
-        opener: Opener,
+        decryptor: FrameDecryptor,
         *,
-        handshake_s: float,
+        handshake_timeout_s: float,
         # Receives the sender, the sender's incarnation and the message.
-        deliver: Callable[[NodeId, int, Letter | UnreadableLetter], None],
+        deliver: Callable[[NodeId, int, TcpMessage | UnreadableMessage], None],
         tally: Tally,
     ) -> None:
-        self._me, self._keyring, self._opener = me, keyring, opener
-        self._handshake_s, self._deliver, self._tally = handshake_s, deliver, tally
-        self._unproven = defaultdict[str, list[socket.socket]](list)  # By remote address, oldest first.
-        self._proven: dict[tuple[NodeId, PathId], Channel] = {}
+        self._me, self._keyring, self._decryptor = me, keyring, decryptor
+        self._handshake_timeout_s, self._deliver, self._tally = handshake_timeout_s, deliver, tally
+        self._unauthenticated = defaultdict[str, list[socket.socket]](
+            list
+        )  # By remote address, oldest first.
+        self._authenticated: dict[tuple[NodeId, PathId], Channel] = {}
         # The incarnation and ID of each peer's latest message.
-        self._newest: dict[NodeId, tuple[int, int]] = {}
+        self._last_message: dict[NodeId, tuple[int, int]] = {}
 
     async def accept(
         self, path: PathId, listener: socket.socket, remotes: Set[str], group: asyncio.TaskGroup
@@ -70,15 +72,15 @@ class Inbox:
             try:
                 sock, address = await loop.sock_accept(listener)
             except OSError:
-                self._tally.drop(CommTrouble.RECEIVE_FAILED)
+                self._tally.drop(CommFailure.RECEIVE_FAILED)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
             if (remote := address[0].partition("%")[0]) not in remotes:
-                self._tally.drop(CommTrouble.STRANGER)
+                self._tally.drop(CommFailure.STRANGER)
                 sock.close()
                 continue
-            if len(pending := self._unproven[remote]) == MAX_UNPROVEN:
-                self._tally.drop(CommTrouble.CROWD)
+            if len(pending := self._unauthenticated[remote]) == MAX_UNAUTHENTICATED:
+                self._tally.drop(CommFailure.CROWD)
                 with contextlib.suppress(OSError):  # The connection may be closed already.
                     pending.pop(0).shutdown(socket.SHUT_RDWR)
             pending.append(sock)
@@ -86,58 +88,58 @@ class Inbox:
             # The task may be cancelled before it starts, so it cannot close the socket itself.
             serving.add_done_callback(partial(_close, sock))
 
-    def hang_up(self) -> None:
+    def close_connections(self) -> None:
         """Close all authenticated connections. Peers reconnect when they have a message to send."""
-        for channel in self._proven.values():
+        for channel in self._authenticated.values():
             channel.close()
 
-    async def _serve(self, path: PathId, sock: socket.socket, unproven: list[socket.socket]) -> None:
+    async def _serve(self, path: PathId, sock: socket.socket, pending: list[socket.socket]) -> None:
         writer: asyncio.StreamWriter | None = None
         try:
             try:
-                async with asyncio.timeout(self._handshake_s):
+                async with asyncio.timeout(self._handshake_timeout_s):
                     reader, writer = await asyncio.open_connection(sock=sock)
-                    endpoints, channel = await welcome(
-                        reader, writer, self._keyring, opener=self._opener, me=self._me, path=path
+                    endpoints, channel = await server_handshake(
+                        reader, writer, self._keyring, decryptor=self._decryptor, me=self._me, path=path
                     )
             finally:
-                if sock in unproven:
-                    unproven.remove(sock)
+                if sock in pending:
+                    pending.remove(sock)
         except (OSError, EOFError):  # OSError includes TimeoutError.
-            self._tally.drop(CommTrouble.HANDSHAKE)
-        except BadDatagram as error:
+            self._tally.drop(CommFailure.HANDSHAKE)
+        except InvalidFrameError as error:
             self._tally.drop(error.reason)
         else:
-            await self._listen(endpoints, channel)
+            await self._receive_messages(endpoints, channel)
         finally:
             if writer is not None:
                 writer.transport.abort()
 
-    async def _listen(self, ends: Ends, channel: Channel) -> None:
-        key = ends.client, ends.path
-        if key in self._proven:
-            self._proven[key].close()  # The old connection's task exits when its next read fails.
-        self._proven[key] = channel
+    async def _receive_messages(self, endpoints: Endpoints, channel: Channel) -> None:
+        key = endpoints.client, endpoints.path
+        if key in self._authenticated:
+            self._authenticated[key].close()  # The old connection's task exits when its next read fails.
+        self._authenticated[key] = channel
         try:
             while True:
-                async with asyncio.timeout(IDLE_S):
-                    message_id = self._take(ends, await channel.receive())
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                    message_id = self._handle_message(endpoints, await channel.receive())
                     await channel.send(message_id.to_bytes(ACK_BYTES, "big"))
         except (OSError, EOFError):  # This is how a connection normally ends.
             pass
-        except BadDatagram as error:
+        except InvalidFrameError as error:
             self._tally.drop(error.reason)
         finally:
-            if self._proven.get(key) is channel:
-                del self._proven[key]
+            if self._authenticated.get(key) is channel:
+                del self._authenticated[key]
 
-    def _take(self, ends: Ends, body: bytes) -> int:
+    def _handle_message(self, endpoints: Endpoints, body: bytes) -> int:
         """Decode a message, deliver it unless it is a duplicate, and return the ID to acknowledge."""
-        message_id, content = decode_letter(body)
-        incarnation, last_id = self._newest.get(ends.client, (ends.incarnation, -1))
-        if incarnation != ends.incarnation or message_id > last_id:
-            self._deliver(ends.client, ends.incarnation, content)
-            self._newest[ends.client] = ends.incarnation, message_id
+        message_id, content = decode_message(body)
+        incarnation, last_id = self._last_message.get(endpoints.client, (endpoints.incarnation, -1))
+        if incarnation != endpoints.incarnation or message_id > last_id:
+            self._deliver(endpoints.client, endpoints.incarnation, content)
+            self._last_message[endpoints.client] = endpoints.incarnation, message_id
         return message_id
 
 

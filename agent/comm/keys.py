@@ -30,8 +30,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from agent.core.ids import NodeId
 from agent.system.atomic_file import create_file, replace_file
-from agent.system.memory import keep_from_dumps
-from agent.system.text import decoded
+from agent.system.memory import disable_core_dumps
+from agent.system.text import decode_text
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 4
@@ -43,7 +43,7 @@ _DERIVATION = b"kagemusha 1"  # The HKDF label for key IDs and kit secrets, whic
 
 # The supported wire versions and the HKDF label of each. There are at most two, so that consecutive releases
 # have one in common. The newer version is used only with peers that support it.
-WIRE: Mapping[int, bytes] = {1: _DERIVATION}
+WIRE_VERSIONS: Mapping[int, bytes] = {1: _DERIVATION}
 
 
 class KeyFileError(Exception):
@@ -62,10 +62,10 @@ class Keyring:
 
     __slots__ = ("_keys", "wire")
 
-    def __init__(self, keys: Sequence[bytes], wire: Mapping[int, bytes] = WIRE) -> None:
+    def __init__(self, keys: Sequence[bytes], wire: Mapping[int, bytes] = WIRE_VERSIONS) -> None:
         assert 1 <= len(keys) <= MAX_KEYS, len(keys)
         assert all(len(key) == KEY_BYTES for key in keys), "a cluster key is 32 bytes"
-        keep_from_dumps()
+        disable_core_dumps()
         self._keys = {_derive(key, KEY_ID_BYTES, b"key id"): key for key in keys}
         assert len(self._keys) == len(keys), "the keys must differ"
         self.wire = wire
@@ -90,32 +90,33 @@ class Keyring:
         return tuple(self._keys)
 
     @property
-    def newest(self) -> bytes:
+    def active_id(self) -> bytes:
         """Return the ID of the active key, which encrypts outgoing traffic."""
         return next(iter(self._keys))
 
-    def keep(self, path: Path) -> None:
+    def save(self, path: Path) -> None:
         """Atomically write the keys to `path` in the format that `load` reads. Raise OSError on failure."""
         replace_file(path, b"".join(key.hex().encode() + b"\n" for key in self._keys.values()), mode=0o400)
 
-    def become(self, other: Keyring) -> None:
+    def replace_keys(self, other: Keyring) -> None:
         """Replace the keys in place with those of `other`, so that every user of this keyring sees the
         change.
         """
         self._keys = other._keys
 
-    def version_for(self, opens: int, turn: int = 0) -> int:
+    def version_for(self, peer_version: int, attempt: int = 0) -> int:
         """Return the highest wire version that both this node and a peer support.
 
         `peer_version` is the peer's highest version, or 0 if it is not known yet. In that case the peer may
         support only one of this node's versions, so successive values of `attempt` cycle through them, oldest
         first.
         """
-        if opens in self.wire:  # The peer supports nothing newer.
-            return opens
+        if peer_version in self.wire:  # The peer supports nothing newer.
+            return peer_version
         versions = sorted(self.wire)
         return max(
-            (version for version in versions if version <= opens), default=versions[turn % len(versions)]
+            (version for version in versions if version <= peer_version),
+            default=versions[attempt % len(versions)],
         )
 
     def cipher(self, version: int, key_id: bytes, purpose: bytes, *context: bytes) -> ChaCha20Poly1305:
@@ -140,7 +141,7 @@ class Keyring:
         """Derive the web console's signing secret from each cluster key, the active key first."""
         return tuple(_derive(key, KEY_BYTES, b"console") for key in self._keys.values())
 
-    def rights_secrets(self) -> tuple[bytes, ...]:
+    def admin_token_secrets(self) -> tuple[bytes, ...]:
         """Derive the secret that authenticates admin tokens from each cluster key, the active key first.
 
         The web console does not have these secrets.
@@ -153,7 +154,7 @@ def load(path: Path) -> Keyring:
     return Keyring(_read(path))
 
 
-def objections(new: Keyring, old: Keyring, peers: Mapping[NodeId, Sequence[bytes]]) -> list[str]:
+def key_change_blockers(new: Keyring, old: Keyring, peers: Mapping[NodeId, Sequence[bytes]]) -> list[str]:
     """Return the reasons why changing from keyring `old` to `new` would cut this node off from a peer.
 
     `peers` has the key IDs of each reachable peer, the active key first. An empty result means that the
@@ -174,9 +175,9 @@ def objections(new: Keyring, old: Keyring, peers: Mapping[NodeId, Sequence[bytes
         return [reason]
     reasons = []
     for peer, peer_ids in peers.items():
-        if new.newest not in peer_ids:
+        if new.active_id not in peer_ids:
             reasons.append(
-                f"{peer} does not have key {new.newest.hex()} yet: copy the file with both keys to that "
+                f"{peer} does not have key {new.active_id.hex()} yet: copy the file with both keys to that "
                 "node first"
             )
         if peer_ids[0] not in new:
@@ -230,7 +231,7 @@ def _replace(path: Path, keys: Sequence[bytes]) -> Keyring:
     """Replace the contents of the key file with `keys`, and return them as a keyring."""
     ring = Keyring(keys)
     try:
-        ring.keep(path)
+        ring.save(path)
     except OSError as exc:
         raise KeyFileError(path, f"cannot replace the key file: {exc.strerror}") from exc
     return ring
@@ -302,7 +303,7 @@ def _check_owner(path: Path, status: os.stat_result) -> None:
 def _parse(path: Path, text: bytes) -> list[bytes]:
     if len(text) > MAX_FILE_BYTES:
         raise KeyFileError(path, f"the file is longer than {MAX_FILE_BYTES} bytes, so it is not a key file")
-    lines = decoded(text).encode().split()
+    lines = decode_text(text).encode().split()
     if not 1 <= len(lines) <= MAX_KEYS:
         raise KeyFileError(
             path,

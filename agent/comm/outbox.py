@@ -20,14 +20,16 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agent.comm.channel import MAX_FRAME_BYTES, Channel
-from agent.comm.codec import Letter, encode_letter
-from agent.comm.stats import CommTrouble, Tally
-from agent.comm.wire import TAG_BYTES, BadDatagram, DropReason
+from agent.comm.codec import TcpMessage, encode_message
+from agent.comm.stats import CommFailure, Tally
+from agent.comm.wire import TAG_BYTES, DropReason, InvalidFrameError
 from agent.core.ids import Instant, PathId, later
-from agent.core.messages import Aside, Message, Report
+from agent.core.messages import Message, Report, RpcMessage
 
-MAX_WAITING = 64  # Per peer, and separately for core messages and RPC messages.
-IDLE_S = 10.0  # Shorter than the server's idle timeout in `agent.comm.inbox`, so the client closes first.
+MAX_QUEUED = 64  # Per peer, and separately for core messages and RPC messages.
+IDLE_TIMEOUT_S = (
+    10.0  # Shorter than the server's idle timeout in `agent.comm.inbox`, so the client closes first.
+)
 ACK_BYTES = 8
 _T = TypeVar("_T")
 
@@ -41,33 +43,33 @@ class PeerOutbox:
         routes: Callable[[], list[PathId]],  # Returns the comm paths that are up, best first.
         clock_ms: Callable[[], Instant],
         *,
-        within_ms: int,
+        timeout_ms: int,
         tally: Tally,
     ) -> None:
         self._dial, self._routes, self._clock_ms = dial, routes, clock_ms
-        self._within_ms, self._tally = within_ms, tally
+        self._timeout_ms, self._tally = timeout_ms, tally
         self._messages: deque[tuple[Message, Instant]] = deque()
-        self._asides: deque[tuple[Aside, Instant]] = deque()
+        self._rpc_messages: deque[tuple[RpcMessage, Instant]] = deque()
         self._report: Report | None = None
-        self._filled = asyncio.Event()
+        self._has_work = asyncio.Event()
         self._channel: tuple[PathId, Channel] | None = None
-        self._letters = 0
+        self._message_id = 0
 
     def put(self, message: Message) -> None:
         """Queue a message from the core. If the queue is full, the message is dropped and counted."""
         self._put(self._messages, message)
 
-    def put_aside(self, aside: Aside) -> None:
+    def put_rpc(self, message: RpcMessage) -> None:
         """Queue an RPC message, which is sent only when no report or core message is waiting.
 
         If the queue is full, the message is dropped and counted.
         """
-        self._put(self._asides, aside)
+        self._put(self._rpc_messages, message)
 
     def put_report(self, report: Report) -> None:
         """Queue a state report, replacing any report that has not been sent yet."""
         self._report = report
-        self._filled.set()
+        self._has_work.set()
 
     async def run(self) -> None:
         """Deliver queued messages until cancelled."""
@@ -79,80 +81,80 @@ class PeerOutbox:
                     await self._deliver(report, self._deadline())
                 elif self._messages:
                     await self._deliver(*self._messages.popleft())
-                elif self._asides:
-                    await self._deliver(*self._asides.popleft())
+                elif self._rpc_messages:
+                    await self._deliver(*self._rpc_messages.popleft())
                 else:
-                    self._filled.clear()
+                    self._has_work.clear()
         finally:
-            self.hang_up()
+            self.close_connection()
 
     def _put(self, queue: deque[tuple[_T, Instant]], content: _T) -> None:
-        if len(queue) >= MAX_WAITING:
-            self._tally.drop(CommTrouble.QUEUE_FULL)
+        if len(queue) >= MAX_QUEUED:
+            self._tally.drop(CommFailure.QUEUE_FULL)
             return
         queue.append((content, self._deadline()))
-        self._filled.set()
+        self._has_work.set()
 
     async def _wait(self) -> None:
         if self._channel is None:
-            await self._filled.wait()
+            await self._has_work.wait()
             return
         try:
-            async with asyncio.timeout(IDLE_S):
-                await self._filled.wait()
+            async with asyncio.timeout(IDLE_TIMEOUT_S):
+                await self._has_work.wait()
         except TimeoutError:
-            self.hang_up()
+            self.close_connection()
 
-    async def _deliver(self, content: Letter, deadline: Instant) -> None:
-        self._letters += 1
-        encoded = encode_letter(self._letters, content)
+    async def _deliver(self, content: TcpMessage, deadline: Instant) -> None:
+        self._message_id += 1
+        encoded = encode_message(self._message_id, content)
         if len(encoded) > MAX_FRAME_BYTES - TAG_BYTES:
-            self._tally.drop(CommTrouble.TOO_LONG)
+            self._tally.drop(CommFailure.TOO_LONG)
             return
         tried: PathId | None = None
         for attempts_left in (2, 1):  # The remaining time is divided among the remaining attempts.
             routes = self._routes()
             if not routes:
-                self._tally.drop(CommTrouble.NO_PATH)
+                self._tally.drop(CommFailure.NO_PATH)
                 return
             path = next((route for route in routes if route != tried), routes[0])
             timeout_s = (deadline - self._clock_ms()) / 1_000 / attempts_left
-            if timeout_s > 0 and await self._say(path, encoded, timeout_s):
+            if timeout_s > 0 and await self._transmit(path, encoded, timeout_s):
                 return
             tried = path
-        self._tally.drop(CommTrouble.UNDELIVERED)
+        self._tally.drop(CommFailure.UNDELIVERED)
 
-    async def _say(self, path: PathId, letter: bytes, limit_s: float) -> bool:
+    async def _transmit(self, path: PathId, encoded: bytes, timeout_s: float) -> bool:
         """Send a message on `path`, and return whether the peer acknowledged it in time.
 
         Close the connection on failure.
         """
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 channel = await self._channel_on(path)
-                await channel.send(letter)
-                if await channel.receive() != self._letters.to_bytes(ACK_BYTES, "big"):
-                    raise BadDatagram(DropReason.BODY)
+                await channel.send(encoded)
+                if await channel.receive() != self._message_id.to_bytes(ACK_BYTES, "big"):
+                    raise InvalidFrameError(DropReason.BODY)
         except (OSError, EOFError):  # OSError includes TimeoutError.
-            self.hang_up()
+            self.close_connection()
             return False
-        except BadDatagram as error:
+        except InvalidFrameError as error:
             self._tally.drop(error.reason)
-            self.hang_up()
+            self.close_connection()
             return False
         return True
 
     async def _channel_on(self, path: PathId) -> Channel:
         if self._channel is not None:
             connected_path, channel = self._channel
-            if connected_path == path and not channel.is_over():
+            if connected_path == path and not channel.is_closed():
                 return channel
-            self.hang_up()
+            self.close_connection()
         channel = await self._dial(path)
         self._channel = path, channel
         return channel
 
-    def hang_up(self) -> None:
+    def close_connection(self) -> None:
         """Close the connection to the peer. An unacknowledged message is retried if it has an attempt
         left.
         """
@@ -161,4 +163,4 @@ class PeerOutbox:
             self._channel = None
 
     def _deadline(self) -> Instant:
-        return later(self._clock_ms(), self._within_ms)
+        return later(self._clock_ms(), self._timeout_ms)

@@ -20,13 +20,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from agent.comm.codec import MAX_ECHOES, Echoed, HeartbeatFrame
-from agent.comm.wire import BadDatagram, DropReason
+from agent.comm.codec import MAX_ECHOES, ChallengeEcho, HeartbeatFrame
+from agent.comm.wire import DropReason, InvalidFrameError
 from agent.core.ids import Instant, PathId
 from agent.core.model import Heartbeat
 
-_CHALLENGES_KEPT = 256  # Far more than any timing preset sends within `dead_after`.
-_LIVES_KEPT = 2 * MAX_ECHOES
+_MAX_CHALLENGES = 256  # Far more than any timing preset sends within `dead_after`.
+_MAX_INCARNATIONS = 2 * MAX_ECHOES
 _LOSS_WINDOW = 100  # In heartbeats.
 
 
@@ -38,14 +38,14 @@ class ClockReading(NamedTuple):
 
 
 @dataclass
-class _Life:
+class _LatestHeartbeat:
     """The counter, challenge and arrival time of the latest heartbeat from one peer incarnation on one
     path.
     """
 
     counter: int
     challenge: bytes
-    heard: ClockReading
+    received: ClockReading
 
 
 class PathSession:
@@ -55,17 +55,17 @@ class PathSession:
         self._heartbeat = heartbeat
         self._sequence = 0
         self._sent: dict[bytes, ClockReading] = {}  # The challenges that this node sent, oldest first.
-        self._lives: dict[int, _Life] = {}
-        self._prompted_at: Instant | None = None
-        self.counted_at: Instant | None = None  # When the latest heartbeat was accepted.
+        self._incarnations: dict[int, _LatestHeartbeat] = {}
+        self._last_reply_at: Instant | None = None
+        self.accepted_at: Instant | None = None  # When the latest heartbeat was accepted.
         self.rtt_ms: float | None = None  # The round-trip time that the latest accepted heartbeat measured.
-        self._newest = 0  # The sequence number of the latest accepted heartbeat.
+        self._last_sequence = 0  # The sequence number of the latest accepted heartbeat.
         self._window = 0  # Bit i is set if the heartbeat with sequence `_last_sequence - i` was accepted.
         self._span = 0  # The number of valid bits in `_window`.
 
-    def sending(
-        self, challenge: bytes, now: ClockReading, present: int | None = None
-    ) -> tuple[int, tuple[Echoed, ...]]:
+    def prepare_heartbeat(
+        self, challenge: bytes, now: ClockReading, current: int | None = None
+    ) -> tuple[int, tuple[ChallengeEcho, ...]]:
         """Record the challenge of an outgoing heartbeat, and return the heartbeat's sequence number and
         echoes.
 
@@ -74,13 +74,14 @@ class PathSession:
         """
         self._sequence += 1
         self._sent[challenge] = now
-        if len(self._sent) > _CHALLENGES_KEPT:
+        if len(self._sent) > _MAX_CHALLENGES:
             del self._sent[next(iter(self._sent))]
-        recent = [item for item in self._lives.items() if self._recent(item[1].heard.at, now.at)]
+        recent = [item for item in self._incarnations.items() if self._is_recent(item[1].received.at, now.at)]
         if len(recent) > 1:
-            recent.sort(key=lambda item: (item[0] != present, -item[1].heard.us))
+            recent.sort(key=lambda item: (item[0] != current, -item[1].received.us))
         echoes = [
-            Echoed(latest.challenge, max(0, now.us - latest.heard.us)) for _, latest in recent[:MAX_ECHOES]
+            ChallengeEcho(latest.challenge, max(0, now.us - latest.received.us))
+            for _, latest in recent[:MAX_ECHOES]
         ]
         return self._sequence, tuple(echoes)
 
@@ -89,22 +90,24 @@ class PathSession:
 
         This replay check is cheap, so it runs before decryption.
         """
-        latest = self._lives.get(incarnation)
+        latest = self._incarnations.get(incarnation)
         return latest is None or counter > latest.counter
 
-    def learn(
+    def record_challenge(
         self, incarnation: int, counter: int, challenge: bytes, *, now: ClockReading, keep: int | None
     ) -> None:
         """Record the counter and challenge of an authentic heartbeat.
 
         If too many incarnations are tracked, evict the least recently seen one other than `keep`.
         """
-        self._lives[incarnation] = _Life(counter, challenge, now)
-        if len(self._lives) > _LIVES_KEPT:
-            others = (other for other in self._lives if other not in (keep, incarnation))
-            del self._lives[min(others, key=lambda other: self._lives[other].heard.us)]
+        self._incarnations[incarnation] = _LatestHeartbeat(counter, challenge, now)
+        if len(self._incarnations) > _MAX_INCARNATIONS:
+            others = (other for other in self._incarnations if other not in (keep, incarnation))
+            del self._incarnations[min(others, key=lambda other: self._incarnations[other].received.us)]
 
-    def answered(self, echoes: Iterable[Echoed], now: ClockReading) -> tuple[ClockReading, int] | None:
+    def find_echo(
+        self, echoes: Iterable[ChallengeEcho], now: ClockReading
+    ) -> tuple[ClockReading, int] | None:
         """Find the latest challenge of this node among `echoes`.
 
         Return when it was sent and how many microseconds the peer held it, or None if no challenge from
@@ -115,26 +118,26 @@ class PathSession:
             sent = self._sent.get(echo.challenge)
             if sent is not None and (newest is None or sent.us > newest[0].us):
                 newest = sent, echo.held_us
-        return newest if newest is not None and self._recent(newest[0].at, now.at) else None
+        return newest if newest is not None and self._is_recent(newest[0].at, now.at) else None
 
-    def count(self, sequence: int, sent: ClockReading, held_us: int, now: ClockReading) -> None:
+    def record_accepted(self, sequence: int, sent: ClockReading, held_us: int, now: ClockReading) -> None:
         """Record an accepted heartbeat: update the path's liveness, round-trip time and loss window."""
-        self.counted_at = now.at
+        self.accepted_at = now.at
         self.rtt_ms = max(0, now.us - sent.us - held_us) / 1_000
-        ahead = sequence - self._newest if self._span else 1
+        ahead = sequence - self._last_sequence if self._span else 1
         if ahead > 0:
             self._span = min(_LOSS_WINDOW, self._span + ahead)
             self._window = 1 if ahead >= _LOSS_WINDOW else (self._window << ahead | 1) & _ones(_LOSS_WINDOW)
-            self._newest = sequence
+            self._last_sequence = sequence
 
-    def forget_life(self) -> None:
+    def reset(self) -> None:
         """Mark the path as down and clear its statistics, because the peer has restarted or shut down."""
-        self.counted_at = self.rtt_ms = None
-        self._newest = self._window = self._span = 0
+        self.accepted_at = self.rtt_ms = None
+        self._last_sequence = self._window = self._span = 0
 
     def is_up(self, at: Instant) -> bool:
         """Return whether a heartbeat was accepted on this path within `dead_after`."""
-        return self.counted_at is not None and self._recent(self.counted_at, at)
+        return self.accepted_at is not None and self._is_recent(self.accepted_at, at)
 
     def loss_percent(self, at: Instant) -> float | None:
         """Return the percentage of the peer's last 100 heartbeats that were lost, or None if none was
@@ -142,25 +145,25 @@ class PathSession:
 
         Heartbeats that were due since the last accepted one count as lost.
         """
-        if self.counted_at is None:
+        if self.accepted_at is None:
             return None
-        missed = max(0, (at - self.counted_at) // self._heartbeat.interval_ms - 1)
+        missed = max(0, (at - self.accepted_at) // self._heartbeat.interval_ms - 1)
         span = min(_LOSS_WINDOW, self._span + missed)
         accepted = ((self._window << min(missed, _LOSS_WINDOW)) & _ones(span)).bit_count()
         return 100 * (1 - accepted / span)
 
-    def may_prompt(self, at: Instant) -> bool:
+    def allow_immediate_reply(self, at: Instant) -> bool:
         """Return whether a heartbeat may be answered immediately, and if so, record the reply.
 
         At most one immediate reply per heartbeat interval is allowed, so that a sender cannot drive the rate
         up.
         """
-        if self._prompted_at is not None and at - self._prompted_at < self._heartbeat.interval_ms:
+        if self._last_reply_at is not None and at - self._last_reply_at < self._heartbeat.interval_ms:
             return False
-        self._prompted_at = at
+        self._last_reply_at = at
         return True
 
-    def _recent(self, then: Instant, at: Instant) -> bool:
+    def _is_recent(self, then: Instant, at: Instant) -> bool:
         return at - then < self._heartbeat.dead_after_ms
 
 
@@ -172,10 +175,10 @@ class PeerSession:
         self.paths = {path: PathSession(heartbeat) for path in paths}
         self.incarnation: int | None = None  # Identifies the current run of the peer's agent.
         self.left = False  # True once the current incarnation has announced its shutdown.
-        self.opens = 0  # The highest wire version that the peer supports, or 0 if unknown.
-        self._answered = Instant(0)  # The send time of the latest challenge that the peer has echoed.
+        self.wire_version = 0  # The highest wire version that the peer supports, or 0 if unknown.
+        self._last_echoed_at = Instant(0)  # The send time of the latest challenge that the peer has echoed.
 
-    def hear(
+    def receive(
         self, path: PathId, incarnation: int, counter: int, *, frame: HeartbeatFrame, now: ClockReading
     ) -> Instant:
         """Process an authentic heartbeat, and return when this node sent the latest challenge that it echoes.
@@ -185,36 +188,36 @@ class PeerSession:
         """
         session = self.paths[path]
         if not session.is_new(incarnation, counter):
-            raise BadDatagram(DropReason.REPLAY)
-        session.learn(incarnation, counter, frame.challenge, now=now, keep=self.incarnation)
-        answered = session.answered(frame.echoes, now)
+            raise InvalidFrameError(DropReason.REPLAY)
+        session.record_challenge(incarnation, counter, frame.challenge, now=now, keep=self.incarnation)
+        answered = session.find_echo(frame.echoes, now)
         if answered is None:
-            raise BadDatagram(DropReason.UNANSWERED)
+            raise InvalidFrameError(DropReason.UNANSWERED)
         sent, held_us = answered
         if incarnation != self.incarnation:
-            if self.incarnation is not None and sent.at <= self._answered:
-                raise BadDatagram(DropReason.OLD_LIFE)
-            self._begin(incarnation)
-        self._answered, self.opens = max(self._answered, sent.at), frame.opens
+            if self.incarnation is not None and sent.at <= self._last_echoed_at:
+                raise InvalidFrameError(DropReason.OLD_LIFE)
+            self._start_incarnation(incarnation)
+        self._last_echoed_at, self.wire_version = max(self._last_echoed_at, sent.at), frame.opens
         if self.left:
-            raise BadDatagram(DropReason.OLD_LIFE)  # The peer's goodbye arrived first on another path.
-        session.count(frame.sequence, sent, held_us, now)
+            raise InvalidFrameError(DropReason.OLD_LIFE)  # The peer's goodbye arrived first on another path.
+        session.record_accepted(frame.sequence, sent, held_us, now)
         return sent.at
 
     def routes(self, at: Instant) -> list[PathId]:
         """Return the comm paths to the peer that are up, best first."""
         return [path for path, session in self.paths.items() if session.is_up(at)]
 
-    def leave(self) -> None:
+    def mark_left(self) -> None:
         """Record that the peer has announced its shutdown, and mark all its paths as down."""
         self.left = True
         for session in self.paths.values():
-            session.forget_life()
+            session.reset()
 
-    def _begin(self, incarnation: int) -> None:
+    def _start_incarnation(self, incarnation: int) -> None:
         self.incarnation, self.left = incarnation, False
         for session in self.paths.values():
-            session.forget_life()
+            session.reset()
 
 
 def _ones(count: int) -> int:

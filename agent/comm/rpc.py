@@ -26,7 +26,7 @@ import msgspec
 
 from agent.comm.comm import Comm
 from agent.core.ids import NodeId
-from agent.core.messages import Aside, Question, Told
+from agent.core.messages import RpcMessage, RpcRequest, RpcResponse
 
 LIVENESS_POLL_S = 1.0  # How often a caller checks that the peer is still reachable.
 MAX_CONCURRENT_REQUESTS = 8
@@ -102,14 +102,16 @@ class _ReplyCache:
 
     def __init__(self) -> None:
         self.in_progress = set[int]()
-        self._replies: dict[int, tuple[Told, float]] = {}  # Each with the caller's deadline, oldest first.
+        self._replies: dict[
+            int, tuple[RpcResponse, float]
+        ] = {}  # Each with the caller's deadline, oldest first.
         self._bytes = 0
 
-    def get(self, number: int) -> Told | None:
+    def get(self, number: int) -> RpcResponse | None:
         """Return the retained reply to the request with this number, or None."""
         return self._replies[number][0] if number in self._replies else None
 
-    def add(self, reply: Told, deadline: float) -> None:
+    def add(self, reply: RpcResponse, deadline: float) -> None:
         """Retain a reply. Drop expired replies first, and then the oldest ones while a bound is exceeded."""
         self.in_progress.discard(reply.number)
         self._replies[reply.number] = reply, deadline
@@ -133,7 +135,7 @@ class PeerRpc:
         """Create the endpoint. `report_failure` receives the name and exception of a handler that fails."""
         self._comm, self._report_failure = comm, report_failure
         self._handlers: dict[str, _Handler] = {}
-        self._open: dict[int, tuple[NodeId, asyncio.Future[bytes | None]]] = {}
+        self._pending_calls: dict[int, tuple[NodeId, asyncio.Future[bytes | None]]] = {}
         # Random, so that a reply to the agent's previous run matches no call.
         self._number = secrets.randbits(32)
         self._caches = defaultdict[NodeId, _ReplyCache](_ReplyCache)
@@ -155,14 +157,14 @@ class PeerRpc:
 
     async def run(self) -> None:
         """Serve requests until cancelled."""
-        self._comm.on_aside = self._receive
+        self._comm.on_rpc = self._receive
         async with asyncio.TaskGroup() as group:
             self._tasks = group
             await asyncio.Event().wait()
 
-    def why_silent(self, peer: NodeId) -> str:
+    def unavailable_reason(self, peer: NodeId) -> str:
         """Return the reason why `peer` cannot be called, or an empty string if no reason is known."""
-        return self._comm.why_no_aside(peer)
+        return self._comm.rpc_unavailable_reason(peer)
 
     async def call(
         self,
@@ -206,21 +208,21 @@ class PeerRpc:
         )
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
-        if reason := self.why_silent(peer):
+        if reason := self.unavailable_reason(peer):
             raise PeerUnavailableError(reason)
         self._number += 1
         number, reply = self._number, asyncio.Future[bytes | None]()
-        self._open[number] = peer, reply
+        self._pending_calls[number] = peer, reply
         try:
             async with asyncio.timeout(timeout_s):
                 while not reply.done():
-                    self._comm.say_aside(peer, Question(number=number, topic=topic, body=body))
+                    self._comm.send_rpc(peer, RpcRequest(number=number, topic=topic, body=body))
                     await self._wait(peer, reply, min(timeout_s / MIN_TRANSMISSIONS, RETRANSMIT_S))
                 reply_body = reply.result()
         except TimeoutError:
             raise PeerUnavailableError(f"the node did not reply within {timeout_s:g} s") from None
         finally:
-            del self._open[number]
+            del self._pending_calls[number]
         if reply_body is None:
             raise PeerUnavailableError(
                 "the node's agent could not handle the request: it has just started, runs a different "
@@ -228,28 +230,28 @@ class PeerRpc:
             )
         return reply_body
 
-    async def _wait(self, peer: NodeId, reply: asyncio.Future[bytes | None], for_s: float) -> None:
+    async def _wait(self, peer: NodeId, reply: asyncio.Future[bytes | None], timeout_s: float) -> None:
         """Wait up to `timeout_s` for the reply. Raise `PeerUnavailableError` if the peer becomes
         unreachable.
         """
-        until = time.monotonic() + for_s
+        until = time.monotonic() + timeout_s
         while not reply.done() and (remaining_s := until - time.monotonic()) > 0:
             await asyncio.wait((reply,), timeout=min(LIVENESS_POLL_S, remaining_s))
-            if not reply.done() and (reason := self.why_silent(peer)):
+            if not reply.done() and (reason := self.unavailable_reason(peer)):
                 raise PeerUnavailableError(reason)
 
-    def _receive(self, sender: NodeId, message: Aside) -> None:
-        if isinstance(message, Question):
+    def _receive(self, sender: NodeId, message: RpcMessage) -> None:
+        if isinstance(message, RpcRequest):
             self._accept(sender, message)
             return
-        peer, reply = self._open.get(message.number, (None, None))
+        peer, reply = self._pending_calls.get(message.number, (None, None))
         if reply is not None and peer == sender and not reply.done():
             reply.set_result(message.body)
 
-    def _accept(self, sender: NodeId, request: Question) -> None:
+    def _accept(self, sender: NodeId, request: RpcRequest) -> None:
         cache = self._caches[sender]
         if (reply := cache.get(request.number)) is not None:  # The caller did not receive the first reply.
-            self._comm.say_aside(sender, reply)
+            self._comm.send_rpc(sender, reply)
         elif (
             self._tasks is not None
             and request.number not in cache.in_progress
@@ -258,7 +260,7 @@ class PeerRpc:
             cache.in_progress.add(request.number)
             self._tasks.create_task(self._serve(sender, request), name=f"rpc {sender} {request.topic}")
 
-    async def _serve(self, sender: NodeId, request: Question) -> None:
+    async def _serve(self, sender: NodeId, request: RpcRequest) -> None:
         body, deadline = None, time.monotonic()
         if (handler := self._handlers.get(request.topic)) is not None:
             deadline += handler.timeout_s  # The caller's own deadline is earlier than this one.
@@ -266,6 +268,6 @@ class PeerRpc:
                 body = await handler.handle(request.body)
             except Exception as error:  # noqa: BLE001 (a bug in one handler must fail only this request)
                 self._report_failure(f"rpc {request.topic}", error)
-        reply = Told(number=request.number, body=body)
+        reply = RpcResponse(number=request.number, body=body)
         self._caches[sender].add(reply, deadline)
-        self._comm.say_aside(sender, reply)
+        self._comm.send_rpc(sender, reply)

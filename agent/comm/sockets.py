@@ -65,7 +65,7 @@ def is_local(address: Address) -> bool:
     return True
 
 
-def try_port(local: Address, port: int) -> None:
+def check_port(local: Address, port: int) -> None:
     """Check that this process can bind the TCP and UDP port. Raise OSError if it is in use or not
     permitted.
     """

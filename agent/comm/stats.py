@@ -11,10 +11,10 @@ from enum import Enum
 
 from agent.comm.wire import DropReason
 from agent.core.ids import PathId
-from agent.core.protocol_version import FIRST
+from agent.core.protocol_version import FIRST_VERSION
 
 
-class CommTrouble(Enum):
+class CommFailure(Enum):
     """The transport failures that are counted in `CommCounters.dropped`, in addition to `DropReason`."""
 
     SEND_FAILED = "send-failed"  # The kernel rejected a heartbeat (no route, no address, or a firewall).
@@ -42,17 +42,17 @@ class Tally:
     """The live counters of sent heartbeats, accepted heartbeats, and dropped frames and connections."""
 
     def __init__(self) -> None:
-        self.sent = self.heard = 0
-        self._dropped: Counter[DropReason | CommTrouble] = Counter()
+        self.sent = self.accepted = 0
+        self._dropped: Counter[DropReason | CommFailure] = Counter()
 
-    def drop(self, why: DropReason | CommTrouble) -> None:
+    def drop(self, reason: DropReason | CommFailure) -> None:
         """Count one dropped frame, message or connection under `reason`."""
-        self._dropped[why] += 1
+        self._dropped[reason] += 1
 
     def counters(self) -> CommCounters:
         """Return a snapshot of the counters."""
         dropped = {reason.value: count for reason, count in self._dropped.items()}
-        return CommCounters(heartbeats_sent=self.sent, heartbeats_heard=self.heard, dropped=dropped)
+        return CommCounters(heartbeats_sent=self.sent, heartbeats_heard=self.accepted, dropped=dropped)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,4 +75,4 @@ class PeerInfo:
     config_digest: str
     incarnation: int
     keys: tuple[bytes, ...]  # The IDs of the peer's cluster keys, the active key first.
-    vocabulary: int = FIRST  # The peer's protocol version.
+    vocabulary: int = FIRST_VERSION  # The peer's protocol version.

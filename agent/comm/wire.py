@@ -42,7 +42,7 @@ MAX_DATAGRAM_BYTES = 1_400  # Below the smallest MTU found in practice, includin
 MAX_BODY_BYTES = MAX_DATAGRAM_BYTES - HEADER.size - TAG_BYTES
 INCARNATION_BITS = 63
 _STEP_BITS = 27  # With steps of this size, the counter lasts eight years at 1,000 datagrams per second.
-_CIPHERS_KEPT_PER_PEER = 4  # Enough for a peer's current incarnation and a few previous ones.
+_MAX_CIPHERS_PER_PEER = 4  # Enough for a peer's current incarnation and a few previous ones.
 
 
 class FrameKind(IntEnum):
@@ -70,7 +70,7 @@ class DropReason(Enum):
     OLD_LIFE = "old-life"  # The frame is from an incarnation of the peer that has restarted or shut down.
 
 
-class BadDatagram(Exception):
+class InvalidFrameError(Exception):
     """A received frame is invalid. The caller drops the frame and counts it under `reason`."""
 
     def __init__(self, reason: DropReason) -> None:
@@ -103,7 +103,7 @@ def nonce(counter: int) -> bytes:
     return counter.to_bytes(12, "big")
 
 
-class Sealer:
+class FrameEncryptor:
     """Encrypts and authenticates the heartbeats that this node sends.
 
     Create exactly one per incarnation (run of the agent). The counter must never restart, even after a key
@@ -113,34 +113,36 @@ class Sealer:
     def __init__(self, keyring: Keyring, me: NodeId, incarnation: int) -> None:
         self._keyring, self._me, self._incarnation = keyring, me, incarnation
         self._sender, self._counter = node_hash(me), 0
-        self._use_newest()
+        self._use_active_key()
 
-    def seal(self, receiver: bytes, path: bytes, body: bytes, *, opens: int = 0, turn: int = 0) -> bytes:
+    def encrypt(
+        self, receiver: bytes, path: bytes, body: bytes, *, peer_version: int = 0, attempt: int = 0
+    ) -> bytes:
         """Return an encrypted heartbeat datagram. `body` must not exceed `MAX_BODY_BYTES`.
 
         `receiver` and `path` are the hashes of the destination node and the comm path. `peer_version` and
         `attempt` select the wire version, as in `Keyring.version_for`.
         """
         assert len(body) <= MAX_BODY_BYTES, len(body)
-        if self._key_id != self._keyring.newest:
-            self._use_newest()
+        if self._key_id != self._keyring.active_id:
+            self._use_active_key()
         self._counter += 1 + secrets.randbits(_STEP_BITS)
-        version = self._keyring.version_for(opens, turn)
+        version = self._keyring.version_for(peer_version, attempt)
         header = HEADER.pack(
             MAGIC, version, FrameKind.HEARTBEAT, self._key_id, self._sender, receiver, path,
             self._incarnation, self._counter,
         )  # fmt: skip
         return header + self._ciphers[version].encrypt(nonce(self._counter), body, header)
 
-    def _use_newest(self) -> None:
-        self._key_id = self._keyring.newest
+    def _use_active_key(self) -> None:
+        self._key_id = self._keyring.active_id
         self._ciphers = {
             version: _heartbeat_cipher(self._keyring, (version, self._key_id, self._me, self._incarnation))
             for version in self._keyring.wire
         }
 
 
-class Opener:
+class FrameDecryptor:
     """Validates and decrypts the frames that peers send to this node."""
 
     def __init__(self, keyring: Keyring, me: NodeId, peers: Iterable[NodeId]) -> None:
@@ -148,31 +150,31 @@ class Opener:
         self._peers = {node_hash(peer): peer for peer in peers}
         self._ciphers: OrderedDict[tuple[int, bytes, NodeId, int], ChaCha20Poly1305] = OrderedDict()
 
-    def check(self, frame: memoryview, kind: FrameKind, path: bytes) -> FrameHeader:
+    def check_header(self, frame: memoryview, kind: FrameKind, path: bytes) -> FrameHeader:
         """Parse and validate the header of a frame that arrived on the comm path whose hash is `path`.
 
         Raise `InvalidFrameError` unless the frame has the expected kind, comes from a known peer, is
         addressed to this node on that path, and names a known key.
         """
         if not HEADER.size + TAG_BYTES <= len(frame) <= MAX_DATAGRAM_BYTES:
-            raise BadDatagram(DropReason.LENGTH)
+            raise InvalidFrameError(DropReason.LENGTH)
         magic, version, frame_kind, key_id, sender, receiver, frame_path, incarnation, counter = (
             HEADER.unpack_from(frame)
         )
         if magic != MAGIC or version not in self._keyring.wire:
-            raise BadDatagram(DropReason.MAGIC)
+            raise InvalidFrameError(DropReason.MAGIC)
         if frame_kind != kind:
-            raise BadDatagram(DropReason.KIND)
+            raise InvalidFrameError(DropReason.KIND)
         peer = self._peers.get(sender)
         if peer is None:
-            raise BadDatagram(DropReason.REFLECTED if sender == self._me else DropReason.SENDER)
+            raise InvalidFrameError(DropReason.REFLECTED if sender == self._me else DropReason.SENDER)
         if receiver != self._me or frame_path != path:
-            raise BadDatagram(DropReason.MISDIRECTED)
+            raise InvalidFrameError(DropReason.MISDIRECTED)
         if key_id not in self._keyring:
-            raise BadDatagram(DropReason.KEY)
+            raise InvalidFrameError(DropReason.KEY)
         return FrameHeader(version, key_id, peer, incarnation, counter)
 
-    def unseal(self, header: FrameHeader, frame: memoryview) -> bytes:
+    def decrypt(self, header: FrameHeader, frame: memoryview) -> bytes:
         """Authenticate a frame whose header has been checked, and return its decrypted body.
 
         Raise `InvalidFrameError` if the frame is forged or corrupt.
@@ -182,20 +184,20 @@ class Opener:
         try:
             body = cipher.decrypt(nonce(header.counter), frame[HEADER.size :], frame[: HEADER.size])
         except InvalidTag:
-            raise BadDatagram(DropReason.SEAL) from None
+            raise InvalidFrameError(DropReason.SEAL) from None
         self._ciphers[key_context] = cipher
         self._ciphers.move_to_end(key_context)
-        if len(self._ciphers) > _CIPHERS_KEPT_PER_PEER * len(self._peers):
+        if len(self._ciphers) > _MAX_CIPHERS_PER_PEER * len(self._peers):
             self._ciphers.popitem(last=False)
         return body
 
-    def open(self, datagram: bytes, path: PathId) -> tuple[FrameHeader, bytes]:
+    def decrypt_heartbeat(self, datagram: bytes, path: PathId) -> tuple[FrameHeader, bytes]:
         """Validate and decrypt one heartbeat datagram, and return its header and body."""
         frame = memoryview(datagram)
-        header = self.check(frame, FrameKind.HEARTBEAT, path_hash(path))
-        return header, self.unseal(header, frame)
+        header = self.check_header(frame, FrameKind.HEARTBEAT, path_hash(path))
+        return header, self.decrypt(header, frame)
 
 
-def _heartbeat_cipher(keyring: Keyring, life: tuple[int, bytes, NodeId, int]) -> ChaCha20Poly1305:
-    version, key_id, sender, incarnation = life
+def _heartbeat_cipher(keyring: Keyring, key_context: tuple[int, bytes, NodeId, int]) -> ChaCha20Poly1305:
+    version, key_id, sender, incarnation = key_context
     return keyring.cipher(version, key_id, b"heartbeat", sender.encode(), incarnation.to_bytes(8, "big"))

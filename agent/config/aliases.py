@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.config.resolve.resources import Kits
-from agent.config.toml.positions import Where, show_key
+from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import Problems
 
@@ -77,7 +77,9 @@ def resolve_aliases(document: dict[str, Any], kits: Kits, problems: Problems) ->
     return tuple(converted)
 
 
-def _aliased_tables(document: dict[str, Any], kits: Kits) -> Iterator[tuple[Where, dict[str, Any], Aliases]]:
+def _aliased_tables(
+    document: dict[str, Any], kits: Kits
+) -> Iterator[tuple[KeyPath, dict[str, Any], Aliases]]:
     """Yield each table that can contain aliases, with its path and its aliases.
 
     A table is yielded before the tables inside it are looked up, so paths use the original spellings.
@@ -110,7 +112,9 @@ def _aliased_tables(document: dict[str, Any], kits: Kits) -> Iterator[tuple[Wher
             yield inner, table, common | own
 
 
-def _find(table: dict[str, Any], pattern: str, where: Where = ()) -> Iterator[tuple[Where, dict[str, Any]]]:
+def _find(
+    table: dict[str, Any], pattern: str, where: KeyPath = ()
+) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
     """Yield the tables below `table` that match a dotted pattern, in which "*" matches any key."""
     first, _, rest = pattern.partition(".")
     for key in table if first == "*" else [first]:

@@ -26,13 +26,15 @@ from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource, Thing
 
-_RESTART = "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
-_RESTART_ALL = (
+_RESTART_ADVICE = (
+    "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
+)
+_RESTART_ALL_ADVICE = (
     "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
     "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all "
     "agents."
 )
-_BY_PRESET = ("cluster.heartbeat_interval", "cluster.dead_after")
+_PRESET_SETTINGS = ("cluster.heartbeat_interval", "cluster.dead_after")
 # For each replicated kit, the optional parameters that may change while the resource is in service.
 _CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib")}
 
@@ -76,15 +78,15 @@ class Plan:
 def plan(old: Config, new: Config, running: Mapping[HierarchyId, InService]) -> Plan:
     """Plan the change from the configuration `old` to `new`, given the hierarchies that are in service."""
     uses_majority = Quorum.MAJORITY in (old.cluster.quorum, new.cluster.quorum)
-    before, after = _settings(old), _settings(new)
+    before, after = _startup_settings(old), _startup_settings(new)
     changed = {
         setting: must_match and uses_majority
         for setting, (_, must_match) in before.items()
         if after[setting] != before[setting]
     }
-    gained = _gained(old, new)
+    gained = _gained_objects(old, new)
     if _preset(old) != _preset(new) and None not in (_preset(old), _preset(new)):
-        timing_changes = [changed.pop(setting) for setting in _BY_PRESET if setting in changed]
+        timing_changes = [changed.pop(setting) for setting in _PRESET_SETTINGS if setting in changed]
         changed["cluster.preset"] = any(timing_changes)
     comparisons = [
         _Comparison(old, new, hierarchy, running=running[hierarchy.name], gained=gained)
@@ -93,16 +95,20 @@ def plan(old: Config, new: Config, running: Mapping[HierarchyId, InService]) -> 
     ]
     return Plan(
         restarts=tuple(
-            f"{setting} changed; {_RESTART}" for setting, must_match in changed.items() if not must_match
+            f"{setting} changed; {_RESTART_ADVICE}"
+            for setting, must_match in changed.items()
+            if not must_match
         ),
         stops=tuple(
-            f"{setting} changed; {_RESTART_ALL}" for setting, must_match in changed.items() if must_match
+            f"{setting} changed; {_RESTART_ALL_ADVICE}"
+            for setting, must_match in changed.items()
+            if must_match
         ),
         refusals=tuple(
             text
             for comparison in comparisons
             if comparison.refusals
-            for text in (*comparison.refusals, comparison.way_out)
+            for text in (*comparison.refusals, comparison.advice)
         ),
         replaced=tuple(tag for comparison in comparisons for tag in comparison.replaced),
         removed=tuple(tag for comparison in comparisons for tag in comparison.removed),
@@ -111,7 +117,7 @@ def plan(old: Config, new: Config, running: Mapping[HierarchyId, InService]) -> 
     )
 
 
-def unlike(theirs: Cluster, mine: Cluster) -> tuple[HierarchyId, ...]:
+def diverged_hierarchies(theirs: Cluster, mine: Cluster) -> tuple[HierarchyId, ...]:
     """Return the hierarchies in which a resource of `mine` would replace the same resource of `theirs`.
 
     This is the case if the resource has another kit in `mine`, or no longer manages all of the same objects.
@@ -123,19 +129,19 @@ def unlike(theirs: Cluster, mine: Cluster) -> tuple[HierarchyId, ...]:
         spec.name
         for spec in mine.hierarchies
         if any(
-            _is_another(before[spec.name, resource.tag], resource)
+            _needs_replacement(before[spec.name, resource.tag], resource)
             for resource in spec.resources
             if (spec.name, resource.tag) in before
         )
     )
 
 
-def _is_another(before: Resource, now: Resource) -> bool:
+def _needs_replacement(before: Resource, after: Resource) -> bool:
     """Return whether a resource must be restarted because its kit changed or it lost a managed object.
 
     A resource that only gains objects can keep running.
     """
-    return before.kit != now.kit or not set(now.touches) >= set(before.touches)
+    return before.kit != after.kit or not set(after.touches) >= set(before.touches)
 
 
 def _may_change_in_service(before: ResourceSetup, after: ResourceSetup, node: NodeId) -> bool:
@@ -152,7 +158,7 @@ def _preset(config: Config) -> str | None:
     return next((name for name, heartbeat in PRESETS.items() if heartbeat == config.cluster.heartbeat), None)
 
 
-def _settings(config: Config) -> Mapping[str, tuple[object, bool]]:
+def _startup_settings(config: Config) -> Mapping[str, tuple[object, bool]]:
     """Return the settings that an agent reads only at startup, indexed by their name in messages.
 
     Each entry holds the value, and whether leases are safe only if all nodes use the same value.
@@ -183,7 +189,7 @@ def _settings(config: Config) -> Mapping[str, tuple[object, bool]]:
     }
 
 
-def _gained(old: Config, new: Config) -> Mapping[Thing, Collection[Hierarchy]]:
+def _gained_objects(old: Config, new: Config) -> Mapping[Thing, Collection[Hierarchy]]:
     """Map each object that a resource manages in `new` but not in `old` to the hierarchies that gain it."""
     old_objects = {
         resource.tag: resource.touches for spec in old.cluster.hierarchies for resource in spec.resources
@@ -219,27 +225,27 @@ class _Comparison:
         self._after = next(
             (hierarchy for hierarchy in new.cluster.hierarchies if hierarchy.name == spec.name), None
         )
-        self._then = spec.name if self._after is not None else self._new_name()
+        self._name_after = spec.name if self._after is not None else self._new_name()
         if self._after is None:
-            self._refuse(spec.name, self._gone())
+            self._reject(spec.name, self._deletion_reason())
         elif running.node not in self._after.nodes:
-            self._refuse(spec.name, f"the new configuration does not allow {running.node} to run it")
+            self._reject(spec.name, f"the new configuration does not allow {running.node} to run it")
         elif new.cluster.replaced.count(running.node) > old.cluster.replaced.count(running.node):
-            self._refuse(spec.name, f"the new configuration replaces the host of {running.node}")
+            self._reject(spec.name, f"the new configuration replaces the host of {running.node}")
         else:
             for resource in spec.resources:
                 if resource.tag in running.tags:
                     self._compare(resource, self._after)
-            self._spare_what_rests_on_them()
+            self._protect_dependents()
 
-    def _refuse(self, what: str, why: str) -> None:
-        self.refusals.append(f"cannot change {what} while it is in service on {self._running.node}: {why}")
+    def _reject(self, name: str, reason: str) -> None:
+        self.refusals.append(f"cannot change {name} while it is in service on {self._running.node}: {reason}")
 
     @property
-    def way_out(self) -> str:
+    def advice(self) -> str:
         """Return instructions that tell the operator how to make the rejected change safely."""
-        name, new_name = self._spec.name, self._then
-        if target := self._elsewhere():
+        name, new_name = self._spec.name, self._name_after
+        if target := self._alternative_node():
             move = f"kage in-service {name} --node {target}"
             return f"Undo the change, or first move {name} with `{move}` and then make the change again."
         stop = f"Undo the change, or stop {name} with `kage out-of-service {name}`"
@@ -248,7 +254,7 @@ class _Comparison:
             f", then run `kage in-service {new_name}`." if new_name is not None else "."
         )
 
-    def _elsewhere(self) -> NodeId | None:
+    def _alternative_node(self) -> NodeId | None:
         """Return a node that may run the hierarchy in both configurations, if its current node no longer may.
 
         Return None if the current node is still allowed, the hierarchy is deleted, or there is no such node.
@@ -257,10 +263,10 @@ class _Comparison:
             return None
         return next((node for node in self._after.nodes if node in self._spec.nodes), None)
 
-    def _gone(self) -> str:
-        if self._then is None:
+    def _deletion_reason(self) -> str:
+        if self._name_after is None:
             return "the new configuration deletes it"
-        return f"the new configuration renames it to {self._then}"
+        return f"the new configuration renames it to {self._name_after}"
 
     def _new_name(self) -> HierarchyId | None:
         """Detect a rename: return a new hierarchy that manages an object of this hierarchy, or None."""
@@ -277,49 +283,49 @@ class _Comparison:
         tag, node = before.tag, self._running.node
         updated = next((resource for resource in after.resources if resource.tag == tag), None)
         if updated is None:
-            self._compare_gone(before, after)
+            self._compare_deleted(before, after)
             return
-        if self._hands_on(before):
+        if self._reject_object_transfer(before):
             return
         old_setup, new_setup = self._old.resources[tag], self._new.resources[tag]
         if (old_setup.kit, old_setup.parameters.get(node)) == (new_setup.kit, new_setup.parameters.get(node)):
             return
         if before.replicated and not _may_change_in_service(old_setup, new_setup, node):
-            self._refuse(tag, "it holds replicated data, and the new configuration changes its parameters")
-        elif _is_another(before, updated):
+            self._reject(tag, "it holds replicated data, and the new configuration changes its parameters")
+        elif _needs_replacement(before, updated):
             self.replaced.append(tag)
         elif set(updated.touches) == set(before.touches):
             self.retuned.append(tag)
         else:
             self.grown.append(tag)
 
-    def _compare_gone(self, before: Resource, after: Hierarchy) -> None:
+    def _compare_deleted(self, before: Resource, after: Hierarchy) -> None:
         new_hierarchy = next(
             (hierarchy.name for hierarchy in self._new.cluster.hierarchies if before.tag in _tags(hierarchy)),
             None,
         )
         if new_hierarchy is not None:
-            self._refuse(
+            self._reject(
                 before.tag,
                 f"the new configuration moves it from hierarchy {self._spec.name} to {new_hierarchy}",
             )
-        elif renamed := _same(
+        elif renamed := _find_manager(
             before.touches,
             [resource for resource in after.resources if resource.tag not in _tags(self._spec)],
         ):
-            self._refuse(
+            self._reject(
                 before.tag,
                 f"the new configuration renames it to {renamed}",
             )
-        elif not self._hands_on(before):
+        elif not self._reject_object_transfer(before):
             self.removed.append(before.tag)
 
-    def _hands_on(self, before: Resource) -> bool:
+    def _reject_object_transfer(self, before: Resource) -> bool:
         """Reject the change and return True if an object of the resource moves to another hierarchy."""
         for managed in before.touches:
             for other in self._gained.get(managed, ()):
                 if other.name != self._spec.name and (not managed.local or self._running.node in other.nodes):
-                    self._refuse(
+                    self._reject(
                         before.tag,
                         f"the new configuration moves {managed.name} from hierarchy {self._spec.name} to "
                         f"{other.name}",
@@ -327,7 +333,7 @@ class _Comparison:
                     return True
         return False
 
-    def _spare_what_rests_on_them(self) -> None:
+    def _protect_dependents(self) -> None:
         """Reject the change if it replaces or deletes a resource on which other in-service resources depend.
 
         Dependents that are themselves replaced or deleted do not count.
@@ -345,7 +351,7 @@ class _Comparison:
             ]
             if affected := [other for other in dependents if other in self._running.tags]:
                 cause = "deleting it" if tag in self.removed else "restarting it with the new parameters"
-                self._refuse(
+                self._reject(
                     tag, f"{cause} would also stop the resources that depend on it: {', '.join(affected)}"
                 )
                 if tag in self.removed:
@@ -360,6 +366,6 @@ def _tags(hierarchy: Hierarchy) -> set[Tag]:
     return {resource.tag for resource in hierarchy.resources}
 
 
-def _same(things: Collection[Thing], resources: Collection[Resource]) -> Tag | None:
+def _find_manager(objects: Collection[Thing], resources: Collection[Resource]) -> Tag | None:
     """Return the tag of the first of `resources` that manages one of `objects`, or None."""
-    return next((resource.tag for resource in resources if set(things).intersection(resource.touches)), None)
+    return next((resource.tag for resource in resources if set(objects).intersection(resource.touches)), None)

@@ -12,7 +12,7 @@ from typing import Any
 
 from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
-from agent.config.toml.positions import Where
+from agent.config.toml.positions import KeyPath
 
 
 def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
@@ -26,7 +26,7 @@ def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
     return editor.text()
 
 
-def own_settings(text: str, node: str) -> dict[str, object]:
+def node_overrides(text: str, node: str) -> dict[str, object]:
     """Return the parameter overrides of `node`, keyed by TAG.KEY.
 
     TAG is the tag of a resource or the name of a fencing level.
@@ -38,7 +38,7 @@ def own_settings(text: str, node: str) -> dict[str, object]:
     }
 
 
-def with_own_settings(text: str, node: str, settings: Mapping[str, str]) -> str:
+def with_node_overrides(text: str, node: str, settings: Mapping[str, str]) -> str:
     """Set parameter overrides for `node`. The keys of `settings` have the form TAG.KEY."""
     editor = TomlEditor(text)
     paths = [path for path, _ in _tables_with_overrides(editor.values)]
@@ -54,7 +54,7 @@ def with_own_settings(text: str, node: str, settings: Mapping[str, str]) -> str:
     return editor.text()
 
 
-def with_machine(text: str, node: str, addresses: Mapping[str, str]) -> str:
+def with_replacement_host(text: str, node: str, addresses: Mapping[str, str]) -> str:
     """Add `node` to `cluster.replaced`, and set the address of its new host on each comm path."""
     editor = TomlEditor(text)
     _record_replacement(editor, node)
@@ -76,7 +76,7 @@ def without_node(text: str, node: str) -> str:
     editor = TomlEditor(text)
     _record_replacement(editor, node)
     values = editor.values
-    lists: dict[Where, list[str]] = {("cluster", "witnesses"): values["cluster"].get("witnesses", [])}
+    lists: dict[KeyPath, list[str]] = {("cluster", "witnesses"): values["cluster"].get("witnesses", [])}
     for name, hierarchy in values.get("hierarchy", {}).items():
         lists["hierarchy", name, "nodes"] = hierarchy.get("nodes", [])
     for path, nodes in lists.items():
@@ -118,7 +118,7 @@ def _record_replacement(editor: TomlEditor, node: str) -> None:
     editor.set_list(("cluster", "replaced"), [*editor.values["cluster"].get("replaced", ()), node])
 
 
-def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[Where, dict[str, Any]]]:
+def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
     """Yield the key path and table of each resource and fencing level. These allow per-node overrides."""
     for name, hierarchy in values.get("hierarchy", {}).items():
         for tag, table in hierarchy.get("resource", {}).items():
@@ -127,5 +127,5 @@ def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[Where, dict
         yield ("fencing", "level", name), table
 
 
-def _delete_overrides(editor: TomlEditor, path: Where, table: dict[str, Any], node: str) -> None:
+def _delete_overrides(editor: TomlEditor, path: KeyPath, table: dict[str, Any], node: str) -> None:
     editor.delete((*path, "node") if len(table["node"]) == 1 else (*path, "node", node))

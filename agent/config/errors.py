@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.config.toml.positions import Where
+from agent.config.toml.positions import KeyPath
 
 
-class BadParameter(ValueError):
+class BadParameter(ValueError):  # noqa: N818
     """Raised by the `__post_init__` of a parameter dataclass to reject a value.
 
     `key` names the offending key. `message` says what is wrong and how to fix it.
@@ -44,8 +44,8 @@ class Clash:
     """
 
     thing: str
-    holder: Where
-    where: Where
+    holder: KeyPath
+    where: KeyPath
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Excess:
 class Loopback:
     """A loopback address, at the key path `where`, on a comm path that also has non-loopback addresses."""
 
-    where: Where
+    where: KeyPath
 
 
 # Violations that can be grandfathered: they are errors in a new configuration, but only warnings if the

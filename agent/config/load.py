@@ -36,26 +36,26 @@ from agent.config.schema.health import HealthSetup, read_health
 from agent.config.schema.notify import NotifySetup, read_notify
 from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import ClusterTable
-from agent.config.toml.positions import Where, find_lines, show_key
-from agent.config.toml.reader import Table, read, refuse_unknown, subtable
+from agent.config.toml.positions import KeyPath, find_lines, show_key
+from agent.config.toml.reader import Table, read, reject_unknown, subtable
 from agent.config.toml.values import Problems
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
-from agent.system.text import decoded
+from agent.system.text import decode_text
 
 T = TypeVar("T")
-_Faults = dict[Borne, tuple[Where, str]]  # The key path and the error message of each violation.
+_Violations = dict[Borne, tuple[KeyPath, str]]  # The key path and the error message of each violation.
 
 MAX_BYTES = 1 << 20  # A thousand resources need about a tenth of this size.
-MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # See docs/limits.md.
-_SPLIT = "Split them into two clusters"
+MAX_RESOURCES, MAX_HIERARCHIES, MAX_VOTING_NODES = 1_000, 100, 32  # See docs/reference/limits.md.
+_SPLIT_ADVICE = "Split them into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
 )
 _POSITION = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)\Z")
 _KEY_TUPLE, _KEY = re.compile(r"\('.*\)"), re.compile(r"'([^']*)'")
-_REMEDIES = (  # Prefixes of tomllib's error messages, each with a hint for the user.
+_SYNTAX_HINTS = (  # Prefixes of tomllib's error messages, each with a hint for the user.
     (
         "Invalid value",
         'Strings need straight quotes ("), lists need brackets, and true and false must be lower case.',
@@ -121,7 +121,7 @@ def read_text(path: Path) -> str:
             ],
         )
     try:
-        return decoded(data, "strict")
+        return decode_text(data, "strict")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
@@ -138,19 +138,21 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     active configuration.
     """
     document, lines = _decode(text, source)
-    oversize = _too_large(document)  # Checked first, because reading too many resources would be slow.
-    if rejected := _not_borne(oversize, borne):
+    oversize = _size_violations(document)  # Checked first, because reading too many resources would be slow.
+    if rejected := _not_grandfathered(oversize, borne):
         raise ConfigError(source, [Problem(0, show_key(where), reason) for where, reason in rejected])
     problems = Problems(lines)
     aliased_keys = resolve_aliases(document, kits, problems)
     draft = _read_all(document, kits, problems)
     runnable = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
-    violations = oversize | _too_many_voting(draft.nodes)
+    violations = oversize | _voter_count_violations(draft.nodes)
     violations |= {
         clash: (clash.where, clash_text(clash, problems)) for clash in find_clashes(draft.paths, runnable)
     }
-    violations |= {Loopback(where): (where, reason) for where, reason in comm_paths.loopbacks(draft.paths)}
-    for where, reason in _not_borne(violations, borne):
+    violations |= {
+        Loopback(where): (where, reason) for where, reason in comm_paths.loopback_errors(draft.paths)
+    }
+    for where, reason in _not_grandfathered(violations, borne):
         problems.add(where, reason)
     if errors := problems.sorted():
         raise ConfigError(source, errors)
@@ -183,7 +185,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         notify=draft.notify,
         console=draft.console,
         health=draft.health,
-        compare=hierarchies.compared(draft.hierarchies),
+        compare=hierarchies.files_to_compare(draft.hierarchies),
         after=start_order.order_of(draft.hierarchies),
         notes=(
             *comm_paths.notes(paths),
@@ -197,18 +199,24 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     )
 
 
-def _not_borne(faults: _Faults, borne: Collection[Borne] | None) -> list[tuple[Where, str]]:
+def _not_grandfathered(
+    violations: _Violations, grandfathered: Collection[Borne] | None
+) -> list[tuple[KeyPath, str]]:
     """Return the key path and message of each violation that is not grandfathered."""
-    return [report for violation, report in faults.items() if borne is not None and violation not in borne]
+    return [
+        report
+        for violation, report in violations.items()
+        if grandfathered is not None and violation not in grandfathered
+    ]
 
 
-def _too_large(document: Table) -> _Faults:
+def _size_violations(document: Table) -> _Violations:
     """Check the numbers of hierarchies, pools and their resources against the supported maximums.
 
     Pools have the same limits as hierarchies, because a worker runs each pool instance as a hierarchy. Values
     that are not tables are skipped, because other checks report them.
     """
-    violations: _Faults = {}
+    violations: _Violations = {}
     for key, groups, members in (
         ("hierarchy", "hierarchies", "resources"),
         ("pool", "pools", "resources of pools"),
@@ -217,24 +225,29 @@ def _too_large(document: Table) -> _Faults:
         group_tables = tables.values() if isinstance(tables, dict) else ()
         resources = [table.get("resource") for table in group_tables if isinstance(table, dict)]
         for count, noun, maximum in (
-            (sum(len(table) for table in resources if isinstance(table, dict)), members, MOST_RESOURCES),
-            (len(resources), groups, MOST_HIERARCHIES),
+            (sum(len(table) for table in resources if isinstance(table, dict)), members, MAX_RESOURCES),
+            (len(resources), groups, MAX_HIERARCHIES),
         ):
             if count > maximum:
                 reason = (
                     f"the configuration has {count:,} {noun}, but an agent supports at most {maximum:,}. "
-                    f"{_SPLIT}."
+                    f"{_SPLIT_ADVICE}."
                 )
                 violations[Excess(noun)] = (key,), reason
     return violations
 
 
-def _too_many_voting(nodes: Collection[NodeId]) -> _Faults:
-    if len(nodes) <= MOST_VOTING:
+def _voter_count_violations(nodes: Collection[NodeId]) -> _Violations:
+    if len(nodes) <= MAX_VOTING_NODES:
         return {}
-    reason = f"the configuration has {len(nodes)} voting nodes, but a cluster supports at most {MOST_VOTING}"
+    reason = (
+        f"the configuration has {len(nodes)} voting nodes, but a cluster supports at most {MAX_VOTING_NODES}"
+    )
     return {
-        Excess("nodes"): (("comm_path",), f"{reason}. {_SPLIT}, or list some of them in cluster.workers.")
+        Excess("nodes"): (
+            ("comm_path",),
+            f"{reason}. {_SPLIT_ADVICE}, or list some of them in cluster.workers.",
+        )
     }
 
 
@@ -267,7 +280,7 @@ class _Draft:
 
 def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     """Read every table of the document and run the checks across tables, adding errors to `problems`."""
-    refuse_unknown(document, _TOP_KEYS, (), problems)
+    reject_unknown(document, _TOP_KEYS, (), problems)
     if "cluster" not in document:
         problems.add((), "the [cluster] table is missing. Add it, with the keys name and key_file.")
     paths = comm_paths.read_paths(document, problems)
@@ -276,20 +289,20 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     nodes = [node for node in all_nodes if node not in worker_nodes]
     voting = quorum.read_authority(document, nodes, problems)
     drafts = hierarchies.read_hierarchies(
-        managed_pools.for_balancers(document, paths),
+        managed_pools.with_pool_backends(document, paths),
         nodes,
         voting.witnesses,
         kits=kits,
         problems=problems,
         workers=worker_nodes,
-        placed=managed_pools.run_here(document),
+        managed_pools=managed_pools.managed_pool_tables(document),
     )
     start_order.check_order(drafts, problems)
     check_replication_paths(document, drafts, [path.name for path in paths], problems)
     running = {node for draft in drafts for node in draft.nodes}
     fencing = read_fencing(document, nodes, running, problems)
     quorum.check_votes(voting, document, nodes, fencing=fencing, problems=problems)
-    pools = managed_pools.read_instances(document, worker_nodes, drafts, kits=kits, problems=problems)
+    pools = managed_pools.read_managed_pools(document, worker_nodes, drafts, kits=kits, problems=problems)
     policy_targets = [
         HierarchyId(runnable.name) for runnable in (*drafts, *(pool.instance for pool in pools))
     ]
@@ -333,12 +346,12 @@ def _finish_cluster(draft: _Draft, table: ClusterTable, paths: tuple[PathAddress
         witnesses=tuple(NodeId(witness) for witness in draft.witnesses),
         arbiter=draft.arbiter is not None,
         arbiters=tuple(
-            membership.arbiter_mark(arbiter, region)
+            membership.arbiter_identity(arbiter, region)
             for arbiter in (draft.former_arbiter, draft.arbiter)
             if arbiter
         ),
         replaced=tuple(NodeId(node) for node in table.replaced),
-        voters_mark=membership.mark(
+        voters_mark=membership.voter_identity(
             draft.nodes, table.replaced, draft.arbiter, region, former=draft.former_arbiter
         ),
         takeover_margin_ms=table.takeover_margin_ms,
@@ -351,7 +364,7 @@ def _finish_cluster(draft: _Draft, table: ClusterTable, paths: tuple[PathAddress
     )
 
 
-def _decode(text: str, source: Path) -> tuple[dict[str, Any], dict[Where, int]]:
+def _decode(text: str, source: Path) -> tuple[dict[str, Any], dict[KeyPath, int]]:
     try:
         return tomllib.loads(text), find_lines(text)
     except RecursionError as error:
@@ -370,13 +383,13 @@ def _syntax_problem(message: str, text: str) -> Problem:
     reason = _KEY_TUPLE.sub(lambda keys: f"[{'.'.join(_KEY.findall(keys[0]))}]", _POSITION.sub("", message))
     at_end = position is None or position[1] is None
     line = text.rstrip().count("\n") + 1 if at_end or position is None else int(position[1])
-    hint = next((hint for start, hint in _REMEDIES if reason.startswith(start)), "")
+    hint = next((hint for start, hint in _SYNTAX_HINTS if reason.startswith(start)), "")
     if position is not None and not at_end:
-        hint = _foreign_character(text.split("\n")[line - 1], int(position[2])) or hint
+        hint = _non_ascii_hint(text.split("\n")[line - 1], int(position[2])) or hint
     return Problem(line, "", f"invalid TOML: {reason}" + (f". {hint}" if hint else ""))
 
 
-def _foreign_character(line: str, column: int) -> str:
+def _non_ascii_hint(line: str, column: int) -> str:
     """Return a hint that names the character at the 1-based `column` if it is not ASCII, otherwise "".
 
     Text from web pages or Japanese keyboards often contains characters that are invisible or that look like a

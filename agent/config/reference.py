@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from agent.config.aliases import ALIASES, Aliases
-from agent.config.load import MOST_HIERARCHIES, MOST_RESOURCES, MOST_VOTING
+from agent.config.load import MAX_HIERARCHIES, MAX_RESOURCES, MAX_VOTING_NODES
 from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.resolve.managed_pools import InstancesTable
 from agent.config.schema.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
@@ -47,8 +47,8 @@ it, with the line and the key.
 - Paths must be absolute.
 - Some keys have two spellings with the same meaning. A table may contain only one of them. Earlier releases
   read only the one after "Also spelled", so the other is rejected until every node has been upgraded.
-- A cluster has at most {MOST_VOTING} voting nodes, {MOST_HIERARCHIES} hierarchies and \
-{MOST_RESOURCES:,} resources.
+- A cluster has at most {MAX_VOTING_NODES} voting nodes, {MAX_HIERARCHIES} hierarchies and \
+{MAX_RESOURCES:,} resources.
 """
 
 _PATH_NOTE = """\
@@ -118,7 +118,7 @@ def reference() -> str:
     sections = [
         _INTRODUCTION,
         _section("[cluster]", ClusterTable),
-        _presets(),
+        _presets_table(),
         _section("[comm_path.NAME]", PathTable, _PATH_NOTE),
         _section("[hierarchy.NAME]", HierarchyTable),
         _section("[hierarchy.NAME.confirm_failover]", ConfirmTable),
@@ -148,25 +148,25 @@ def reference() -> str:
     return "\n".join(sections)
 
 
-def table_of(cls: type[Any], aliases: Aliases = _ALL_ALIASES) -> str:
+def markdown_table(cls: type[Any], aliases: Aliases = _ALL_ALIASES) -> str:
     """Return a Markdown table that documents every TOML key of the dataclass `cls`."""
     rows = [_row(parameter, aliases.get(parameter.key)) for parameter in parameters_of(cls).values()]
     return "\n".join(["| key | value | default | description |", "|---|---|---|---|", *rows])
 
 
 def _section(title: str, cls: type[Any], note: str = "", level: str = "##") -> str:
-    return "\n".join([f"{level} `{title}`\n", *([note] if note else []), table_of(cls), ""])
+    return "\n".join([f"{level} `{title}`\n", *([note] if note else []), markdown_table(cls), ""])
 
 
 def _row(parameter: Parameter, alias: str | None) -> str:
     description = (
         f"{parameter.description} Also spelled `{parameter.key}`." if alias else parameter.description
     )
-    cells = (f"`{alias or parameter.key}`", written(parameter), _default(parameter), description)
+    cells = (f"`{alias or parameter.key}`", describe_type(parameter), _default_cell(parameter), description)
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
-def written(parameter: Parameter) -> str:
+def describe_type(parameter: Parameter) -> str:
     """Describe the values that a parameter accepts, such as "an integer from 1 to 65535"."""
     if (inner := inner_table(parameter.hint)) is not None:
         return "the NAME of a `[pool.NAME]`" if inner is Pool else "a table"
@@ -174,7 +174,7 @@ def written(parameter: Parameter) -> str:
     return description.partition(" such as ")[0] if unwrap(parameter.hint)[0] == (Duration,) else description
 
 
-def default_of(parameter: Parameter) -> str:
+def format_default(parameter: Parameter) -> str:
     """Return the default of a parameter in TOML syntax, or "" if there is no default to show."""
     default = parameter.default
     if default is None or default == {} or inner_table(parameter.hint) is not None:
@@ -184,14 +184,14 @@ def default_of(parameter: Parameter) -> str:
     return show(list(default) if isinstance(default, tuple) else default)
 
 
-def _default(parameter: Parameter) -> str:
+def _default_cell(parameter: Parameter) -> str:
     if parameter.required:
         return "**required**"
-    default = default_of(parameter)
+    default = format_default(parameter)
     return f"`{default}`" if default else ""
 
 
-def _presets() -> str:
+def _presets_table() -> str:
     rows = [
         f"| `{name}` | {format_duration(heartbeat.interval_ms)} | "
         f"{format_duration(heartbeat.dead_after_ms)} |"

@@ -43,7 +43,7 @@ Region = Annotated[
     str,
     Meta(title="an AWS region", pattern=r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z", examples=["ap-northeast-1"]),
 ]
-ActionLimit = Annotated[int, Meta(ge=10, le=DAY_MS)]
+ActionTimeout = Annotated[int, Meta(ge=10, le=DAY_MS)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -299,21 +299,21 @@ class HierarchyTable:
 class LimitsTable:
     """The `timeouts` table of a resource, with the timeout of each recovery kit action."""
 
-    restore_ms: Annotated[ActionLimit, Meta(description="Timeout for bringing the resource in service.")] = (
-        Limits.restore_ms
-    )
-    remove_ms: Annotated[ActionLimit, Meta(description="Timeout for taking the resource out of service.")] = (
-        Limits.remove_ms
-    )
+    restore_ms: Annotated[
+        ActionTimeout, Meta(description="Timeout for bringing the resource in service.")
+    ] = Limits.restore_ms
+    remove_ms: Annotated[
+        ActionTimeout, Meta(description="Timeout for taking the resource out of service.")
+    ] = Limits.remove_ms
     quick_check_ms: Annotated[
-        ActionLimit, Meta(description="Timeout for one health check of the resource.")
+        ActionTimeout, Meta(description="Timeout for one health check of the resource.")
     ] = Limits.check_ms
     recover_ms: Annotated[
-        ActionLimit,
+        ActionTimeout,
         Meta(description="Timeout for a local recovery, which repairs the resource on the same node."),
     ] = Limits.recover_ms
     restore_most_ms: Annotated[
-        ActionLimit,
+        ActionTimeout,
         Meta(
             description="The maximum total duration of a restore or local recovery. The `restore` and "
             "`recover` timeouts restart whenever the kit detects progress, for example during a database's "

@@ -17,17 +17,17 @@ import msgspec
 
 from agent.api.reports import AnswerReport, DrillReport, PlanWanted
 
-KAGE = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
+KAGE_COMMAND = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
 
 
 class DrillRunner:
     """Runs the `kage drill` subprocesses of one web console, one at a time."""
 
-    def __init__(self, agent: Path) -> None:
-        self._agent = agent
+    def __init__(self, socket_path: Path) -> None:
+        self._socket_path = socket_path
         self._running: asyncio.Task[AnswerReport] | None = None
 
-    async def make(self, wanted: PlanWanted, right: str, user: str) -> AnswerReport:
+    async def run(self, request: PlanWanted, admin_token: str, user: str) -> AnswerReport:
         """Run a drill on behalf of `user`, and return its result when it has finished.
 
         `admin_token` proves to the agent that an administrator requested the drill. The request is refused if
@@ -37,14 +37,14 @@ class DrillRunner:
             return AnswerReport(
                 accepted=False, text="cannot start the drill: this console is already running another drill"
             )
-        self._running = asyncio.create_task(self._run(wanted, right, user), name="drill")
+        self._running = asyncio.create_task(self._run_subprocess(request, admin_token, user), name="drill")
         return await asyncio.shield(self._running)
 
-    async def _run(self, wanted: PlanWanted, right: str, user: str) -> AnswerReport:
-        options = ("--yes", "--json", "--socket", str(self._agent))
-        environment = {**os.environ, "SUDO_USER": user, "KAGE_RIGHT": right}
+    async def _run_subprocess(self, request: PlanWanted, admin_token: str, user: str) -> AnswerReport:
+        options = ("--yes", "--json", "--socket", str(self._socket_path))
+        environment = {**os.environ, "SUDO_USER": user, "KAGE_RIGHT": admin_token}
         process = await asyncio.create_subprocess_exec(
-            *(*KAGE, "drill", wanted.event, *options, "--", wanted.name),
+            *(*KAGE_COMMAND, "drill", request.event, *options, "--", request.name),
             stdout=PIPE,
             stderr=PIPE,
             env=environment,

@@ -20,9 +20,9 @@ from agent.api.reports import ConsoleUser
 from agent.api.transport import passwords
 from agent.api.transport.responses import HttpError
 
-MOST_FAILURES, WITHIN_S = 5, 60.0
-AT_ONCE = 2
-LONGEST_PASSWORD = 1_024
+MAX_FAILURES, FAILURE_WINDOW_S = 5, 60.0
+MAX_CONCURRENT_CHECKS = 2
+MAX_PASSWORD_LENGTH = 1_024
 
 
 class Credentials(msgspec.Struct, forbid_unknown_fields=True):
@@ -36,27 +36,29 @@ class LoginLimiter:
     """Verifies passwords for one web console, and blocks client addresses that fail too often."""
 
     def __init__(self) -> None:
-        self._failures = defaultdict[str, deque[float]](lambda: deque(maxlen=MOST_FAILURES))
-        self._places = asyncio.Semaphore(AT_ONCE)
+        self._failures = defaultdict[str, deque[float]](lambda: deque(maxlen=MAX_FAILURES))
+        self._hash_slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
 
-    async def admit(self, given: Credentials, users: Sequence[ConsoleUser], address: str) -> ConsoleUser:
+    async def authenticate(
+        self, credentials: Credentials, users: Sequence[ConsoleUser], address: str
+    ) -> ConsoleUser:
         """Verify the credentials from the client at `address`, and return the matching user.
 
         Raise HttpError with status 401 if they are wrong, or 429 if the address has failed too often.
         """
-        self._forget()
-        if len(self._failures.get(address, ())) == MOST_FAILURES:
+        self._expire_failures()
+        if len(self._failures.get(address, ())) == MAX_FAILURES:
             raise HttpError(
                 429,
-                f"too many failed sign-in attempts from this address ({MOST_FAILURES} within a minute)",
+                f"too many failed sign-in attempts from this address ({MAX_FAILURES} within a minute)",
                 "wait a minute and try again",
             )
-        user = next((candidate for candidate in users if candidate.name == given.user), None)
-        password_hash = user.password if user is not None else passwords.NOBODYS
+        user = next((candidate for candidate in users if candidate.name == credentials.user), None)
+        password_hash = user.password if user is not None else passwords.DUMMY_HASH
         self._failures[address].append(time.monotonic())
-        async with self._places:
+        async with self._hash_slots:
             matches = await asyncio.to_thread(
-                passwords.fits, given.password[:LONGEST_PASSWORD], password_hash
+                passwords.verify_password, credentials.password[:MAX_PASSWORD_LENGTH], password_hash
             )
         if user is None or not matches:
             raise HttpError(
@@ -67,9 +69,9 @@ class LoginLimiter:
         self._failures[address].pop()  # The attempt was counted as a failure in advance, but it succeeded.
         return user
 
-    def _forget(self) -> None:
+    def _expire_failures(self) -> None:
         """Discard the failed attempts that are older than the rate-limiting window."""
-        cutoff = time.monotonic() - WITHIN_S
+        cutoff = time.monotonic() - FAILURE_WINDOW_S
         for address, failure_times in list(self._failures.items()):
             while failure_times and failure_times[0] < cutoff:
                 failure_times.popleft()

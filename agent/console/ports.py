@@ -9,6 +9,6 @@ FIRST_PORT = 7441  # The port of the first node; each subsequent node uses the n
 CONSOLE_USER = "kagemusha-console"  # The system user that the console service runs as.
 
 
-def port_of(nodes: Sequence[str], node: str) -> int:
+def console_port(nodes: Sequence[str], node: str) -> int:
     """Return the default console port of `node`, which is also the local port of an SSH tunnel to it."""
     return FIRST_PORT + nodes.index(node)

@@ -34,26 +34,28 @@ from agent.api.reports import ConsoleReport, ConsoleUser, PlanWanted
 from agent.api.transport import tokens
 from agent.api.transport.listener import Certificate, run
 from agent.api.transport.responses import (
-    LARGEST_BODY_BYTES,
-    LARGEST_TEXT_BYTES,
+    MAX_BODY_BYTES,
+    MAX_CONFIG_BODY_BYTES,
     HttpError,
+    command_response,
     decode,
-    on_http,
-    on_refused,
+    on_http_error,
+    on_routing_error,
     read_body,
-    to_answer,
     to_json,
 )
 from agent.api.transport.tokens import Token
 from agent.console.drills import DrillRunner
-from agent.console.live import Live
+from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
-from agent.console.ports import HOST, port_of
+from agent.console.ports import HOST, console_port
 from agent.console.upstream import Upstream
 
-SETTINGS_EVERY_S = 30.0  # The settings are refreshed periodically to pick up rotated keys and changed users.
+SETTINGS_REFRESH_INTERVAL_S = (
+    30.0  # The settings are refreshed periodically to pick up rotated keys and changed users.
+)
 STATIC = Path(__file__).with_name("static")
-_NEW_LINK = "run `kage console` to get a new sign-in link"
+_NEW_LINK_HINT = "run `kage console` to get a new sign-in link"
 
 _log = logging.getLogger(__name__)
 
@@ -69,21 +71,21 @@ class SignedIn(msgspec.Struct):
     consoles: dict[str, str]  # Maps each node name to the URL of its console.
 
 
-def address_of(settings: ConsoleReport, node: str) -> str:
+def console_url(settings: ConsoleReport, node: str) -> str:
     """Return the base URL of a node's console, exactly as a browser sends it in the Origin header."""
     if settings.web is None:
-        return f"http://{HOST}:{port_of(settings.nodes, node)}"
+        return f"http://{HOST}:{console_port(settings.nodes, node)}"
     host = f"{node}.{settings.web.domain}" if settings.web.domain else node
     return f"https://{host.lower()}:{settings.web.port}".removesuffix(":443")
 
 
-class _Right(msgspec.Struct):
+class _AdminTokenResponse(msgspec.Struct):
     """The agent's response to an administrator's credentials. The field `right` is the admin token."""
 
     right: str
 
 
-class _PoolOrder(msgspec.Struct):
+class _PoolCommand(msgspec.Struct):
     """The fields of a pool command that determine which role is required to send it."""
 
     do: str = ""
@@ -94,33 +96,33 @@ class Console:
     """The web console application of one node: its routes, sign-in and role-based access control."""
 
     def __init__(self, agent: Upstream, settings: ConsoleReport) -> None:
-        self._agent, self._settings, self._live = agent, settings, Live(agent)
-        self._doorkeeper, self._drilling = LoginLimiter(), DrillRunner(agent.path)
-        self._began = process_began()
-        self._used: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
+        self._agent, self._settings, self._broadcaster = agent, settings, EventBroadcaster(agent)
+        self._login_limiter, self._drill_runner = LoginLimiter(), DrillRunner(agent.path)
+        self._started_at = process_start_time()
+        self._used_links: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
 
     async def run(self) -> None:
         """Relay the agent's event stream and refresh the console's settings periodically, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._live.run(), name="live")
-            group.create_task(self._keep_settings(), name="settings")
+            group.create_task(self._broadcaster.run(), name="live")
+            group.create_task(self._refresh_settings(), name="settings")
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Close the event streams of all browsers, so that the server can shut down."""
-        self._live.end()
+        self._broadcaster.close()
 
-    async def _keep_settings(self) -> None:
+    async def _refresh_settings(self) -> None:
         while True:
-            await asyncio.sleep(SETTINGS_EVERY_S)
-            self._settings = await settings_of(self._agent) or self._settings
+            await asyncio.sleep(SETTINGS_REFRESH_INTERVAL_S)
+            self._settings = await fetch_settings(self._agent) or self._settings
 
     def application(self) -> Starlette:
         """Build the Starlette application, with each API route restricted to the role that it requires."""
-        addresses = list(self._addresses().values())
-        as_guest = self._passed("guest")
-        as_operator = self._passed("operator")
-        as_admin = self._passed("administrator")
-        with_admin_token = self._passed("administrator", by_right=True)
+        addresses = list(self._console_urls().values())
+        as_guest = self._proxy_endpoint("guest")
+        as_operator = self._proxy_endpoint("operator")
+        as_admin = self._proxy_endpoint("administrator")
+        with_admin_token = self._proxy_endpoint("administrator", with_admin_token=True)
         return Starlette(
             routes=[
                 Route("/v1/session", self.sign_in, methods=["POST"]),
@@ -132,7 +134,7 @@ class Console:
                 Route("/v1/pools", as_guest),
                 Route("/v1/pools/drain", as_operator, methods=["POST"]),
                 Route("/v1/instances", as_guest),
-                Route("/v1/instances/{name}", self.order_pool, methods=["POST"]),
+                Route("/v1/instances/{name}", self.pool_command, methods=["POST"]),
                 Route("/v1/tasks", as_guest),
                 Route("/v1/tasks/{number}", as_operator, methods=["POST"]),
                 Route("/v1/rules/{name}", as_operator, methods=["POST"]),
@@ -150,11 +152,11 @@ class Console:
                 Route("/v1/hierarchies/{name:path}/out-of-service", as_admin, methods=["POST"]),
                 Route("/v1/hierarchies/{name:path}/confirm", as_operator, methods=["POST"]),
                 Route("/v1/resources/{tag:path}/recover", as_operator, methods=["POST"]),
-                Route("/words/{language}.json", _words),
+                Route("/words/{language}.json", _serve_translations),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
             ],
             middleware=[
-                Middleware(_Headers, consoles=addresses),
+                Middleware(_SecurityHeaders, consoles=addresses),
                 Middleware(
                     CORSMiddleware,
                     allow_origins=addresses,
@@ -162,7 +164,7 @@ class Console:
                     allow_headers=["Authorization", "Content-Type"],
                 ),
             ],
-            exception_handlers={HttpError: on_refused, 404: on_http, 405: on_http},
+            exception_handlers={HttpError: on_http_error, 404: on_routing_error, 405: on_routing_error},
         )
 
     async def sign_in(self, request: Request) -> Response:
@@ -170,59 +172,69 @@ class Console:
         if self._users() and "authorization" not in request.headers:
             credentials = decode(await read_body(request), Credentials, 'send {"user": "…", "password": "…"}')
             address = request.client.host if request.client is not None else ""
-            user = await self._doorkeeper.admit(credentials, self._users(), address)
-            admin_token = await self._right_of(credentials) if user.role == "administrator" else ""
-            return self._begin(
-                tokens.make("session", user.name, user.role, by_password=True, right=admin_token)
+            user = await self._login_limiter.authenticate(credentials, self._users(), address)
+            admin_token = await self._fetch_admin_token(credentials) if user.role == "administrator" else ""
+            return self._session_response(
+                tokens.issue_token("session", user.name, user.role, by_password=True, right=admin_token)
             )
-        link = self._admitted(request, "link")
+        link = self._authorize(request, "link")
         if link.node != self._settings.node:
-            raise HttpError(401, f"this sign-in link is valid only for the console of {link.node}", _NEW_LINK)
+            raise HttpError(
+                401, f"this sign-in link is valid only for the console of {link.node}", _NEW_LINK_HINT
+            )
         # Used links are tracked only in memory, so a link older than this process may have been used.
-        if link.id in self._used or link.made < self._began:
+        if link.id in self._used_links or link.issued_at < self._started_at:
             raise HttpError(
                 401,
                 "this sign-in link has already been used, or was created before the console restarted",
-                _NEW_LINK,
+                _NEW_LINK_HINT,
             )
         now = time.time()
-        self._used = {id_: until for id_, until in self._used.items() if until > now} | {link.id: link.until}
-        return self._begin(tokens.make("session", link.user, link.role, right=link.right))
+        self._used_links = {id_: until for id_, until in self._used_links.items() if until > now} | {
+            link.id: link.until
+        }
+        return self._session_response(tokens.issue_token("session", link.user, link.role, right=link.right))
 
-    async def _right_of(self, given: Credentials) -> str:
+    async def _fetch_admin_token(self, credentials: Credentials) -> str:
         """Request an admin token from the agent with an administrator's credentials. Return "" on failure.
 
         Without the token, the administrator can still do everything that an operator can, and stop services.
         """
         try:
-            response = await self._agent.ask("POST", "/v1/console/right", msgspec.json.encode(given))
+            response = await self._agent.request(
+                "POST", "/v1/console/right", msgspec.json.encode(credentials)
+            )
         except (OSError, TimeoutError):
             return ""
-        return msgspec.json.decode(response.body, type=_Right).right if response.status == 200 else ""
+        return (
+            msgspec.json.decode(response.body, type=_AdminTokenResponse).right
+            if response.status == 200
+            else ""
+        )
 
-    def _begin(self, session: Token) -> Response:
+    def _session_response(self, session: Token) -> Response:
         _log.info("%s signed in as %s", session.user, session.role)
         return to_json(
             SignedIn(
-                token=tokens.write(session, self._secrets()[0]),
+                token=tokens.encode_token(session, self._secrets()[0]),
                 user=session.user,
                 role=session.role,
                 until=session.until,
                 node=self._settings.node,
-                consoles=self._addresses(),
+                consoles=self._console_urls(),
             )
         )
 
     async def stream(self, request: Request) -> Response:
         """Stream the agent's status and events to a signed-in browser as server-sent events."""
-        events = self._live.told(self._admitted(request, "session").until)
+        events = self._broadcaster.subscribe(self._authorize(request, "session").until)
         return StreamingResponse(
             events, media_type="text/event-stream", headers={"Cache-Control": "no-store"}
         )
 
     async def drill(self, request: Request) -> Response:
         """Run a `node-lost` drill (reset a node) for an administrator, and respond when it has finished."""
-        token = self._admitted(request, "session", "administrator")
+        token = self._authorize(request, "session", "administrator")
         drill_request = decode(
             await read_body(request), PlanWanted, 'send {"event": "node-lost", "name": "NODE"}'
         )
@@ -231,10 +243,10 @@ class Console:
                 400, f"the console cannot run the drill {drill_request.event}", "run `kage drill` on a node"
             )
         _log.info("%s: drill %s %s", token.user, drill_request.event, drill_request.name)
-        return to_answer(await self._drilling.make(drill_request, token.right, token.user))
+        return command_response(await self._drill_runner.run(drill_request, token.right, token.user))
 
-    def _passed(
-        self, role: tokens.Role, *, by_right: bool = False
+    def _proxy_endpoint(
+        self, role: tokens.Role, *, with_admin_token: bool = False
     ) -> Callable[[Request], Awaitable[Response]]:
         """Return an endpoint that proxies requests to the agent for users who have at least `role`.
 
@@ -243,41 +255,43 @@ class Console:
         """
 
         async def passed(request: Request) -> Response:
-            token = self._admitted(request, "session", role)
-            body = await read_body(request, LARGEST_TEXT_BYTES if by_right else LARGEST_BODY_BYTES)
-            return await self._pass_on(request, body, token, token.right if by_right else "")
+            token = self._authorize(request, "session", role)
+            body = await read_body(request, MAX_CONFIG_BODY_BYTES if with_admin_token else MAX_BODY_BYTES)
+            return await self._proxy(request, body, token, token.right if with_admin_token else "")
 
         return passed
 
-    async def order_pool(self, request: Request) -> Response:
+    async def pool_command(self, request: Request) -> Response:
         """Proxy a pool command to the agent for an operator.
 
         Stopping all instances of a pool requires the administrator role, as stopping a hierarchy does.
         """
-        token = self._admitted(request, "session", "operator")
+        token = self._authorize(request, "session", "operator")
         body = await read_body(request)
-        command = decode(body, _PoolOrder, 'send {"do": "start"}')
+        command = decode(body, _PoolCommand, 'send {"do": "start"}')
         if command.do == "stop" and command.node is None:
-            token = self._admitted(request, "session", "administrator")
-        return await self._pass_on(request, body, token)
+            token = self._authorize(request, "session", "administrator")
+        return await self._proxy(request, body, token)
 
-    async def _pass_on(self, request: Request, body: bytes, token: Token, right: str = "") -> Response:
+    async def _proxy(self, request: Request, body: bytes, token: Token, admin_token: str = "") -> Response:
         target = request.scope["raw_path"].decode("ascii")
         if request.method == "POST":
-            _log.info("%s: %s %s", token.user, target, body[:LARGEST_BODY_BYTES].decode(errors="replace"))
+            _log.info("%s: %s %s", token.user, target, body[:MAX_BODY_BYTES].decode(errors="replace"))
         if query := request.scope["query_string"].decode("ascii"):
             target = f"{target}?{query}"
         try:
-            response = await self._agent.ask(request.method, target, body, right=right, user=token.user)
+            response = await self._agent.request(
+                request.method, target, body, admin_token=admin_token, user=token.user
+            )
         except (OSError, TimeoutError) as error:
             raise HttpError(
                 502, "the agent on this console's node is not responding", "use the console of another node"
             ) from error
         return Response(response.body, response.status, media_type="application/json")
 
-    def _admitted(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
+    def _authorize(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
         scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        token = tokens.read(text, self._secrets()) if scheme == "Bearer" else None
+        token = tokens.verify_token(text, self._secrets()) if scheme == "Bearer" else None
         if token is None or token.kind != kind:
             raise HttpError(
                 401,
@@ -306,11 +320,11 @@ class Console:
     def _secrets(self) -> Sequence[bytes]:
         return [bytes.fromhex(secret) for secret in self._settings.secrets]
 
-    def _addresses(self) -> dict[str, str]:
-        return {node: address_of(self._settings, node) for node in self._settings.nodes}
+    def _console_urls(self) -> dict[str, str]:
+        return {node: console_url(self._settings, node) for node in self._settings.nodes}
 
 
-class _Headers:
+class _SecurityHeaders:
     """ASGI middleware that adds security headers to every response.
 
     The content security policy lets a page load resources only from this console, and connect only to the
@@ -339,7 +353,7 @@ class _Headers:
         await self._app(scope, receive, send_with_headers)
 
 
-def process_began() -> float:
+def process_start_time() -> float:
     """Return the start time of this process, in seconds since the epoch.
 
     This is a second or more before the console listens, so a sign-in link created during startup stays valid.
@@ -348,25 +362,25 @@ def process_began() -> float:
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
 
 
-async def _words(request: Request) -> Response:
+async def _serve_translations(request: Request) -> Response:
     language = request.path_params["language"]
     if language not in i18n.LANGUAGES:
         raise HttpError(404, "the console has no translation for the requested language")
-    return FileResponse(i18n.file(language), media_type="application/json")
+    return FileResponse(i18n.catalogue_path(language), media_type="application/json")
 
 
-async def settings_of(agent: Upstream) -> ConsoleReport | None:
+async def fetch_settings(agent: Upstream) -> ConsoleReport | None:
     """Fetch the console's settings from the agent. Return None if the agent gives no valid response."""
     try:
-        response = await agent.ask("GET", "/v1/console")
+        response = await agent.request("GET", "/v1/console")
         return msgspec.json.decode(response.body, type=ConsoleReport) if response.status == 200 else None
     except (OSError, TimeoutError, msgspec.DecodeError):
         return None
 
 
-async def _first_settings(agent: Upstream) -> ConsoleReport:
+async def _wait_for_settings(agent: Upstream) -> ConsoleReport:
     while True:
-        if (settings := await settings_of(agent)) is not None:
+        if (settings := await fetch_settings(agent)) is not None:
             return settings
         await asyncio.sleep(1)
 
@@ -377,27 +391,27 @@ async def serve(socket_path: Path) -> None:
     The console first waits for the agent, which provides the users and the secrets needed for authentication.
     """
     agent = Upstream(socket_path)
-    settings = await _first_settings(agent)
-    console, certificate = Console(agent, settings), _certificate(settings)
-    with _listening(settings) as listener:
+    settings = await _wait_for_settings(agent)
+    console, certificate = Console(agent, settings), _load_certificate(settings)
+    with _create_listener(settings) as listener:
         _log.info(
-            "The web console of %s is available at %s", settings.node, address_of(settings, settings.node)
+            "The web console of %s is available at %s", settings.node, console_url(settings, settings.node)
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(console.run(), name="console")
-            await run(console.application(), listener, console.end, certificate=certificate)
+            await run(console.application(), listener, console.close, certificate=certificate)
 
 
-def _listening(settings: ConsoleReport) -> socket.socket:
+def _create_listener(settings: ConsoleReport) -> socket.socket:
     """Create the listening socket: on all addresses if [console] is configured, and otherwise on loopback."""
     if settings.web is None:
-        return socket.create_server((HOST, port_of(settings.nodes, settings.node)))
+        return socket.create_server((HOST, console_port(settings.nodes, settings.node)))
     if socket.has_dualstack_ipv6():
         return socket.create_server(("", settings.web.port), family=socket.AF_INET6, dualstack_ipv6=True)
     return socket.create_server(("", settings.web.port))
 
 
-def _certificate(settings: ConsoleReport) -> Certificate | None:
+def _load_certificate(settings: ConsoleReport) -> Certificate | None:
     """Validate and return the configured TLS certificate, or return None if [console] is not configured.
 
     Raise SystemExit if the certificate or its key cannot be loaded.

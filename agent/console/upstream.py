@@ -17,15 +17,19 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-AT_ONCE = 3  # Applies separately to reads and to commands (POST).
-ANSWER_WITHIN_S = 15.0  # Longer than the agent's own timeout, so that its error message arrives first.
-APPLIED_WITHIN_S = 70.0  # For requests with an admin token, such as applying a configuration on all nodes.
-SILENT_S = 5.0  # The agent sends a keep-alive every second, so a stream that is idle this long is dead.
-LARGEST_ANSWER = 16 * 1024 * 1024
-LONGEST_LINE = 4 * 1024 * 1024  # The stream sends the status of a large cluster as one line.
+MAX_CONCURRENT_REQUESTS = 3  # Applies separately to reads and to commands (POST).
+REQUEST_TIMEOUT_S = 15.0  # Longer than the agent's own timeout, so that its error message arrives first.
+ADMIN_REQUEST_TIMEOUT_S = (
+    70.0  # For requests with an admin token, such as applying a configuration on all nodes.
+)
+STREAM_IDLE_TIMEOUT_S = (
+    5.0  # The agent sends a keep-alive every second, so a stream that is idle this long is dead.
+)
+MAX_RESPONSE_BYTES = 16 * 1024 * 1024
+MAX_LINE_BYTES = 4 * 1024 * 1024  # The stream sends the status of a large cluster as one line.
 
 
-class UpstreamAnswer(NamedTuple):
+class UpstreamResponse(NamedTuple):
     """The status code and body of an HTTP response from the agent."""
 
     status: int
@@ -45,42 +49,45 @@ class Upstream:
 
     def __init__(self, socket_path: Path) -> None:
         self.path = socket_path
-        self._looks, self._changes = asyncio.Semaphore(AT_ONCE), asyncio.Semaphore(AT_ONCE)
+        self._read_slots, self._command_slots = (
+            asyncio.Semaphore(MAX_CONCURRENT_REQUESTS),
+            asyncio.Semaphore(MAX_CONCURRENT_REQUESTS),
+        )
 
-    async def ask(
-        self, method: str, target: str, body: bytes = b"", *, right: str = "", user: str = ""
-    ) -> UpstreamAnswer:
+    async def request(
+        self, method: str, target: str, body: bytes = b"", *, admin_token: str = "", user: str = ""
+    ) -> UpstreamResponse:
         """Send one request to the agent on behalf of `user`, and return the response.
 
         `admin_token`, if given, is sent as a bearer token. Raise OSError or TimeoutError if the agent does
         not respond.
         """
         headers = f"From: {quote(user, safe='')}\r\n"
-        headers += f"Authorization: Bearer {right}\r\n" if right else ""
+        headers += f"Authorization: Bearer {admin_token}\r\n" if admin_token else ""
         async with (
-            asyncio.timeout(APPLIED_WITHIN_S if right else ANSWER_WITHIN_S),
-            self._changes if method == "POST" else self._looks,
-            self._request(method, target, body, headers) as reader,
+            asyncio.timeout(ADMIN_REQUEST_TIMEOUT_S if admin_token else REQUEST_TIMEOUT_S),
+            self._command_slots if method == "POST" else self._read_slots,
+            self._send_request(method, target, body, headers) as reader,
         ):
-            status = await _status(reader)
-            content = await reader.read(LARGEST_ANSWER)
-            while chunk := await reader.read(LARGEST_ANSWER - len(content)):
+            status = await _read_status(reader)
+            content = await reader.read(MAX_RESPONSE_BYTES)
+            while chunk := await reader.read(MAX_RESPONSE_BYTES - len(content)):
                 content += chunk
-            return UpstreamAnswer(status, content)
+            return UpstreamResponse(status, content)
 
-    async def follow(self, after: int) -> AsyncGenerator[ServerSentEvent, None]:
+    async def stream_events(self, after: int) -> AsyncGenerator[ServerSentEvent, None]:
         """Yield the agent's server-sent events until the stream ends, resuming after the event ID `after`.
 
         Raise OSError or TimeoutError if the agent is unreachable or the stream stalls.
         """
         resume_header = f"Last-Event-ID: {after}\r\n" if after else ""
-        async with self._request("GET", "/v1/stream", b"", resume_header) as reader:
-            async with asyncio.timeout(SILENT_S):
-                if await _status(reader) != 200:
+        async with self._send_request("GET", "/v1/stream", b"", resume_header) as reader:
+            async with asyncio.timeout(STREAM_IDLE_TIMEOUT_S):
+                if await _read_status(reader) != 200:
                     return
             fields = dict[bytes, bytes]()
             while True:
-                async with asyncio.timeout(SILENT_S):
+                async with asyncio.timeout(STREAM_IDLE_TIMEOUT_S):
                     line = await reader.readline()
                 if not line.endswith(b"\n"):
                     return
@@ -94,10 +101,10 @@ class Upstream:
                     fields.clear()
 
     @asynccontextmanager
-    async def _request(
+    async def _send_request(
         self, method: str, target: str, body: bytes, headers: str = ""
     ) -> AsyncIterator[asyncio.StreamReader]:
-        reader, writer = await asyncio.open_unix_connection(str(self.path), limit=LONGEST_LINE)
+        reader, writer = await asyncio.open_unix_connection(str(self.path), limit=MAX_LINE_BYTES)
         try:
             headers = f"Host: agent\r\nContent-Length: {len(body)}\r\n{headers}"
             writer.write(f"{method} {target} HTTP/1.0\r\n{headers}\r\n".encode() + body)
@@ -106,7 +113,7 @@ class Upstream:
             writer.close()
 
 
-async def _status(reader: asyncio.StreamReader) -> int:
+async def _read_status(reader: asyncio.StreamReader) -> int:
     """Read the status line and headers of an HTTP response, and return the status code."""
     status_line = await reader.readline()
     while (await reader.readline()).strip():

@@ -16,6 +16,6 @@ class Blocker:
     until: Instant = FOREVER  # when the blocker expires at the latest; FOREVER if it has no known end
 
     @property
-    def is_for_votes(self) -> bool:
+    def lacks_votes(self) -> bool:
         """Return whether the node is blocked because it lacks the votes of other voters."""
         return self.reason in (Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND)

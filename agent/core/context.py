@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from agent.core import identity_conflicts
-from agent.core.authority.contract import AuthorityMode, Standing
-from agent.core.authority.election import begin_seat
+from agent.core.authority.contract import AuthorityMode, AuthorityStatus
+from agent.core.authority.election import initial_election_state
 from agent.core.authority.liveness_based import LivenessBased
 from agent.core.authority.quorum import QuorumBased
-from agent.core.authority.state import SeatLife
+from agent.core.authority.state import ElectionState
 from agent.core.deadlines import Deadlines
-from agent.core.effects import CancelAction, Durable, Effect, Spoken
+from agent.core.effects import CancelAction, DurableState, Effect, PeerVersion
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.events import HeartbeatHeard
 from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, NodeId, Tag, later
-from agent.core.initial_state import first_register, new_life
+from agent.core.initial_state import first_register, new_hierarchy_state
 from agent.core.liveness import Liveness
 from agent.core.messages import HierarchyReport, Register, Report, VoteRecord
 from agent.core.model import Cluster
-from agent.core.protocol_version import common
+from agent.core.protocol_version import common_version
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, Former, Goal, NodeState, ResourceLife
+from agent.core.state import Activity, Goal, NodeState, RemovedHierarchy, ResourceRecord
 
 
 class NodeContext:
@@ -74,12 +74,12 @@ class NodeContext:
             for tag in hierarchies[name].resources.keys() - previous_tags[name]:
                 resource = hierarchies[name].resources[tag]
                 resource.added = resource.activity is not Activity.INACTIVE
-        if self._added():
-            effects.append(self.authority.record())
+        if self._unverified_resources():
+            effects.append(self.authority.persist())
         for peer in self.state.peers.values():
-            identity_conflicts.compare(peer, cluster)
+            identity_conflicts.compare_with_peer(peer, cluster)
             # Registers that were ignored may belong to a hierarchy that is now configured.
-            effects += self.hear_registers(peer.report, at)
+            effects += self.merge_registers(peer.report, at)
         return effects
 
     def adopt_cluster(self, cluster: Cluster) -> None:
@@ -94,28 +94,32 @@ class NodeContext:
         for spec in cluster.hierarchies:
             register = readded[spec.name].register if spec.name in readded else first_register(spec)
             state.ownership.registers.setdefault(spec.name, register)
-            hierarchy = state.hierarchies.setdefault(spec.name, new_life(spec, state.me, state.stepped_at))
+            hierarchy = state.hierarchies.setdefault(
+                spec.name, new_hierarchy_state(spec, state.me, state.stepped_at)
+            )
             hierarchy.resources = {
-                resource.tag: hierarchy.resources.get(resource.tag, ResourceLife())
+                resource.tag: hierarchy.resources.get(resource.tag, ResourceRecord())
                 for resource in spec.resources
             }
         names = {spec.name for spec in cluster.hierarchies}
         for removed in [name for name in state.hierarchies if name not in names]:
             election = state.quorum.seats.get(removed)
             vote = election.voter.vote if election is not None else VoteRecord(hierarchy=removed)
-            former[removed] = Former(state.ownership.registers.pop(removed), vote)
+            former[removed] = RemovedHierarchy(state.ownership.registers.pop(removed), vote)
             del state.hierarchies[removed]
             state.ownership.pending.pop(removed, None)
         self.liveness = Liveness(state.peers, cluster.heartbeat.dead_after_ms, self.deadlines)
-        self.authority = self._mode(cluster, {name: retained.vote for name, retained in readded.items()})
+        self.authority = self._create_authority(
+            cluster, {name: retained.vote for name, retained in readded.items()}
+        )
         self.machines = {
             spec.name: HierarchyMachine(
-                spec, state.hierarchies[spec.name], new_action=self._new_action, deadlines=self.deadlines
+                spec, state.hierarchies[spec.name], new_action=self._next_action_id, deadlines=self.deadlines
             )
             for spec in cluster.hierarchies
         }
 
-    def _mode(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> AuthorityMode:
+    def _create_authority(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> AuthorityMode:
         """Create the authority for the cluster's quorum mode.
 
         `votes` holds the retained votes of hierarchies that were removed and are now configured again.
@@ -124,11 +128,16 @@ class NodeContext:
         match cluster.quorum:
             case Quorum.NONE:
                 return LivenessBased(
-                    state.me, state.ownership, cluster, beside=self._beside, deadlines=self.deadlines
+                    state.me,
+                    state.ownership,
+                    cluster,
+                    other_durable=self._extra_durable_state,
+                    deadlines=self.deadlines,
                 )
             case Quorum.MAJORITY:
                 elections = {
-                    name: state.quorum.seats.get(name) or self._new_seat(cluster, register, votes.get(name))
+                    name: state.quorum.seats.get(name)
+                    or self._new_election_state(cluster, register, votes.get(name))
                     for name, register in state.ownership.registers.items()
                 }
                 state.quorum.seats = elections
@@ -138,13 +147,15 @@ class NodeContext:
                     state.quorum,
                     cluster,
                     peers=state.peers,
-                    beside=self._beside,
-                    vocabulary=lambda: self.vocabulary,
+                    other_durable=self._extra_durable_state,
+                    protocol_version=lambda: self.protocol_version,
                     deadlines=self.deadlines,
                 )
 
-    def _new_seat(self, cluster: Cluster, register: Register, vote: VoteRecord | None) -> SeatLife:
-        election = begin_seat(
+    def _new_election_state(
+        self, cluster: Cluster, register: Register, vote: VoteRecord | None
+    ) -> ElectionState:
+        election = initial_election_state(
             cluster,
             self.state.me,
             register,
@@ -158,9 +169,9 @@ class NodeContext:
 
     # Durable state
 
-    def _beside(self) -> Durable:
+    def _extra_durable_state(self) -> DurableState:
         """Return the state to persist in addition to the registers and votes of configured hierarchies."""
-        active = [(name, machine.life) for name, machine in self.machines.items() if not machine.is_down]
+        active = [(name, machine.state) for name, machine in self.machines.items() if not machine.is_down]
         unfinished = [
             (name, hierarchy)
             for name, hierarchy in active
@@ -168,11 +179,11 @@ class NodeContext:
         ]
         self_fences = tuple(recent.remedy for recent in self.state.remedies)
         peer_versions = tuple(
-            Spoken(peer=name, vocabulary=peer.vocabulary, runs_ms=peer.runs_ms)
+            PeerVersion(peer=name, vocabulary=peer.vocabulary, runs_ms=peer.runs_ms)
             for name, peer in self.state.peers.items()
         )
         former = self.state.ownership.former.values()
-        return Durable(
+        return DurableState(
             registers=tuple(removed.register for removed in former),
             votes=tuple(removed.vote for removed in former),
             failures=tuple(self.state.failures),
@@ -180,7 +191,7 @@ class NodeContext:
             remedies=self_fences,
             spoken=peer_versions,
             machine=self.state.machine,
-            added=self._added(),
+            added=self._unverified_resources(),
             came_up=tuple(name for name, hierarchy in unfinished if not hierarchy.past.was_up),
             maintenance=tuple(self.state.maintenance),
             stopped=tuple(
@@ -191,7 +202,7 @@ class NodeContext:
             ),
         )
 
-    def _added(self) -> tuple[Tag, ...]:
+    def _unverified_resources(self) -> tuple[Tag, ...]:
         """Return the tags of new or changed resources that have not been seen to work yet."""
         hierarchies = self.state.hierarchies.values()
         return tuple(
@@ -201,42 +212,42 @@ class NodeContext:
             if hierarchy.past.untried or record.added
         )
 
-    def _new_action(self) -> ActionId:
+    def _next_action_id(self) -> ActionId:
         action = ActionId(self.state.next_action)
         self.state.next_action += 1
         return action
 
     # Peers
 
-    def hear_registers(self, report: Report | None, at: Instant) -> list[Effect]:
+    def merge_registers(self, report: Report | None, at: Instant) -> list[Effect]:
         """Merge the registers (ownership records) from a peer's report into this node's own."""
         registers = [register.register for register in report.hierarchies] if report else []
         effects = list[Effect]()
         for register in registers:
             if (machine := self.machines.get(register.hierarchy)) is not None:
                 before = self.authority.register(register.hierarchy)
-                effects += self.authority.hear(register, at)
+                effects += self.authority.merge_register(register, at)
                 if self.authority.register(register.hierarchy) != before:
-                    machine.life.told_at, machine.life.past.untried = at, False
-                    for record in machine.life.resources.values():
+                    machine.state.told_at, machine.state.past.untried = at, False
+                    for record in machine.state.resources.values():
                         record.added = False  # The resource may have worked on another node.
         return effects
 
     @property
-    def vocabulary(self) -> int:
+    def protocol_version(self) -> int:
         """Return the highest protocol version that every node supports, including nodes that are down."""
-        return common(self.state.speaks, [peer.vocabulary for peer in self.state.peers.values()])
+        return common_version(self.state.speaks, [peer.vocabulary for peer in self.state.peers.values()])
 
-    def hear_vocabulary(self, event: HeartbeatHeard) -> list[Effect]:
+    def update_peer_version(self, event: HeartbeatHeard) -> list[Effect]:
         """Persist the protocol version in a peer's heartbeat if an upgrade or a downgrade has changed it."""
         peer = self.state.peers[event.peer]
         # A heartbeat that echoes none of this node's may be a replay from any earlier run of the peer.
         if event.answers is None or event.vocabulary == peer.vocabulary:
             return []
         peer.vocabulary = event.vocabulary
-        return [self.authority.record()]
+        return [self.authority.persist()]
 
-    def standing_of(self, node: NodeId) -> PeerStanding | None:
+    def peer_status(self, node: NodeId) -> PeerStanding | None:
         """Return the liveness status of `node`, or None if it is this node.
 
         A node that was removed from the cluster is reported as LEFT, because a register may still name it.
@@ -253,14 +264,14 @@ class NodeContext:
         """
         nodes, peers = len(self.state.cluster.nodes), self.state.peers.values()
         reachable = 1 + sum(peer.standing is PeerStanding.ALIVE for peer in peers)
-        owns = any(self.authority.standing(name, at) is Standing.HELD for name in self.machines)
+        owns = any(self.authority.status(name, at) is AuthorityStatus.HELD for name in self.machines)
         return (
             2 * reachable > nodes
             or (2 * reachable == nodes and owns)
             or self.state.cluster.quorum is Quorum.NONE
         )
 
-    def reported(self, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
+    def peer_report(self, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
         """Return the latest report of peer `node` on hierarchy `name`, or None if there is none."""
         peer = self.state.peers[node]
         reports = peer.report.hierarchies if peer.report else ()
@@ -271,34 +282,34 @@ class NodeContext:
 
         During this period the node waits for its peers to report on the hierarchy.
         """
-        hierarchy = self.machines[name].life
+        hierarchy = self.machines[name].state
         return None if hierarchy.settled else later(hierarchy.begun, self.state.cluster.startup_grace_ms)
 
     # Leases and the self-fence deadline
 
-    def runs_on_authority(self, name: HierarchyId) -> bool:
+    def needs_lease(self, name: HierarchyId) -> bool:
         """Return whether resources of the hierarchy may be running on this node and need a lease."""
         machine = self.machines[name]
         if self.state.cluster.quorum is not Quorum.MAJORITY or machine.is_down:
             return False
-        if self.is_left_alone(name):
+        if self.is_lease_exempt(name):
             return False
-        hierarchy = machine.life
+        hierarchy = machine.state
         if hierarchy.goal is Goal.PROBE:
             return hierarchy.past.was_up or hierarchy.harmless_by is not None
         is_stopping = (
-            hierarchy.leaving is not None or hierarchy.harmless_by is not None or machine.clears_away
+            hierarchy.leaving is not None or hierarchy.harmless_by is not None or machine.is_cleaning_up
         )
         return hierarchy.goal is Goal.UP or is_stopping
 
-    def grants_end(self) -> list[Instant]:
+    def lease_deadlines(self) -> list[Instant]:
         """Return the lease expiry, including the takeover margin, of each hierarchy that needs a lease.
 
         The value is NEVER for a hierarchy that has no lease.
         """
-        return [self.authority.safe_until(name) for name in self.machines if self.runs_on_authority(name)]
+        return [self.authority.safe_until(name) for name in self.machines if self.needs_lease(name)]
 
-    def harmless_by(self) -> Instant:
+    def self_fence_deadline(self) -> Instant:
         """Return the self-fence deadline, by which all resources must be stopped unless leases are renewed.
 
         The result is FOREVER if nothing on this node needs a lease. It is also FOREVER after the agent has
@@ -315,7 +326,7 @@ class NodeContext:
         """
         if self.state.said_goodbye:
             return FOREVER
-        expiries = self.grants_end()
+        expiries = self.lease_deadlines()
         deadline = min(expiries, default=FOREVER)
         if deadline == NEVER and (granted := [expiry for expiry in expiries if expiry != NEVER]):
             deadline = min(self.state.first_instant, *granted)
@@ -325,15 +336,15 @@ class NodeContext:
             else min(deadline, later(self.state.stepped_at, self.state.cluster.runs_ms))
         )
 
-    def is_late_to_begin(self, name: HierarchyId, at: Instant) -> bool:
+    def is_lease_too_short(self, name: HierarchyId, at: Instant) -> bool:
         """Return whether the remaining lease is too short to start the hierarchy.
 
         The watchdog has a minimum timeout, so it could not reset the node before a shorter lease expires. The
         start then waits for a heartbeat that renews the lease.
         """
-        if self.authority.safe_until(name) - at >= self.state.watchdog_ms or self.runs_on_authority(name):
+        if self.authority.safe_until(name) - at >= self.state.watchdog_ms or self.needs_lease(name):
             return False
-        self.deadlines.hope()
+        self.deadlines.reevaluate_on_heartbeat()
         return True
 
     def may_act_until(self, name: HierarchyId, at: Instant) -> Instant:
@@ -341,7 +352,7 @@ class NodeContext:
 
         An instant in the past means that it may make none.
         """
-        if self.authority.standing(name, at) is not Standing.HELD:
+        if self.authority.status(name, at) is not AuthorityStatus.HELD:
             return NEVER
         return later(self.authority.safe_until(name), -self.state.cluster.margin_ms)
 
@@ -354,7 +365,7 @@ class NodeContext:
         register = self.authority.register(name)
         return register.owner == self.state.me and register.unattended
 
-    def is_left_alone(self, name: HierarchyId) -> bool:
+    def is_lease_exempt(self, name: HierarchyId) -> bool:
         """Return whether the hierarchy is still unattended as a previous run left it, and needs no lease.
 
         This applies if the peers agreed to the unattended mark, or if no self-fence timer was running when

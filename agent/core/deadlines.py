@@ -16,11 +16,11 @@ class Deadlines:
 
     def __init__(self) -> None:
         self.next_at = NEVER  # the earliest deadline that has not passed
-        self._unsettled, self._hopeful = True, False
+        self._dirty, self._awaits_heartbeat = True, False
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Clear the collected deadline and flags at the start of a full step."""
-        self.next_at, self._unsettled, self._hopeful = FOREVER, False, False
+        self.next_at, self._dirty, self._awaits_heartbeat = FOREVER, False, False
 
     def passed(self, deadline: Instant, at: Instant) -> bool:
         """Return whether `deadline` has passed at `at`. If it has not, schedule a step for that instant."""
@@ -29,14 +29,14 @@ class Deadlines:
         self.next_at = min(self.next_at, deadline)
         return False
 
-    def unsettle(self) -> None:
+    def mark_dirty(self) -> None:
         """Force the next step to be a full one, because state that decisions depend on has changed."""
-        self._unsettled = True
+        self._dirty = True
 
-    def hope(self) -> None:
+    def reevaluate_on_heartbeat(self) -> None:
         """Force a full step on the next heartbeat, because a pending decision waits for a lease renewal."""
-        self._hopeful = True
+        self._awaits_heartbeat = True
 
-    def is_quiet(self, at: Instant, *, heard: bool) -> bool:
+    def can_skip_step(self, at: Instant, *, is_heartbeat: bool) -> bool:
         """Return whether a routine event at `at`, such as a tick or a heartbeat, can change no decision."""
-        return at < self.next_at and not self._unsettled and not (heard and self._hopeful)
+        return at < self.next_at and not self._dirty and not (is_heartbeat and self._awaits_heartbeat)

@@ -9,14 +9,13 @@ from __future__ import annotations
 from typing import assert_never
 
 from agent.core import identity_conflicts
-from agent.core.admin.routing import forwarded, given, kit_answered, replied
+from agent.core.admin.routing import handle_command, handle_forward, handle_kit_response, handle_reply
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.events import (
     ActionFinished,
-    Addressed,
+    AddressChecked,
     ArbiterAnswered,
-    BeginningAnew,
     ClockRead,
     CommandGiven,
     ConfigLoaded,
@@ -26,169 +25,179 @@ from agent.core.events import (
     FencingEnded,
     HeartbeatHeard,
     KitAnswered,
-    LifelineReady,
     MessageHeard,
     OutsideProbed,
-    PeerApart,
+    PeerConfigDiverged,
     PeerLeft,
     Persisted,
     PersistFailed,
     ReachFound,
     ReplicasChanged,
     ReportHeard,
+    RestartRequested,
     Retiring,
+    SelfFenceTimersReady,
     Stopping,
     Suspected,
     Tick,
 )
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy import in_sync_set, maintenance, preconditions, reachability, shutdown
-from agent.core.policy.reconcile import ask_anew, begin_anew
-from agent.core.resources.action_results import finish
+from agent.core.policy.reconcile import recheck_changed_resources, restart_in_place
+from agent.core.resources.action_results import apply_result
 from agent.core.state import Goal
 
 
-def take_in(parts: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 (one case each)
+def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 (one case each)
     """Apply `event` to the node's state and return its immediate effects."""
     match event:
         case HeartbeatHeard():
-            return _hear_heartbeat(parts, event)
+            return _handle_heartbeat(context, event)
         case Tick():
             return []
         case ArbiterAnswered():
-            return _hear_arbiter(parts, event)
+            return _handle_arbiter_response(context, event)
         case PersistFailed():
-            return parts.authority.step(event)
-        case Addressed():
-            return _address(parts, event)
+            return context.authority.step(event)
+        case AddressChecked():
+            return _handle_address_checked(context, event)
         case OutsideProbed():
-            return preconditions.outside_probed(parts, event)
+            return preconditions.handle_isolation_probe(context, event)
         case FencingEnded():
-            return preconditions.fencing_ended(parts, event)
+            return preconditions.handle_fencing_result(context, event)
         case KitAnswered():
-            return kit_answered(parts, event)
+            return handle_kit_response(context, event)
         case ReplicasChanged():
-            return in_sync_set.changed(parts, event)
+            return in_sync_set.handle_replicas_changed(context, event)
         case CopyFound():
-            return in_sync_set.found(parts, event)
+            return in_sync_set.handle_replica_report(context, event)
         case ReportHeard():
-            return _hear_report(parts, event)
+            return _handle_report(context, event)
         case PeerLeft():
-            return parts.liveness.left(event)
+            return context.liveness.handle_peer_left(event)
         case MessageHeard():
-            return _hear_message(parts, event)
+            return _handle_message(context, event)
         case ActionFinished():
-            return _finish(parts, event)
+            return _handle_action_finished(context, event)
         case Persisted():
-            return _persisted(parts, event)
+            return _handle_persisted(context, event)
         case CommandGiven():
-            return given(parts, event)
+            return handle_command(context, event)
         case ConfigLoaded():
-            return _load(parts, event)
+            return _handle_config_loaded(context, event)
         case Departing():
-            return shutdown.depart(parts, event.at)
+            return shutdown.handle_host_shutdown(context, event.at)
         case Stopping():
-            return shutdown.stop(parts, event.at)
+            return shutdown.handle_agent_stop(context, event.at)
         case Suspected():
-            _suspect(parts, event)
+            _handle_suspected(context, event)
         case Retiring(tags=tags):
-            for machine in parts.machines.values():
+            for machine in context.machines.values():
                 machine.retire(tags)
-        case BeginningAnew(at=at, hierarchy=name, why=reason):
-            return begin_anew(parts, name, at, reason)
+        case RestartRequested(at=at, hierarchy=name, why=reason):
+            return restart_in_place(context, name, at, reason)
         case ReachFound():
-            reachability.found(parts, event)
-        case PeerApart(peer=peer, unlike=diverged):
-            parts.state.peers[peer].unlike = diverged
-        case LifelineReady():
-            parts.state.watchdog_ms = event.watchdog_ms
-            shutdown.come_back(parts, event)
+            reachability.handle_probe_result(context, event)
+        case PeerConfigDiverged(peer=peer, unlike=diverged):
+            context.state.peers[peer].unlike = diverged
+        case SelfFenceTimersReady():
+            context.state.watchdog_ms = event.watchdog_ms
+            shutdown.resume_unattended(context, event)
         case ClockRead(unix_ms=unix_ms):
-            parts.state.epoch_ms = unix_ms - event.at
+            context.state.epoch_ms = unix_ms - event.at
         case _:
             assert_never(event)
     return []
 
 
-def _hear_heartbeat(parts: NodeContext, event: HeartbeatHeard) -> list[Effect]:
-    authority_effects = parts.authority.step(event)
+def _handle_heartbeat(context: NodeContext, event: HeartbeatHeard) -> list[Effect]:
+    authority_effects = context.authority.step(event)
     if event.answers is not None:
-        preconditions.heard(parts, event.peer)
-    return [*authority_effects, *parts.liveness.heard(event), *parts.hear_vocabulary(event)]
+        preconditions.handle_peer_alive(context, event.peer)
+    return [
+        *authority_effects,
+        *context.liveness.handle_heartbeat(event),
+        *context.update_peer_version(event),
+    ]
 
 
-def _hear_arbiter(parts: NodeContext, event: ArbiterAnswered) -> list[Effect]:
+def _handle_arbiter_response(context: NodeContext, event: ArbiterAnswered) -> list[Effect]:
     maintenance_record = event.record.maintenance if event.record is not None else None
-    effects = maintenance.heard(parts, (maintenance_record,)) if maintenance_record is not None else []
-    return [*effects, *parts.authority.step(event)]
+    effects = (
+        maintenance.merge_records(context, (maintenance_record,)) if maintenance_record is not None else []
+    )
+    return [*effects, *context.authority.step(event)]
 
 
-def _hear_report(parts: NodeContext, event: ReportHeard) -> list[Effect]:
-    if not parts.liveness.reported(event):
+def _handle_report(context: NodeContext, event: ReportHeard) -> list[Effect]:
+    if not context.liveness.store_report(event):
         return []
-    identity_conflicts.compare(parts.state.peers[event.peer], parts.state.cluster)
-    effects = maintenance.heard(parts, event.report.maintenance)
-    effects += parts.hear_registers(event.report, event.at)
-    return [*effects, *parts.authority.step(event)]
+    identity_conflicts.compare_with_peer(context.state.peers[event.peer], context.state.cluster)
+    effects = maintenance.merge_records(context, event.report.maintenance)
+    effects += context.merge_registers(event.report, event.at)
+    return [*effects, *context.authority.step(event)]
 
 
-def _hear_message(parts: NodeContext, event: MessageHeard) -> list[Effect]:
+def _handle_message(context: NodeContext, event: MessageHeard) -> list[Effect]:
     match event.message:
         case Forward():
-            return forwarded(parts, event.peer, event.message, event.at)
+            return handle_forward(context, event.peer, event.message, event.at)
         case Reply():
-            return replied(parts, event.message)
+            return handle_reply(context, event.message)
         case VoteRequest() | VoteReply():
-            return parts.authority.step(event)
+            return context.authority.step(event)
 
 
-def _persisted(parts: NodeContext, event: Persisted) -> list[Effect]:
+def _handle_persisted(context: NodeContext, event: Persisted) -> list[Effect]:
     """Handle a completed write of the durable state, and catch up if the store had been failing."""
-    was_able = not parts.authority.why_unable()
-    effects = parts.authority.step(event)
-    for peer in parts.state.peers.values() if not was_able else ():
+    was_able = not context.authority.ineligibility_reason()
+    effects = context.authority.step(event)
+    for peer in context.state.peers.values() if not was_able else ():
         # Merge the registers that were ignored while the store could not be written.
-        effects += parts.hear_registers(peer.report, event.at)
+        effects += context.merge_registers(peer.report, event.at)
     return effects
 
 
-def _finish(parts: NodeContext, event: ActionFinished) -> list[Effect]:
+def _handle_action_finished(context: NodeContext, event: ActionFinished) -> list[Effect]:
     """Apply an action's result, and persist the state if a durable flag of the resource has changed."""
-    for machine in parts.machines.values():
-        if (tag := machine.acting.get(event.action)) is not None:
-            record, history = machine.life.resources[tag], machine.life.past
+    for machine in context.machines.values():
+        if (tag := machine.running_actions.get(event.action)) is not None:
+            record, history = machine.state.resources[tag], machine.state.past
             flags_before, effects = (
                 (record.added, record.stopped, history.untried),
-                finish(machine, tag, event),
+                apply_result(machine, tag, event),
             )
             history.untried = history.untried and not machine.all_active
             has_changed = flags_before != (record.added, record.stopped, history.untried)
-            return [*effects, parts.authority.record()] if has_changed else effects
+            return [*effects, context.authority.persist()] if has_changed else effects
     return []  # A reload has removed the action's resource.
 
 
-def _suspect(parts: NodeContext, event: Suspected) -> None:
+def _handle_suspected(context: NodeContext, event: Suspected) -> None:
     """Schedule an immediate check of a resource that is suspected to have failed."""
-    for machine in parts.machines.values():
-        if event.tag in machine.life.resources and machine.life.goal is Goal.UP:
-            machine.look_again(event.tag, event.at)
+    for machine in context.machines.values():
+        if event.tag in machine.state.resources and machine.state.goal is Goal.UP:
+            machine.recheck(event.tag, event.at)
 
 
-def _load(parts: NodeContext, event: ConfigLoaded) -> list[Effect]:
-    renames, at = identity_conflicts.renamed(parts.state.cluster, event.cluster), event.at
-    effects = [*parts.reload(event.cluster, event.changed, at), *maintenance.renamed(parts, renames, at)]
-    for machine in parts.machines.values():
+def _handle_config_loaded(context: NodeContext, event: ConfigLoaded) -> list[Effect]:
+    renames, at = identity_conflicts.find_renames(context.state.cluster, event.cluster), event.at
+    effects = [
+        *context.reload(event.cluster, event.changed, at),
+        *maintenance.apply_renames(context, renames, at),
+    ]
+    for machine in context.machines.values():
         machine.restore_again(event.grown, at)
-        effects += ask_anew(machine, event.altered, at)
+        effects += recheck_changed_resources(machine, event.altered, at)
     return effects
 
 
-def _address(parts: NodeContext, event: Addressed) -> list[Effect]:
+def _handle_address_checked(context: NodeContext, event: AddressChecked) -> list[Effect]:
     """Record whether this host has one of the node's addresses, and emit a notice if that has changed."""
-    had_address, parts.state.addressed = parts.state.addressed, event.own
+    had_address, context.state.addressed = context.state.addressed, event.own
     if had_address is event.own:
         return []
     if event.own:
-        return [notify(event.at, Kind.ISOLATED, Severity.INFO, say("addressed"))]
-    return [notify(event.at, Kind.ISOLATED, Severity.ALARM, say("not-addressed", node=parts.state.me))]
+        return [notify(event.at, Kind.ISOLATED, Severity.INFO, message("addressed"))]
+    return [notify(event.at, Kind.ISOLATED, Severity.ALARM, message("not-addressed", node=context.state.me))]

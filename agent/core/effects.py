@@ -15,7 +15,7 @@ from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Maintenance, Message, Register, Report, VoteRecord
 from agent.core.model import FIRST_VOTERS, VoterList
-from agent.core.phrases import Phrase, Words
+from agent.core.phrases import Phrase, Text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +32,7 @@ class Failure:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Remedy:
+class SelfFenceRecord:
     """A record that this node self-fenced because it could not stop a resource."""
 
     hierarchy: HierarchyId
@@ -43,7 +43,7 @@ class Remedy:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Spoken:
+class PeerVersion:
     """The protocol version and lease duration that a peer last announced in its heartbeats."""
 
     peer: NodeId
@@ -52,7 +52,7 @@ class Spoken:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Durable:
+class DurableState:
     """The part of a node's state that is written to disk and survives a restart of the agent."""
 
     registers: tuple[Register, ...] = ()
@@ -60,8 +60,8 @@ class Durable:
     # Not known to be fully stopped on this node, regardless of their current owner.
     unfinished: tuple[HierarchyId, ...] = ()
     votes: tuple[VoteRecord, ...] = ()
-    remedies: tuple[Remedy, ...] = ()  # recent self-fences; they survive the reboot that they cause
-    spoken: tuple[Spoken, ...] = ()  # the last known protocol version of each peer
+    remedies: tuple[SelfFenceRecord, ...] = ()  # recent self-fences; they survive the reboot that they cause
+    spoken: tuple[PeerVersion, ...] = ()  # the last known protocol version of each peer
     learning: bool = False  # True if earlier votes were lost and not every voter has reported since
     machine: str = ""  # id of the host that wrote this state; "" if an older version wrote it
     added: tuple[Tag, ...] = ()  # resources added to a running hierarchy that have not been seen to work yet
@@ -77,7 +77,7 @@ class Persist:
     """Request to write `durable` to disk. The result is `Persisted(serial)` or `PersistFailed(serial)`."""
 
     serial: int
-    durable: Durable
+    durable: DurableState
 
 
 @dataclass(frozen=True)
@@ -275,7 +275,7 @@ def notify(
     at: Instant,
     kind: Kind,
     severity: Severity,
-    says: Words,
+    text: Text,
     *,
     hierarchy: HierarchyId | None = None,
     tag: Tag | None = None,
@@ -291,8 +291,8 @@ def notify(
             at=at,
             kind=kind,
             severity=severity,
-            text=says if isinstance(says, str) else "",
-            phrase=None if isinstance(says, str) else says,
+            text=text if isinstance(text, str) else "",
+            phrase=None if isinstance(text, str) else text,
             hierarchy=hierarchy,
             tag=tag,
             peer=peer,
@@ -337,7 +337,7 @@ _RANK: dict[type, int] = {
 }
 
 
-def in_order(effects: Iterable[Effect]) -> list[Effect]:
+def sort_effects(effects: Iterable[Effect]) -> list[Effect]:
     """Sort effects into execution order: persist, send, fence, cancel, start, respond, notify.
 
     The sort is stable, so effects of equal rank stay in the order in which they were decided.

@@ -6,9 +6,17 @@ from dataclasses import dataclass
 
 from agent.core.enums import ArbiterOutcome, Fault, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
-from agent.core.messages import ArbiterRecord, Command, CopyReport, Message, Reach, Register, Report
+from agent.core.messages import (
+    ArbiterRecord,
+    Command,
+    Message,
+    ReachabilityReport,
+    Register,
+    ReplicaReport,
+    Report,
+)
 from agent.core.model import Cluster
-from agent.core.protocol_version import FIRST
+from agent.core.protocol_version import FIRST_VERSION
 
 
 @dataclass(frozen=True)
@@ -23,7 +31,7 @@ class HeartbeatHeard:
     # case the heartbeat does not prove that the peer is alive.
     answers: Instant | None
     revision: int | None = None  # revision of the peer's report when the heartbeat was sent
-    vocabulary: int = FIRST  # protocol version of the peer's agent
+    vocabulary: int = FIRST_VERSION  # protocol version of the peer's agent
     runs_ms: int = 0  # the sender's `Cluster.runs_ms`; 0 if not announced
 
 
@@ -109,7 +117,7 @@ class ArbiterAnswered:
 
 
 @dataclass(frozen=True)
-class Addressed:
+class AddressChecked:
     """The result of checking whether this host has one of the node's configured comm path addresses.
 
     A clone of the node, such as a host started from its disk image, has none of them.
@@ -120,7 +128,7 @@ class Addressed:
 
 
 @dataclass(frozen=True)
-class LifelineReady:
+class SelfFenceTimersReady:
     """The self-fence timers (guardian process and watchdog) are ready. Occurs once, at agent startup."""
 
     at: Instant
@@ -176,7 +184,7 @@ class CopyFound:
 
     at: Instant
     hierarchy: HierarchyId
-    copy: CopyReport
+    copy: ReplicaReport
 
 
 @dataclass(frozen=True)
@@ -185,7 +193,7 @@ class ReachFound:
 
     at: Instant
     hierarchy: HierarchyId
-    reach: Reach | None
+    reach: ReachabilityReport | None
 
 
 @dataclass(frozen=True)
@@ -209,7 +217,7 @@ class Retiring:
 
 
 @dataclass(frozen=True)
-class BeginningAnew:
+class RestartRequested:
     """Request to stop a hierarchy that is in service on this node and start it again on the same node."""
 
     at: Instant
@@ -232,7 +240,7 @@ class ConfigLoaded:
 
 
 @dataclass(frozen=True)
-class PeerApart:
+class PeerConfigDiverged:
     """A peer's configuration persistently differs from this node's (configuration drift).
 
     The event is repeated whenever the set of affected hierarchies changes.
@@ -282,8 +290,8 @@ Event = (
     | PersistFailed
     | CommandGiven
     | ArbiterAnswered
-    | Addressed
-    | LifelineReady
+    | AddressChecked
+    | SelfFenceTimersReady
     | OutsideProbed
     | FencingEnded
     | KitAnswered
@@ -292,9 +300,9 @@ Event = (
     | ReachFound
     | Suspected
     | Retiring
-    | BeginningAnew
+    | RestartRequested
     | ConfigLoaded
-    | PeerApart
+    | PeerConfigDiverged
     | ClockRead
     | Tick
     | Departing

@@ -23,13 +23,13 @@ from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import Cluster, Hierarchy, Thing
-from agent.core.state import NodeState, PeerLife
+from agent.core.state import NodeState, PeerState
 
 
-def compare(peer: PeerLife, cluster: Cluster) -> None:
+def compare_with_peer(peer: PeerState, cluster: Cluster) -> None:
     """Record in `peer` which hierarchies only the peer has configured, and which only this node has."""
     local_names = {spec.name for spec in cluster.hierarchies}
-    peer_names = _names(peer.report)
+    peer_names = _hierarchy_names(peer.report)
     if local_names == peer_names:
         peer.has_alone, peer.lacks = (), ()
         return
@@ -40,28 +40,28 @@ def compare(peer: PeerLife, cluster: Cluster) -> None:
     )
 
 
-def touched(spec: Hierarchy, peers: Iterable[PeerLife]) -> tuple[str, ...]:
+def fingerprints_to_report(spec: Hierarchy, peers: Iterable[PeerState]) -> tuple[str, ...]:
     """Return fingerprints of the objects that the hierarchy manages, for this node's status report.
 
     The result is empty unless some peer has no hierarchy of this name.
     """
     if not any(spec.name in peer.lacks for peer in peers):
         return ()
-    return _marks(spec)
+    return _fingerprints(spec)
 
 
-def renamed(before: Cluster, after: Cluster) -> list[tuple[HierarchyId, HierarchyId]]:
+def find_renames(before: Cluster, after: Cluster) -> list[tuple[HierarchyId, HierarchyId]]:
     """Return (old name, new name) for each hierarchy that `after` has, wholly or partly, under a new name."""
     old_specs, new_specs = ({spec.name: spec for spec in cluster.hierarchies} for cluster in (before, after))
     return [
         (old, name)
         for old in old_specs.keys() - new_specs.keys()
         for name in new_specs.keys() - old_specs.keys()
-        if not _known_by(old_specs[old]).isdisjoint(_known_by(new_specs[name]))
+        if not _identifiers(old_specs[old]).isdisjoint(_identifiers(new_specs[name]))
     ]
 
 
-def why_not(state: NodeState, spec: Hierarchy, vouched_off: Collection[NodeId]) -> str:
+def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection[NodeId]) -> str:
     """Return why an identity conflict forbids starting the hierarchy on this node, or "" if none does.
 
     Conflicts with the nodes in `confirmed_off`, which an operator has confirmed to be powered off, are
@@ -69,20 +69,24 @@ def why_not(state: NodeState, spec: Hierarchy, vouched_off: Collection[NodeId]) 
     """
     if is_new(state, spec.name):
         for name, peer in state.peers.items():
-            if name not in vouched_off and (peer.standing is not PeerStanding.ALIVE or peer.report is None):
+            if name not in confirmed_off and (peer.standing is not PeerStanding.ALIVE or peer.report is None):
                 return (
                     f"{spec.name} is new, and {name} may run it under another name. Start {name}, or if it "
                     f"is powered off, run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
                 )
     for name, peer in state.peers.items():
         for other in peer.has_alone:
-            if name not in vouched_off and _may_run(name, peer, other) and _is_same(spec, name, other):
-                return _say(name, other.register.hierarchy)
+            if (
+                name not in confirmed_off
+                and _may_run(name, peer, other)
+                and _is_same_service(spec, name, other)
+            ):
+                return _describe_name_conflict(name, other.register.hierarchy)
     register = state.ownership.registers[spec.name]
     last_owner = register.owner or register.previous
     if (
         last_owner in state.peers
-        and last_owner not in vouched_off
+        and last_owner not in confirmed_off
         and spec.name in state.peers[last_owner].unlike
     ):
         return (
@@ -98,11 +102,11 @@ def is_new(state: NodeState, name: HierarchyId) -> bool:
     return state.cluster.quorum is Quorum.MAJORITY and state.ownership.registers[name].term == 0
 
 
-def _names(report: Report | None) -> set[HierarchyId]:
+def _hierarchy_names(report: Report | None) -> set[HierarchyId]:
     return {hierarchy.register.hierarchy for hierarchy in report.hierarchies} if report is not None else set()
 
 
-def _may_run(name: NodeId, peer: PeerLife, other: HierarchyReport) -> bool:
+def _may_run(name: NodeId, peer: PeerState, other: HierarchyReport) -> bool:
     """Return whether the peer may be running the hierarchy described by `other`, or may start it.
 
     A live peer may start it at any moment. An unreachable peer may still run what it last reported.
@@ -112,13 +116,13 @@ def _may_run(name: NodeId, peer: PeerLife, other: HierarchyReport) -> bool:
     return other.register.owner == name or any(resource.state in RUNS for resource in other.resources)
 
 
-def _is_same(spec: Hierarchy, peer: NodeId, other: HierarchyReport) -> bool:
+def _is_same_service(spec: Hierarchy, peer: NodeId, other: HierarchyReport) -> bool:
     """Return whether the peer's hierarchy `other` is the same service as the local hierarchy `spec`."""
     if other.touches:
         peer_fingerprints = set(other.touches)
         objects = {managed for resource in spec.resources for managed in resource.touches}
         return any(
-            _mark(managed) in peer_fingerprints
+            _fingerprint(managed) in peer_fingerprints
             for managed in objects
             if not managed.local or peer in spec.nodes
         )
@@ -127,14 +131,14 @@ def _is_same(spec: Hierarchy, peer: NodeId, other: HierarchyReport) -> bool:
     return peer in spec.nodes and any(resource.tag in tags for resource in spec.resources)
 
 
-def _known_by(spec: Hierarchy) -> set[Tag | Thing]:
+def _identifiers(spec: Hierarchy) -> set[Tag | Thing]:
     """Return the tags and managed objects by which a hierarchy is recognized after it is renamed."""
     return {resource.tag for resource in spec.resources}.union(
         *(resource.touches for resource in spec.resources)
     )
 
 
-def _say(peer: NodeId, other: HierarchyId) -> str:
+def _describe_name_conflict(peer: NodeId, other: HierarchyId) -> str:
     return (
         f"the hierarchy is named {other} in the configuration of {peer}. Install the same configuration file "
         "on both nodes, then run on both: kage config reload"
@@ -142,12 +146,14 @@ def _say(peer: NodeId, other: HierarchyId) -> str:
 
 
 @cache
-def _marks(spec: Hierarchy) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(_mark(managed) for resource in spec.resources for managed in resource.touches))
+def _fingerprints(spec: Hierarchy) -> tuple[str, ...]:
+    return tuple(
+        dict.fromkeys(_fingerprint(managed) for resource in spec.resources for managed in resource.touches)
+    )
 
 
 @cache
-def _mark(thing: Thing) -> str:
+def _fingerprint(managed: Thing) -> str:
     """Return a 48-bit hash of a managed object, short enough for heartbeats and unlikely to collide."""
-    text = f"{'local ' if thing.local else ''}{thing.name}"
+    text = f"{'local ' if managed.local else ''}{managed.name}"
     return hashlib.blake2b(text.encode(), digest_size=6, person=b"kage thing").hexdigest()

@@ -5,27 +5,27 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.authority import membership
-from agent.core.authority.election import begin_seat
+from agent.core.authority.election import initial_election_state
 from agent.core.authority.registers import after_reboot
-from agent.core.authority.state import Learning, QuorumLife
-from agent.core.authority.voter import binds_ms
-from agent.core.effects import Durable
+from agent.core.authority.state import QuorumState, RejoinState
+from agent.core.authority.voter import promise_duration_ms
+from agent.core.effects import DurableState
 from agent.core.ids import HierarchyId, Instant, NodeId, later
-from agent.core.liveness import first_look
+from agent.core.liveness import initial_peers
 from agent.core.messages import Register, VoteRecord
 from agent.core.model import Cluster, Hierarchy
-from agent.core.protocol_version import NEWEST
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.core.state import (
     Activity,
-    Former,
     Goal,
-    HierarchyLife,
+    HierarchyState,
     NodeState,
-    OwnershipLife,
-    Past,
-    PeerLife,
-    RemedyLife,
-    ResourceLife,
+    OwnershipState,
+    PeerState,
+    RecentSelfFence,
+    RemovedHierarchy,
+    ResourceRecord,
+    RunHistory,
 )
 
 UNKNOWN_MACHINE = "unknown"  # the id of a host that has no machine id
@@ -34,11 +34,11 @@ UNKNOWN_MACHINE = "unknown"  # the id of a host that has no machine id
 def new_state(
     me: NodeId,
     cluster: Cluster,
-    durable: Durable,
+    durable: DurableState,
     at: Instant,
     *,
     same_boot: bool,
-    speaks: int = NEWEST,
+    protocol_version: int = CURRENT_VERSION,
     machine: str = "",
 ) -> NodeState:
     """Return the state of an agent that has just started.
@@ -46,44 +46,46 @@ def new_state(
     After a reboot (`same_boot` is false), the node assumes that no earlier agent left anything running, and
     its failure records are discarded.
     """
-    registers, removed = _registers(me, cluster, durable, same_boot=same_boot)
-    machine = _as_voter(machine, cluster.replaced.count(me))
-    learning = _learning(durable, machine, cluster, at)
-    peers = _peers(me, cluster, durable, at)
+    registers, removed = _load_registers(me, cluster, durable, same_boot=same_boot)
+    machine = _voter_identity(machine, cluster.replaced.count(me))
+    learning = _rejoin_state(durable, machine, cluster, at)
+    peers = _load_peers(me, cluster, durable, at)
     votes = {name: VoteRecord(hierarchy=name) for name in (*registers, *removed)}
     votes |= {vote.hierarchy: vote for vote in durable.votes if learning is None}
-    former = {name: Former(register, votes[name]) for name, register in removed.items()}
+    former = {name: RemovedHierarchy(register, votes[name]) for name, register in removed.items()}
     elections = {
-        name: begin_seat(cluster, me, register, vote=votes[name], at=at, peers=peers.values())
+        name: initial_election_state(cluster, me, register, vote=votes[name], at=at, peers=peers.values())
         for name, register in registers.items()
     }
-    hierarchies = {spec.name: new_life(spec, me, at) for spec in cluster.hierarchies}
+    hierarchies = {spec.name: new_hierarchy_state(spec, me, at) for spec in cluster.hierarchies}
     for name, hierarchy in hierarchies.items():
         register = registers[name]
-        hierarchy.past = Past(untried=register.term == 0)
+        hierarchy.past = RunHistory(untried=register.term == 0)
         if same_boot and (register.owner == me or name in durable.unfinished):
-            _adopt(me, hierarchy, register, durable)
+            _mark_possibly_running(me, hierarchy, register, durable)
         hierarchy.past.unknown = learning is not None
     return NodeState(
         me=me,
-        speaks=speaks,
+        speaks=protocol_version,
         machine=machine,
-        quorum=QuorumLife(
-            elections, learning=learning, voter_list=membership.begun(durable.voter_list, cluster.voters_mark)
+        quorum=QuorumState(
+            elections,
+            learning=learning,
+            voter_list=membership.voter_list_at_start(durable.voter_list, cluster.voters_mark),
         ),
         cluster=cluster,
         stepped_at=at,
         peers=peers,
         hierarchies=hierarchies,
-        ownership=OwnershipLife(registers=registers, former=former),
+        ownership=OwnershipState(registers=registers, former=former),
         maintenance=list(durable.maintenance),
         failures=[failure for failure in durable.failures if same_boot],
-        remedies=_remedies(cluster, durable, at, same_boot=same_boot),
+        remedies=_load_self_fences(cluster, durable, at, same_boot=same_boot),
     )
 
 
-def _registers(
-    me: NodeId, cluster: Cluster, durable: Durable, *, same_boot: bool
+def _load_registers(
+    me: NodeId, cluster: Cluster, durable: DurableState, *, same_boot: bool
 ) -> tuple[dict[HierarchyId, Register], dict[HierarchyId, Register]]:
     """Return the registers of the configured hierarchies, and those of removed hierarchies."""
     stored = {entry.hierarchy: entry for entry in durable.registers}
@@ -96,42 +98,46 @@ def _registers(
     return registers, stored
 
 
-def _peers(me: NodeId, cluster: Cluster, durable: Durable, at: Instant) -> dict[NodeId, PeerLife]:
+def _load_peers(me: NodeId, cluster: Cluster, durable: DurableState, at: Instant) -> dict[NodeId, PeerState]:
     """Return the initial state of each peer, with its stored protocol version and lease duration."""
-    peers = first_look(cluster, me, at)
+    peers = initial_peers(cluster, me, at)
     for stored in durable.spoken:
         if stored.peer in peers:
             peer = peers[stored.peer]
             peer.vocabulary, peer.runs_ms = stored.vocabulary, stored.runs_ms
-            peer.runs_until = later(at, binds_ms(peer.runs_ms))
+            peer.runs_until = later(at, promise_duration_ms(peer.runs_ms))
     return peers
 
 
-def _adopt(me: NodeId, life: HierarchyLife, register: Register, durable: Durable) -> None:
+def _mark_possibly_running(
+    me: NodeId, hierarchy: HierarchyState, register: Register, durable: DurableState
+) -> None:
     """Mark a hierarchy as possibly left running by a previous agent since the host booted."""
-    for tag, record in life.resources.items():
+    for tag, record in hierarchy.resources.items():
         record.started, record.added, record.stopped = None, tag in durable.added, tag in durable.stopped
-    life.past = Past(
-        untried=all(record.added for record in life.resources.values()),
+    hierarchy.past = RunHistory(
+        untried=all(record.added for record in hierarchy.resources.values()),
         in_part=True,
         was_up=register.owner == me or register.hierarchy not in durable.came_up,
     )
 
 
-def _remedies(cluster: Cluster, durable: Durable, at: Instant, *, same_boot: bool) -> list[RemedyLife]:
+def _load_self_fences(
+    cluster: Cluster, durable: DurableState, at: Instant, *, same_boot: bool
+) -> list[RecentSelfFence]:
     """Restore the records of resources for which this node self-fenced.
 
     Each record is retained for twice the hierarchy's `failure_timeout`.
     """
     retention_ms = {spec.name: 2 * spec.failure_timeout_ms for spec in cluster.hierarchies}
     return [
-        RemedyLife(replace(record, done=True), later(at, retention_ms[record.hierarchy]), told=same_boot)
+        RecentSelfFence(replace(record, done=True), later(at, retention_ms[record.hierarchy]), told=same_boot)
         for record in durable.remedies
         if record.hierarchy in retention_ms and (record.done or not same_boot)
     ]
 
 
-def _as_voter(machine: str, replaced: int) -> str:
+def _voter_identity(machine: str, replaced: int) -> str:
     """Return the host's voter identity: its machine id and the number of times the node was replaced.
 
     A replaced host that later takes its own place again is a different voter, because its replacement may
@@ -140,7 +146,7 @@ def _as_voter(machine: str, replaced: int) -> str:
     return f"{machine}/{replaced}" if replaced and machine else machine
 
 
-def _is_another(stored: str, voter: str) -> bool:
+def _is_different_voter(stored: str, voter: str) -> bool:
     """Return whether two voter identities certainly differ.
 
     A replacement is detected by its count even if the hosts have no machine id.
@@ -150,14 +156,15 @@ def _is_another(stored: str, voter: str) -> bool:
     return bool(stored and voter) and (differs or stored_count != current_count)
 
 
-def _learning(durable: Durable, machine: str, cluster: Cluster, at: Instant) -> Learning | None:
+def _rejoin_state(durable: DurableState, machine: str, cluster: Cluster, at: Instant) -> RejoinState | None:
     """Return the rejoin state if this node's stored votes are lost or belong to another host, or None."""
-    copied = _is_another(durable.machine, machine)
+    copied = _is_different_voter(durable.machine, machine)
     empty = bool(machine) and not durable.registers
     if not (durable.learning or copied or empty):
         return None
-    return Learning(
-        bound_until=later(at, binds_ms(cluster.runs_ms)), tell_at=later(at, cluster.startup_grace_ms)
+    return RejoinState(
+        bound_until=later(at, promise_duration_ms(cluster.runs_ms)),
+        tell_at=later(at, cluster.startup_grace_ms),
     )
 
 
@@ -166,12 +173,12 @@ def first_register(spec: Hierarchy) -> Register:
     return Register(hierarchy=spec.name, held=spec.on_demand)
 
 
-def new_life(spec: Hierarchy, me: NodeId, at: Instant) -> HierarchyLife:
+def new_hierarchy_state(spec: Hierarchy, me: NodeId, at: Instant) -> HierarchyState:
     """Return the initial state of a hierarchy: not yet probed, or stopped if this node may not run it."""
     if me in spec.nodes:
-        unknown = {resource.tag: ResourceLife() for resource in spec.resources}
-        return HierarchyLife(resources=unknown, goal_since=at, begun=at)
+        unknown = {resource.tag: ResourceRecord() for resource in spec.resources}
+        return HierarchyState(resources=unknown, goal_since=at, begun=at)
     down = {
-        resource.tag: ResourceLife(activity=Activity.INACTIVE, probed=True) for resource in spec.resources
+        resource.tag: ResourceRecord(activity=Activity.INACTIVE, probed=True) for resource in spec.resources
     }
-    return HierarchyLife(resources=down, goal=Goal.DOWN, goal_since=at, arrived=True, begun=at)
+    return HierarchyState(resources=down, goal=Goal.DOWN, goal_since=at, arrived=True, begun=at)

@@ -12,7 +12,7 @@ from agent.core.enums import Action, Holds, Phase, Reason, ResourceState
 from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.model import FIRST_VOTERS, VoterList
 
-MOST_WHY = 200  # characters
+MAX_REASON_LENGTH = 200  # characters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +77,7 @@ class ArbiterRecord:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stance:
+class VoteState:
     """A node's election state for one hierarchy, as sent in heartbeats in quorum mode `majority`."""
 
     claims: int = 0  # the term in which the sender is the owner and requests grants; 0 if none
@@ -87,16 +87,16 @@ class Stance:
     vote: VoteRecord | None = None  # the sender's durable vote, which is also a grant to its candidate
 
 
-def brief(why: str) -> str:
+def shorten_reason(reason: str) -> str:
     """Shorten a reason to `MAX_REASON_LENGTH` characters by replacing its middle with an ellipsis.
 
     The end is preserved because it usually contains the cause of a program's failure or a suggested command.
     """
-    if len(why) <= MOST_WHY:
-        return why
-    ellipsis, head = " … ", why[: MOST_WHY // 2]
+    if len(reason) <= MAX_REASON_LENGTH:
+        return reason
+    ellipsis, head = " … ", reason[: MAX_REASON_LENGTH // 2]
     head = head.rpartition(" ")[0] or head
-    tail = why[len(head) + len(ellipsis) - MOST_WHY :]
+    tail = reason[len(head) + len(ellipsis) - MAX_REASON_LENGTH :]
     return head + ellipsis + (tail.partition(" ")[2] or tail)
 
 
@@ -111,7 +111,7 @@ class ResourceReport:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CopyReport:
+class ReplicaReport:
     """The state of the reporting node's replica of one resource's data."""
 
     tag: Tag
@@ -121,7 +121,7 @@ class CopyReport:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Reach:
+class ReachabilityReport:
     """The number of a hierarchy's network targets, such as backends, that a node can reach.
 
     See `agent.core.policy.reachability`.
@@ -137,7 +137,7 @@ class HierarchyReport:
     """The state of one hierarchy on the reporting node."""
 
     register: Register
-    stance: Stance | None = None  # None in quorum mode `none`
+    stance: VoteState | None = None  # None in quorum mode `none`
     phase: Phase
     probed: bool  # whether the node has checked which of the resources are running
     eligible: bool  # whether the node could take over the hierarchy now
@@ -145,9 +145,9 @@ class HierarchyReport:
     waits_for: Reason | None = None  # why the node, although first in line, does not take over or start it
     resources: tuple[ResourceReport, ...] = ()  # dependencies first
     touches: tuple[str, ...] = ()  # fingerprints of the managed objects, for peers that do not know this name
-    copies: tuple[CopyReport, ...] = ()  # the local replicas that kits have reported
+    copies: tuple[ReplicaReport, ...] = ()  # the local replicas that kits have reported
     failed: Tag | None = None  # the failed resource, if a failure makes the node ineligible
-    reach: Reach | None = None  # None if unknown, or if the hierarchy has no targets
+    reach: ReachabilityReport | None = None  # None if unknown, or if the hierarchy has no targets
     yielded: bool = False  # whether the node recently gave the hierarchy away; its reach is then ignored
 
 
@@ -284,7 +284,7 @@ Message = Forward | Reply | VoteRequest | VoteReply
 
 
 @dataclass(frozen=True, kw_only=True)
-class Question:
+class RpcRequest:
     """An RPC request from one agent to another, for example for its event log. It bypasses the core."""
 
     number: int  # chosen by the caller and repeated in the response
@@ -293,11 +293,11 @@ class Question:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Told:
+class RpcResponse:
     """The response to an RPC request between agents."""
 
     number: int
     body: bytes | None  # None if the agent does not know the topic or cannot decode the request
 
 
-Aside = Question | Told
+RpcMessage = RpcRequest | RpcResponse

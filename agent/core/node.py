@@ -14,20 +14,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from agent.core.admin.routing import expire
+from agent.core.admin.routing import expire_forwarded
 from agent.core.context import NodeContext
-from agent.core.dispatch import take_in
+from agent.core.dispatch import dispatch_event
 from agent.core.effects import (
     AskArbiter,
-    Durable,
+    DurableState,
     Effect,
     Kind,
     Publish,
     SayGoodbye,
     Send,
     Severity,
-    in_order,
     notify,
+    sort_effects,
 )
 from agent.core.enums import Fault, Outcome, PeerStanding
 from agent.core.events import ActionFinished, Event, HeartbeatHeard, Tick
@@ -35,7 +35,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.initial_state import new_state
 from agent.core.messages import Report
 from agent.core.model import Cluster
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy import (
     in_sync_set,
     maintenance,
@@ -44,10 +44,10 @@ from agent.core.policy import (
     reachability,
     stop_failure,
 )
-from agent.core.policy.reconcile import end, forget_failures, reconcile
-from agent.core.policy.shutdown import may_leave, notice_grants
-from agent.core.protocol_version import NEWEST, said_in, said_to
-from agent.core.reporting import report
+from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping
+from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye
+from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
+from agent.core.reporting import build_report
 from agent.core.state import NodeState
 
 # A gap between steps of more than this many heartbeat intervals means that this node was paused.
@@ -60,20 +60,20 @@ class Node:
     def __init__(self, state: NodeState) -> None:
         """Resume from an existing state, such as the one at the start of a journal."""
         self.state = state  # exposed for reports and journals; callers must not modify it
-        self._parts = NodeContext(state)
-        self._known: Report | None = None  # the last report that contained no change for the peers
-        self._known_in = NEWEST  # the protocol version in which that report was compared
+        self._context = NodeContext(state)
+        self._last_report: Report | None = None  # the last report that contained no change for the peers
+        self._last_report_version = CURRENT_VERSION  # the protocol version in which that report was compared
 
     @classmethod
     def starting(
         cls,
         me: NodeId,
         cluster: Cluster,
-        durable: Durable,
+        durable: DurableState,
         at: Instant,
         *,
         same_boot: bool,
-        speaks: int = NEWEST,
+        protocol_version: int = CURRENT_VERSION,
         machine: str = "",
     ) -> Node:
         """Create the node for an agent that has just started.
@@ -83,40 +83,42 @@ class Node:
         detected.
         """
         assert me in cluster.nodes, me
-        state = new_state(me, cluster, durable, at, same_boot=same_boot, speaks=speaks, machine=machine)
+        state = new_state(
+            me, cluster, durable, at, same_boot=same_boot, protocol_version=protocol_version, machine=machine
+        )
         return cls(state)
 
     @property
-    def parts(self) -> NodeContext:
+    def context(self) -> NodeContext:
         """Return the node's state and components, for building reports."""
-        return self._parts
+        return self._context
 
     def step(self, event: Event) -> list[Effect]:
         """Apply an event and return the resulting effects, which must be executed in the order returned."""
-        effects, deadlines = self._notice_pause(event.at), self._parts.deadlines
-        is_routine = not effects and self._only_renews(event)
-        effects += take_in(self._parts, event)
+        effects, deadlines = self._detect_pause(event.at), self._context.deadlines
+        is_routine = not effects and self._is_routine(event)
+        effects += dispatch_event(self._context, event)
         if (
             is_routine
             and not effects
-            and deadlines.is_quiet(event.at, heard=isinstance(event, HeartbeatHeard))
+            and deadlines.can_skip_step(event.at, is_heartbeat=isinstance(event, HeartbeatHeard))
         ):
             return []
         # Defer the decisions to the end of the batch, or hundreds of results would each publish a report.
         if isinstance(event, ActionFinished) and event.more:
-            deadlines.unsettle()
-            return in_order(self._say(effects))
-        deadlines.begin()
-        decided = self._pass_time(event.at)
+            deadlines.mark_dirty()
+            return sort_effects(self._prepare_outgoing(effects))
+        deadlines.reset()
+        decided = self._process_timers(event.at)
         decided += self._reconcile(event.at)
         effects += decided
         effects += self._publish(event.at)
-        if self.state.stopping and not self.state.said_goodbye and may_leave(self._parts):
+        if self.state.stopping and not self.state.said_goodbye and may_say_goodbye(self._context):
             self.state.said_goodbye = True
             effects.append(SayGoodbye())
         if decided or self.state.stopping:
-            deadlines.unsettle()
-        return in_order(self._say(effects)) if effects else effects
+            deadlines.mark_dirty()
+        return sort_effects(self._prepare_outgoing(effects)) if effects else effects
 
     def next_deadline(self) -> Instant:
         """Return the instant by which the caller must deliver a `Tick` if no other event occurs.
@@ -124,10 +126,10 @@ class Node:
         While heartbeats arrive regularly, no periodic tick is due between two of them.
         """
         stepped_at, interval_ms = self.state.stepped_at, self.state.cluster.heartbeat.interval_ms
-        due = min(self._parts.deadlines.next_at, later(stepped_at, interval_ms * 3 // 2))
+        due = min(self._context.deadlines.next_at, later(stepped_at, interval_ms * 3 // 2))
         return max(due, later(stepped_at, 1))
 
-    def _only_renews(self, event: Event) -> bool:
+    def _is_routine(self, event: Event) -> bool:
         """Return whether the event is a tick, a heartbeat of a known peer run, or a passed routine check."""
         match event:
             case Tick():
@@ -135,21 +137,21 @@ class Node:
             case HeartbeatHeard():
                 return self.state.peers[event.peer].incarnation == event.incarnation
             case ActionFinished(action=action, outcome=Outcome.OK, fault=Fault.HERE):
-                return any(machine.expects_good(action) for machine in self._parts.machines.values())
+                return any(machine.is_routine_check(action) for machine in self._context.machines.values())
             case _:
                 return False
 
-    def _pass_time(self, at: Instant) -> list[Effect]:
+    def _process_timers(self, at: Instant) -> list[Effect]:
         """Process expired timers in every full step, because a busy node rarely receives a tick."""
-        parts = self._parts
+        context = self._context
         return [
-            *parts.liveness.tick(at),
-            *parts.authority.pass_time(at),
-            *expire(parts, at),
-            *preconditions.pass_time(parts, at),
-            *stop_failure.tell_after_reboot(parts, at),
-            *maintenance.pass_time(parts, at),
-            *in_sync_set.pass_time(parts, at),
+            *context.liveness.tick(at),
+            *context.authority.tick(at),
+            *expire_forwarded(context, at),
+            *preconditions.tick(context, at),
+            *stop_failure.report_past_self_fences(context, at),
+            *maintenance.tick(context, at),
+            *in_sync_set.tick(context, at),
             *self._expire_failures(at),
         ]
 
@@ -159,79 +161,79 @@ class Node:
         An agent that is exiting only stops hierarchies for which it has lost authority, and releases those
         that are stopped.
         """
-        notice_grants(self._parts)
+        clear_initial_deadline(self._context)
         effects = list[Effect]()
-        for name in self._parts.machines:
+        for name in self._context.machines:
             if self.state.stopping:
-                effects += end(self._parts, name, at)
+                effects += reconcile_stopping(self._context, name, at)
             else:
-                self._settle(name, at)
-                manual_fence.expire(self._parts, name)
-                effects += reconcile(self._parts, name, at)
+                self._update_startup_grace(name, at)
+                manual_fence.expire(self._context, name)
+                effects += reconcile(self._context, name, at)
         return effects
 
-    def _settle(self, name: HierarchyId, at: Instant) -> None:
+    def _update_startup_grace(self, name: HierarchyId, at: Instant) -> None:
         """End a hierarchy's startup grace period once it expires or every peer has reported or is gone.
 
         Until then, another node may be running the hierarchy or have priority for it.
         """
-        parts = self._parts
-        if (grace_until := parts.grace_until(name)) is not None:
-            waited = parts.deadlines.passed(grace_until, at)
-            if waited or all(self._has_spoken(node, name) for node in self.state.peers):
-                parts.machines[name].life.settled_at = at
+        context = self._context
+        if (grace_until := context.grace_until(name)) is not None:
+            waited = context.deadlines.passed(grace_until, at)
+            if waited or all(self._has_reported(node, name) for node in self.state.peers):
+                context.machines[name].state.settled_at = at
 
-    def _has_spoken(self, node: NodeId, name: HierarchyId) -> bool:
+    def _has_reported(self, node: NodeId, name: HierarchyId) -> bool:
         """Return whether the peer has reported its probe of the hierarchy, or is lost or has left."""
-        status, peer_report = self._parts.standing_of(node), self._parts.reported(node, name)
+        status, peer_report = self._context.peer_status(node), self._context.peer_report(node, name)
         if status in (PeerStanding.LEFT, PeerStanding.LOST):
             return True
         return status is PeerStanding.ALIVE and peer_report is not None and peer_report.probed
 
-    def _notice_pause(self, at: Instant) -> list[Effect]:
+    def _detect_pause(self, at: Instant) -> list[Effect]:
         """Detect that this node was paused, and exclude the pause from the peers' heartbeat timeouts."""
         assert at >= self.state.stepped_at, (at, self.state.stepped_at)
         interval_ms = self.state.cluster.heartbeat.interval_ms
         gap_ms, self.state.stepped_at = at - self.state.stepped_at, at
         if gap_ms <= PAUSE_INTERVALS * interval_ms:
             return []
-        self._parts.liveness.forgive(gap_ms - interval_ms)
-        reachability.slept(self._parts)
-        return [notify(at, Kind.PAUSED, Severity.WARNING, say("paused", ms=gap_ms))]
+        self._context.liveness.discount_pause(gap_ms - interval_ms)
+        reachability.reset_leads(self._context)
+        return [notify(at, Kind.PAUSED, Severity.WARNING, message("paused", ms=gap_ms))]
 
     def _expire_failures(self, at: Instant) -> list[Effect]:
-        deadlines = self._parts.deadlines
+        deadlines = self._context.deadlines
         expired = [
             failure.hierarchy for failure in self.state.failures if deadlines.passed(failure.until, at)
         ]
         return [
             effect
             for name in expired
-            if name in self._parts.machines
-            for effect in forget_failures(self._parts, name, at, say("failure-timed-out"))
+            if name in self._context.machines
+            for effect in clear_failures(self._context, name, at, message("failure-timed-out"))
         ]
 
     def _publish(self, at: Instant) -> list[Effect]:
         """Publish a new report revision if the report, converted to the cluster's version, has changed."""
-        version, full_report = self._parts.vocabulary, report(self._parts, at)
-        if version == self._known_in and full_report == self._known:
+        version, full_report = self._context.protocol_version, build_report(self._context, at)
+        if version == self._last_report_version and full_report == self._last_report:
             return []
-        downgraded = said_in(version, full_report)
+        downgraded = downgrade(version, full_report)
         if downgraded == self.state.published:
-            self._known, self._known_in = full_report, version
+            self._last_report, self._last_report_version = full_report, version
             return []
         self.state.published = replace(downgraded, revision=downgraded.revision + 1)
         return [Publish(self.state.published)]
 
-    def _say(self, effects: list[Effect]) -> Iterator[Effect]:
+    def _prepare_outgoing(self, effects: list[Effect]) -> Iterator[Effect]:
         """Convert each message to its receiver's protocol version, and drop those that it cannot express.
 
         Also add the hierarchy's maintenance record to each write to the arbiter.
         """
         for effect in effects:
             if isinstance(effect, AskArbiter):
-                yield maintenance.told_to_arbiter(self.state, effect)
+                yield maintenance.attach_to_arbiter_write(self.state, effect)
             elif not isinstance(effect, Send):
                 yield effect
-            elif converted := said_to(self.state.peers[effect.to].vocabulary, effect.message):
+            elif converted := downgrade_message(self.state.peers[effect.to].vocabulary, effect.message):
                 yield effect if converted is effect.message else Send(effect.to, converted)

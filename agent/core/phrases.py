@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from typing import Any, NewType
 
 Phrase = NewType("Phrase", dict[str, Any])
-Words = Phrase | str  # a string (a name, or output of a kit or the system) is shown untranslated
+Text = Phrase | str  # a string (a name, or output of a kit or the system) is shown untranslated
 
 
-def say(id_: str, /, **facts: Words | int | Sequence[Words]) -> Phrase:
+def message(id_: str, /, **facts: Text | int | Sequence[Text]) -> Phrase:
     """Return the translatable message with the catalogue id `id_` and the given placeholder values.
 
     tests/i18n checks each call against the catalogues.

@@ -14,8 +14,8 @@ Invariants:
   be safe, because a node that does not know the field drops it.
 
 Register every addition that peers can receive in the tables below, under `CURRENT_VERSION`. Increment that
-constant with the first addition after a release. `tests/released/test_vocabulary.py` fails if an addition is
-not registered.
+constant with the first addition after a release. `tests/released/test_protocol_version.py` fails if an
+addition is not registered.
 """
 
 from __future__ import annotations
@@ -32,142 +32,140 @@ from agent.core.messages import (
     HierarchyReport,
     Maintain,
     Message,
-    Question,
     Register,
     Report,
-    Told,
+    RpcRequest,
+    RpcResponse,
     TrustReplica,
 )
 
-FIRST = 1  # the version of the first release, whose heartbeats announce none
-NEWEST = 3  # the version of this agent
-MAINTENANCE = 2  # the first version that supports maintenance
+FIRST_VERSION = 1  # the version of the first release, whose heartbeats announce none
+CURRENT_VERSION = 3  # the version of this agent
+MAINTENANCE_VERSION = 2  # the first version that supports maintenance
 # The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
-LONG_VOTES = 2
+EXTENDED_LEASE_VERSION = 2
 # The first version that checks the voter list in the arbiter's record (`authority.membership`).
-VOTER_LISTS = 2
+VOTER_LIST_VERSION = 2
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.
-_PLAIN: Final = frozenset({bool, int, str})
+_PRIMITIVE_TYPES: Final = frozenset({bool, int, str})
 
 
 @dataclass(frozen=True)
-class Word:
+class NewEnumMember:
     """The protocol version that introduced an enum member, and the member to send to older peers instead."""
 
     since: int  # protocol version
-    before: Enum | None  # the closest older member; None leaves the optional field empty
+    fallback: Enum | None  # the closest older member; None leaves the optional field empty
 
 
-WORDS: dict[Enum, Word] = {
-    Reason.PROMISED: Word(since=2, before=None),
-    Reason.UNREACHED: Word(since=2, before=Reason.VOTES),
-    Reason.ARBITER_BOUND: Word(since=2, before=Reason.VOTES),
-    Reason.CAMPAIGNING: Word(since=2, before=None),
-    Reason.MAINTENANCE: Word(since=2, before=None),
+NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {
+    Reason.PROMISED: NewEnumMember(since=2, fallback=None),
+    Reason.UNREACHED: NewEnumMember(since=2, fallback=Reason.VOTES),
+    Reason.ARBITER_BOUND: NewEnumMember(since=2, fallback=Reason.VOTES),
+    Reason.CAMPAIGNING: NewEnumMember(since=2, fallback=None),
+    Reason.MAINTENANCE: NewEnumMember(since=2, fallback=None),
 }
 # Fields added after the first release, with the lowest cluster version in which they are sent. A field with
 # `FIRST_VERSION` is always sent, so it must be safe for an older agent to ignore it.
-FIELDS: dict[tuple[type, str], int] = {
-    (HierarchyReport, "touches"): FIRST,
-    (HierarchyReport, "copies"): FIRST,
-    (HierarchyReport, "failed"): FIRST,
-    (HierarchyReport, "reach"): FIRST,
-    (HierarchyReport, "yielded"): FIRST,
-    (TrustReplica, "lose_writes_of"): FIRST,
-    (Forward, "user"): FIRST,
+NEW_FIELDS: dict[tuple[type, str], int] = {
+    (HierarchyReport, "touches"): FIRST_VERSION,
+    (HierarchyReport, "copies"): FIRST_VERSION,
+    (HierarchyReport, "failed"): FIRST_VERSION,
+    (HierarchyReport, "reach"): FIRST_VERSION,
+    (HierarchyReport, "yielded"): FIRST_VERSION,
+    (TrustReplica, "lose_writes_of"): FIRST_VERSION,
+    (Forward, "user"): FIRST_VERSION,
     # Maintenance starts only if all nodes support it, but any node that supports it may end it.
-    (Report, "maintenance"): FIRST,
-    (Report, "voter_list"): FIRST,  # The list changes at run time only if all nodes support it.
-    (Report, "lacks_arbiter"): FIRST,
+    (Report, "maintenance"): FIRST_VERSION,
+    (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
+    (Report, "lacks_arbiter"): FIRST_VERSION,
 }
 # Message and command types added after the first release, with the version that introduced them.
-KINDS: dict[type, int] = {
-    Question: 2,
-    Told: 2,
-    Maintain: MAINTENANCE,
+NEW_MESSAGE_TYPES: dict[type, int] = {
+    RpcRequest: 2,
+    RpcResponse: 2,
+    Maintain: MAINTENANCE_VERSION,
 }
 
 # The replacement for an unknown enum value in a received report, by field name. Senders avoid such values,
 # but a downgraded agent may receive some until its first heartbeat has reached them. No replacement can cause
 # a service to move.
-HEARD: Mapping[str, tuple[type[Enum], Enum | None]] = {
+UNKNOWN_VALUE_FALLBACKS: Mapping[str, tuple[type[Enum], Enum | None]] = {
     # Only displayed. PROBING implies neither stopped, running nor stuck, and `probed` is a separate field.
     "phase": (Phase, Phase.PROBING),
     "state": (ResourceState, ResourceState.UNKNOWN),  # implies neither running nor failed
     "action": (Action, None),  # only displayed
-    "waits_for": (Reason, None),  # only displayed; no peer acts on it
+    "waits_for": (Reason, None),  # displayed, and used to route `kage confirm`
     "holds": (Holds, Holds.UNKNOWN),
 }
 
 
-def common(speaks: int, others: list[int]) -> int:
+def common_version(own_version: int, peer_versions: list[int]) -> int:
     """Return the highest protocol version that this node and all its peers support."""
-    return min([speaks, *others])
+    return min([own_version, *peer_versions])
 
 
-def said_in(vocabulary: int, value: _T) -> _T:
+def downgrade(version: int, value: _T) -> _T:
     """Return `value` converted to an older protocol version, or the same object if nothing has to change."""
-    return cast(_T, _said_in(vocabulary, value)) if vocabulary < NEWEST else value
+    return cast(_T, _downgrade(version, value)) if version < CURRENT_VERSION else value
 
 
-def said_to(vocabulary: int, message: Message) -> Message | None:
+def downgrade_message(version: int, message: Message) -> Message | None:
     """Return `message` converted to a peer's protocol version, or None if that version cannot express it.
 
     A command is sent unchanged or not at all, because the closest older values could change its meaning.
     """
     command = message.command if isinstance(message, Forward) else None
-    if any(KINDS.get(type(part), FIRST) > vocabulary for part in (message, command)):
+    if any(NEW_MESSAGE_TYPES.get(type(part), FIRST_VERSION) > version for part in (message, command)):
         return None
-    converted = said_in(vocabulary, message)
+    converted = downgrade(version, message)
     return converted if converted is message or command is None else None
 
 
-def understood(content: Any) -> Any:
+def replace_unknown_values(content: Any) -> Any:
     """Replace unknown enum values in a received report with those from `UNKNOWN_VALUE_FALLBACKS`.
 
     `content` is the report decoded to dicts and lists.
     """
     match content:
         case dict():
-            return {name: _understood(name, value) for name, value in content.items()}
+            return {name: _replace_unknown_value(name, value) for name, value in content.items()}
         case list():
-            return [understood(item) for item in content]
+            return [replace_unknown_values(item) for item in content]
         case _:
             return content
 
 
-def _understood(name: Any, value: Any) -> Any:
-    if not isinstance(value, str) or name not in HEARD:
-        return understood(value)
-    enum_type, fallback = HEARD[name]
+def _replace_unknown_value(name: Any, value: Any) -> Any:
+    if not isinstance(value, str) or name not in UNKNOWN_VALUE_FALLBACKS:
+        return replace_unknown_values(value)
+    enum_type, fallback = UNKNOWN_VALUE_FALLBACKS[name]
     if any(value == member.value for member in enum_type):
         return value
     return fallback.value if fallback is not None else None
 
 
-def _said_in(vocabulary: int, value: Any) -> Any:
-    if value is None or type(value) in _PLAIN:
+def _downgrade(version: int, value: Any) -> Any:
+    if value is None or type(value) in _PRIMITIVE_TYPES:
         return value
     if isinstance(value, Enum):
-        addition = WORDS.get(value)
+        addition = NEW_ENUM_MEMBERS.get(value)
         return (
-            value
-            if addition is None or addition.since <= vocabulary
-            else _said_in(vocabulary, addition.before)
+            value if addition is None or addition.since <= version else _downgrade(version, addition.fallback)
         )
     if isinstance(value, tuple):
-        converted = tuple(_said_in(vocabulary, item) for item in value)
+        converted = tuple(_downgrade(version, item) for item in value)
         return value if all(new is old for new, old in zip(converted, value, strict=True)) else converted
     if isinstance(value, Register):
         return value
     changed = dict[str, Any]()
     for field in _fields(value.__class__):
         current = getattr(value, field.name)
-        is_supported = FIELDS.get((type(value), field.name), FIRST) <= vocabulary
-        downgraded: Any = _said_in(vocabulary, current) if is_supported else field.default
+        is_supported = NEW_FIELDS.get((type(value), field.name), FIRST_VERSION) <= version
+        downgraded: Any = _downgrade(version, current) if is_supported else field.default
         if downgraded is not current and downgraded != current:
             changed[field.name] = downgraded
     return replace(cast(Any, value), **changed) if changed else value

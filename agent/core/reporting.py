@@ -6,41 +6,41 @@ from agent.core import identity_conflicts
 from agent.core.authority.membership import is_outdated
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
-from agent.core.messages import HierarchyReport, Report, brief
+from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
 from agent.core.policy import reachability
-from agent.core.policy.eligibility import failure, why_not_fit
-from agent.core.protocol_version import VOTER_LISTS
+from agent.core.policy.eligibility import active_failure, ineligibility_reason
+from agent.core.protocol_version import VOTER_LIST_VERSION
 from agent.core.state import NodeState
 
-OUTDATED = "the arbiter's record has a newer voter list than this node's configuration"
+OUTDATED_VOTER_LIST = "the arbiter's record has a newer voter list than this node's configuration"
 
 
-def report(parts: NodeContext, at: Instant) -> Report:
+def build_report(context: NodeContext, at: Instant) -> Report:
     """Return this node's current status report, with the revision number of the last published one."""
-    published = parts.state.published
-    hierarchies = tuple(report_of(parts, name, at) for name in parts.machines)
+    published = context.state.published
+    hierarchies = tuple(build_hierarchy_report(context, name, at) for name in context.machines)
     return Report(
         revision=published.revision if published else 0,
         hierarchies=hierarchies,
-        maintenance=tuple(parts.state.maintenance),
-        voter_list=_voter_list(parts),
-        lacks_arbiter=bool(arbiter_troubles(parts.state)),
+        maintenance=tuple(context.state.maintenance),
+        voter_list=_voter_list(context),
+        lacks_arbiter=bool(arbiter_errors(context.state)),
     )
 
 
-def _voter_list(parts: NodeContext) -> VoterList | None:
+def _voter_list(context: NodeContext) -> VoterList | None:
     """Return the voter list to report, or None for the cluster's initial list.
 
     A node that has lost its state reports its list in any case, because it cannot know whether the list is
     the initial one.
     """
-    quorum = parts.state.quorum
-    is_unsure = quorum.learning is not None and parts.vocabulary >= VOTER_LISTS
+    quorum = context.state.quorum
+    is_unsure = quorum.learning is not None and context.protocol_version >= VOTER_LIST_VERSION
     return quorum.voter_list if quorum.voter_list.number or is_unsure else None
 
 
-def arbiter_troubles(state: NodeState) -> dict[HierarchyId, str]:
+def arbiter_errors(state: NodeState) -> dict[HierarchyId, str]:
     """Return the hierarchies for which this node cannot get the arbiter's vote, each with the reason."""
     errors = dict[HierarchyId, str]()
     for name, election in state.quorum.seats.items():
@@ -48,27 +48,27 @@ def arbiter_troubles(state: NodeState) -> dict[HierarchyId, str]:
         if election.arbiter.trouble:
             errors[name] = election.arbiter.trouble
         elif record is not None and is_outdated(state.quorum.voter_list, record.voter_list):
-            errors[name] = OUTDATED
+            errors[name] = OUTDATED_VOTER_LIST
     return errors
 
 
-def report_of(parts: NodeContext, name: HierarchyId, at: Instant) -> HierarchyReport:
+def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant) -> HierarchyReport:
     """Return this node's status report for one hierarchy."""
-    ineligible_reason, failed = why_not_fit(parts, name, at), failure(parts, name, at)
-    machine = parts.machines[name]
-    replicas = machine.life.copies
+    ineligible_reason, failed = ineligibility_reason(context, name, at), active_failure(context, name, at)
+    machine = context.machines[name]
+    replicas = machine.state.copies
     return HierarchyReport(
-        register=parts.authority.reported_register(name),
-        stance=parts.authority.stance(name),
+        register=context.authority.reported_register(name),
+        stance=context.authority.vote_state(name),
         phase=machine.phase,
         probed=machine.probed,
         eligible=not ineligible_reason,
-        why_not=brief(ineligible_reason),
-        waits_for=machine.life.candidacy.waits_for,
+        why_not=shorten_reason(ineligible_reason),
+        waits_for=machine.state.candidacy.waits_for,
         resources=machine.reports(),
-        touches=identity_conflicts.touched(machine.spec, parts.state.peers.values()),
+        touches=identity_conflicts.fingerprints_to_report(machine.spec, context.state.peers.values()),
         copies=tuple(replicas[tag] for tag in machine.spec.replicated if tag in replicas),
         failed=failed.tag if ineligible_reason and failed is not None else None,
-        reach=machine.life.reach,
-        yielded=reachability.has_yielded(parts, name, parts.state.me),
+        reach=machine.state.reach,
+        yielded=reachability.has_yielded(context, name, context.state.me),
     )

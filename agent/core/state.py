@@ -9,26 +9,26 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from agent.core.authority.state import QuorumLife
-from agent.core.effects import Failure, Remedy
+from agent.core.authority.state import QuorumState
+from agent.core.effects import Failure, SelfFenceRecord
 from agent.core.enums import Action, Fault, PathState, PeerStanding, Reason, Trust
 from agent.core.ids import NEVER, ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import (
     AskKit,
-    CopyReport,
     HierarchyReport,
     Maintenance,
-    Reach,
+    ReachabilityReport,
     Register,
+    ReplicaReport,
     Report,
     VoteRecord,
 )
 from agent.core.model import Cluster
-from agent.core.protocol_version import FIRST, NEWEST
+from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 
 
 @dataclass
-class PathLife:
+class PathRecord:
     """The state of one comm path to one peer, and when its last heartbeat arrived."""
 
     heard_at: Instant
@@ -36,10 +36,10 @@ class PathLife:
 
 
 @dataclass
-class PeerLife:
+class PeerState:
     """This node's view of one peer: its liveness, its latest report and its protocol version."""
 
-    paths: dict[PathId, PathLife]
+    paths: dict[PathId, PathRecord]
     standing: PeerStanding = PeerStanding.NEVER_HEARD
     since: Instant = NEVER  # when `standing` last changed
     incarnation: int = 0
@@ -48,7 +48,7 @@ class PeerLife:
     has_alone: tuple[HierarchyReport, ...] = ()  # hierarchies that only the peer has configured
     lacks: tuple[HierarchyId, ...] = ()  # hierarchies that only this node has configured
     unlike: tuple[HierarchyId, ...] = ()  # hierarchies that the peer defines differently
-    vocabulary: int = FIRST  # last announced protocol version, possibly stored by a previous run
+    vocabulary: int = FIRST_VERSION  # last announced protocol version, possibly stored by a previous run
     runs_ms: int = 0  # the longest `Cluster.runs_ms` that the peer announced and may still rely on
     runs_until: Instant = NEVER  # until when `runs_ms` applies
 
@@ -74,7 +74,7 @@ class RunningAction:
 
 
 @dataclass(slots=True)
-class ResourceLife:
+class ResourceRecord:
     """The runtime state of one resource on this node: activity, current action, failures and timers."""
 
     activity: Activity = Activity.UNKNOWN
@@ -101,7 +101,7 @@ class ResourceLife:
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
 
     @property
-    def is_out(self) -> bool:
+    def is_excluded(self) -> bool:
         """Return whether the resource must be stopped even though its hierarchy is in service."""
         return self.retiring or self.stopped
 
@@ -115,7 +115,7 @@ class Goal(Enum):
 
 
 @dataclass
-class Trouble:
+class UnrecoveredFailure:
     """A resource failure that local recovery could not repair, and that may cause a failover."""
 
     tag: Tag
@@ -126,7 +126,7 @@ class Trouble:
 
 
 @dataclass
-class Leaving:
+class PendingRelease:
     """The release to perform once a hierarchy has stopped: its successor, or a hold out of service."""
 
     successor: NodeId | None = None
@@ -134,7 +134,7 @@ class Leaving:
 
 
 @dataclass
-class Confirming:
+class PendingConfirmation:
     """A failover from a lost owner that is waiting for, or has received, an operator's confirmation."""
 
     owner: NodeId
@@ -143,7 +143,7 @@ class Confirming:
 
 
 @dataclass
-class Trusting:
+class TrustOverride:
     """An operator's override that lets this node use its replica of the data, valid until `until`."""
 
     trust: Trust
@@ -156,15 +156,15 @@ class Candidacy:
 
     free_since: Instant | None = None  # since when this node could take over if it were first in line
     wanted_until: Instant | None = None  # until when to keep trying after an operator requested this node
-    trusting: Trusting | None = None
+    trusting: TrustOverride | None = None
     vouched_off: tuple[NodeId, ...] = ()  # nodes whose hosts an operator confirmed to be running nothing
     vouched_term: int = 0  # the register's term at the latest such confirmation
-    confirming: Confirming | None = None
+    confirming: PendingConfirmation | None = None
     waits_for: Reason | None = None  # why this node, although first in line, does not take over or start it
 
 
 @dataclass
-class Unremoved:
+class RemoveFailure:
     """A resource that could not be stopped on this node, even by a forced remove."""
 
     tag: Tag
@@ -176,7 +176,7 @@ class Unremoved:
 
 
 @dataclass
-class Past:
+class RunHistory:
     """Facts about earlier runs of a hierarchy, used to judge whether parts of it may still be running."""
 
     untried: bool = False  # as far as this node knows, it has never been in service on any node
@@ -187,28 +187,28 @@ class Past:
 
 
 @dataclass
-class HierarchyLife:
+class HierarchyState:
     """The runtime state of one hierarchy on this node."""
 
-    resources: dict[Tag, ResourceLife]
+    resources: dict[Tag, ResourceRecord]
     goal: Goal = Goal.PROBE
     goal_since: Instant = NEVER
     arrived: bool = False  # whether the current goal has been reached once
     hands_off: bool = False  # whether the hierarchy is in maintenance
-    past: Past = field(default_factory=Past)
-    unremoved: Unremoved | None = None
+    past: RunHistory = field(default_factory=RunHistory)
+    unremoved: RemoveFailure | None = None
     ending: bool = False  # whether self-fencing has been ordered because of this hierarchy
-    trouble: Trouble | None = None
+    trouble: UnrecoveredFailure | None = None
     # Local retries while no failover was possible; reset once in service or after a quiet hour.
     tries: int = 0
     tried_at: Instant = NEVER
-    leaving: Leaving | None = None
+    leaving: PendingRelease | None = None
     begun: Instant = NEVER  # when this agent started to manage the hierarchy
     settled_at: Instant | None = None  # when every peer had reported on it, or the startup grace period ended
     told_at: Instant = NEVER  # when a peer last sent a newer register
     candidacy: Candidacy = field(default_factory=Candidacy)
     better_since: Instant | None = None  # since when a node of higher priority has been eligible
-    reach: Reach | None = None  # the latest count of reachable targets from the local kits
+    reach: ReachabilityReport | None = None  # the latest count of reachable targets from the local kits
     # Eligible nodes that reach more targets than this node, and since when.
     outreached: dict[NodeId, Instant] = field(default_factory=dict)
     harmless_by: Instant | None = None  # after authority is lost: the deadline for stopping all its resources
@@ -217,7 +217,7 @@ class HierarchyLife:
     # Until when each node's replica may be out of sync without an alarm.
     awaited: dict[NodeId, Instant] = field(default_factory=dict)
     # This node's replicas, as last reported by the local kits.
-    copies: dict[Tag, CopyReport] = field(default_factory=dict)
+    copies: dict[Tag, ReplicaReport] = field(default_factory=dict)
 
     @property
     def settled(self) -> bool:
@@ -231,7 +231,7 @@ class HierarchyLife:
 
 
 @dataclass
-class Pending:
+class PendingTakeover:
     """A takeover whose new register has not been written to disk yet."""
 
     serial: int  # serial of the first `Persist` that contains the register
@@ -239,7 +239,7 @@ class Pending:
 
 
 @dataclass(frozen=True)
-class Former:
+class RemovedHierarchy:
     """The last register and vote of a hierarchy that was removed from the configuration."""
 
     register: Register
@@ -247,14 +247,14 @@ class Former:
 
 
 @dataclass
-class OwnershipLife:
+class OwnershipState:
     """The registers (ownership records) of all hierarchies, and the progress of writing them to disk."""
 
     registers: dict[HierarchyId, Register]
     # A hierarchy may have been removed from the file by mistake. If it is added again, its out-of-service
     # hold and its in-sync set are unchanged, and this node's vote is still binding.
-    former: dict[HierarchyId, Former] = field(default_factory=dict)
-    pending: dict[HierarchyId, Pending] = field(default_factory=dict)
+    former: dict[HierarchyId, RemovedHierarchy] = field(default_factory=dict)
+    pending: dict[HierarchyId, PendingTakeover] = field(default_factory=dict)
     serial: int = 0  # serial of the latest `Persist`
     durable_serial: int = 0  # serial of the latest completed `Persist`
     store_failed: str = ""  # why the latest write to disk failed, or ""
@@ -262,7 +262,7 @@ class OwnershipLife:
 
 
 @dataclass
-class OutsideLife:
+class IsolationCheckState:
     """The state of the isolation check, which probes the external addresses in `isolation_check`."""
 
     asked_at: Instant | None = None  # when the probe in progress started; None if there is none
@@ -272,7 +272,7 @@ class OutsideLife:
 
 
 @dataclass
-class FenceLife:
+class PeerFenceState:
     """The progress of fencing one lost peer."""
 
     under_way: bool = False
@@ -290,17 +290,17 @@ class ForwardedCommand:
 
 
 @dataclass
-class RemedyLife:
+class RecentSelfFence:
     """A record of a recent self-fence of this node, retained until `until` to prevent a reboot loop."""
 
-    remedy: Remedy
+    remedy: SelfFenceRecord
     until: Instant
     told: bool = False  # whether the alarm about the self-fence has been raised
     forgiven: bool = False  # an operator cleared the failure, so this node may take over the hierarchy again
 
 
 @dataclass(frozen=True)
-class AskedKit:
+class PendingKitRequest:
     """A command that a local kit is executing, and the node on which the operator awaits the response."""
 
     by: NodeId
@@ -315,17 +315,17 @@ class NodeState:
     me: NodeId
     cluster: Cluster
     stepped_at: Instant
-    peers: dict[NodeId, PeerLife]
-    hierarchies: dict[HierarchyId, HierarchyLife]
-    ownership: OwnershipLife
-    speaks: int = NEWEST  # the protocol version of this agent
-    quorum: QuorumLife = field(default_factory=QuorumLife)
-    outside: OutsideLife = field(default_factory=OutsideLife)
-    fences: dict[NodeId, FenceLife] = field(default_factory=dict)
+    peers: dict[NodeId, PeerState]
+    hierarchies: dict[HierarchyId, HierarchyState]
+    ownership: OwnershipState
+    speaks: int = CURRENT_VERSION  # the protocol version of this agent
+    quorum: QuorumState = field(default_factory=QuorumState)
+    outside: IsolationCheckState = field(default_factory=IsolationCheckState)
+    fences: dict[NodeId, PeerFenceState] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
-    remedies: list[RemedyLife] = field(default_factory=list)
+    remedies: list[RecentSelfFence] = field(default_factory=list)
     forwarded: dict[RequestId, ForwardedCommand] = field(default_factory=dict)
-    asked_kits: dict[RequestId, AskedKit] = field(default_factory=dict)
+    asked_kits: dict[RequestId, PendingKitRequest] = field(default_factory=dict)
     next_action: int = 1
     published: Report | None = None
     machine: str = ""  # the machine id of this host

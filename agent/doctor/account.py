@@ -9,26 +9,29 @@ from collections.abc import Iterator
 
 from agent.config.model import Address, Config
 from agent.core.ids import NodeId
-from agent.doctor.cloud import Cloud, PathInterface, SubnetsTable
-from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unknown
+from agent.doctor.cloud import Cloud, PathInterface, VpcRouteTable
+from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, problem, require_fact, unknown
 from recovery_kits.route import RouteParameters
 from recovery_kits.route.tables import PrefixListId
 
-_WHICH = "correct the address of the comm path; `aws ec2 describe-network-interfaces` lists the existing ENIs"
+_WRONG_ADDRESS_REMEDY = (
+    "correct the address of the comm path; `aws ec2 describe-network-interfaces` lists the existing ENIs"
+)
 
 
-def addresses(config: Config, cloud: Cloud, node: NodeId) -> Iterator[DoctorVerdict]:
+def check_addresses(config: Config, cloud: Cloud, node: NodeId) -> Iterator[DoctorVerdict]:
     """Check that each node's comm path addresses belong to the ENIs of one running EC2 instance.
 
     For the local node `node`, also check that this instance is the host on which the check runs.
     """
-    interfaces = told(cloud.interfaces)
+    interfaces = require_fact(cloud.interfaces)
     for name in config.cluster.nodes:
         node_addresses = _addresses_of(config, name)
         missing = [str(address) for address in node_addresses if str(address) not in interfaces]
         if missing:
             yield problem(
-                f"{name}: no ENI in this AWS account has the comm path address {', '.join(missing)}", _WHICH
+                f"{name}: no ENI in this AWS account has the comm path address {', '.join(missing)}",
+                _WRONG_ADDRESS_REMEDY,
             )
             continue
         instance_ids = {interfaces[str(address)].instance for address in node_addresses}
@@ -38,17 +41,17 @@ def addresses(config: Config, cloud: Cloud, node: NodeId) -> Iterator[DoctorVerd
                 f"{name}: its comm path addresses must belong to one EC2 instance, but belong to {names}",
                 "attach all of the node's ENIs to the same instance",
             )
-        elif name == node and told(cloud.me) not in instance_ids:
+        elif name == node and require_fact(cloud.local_instance_id) not in instance_ids:
             yield problem(
                 f"the addresses of {name} belong to {', '.join(map(str, instance_ids))}, but this host is "
-                f"{told(cloud.me)}",
+                f"{require_fact(cloud.local_instance_id)}",
                 "run `kage doctor` on the node that --node specifies, or correct the comm path addresses",
             )
         else:
-            yield _running(cloud, name, node_addresses[0])
+            yield _check_running(cloud, name, node_addresses[0])
 
 
-def _running(cloud: Cloud, name: NodeId, address: Address) -> DoctorVerdict:
+def _check_running(cloud: Cloud, name: NodeId, address: Address) -> DoctorVerdict:
     instance = cloud.instance_of(address)
     if instance.state == "running":
         return ok(f"{name} is the running instance {instance.id} in {instance.zone}")
@@ -58,7 +61,7 @@ def _running(cloud: Cloud, name: NodeId, address: Address) -> DoctorVerdict:
     )
 
 
-def zones(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_zones(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that each hierarchy with several nodes spans more than one availability zone."""
     for hierarchy in config.cluster.hierarchies:
         zone_names = {cloud.instance_of(_addresses_of(config, node)[0]).zone for node in hierarchy.nodes}
@@ -72,7 +75,7 @@ def zones(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
             )
 
 
-def metadata(config: Config, cloud: Cloud, *, in_container: bool) -> Iterator[DoctorVerdict]:
+def check_metadata_options(config: Config, cloud: Cloud, *, in_container: bool) -> Iterator[DoctorVerdict]:
     """Check that the instance metadata service (IMDS) is enabled on every node, with a sufficient hop limit.
 
     A response needs one extra network hop to reach an agent in a container.
@@ -101,7 +104,7 @@ def metadata(config: Config, cloud: Cloud, *, in_container: bool) -> Iterator[Do
             yield ok(f"{name}: IMDS is enabled, with hop limit {instance.hop_limit}")
 
 
-def profiles(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_instance_profiles(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that every node has an IAM instance profile, from which its agent gets AWS credentials."""
     for name in config.cluster.nodes:
         instance = cloud.instance_of(_addresses_of(config, name)[0])
@@ -116,7 +119,7 @@ def profiles(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
             )
 
 
-def source_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_source_dest_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that the source/destination check is disabled on every ENI that a route resource can point to.
 
     Otherwise the ENI drops packets for the virtual address, which is not one of its own addresses.
@@ -124,9 +127,9 @@ def source_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     for tag, node, parameters in _routes(config):
         subject = f"{tag} on {node}"
         try:
-            interface, guessed = _target(config, cloud, node, parameters)
-        except Untold as error:
-            yield unknown(f"{subject}: {error.why}", error.step)
+            interface, guessed = _route_target(config, cloud, node, parameters)
+        except FactUnavailableError as error:
+            yield unknown(f"{subject}: {error.reason}", error.remedy)
             continue
         if guessed:
             subject += f", assuming that {interface.id} is its {parameters.device}"
@@ -141,17 +144,17 @@ def source_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
             yield ok(f"{subject}: the source/destination check is disabled on {interface.id}")
 
 
-def devices(config: Config) -> set[str]:
+def route_devices(config: Config) -> set[str]:
     """Return the names of the network devices, such as eth0, that route resources point to."""
     return {parameters.device for _, _, parameters in _routes(config)}
 
 
-def virtual_addresses(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_virtual_addresses(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that the destination of each route resource is outside the VPC's CIDR blocks.
 
     Inside those blocks, the VPC's built-in `local` route applies.
     """
-    vpc_blocks = told(cloud.vpcs)
+    vpc_blocks = require_fact(cloud.vpcs)
     for destination in dict.fromkeys(parameters.destination for _, _, parameters in _routes(config)):
         if isinstance(destination, PrefixListId):
             yield unknown(
@@ -174,15 +177,15 @@ def virtual_addresses(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
             yield ok(f"the route destination {destination} is outside the VPC's CIDR blocks")
 
 
-def client_routes(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_client_routes(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that every configured route table is associated with a subnet.
 
     Also report which subnets use one of these tables, and so can reach the virtual address, and which do not.
     """
-    tables, subnets = told(cloud.tables), told(cloud.subnets)
+    tables, subnets = require_fact(cloud.tables), require_fact(cloud.subnets)
     served: set[str] = set()
     routes = [parameters for _, _, parameters in _routes(config)]
-    selected = [table for table in tables.values() if any(_means(route, table) for route in routes)]
+    selected = [table for table in tables.values() if any(_selects_table(route, table) for route in routes)]
     explicit = {subnet for table in tables.values() for subnet in table.subnets}
     for table in selected:  # `kage check` reports configured route tables that do not exist.
         implicit = (
@@ -212,7 +215,7 @@ def _routes(config: Config) -> Iterator[tuple[str, NodeId, RouteParameters]]:
                 yield tag, node, parameters
 
 
-def _means(parameters: RouteParameters, table: SubnetsTable) -> bool:
+def _selects_table(parameters: RouteParameters, table: VpcRouteTable) -> bool:
     """Return whether a route resource selects `table`: by tag, by an existing route, or by table ID."""
     if parameters.tag:
         key, value = parameters.tag
@@ -222,7 +225,7 @@ def _means(parameters: RouteParameters, table: SubnetsTable) -> bool:
     return table.id in parameters.route_tables
 
 
-def _target(
+def _route_target(
     config: Config, cloud: Cloud, node: NodeId, parameters: RouteParameters
 ) -> tuple[PathInterface, bool]:
     """Return the ENI that a route resource points to on `node`, and whether that ENI is a guess.
@@ -232,7 +235,7 @@ def _target(
     FactUnavailableError for any other.
     """
     interfaces = [cloud.interface(address) for address in _addresses_of(config, node)]
-    is_local = any(interface.instance == cloud.me for interface in interfaces)
+    is_local = any(interface.instance == cloud.local_instance_id for interface in interfaces)
     interface_id = parameters.interface or (cloud.devices.get(parameters.device) if is_local else None)
     is_guess = not is_local and parameters.interface is None
     for interface in interfaces:
@@ -240,11 +243,11 @@ def _target(
             return interface, is_guess
     target_name = parameters.interface or parameters.device
     if is_local:
-        raise Untold(
+        raise FactUnavailableError(
             f"cannot identify the ENI of {target_name}, because no comm path uses it",
             "`kage check` checks this interface",
         )
-    raise Untold(
+    raise FactUnavailableError(
         f"{target_name} is not used by any comm path, so it can be checked only on {node}",
         f"run `kage check` on {node}",
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 
 from agent.config.model import Address
-from agent.doctor.contract import Untold, told
+from agent.doctor.contract import FactUnavailableError, require_fact
 
 Network = IPv4Network | IPv6Network
 
@@ -49,11 +49,11 @@ class SecurityGroupRule:
     """
 
     protocol: str  # "tcp", "udp", a protocol number, or "-1" for all protocols.
-    first: int | None
-    last: int | None
+    from_port: int | None
+    to_port: int | None
     networks: tuple[Network, ...]
     groups: tuple[str, ...]
-    lists: tuple[str, ...]  # The IDs of prefix lists, whose entries are not fetched.
+    prefix_lists: tuple[str, ...]  # The IDs of prefix lists, whose entries are not fetched.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class SecurityGroup:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SubnetsTable:
+class VpcRouteTable:
     """A VPC route table and the subnets that are explicitly associated with it."""
 
     id: str
@@ -81,20 +81,20 @@ class SubnetsTable:
 class Cloud:
     """The AWS resources of the cluster's nodes. A field holds the error if its data could not be fetched."""
 
-    me: str | Untold  # The instance ID of this host.
+    local_instance_id: str | FactUnavailableError  # The instance ID of this host.
     devices: Mapping[str, str] = field(default_factory=dict)  # Maps this host's device names to ENI IDs.
-    interfaces: Mapping[str, PathInterface] | Untold  # Keyed by comm path address.
-    instances: Mapping[str, Instance] | Untold
-    groups: Mapping[str, SecurityGroup] | Untold
-    vpcs: Mapping[str, tuple[Network, ...]] | Untold
-    tables: Mapping[str, SubnetsTable] | Untold
-    subnets: Mapping[str, str] | Untold  # Maps each subnet ID in the nodes' VPCs to its VPC ID.
+    interfaces: Mapping[str, PathInterface] | FactUnavailableError  # Keyed by comm path address.
+    instances: Mapping[str, Instance] | FactUnavailableError
+    groups: Mapping[str, SecurityGroup] | FactUnavailableError
+    vpcs: Mapping[str, tuple[Network, ...]] | FactUnavailableError
+    tables: Mapping[str, VpcRouteTable] | FactUnavailableError
+    subnets: Mapping[str, str] | FactUnavailableError  # Maps each subnet ID in the nodes' VPCs to its VPC ID.
 
     def interface(self, address: Address) -> PathInterface:
         """Return the ENI that has `address`. Raise FactUnavailableError if no such ENI is known."""
-        found = told(self.interfaces).get(str(address))
+        found = require_fact(self.interfaces).get(str(address))
         if found is None:
-            raise Untold(
+            raise FactUnavailableError(
                 f"no ENI in this AWS account has the address {address}",
                 "see the result of the `addresses` check",
             )
@@ -103,9 +103,9 @@ class Cloud:
     def instance_of(self, address: Address) -> Instance:
         """Return the EC2 instance that has `address`. Raise FactUnavailableError if none is known."""
         interface = self.interface(address)
-        found = told(self.instances).get(interface.instance or "")
+        found = require_fact(self.instances).get(interface.instance or "")
         if found is None:
-            raise Untold(
+            raise FactUnavailableError(
                 f"{interface.id} is not attached to an EC2 instance",
                 "see the result of the `addresses` check",
             )

@@ -17,9 +17,9 @@ from agent.doctor.cloud import (
     PathInterface,
     SecurityGroup,
     SecurityGroupRule,
-    SubnetsTable,
+    VpcRouteTable,
 )
-from agent.doctor.contract import Untold
+from agent.doctor.contract import FactUnavailableError
 from recovery_kits.contract import Aws, Permission
 from recovery_kits.route.tables import PROPAGATED
 
@@ -36,20 +36,24 @@ PERMISSION = Permission(
         "ec2:DescribeVpcs",
     ),
 )
-_STEP = "check that this host can reach the AWS API (route, security group, VPC endpoint), then try again"
+_DEFAULT_REMEDY = (
+    "check that this host can reach the AWS API (route, security group, VPC endpoint), then try again"
+)
 
 
-async def describe(aws: Aws, addresses: Collection[Address], devices: Collection[str] = ()) -> Cloud:
+async def describe_cloud(aws: Aws, addresses: Collection[Address], devices: Collection[str] = ()) -> Cloud:
     """Fetch the ENIs that have `addresses`, with their instances, security groups, VPCs, routes and subnets.
 
     `devices` names the local network devices to resolve to ENI IDs. AWS errors are not raised; each is stored
     in the fields of the result that it affects.
     """
-    instance_id = await _me(aws)
-    found = await _interfaces(aws, addresses, None if isinstance(instance_id, Untold) else instance_id)
-    if isinstance(found, Untold):
+    instance_id = await _local_instance_id(aws)
+    found = await _find_interfaces(
+        aws, addresses, None if isinstance(instance_id, FactUnavailableError) else instance_id
+    )
+    if isinstance(found, FactUnavailableError):
         return Cloud(
-            me=instance_id,
+            local_instance_id=instance_id,
             interfaces=found,
             instances=found,
             groups=found,
@@ -57,27 +61,32 @@ async def describe(aws: Aws, addresses: Collection[Address], devices: Collection
             tables=found,
             subnets=found,
         )
-    interfaces = _by_address(found, addresses, None if isinstance(instance_id, Untold) else instance_id)
+    interfaces = _by_address(
+        found, addresses, None if isinstance(instance_id, FactUnavailableError) else instance_id
+    )
     used = interfaces.values()
     vpcs = sorted({interface.vpc for interface in used})
     vpc_filter = [{"Name": "vpc-id", "Values": vpcs}]
     instances, groups, vpc_blocks, tables, subnets = await asyncio.gather(
-        _ask(
-            aws, "describe_instances", _instances, InstanceIds=_ids(interface.instance for interface in used)
+        _describe(
+            aws,
+            "describe_instances",
+            _parse_instances,
+            InstanceIds=_unique_ids(interface.instance for interface in used),
         ),
-        _ask(
+        _describe(
             aws,
             "describe_security_groups",
-            _groups,
-            GroupIds=_ids(group_id for interface in used for group_id in interface.groups),
+            _parse_groups,
+            GroupIds=_unique_ids(group_id for interface in used for group_id in interface.groups),
         ),
-        _ask(aws, "describe_vpcs", _vpcs, VpcIds=vpcs),
-        _ask(aws, "describe_route_tables", _tables, Filters=vpc_filter if vpcs else []),
-        _ask(aws, "describe_subnets", _subnets, Filters=vpc_filter if vpcs else []),
+        _describe(aws, "describe_vpcs", _parse_vpcs, VpcIds=vpcs),
+        _describe(aws, "describe_route_tables", _parse_tables, Filters=vpc_filter if vpcs else []),
+        _describe(aws, "describe_subnets", _parse_subnets, Filters=vpc_filter if vpcs else []),
     )
     return Cloud(
-        me=instance_id,
-        devices=await _devices(aws, devices),
+        local_instance_id=instance_id,
+        devices=await _resolve_devices(aws, devices),
         interfaces=interfaces,
         instances=instances,
         groups=groups,
@@ -87,14 +96,14 @@ async def describe(aws: Aws, addresses: Collection[Address], devices: Collection
     )
 
 
-async def _me(aws: Aws) -> str | Untold:
+async def _local_instance_id(aws: Aws) -> str | FactUnavailableError:
     try:
         return (await aws.identity()).instance_id
     except AwsError as error:
-        return _untold(error)
+        return _to_unavailable(error)
 
 
-async def _devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
+async def _resolve_devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
     """Map the local network devices `names` to their ENI IDs, omitting those that cannot be resolved."""
     found = dict[str, str]()
     for name in names:
@@ -103,39 +112,41 @@ async def _devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
     return found
 
 
-async def _ask(
-    aws: Aws, operation: str, parse: Callable[[Mapping[str, Any]], dict[str, T]], **wanted: Any
-) -> dict[str, T] | Untold:
+async def _describe(
+    aws: Aws, operation: str, parse: Callable[[Mapping[str, Any]], dict[str, T]], **selectors: Any
+) -> dict[str, T] | FactUnavailableError:
     """Call an EC2 Describe operation and return the parsed response, or the error if the call fails.
 
     If all `selectors` are empty, return an empty result without calling EC2, which would otherwise describe
     every resource in the account.
     """
-    if not any(wanted.values()):
+    if not any(selectors.values()):
         return {}
     try:
-        return parse(await aws.ec2(operation, **wanted))
+        return parse(await aws.ec2(operation, **selectors))
     except AwsError as error:
-        return _untold(error)
+        return _to_unavailable(error)
 
 
-def _untold(error: AwsError) -> Untold:
-    return Untold(f"{error.operation}: {error.code}: {error.text}", error.step or _STEP)
+def _to_unavailable(error: AwsError) -> FactUnavailableError:
+    return FactUnavailableError(
+        f"{error.operation}: {error.code}: {error.text}", error.step or _DEFAULT_REMEDY
+    )
 
 
-async def _interfaces(
-    aws: Aws, addresses: Collection[Address], me: str | None
-) -> list[PathInterface] | Untold:
+async def _find_interfaces(
+    aws: Aws, addresses: Collection[Address], instance_id: str | None
+) -> list[PathInterface] | FactUnavailableError:
     """Return the ENIs that have any of `addresses`, searching this host's VPC first.
 
     Addresses that are not found there are searched for in the whole account. That search is slow in an
     account with many ENIs, and can match ENIs of other VPCs that use the same address range.
     """
-    instance_filter = [{"Name": "attachment.instance-id", "Values": [me]}] if me else []
-    local_interfaces = await _ask(
+    instance_filter = [{"Name": "attachment.instance-id", "Values": [instance_id]}] if instance_id else []
+    local_interfaces = await _describe(
         aws, "describe_network_interfaces", _parse_interfaces, Filters=instance_filter
     )
-    if isinstance(local_interfaces, Untold):
+    if isinstance(local_interfaces, FactUnavailableError):
         return local_interfaces
     vpc_filter = (
         [{"Name": "vpc-id", "Values": sorted({interface.vpc for interface in local_interfaces.values()})}]
@@ -152,18 +163,20 @@ async def _interfaces(
                 if address.version == version and str(address) not in known
             ]
             filters = [*scope, {"Name": name, "Values": values}] if values else []
-            response = await _ask(aws, "describe_network_interfaces", _parse_interfaces, Filters=filters)
-            if isinstance(response, Untold):
+            response = await _describe(aws, "describe_network_interfaces", _parse_interfaces, Filters=filters)
+            if isinstance(response, FactUnavailableError):
                 return response
             found += response.values()
     return found
 
 
 def _by_address(
-    found: list[PathInterface], addresses: Collection[Address], me: str | None
+    found: list[PathInterface], addresses: Collection[Address], instance_id: str | None
 ) -> dict[str, PathInterface]:
     """Map each address to the ENI that has it, preferring this host's VPC if several ENIs match."""
-    local_vpcs = {interface.vpc for interface in found if interface.instance == me and me is not None}
+    local_vpcs = {
+        interface.vpc for interface in found if interface.instance == instance_id and instance_id is not None
+    }
     found = sorted(found, key=lambda interface: interface.vpc not in local_vpcs)
     by_address: dict[str, PathInterface] = {}
     for address in map(str, addresses):
@@ -173,71 +186,71 @@ def _by_address(
     return by_address
 
 
-def _ids(ids: Any) -> list[str]:
+def _unique_ids(ids: Any) -> list[str]:
     return sorted({id_ for id_ in ids if id_})
 
 
-def _parse_interfaces(answer: Mapping[str, Any]) -> dict[str, PathInterface]:
-    return {item["NetworkInterfaceId"]: _interface(item) for item in answer["NetworkInterfaces"]}
+def _parse_interfaces(response: Mapping[str, Any]) -> dict[str, PathInterface]:
+    return {item["NetworkInterfaceId"]: _parse_interface(item) for item in response["NetworkInterfaces"]}
 
 
-def _interface(said: Mapping[str, Any]) -> PathInterface:
-    attachment = said.get("Attachment") or {}
-    addresses = [entry["PrivateIpAddress"] for entry in said.get("PrivateIpAddresses", ())]
-    addresses += [entry["Ipv6Address"] for entry in said.get("Ipv6Addresses", ())]
+def _parse_interface(item: Mapping[str, Any]) -> PathInterface:
+    attachment = item.get("Attachment") or {}
+    addresses = [entry["PrivateIpAddress"] for entry in item.get("PrivateIpAddresses", ())]
+    addresses += [entry["Ipv6Address"] for entry in item.get("Ipv6Addresses", ())]
     return PathInterface(
-        id=said["NetworkInterfaceId"],
+        id=item["NetworkInterfaceId"],
         addresses=frozenset(addresses),
-        vpc=said["VpcId"],
-        groups=tuple(entry["GroupId"] for entry in said.get("Groups", ())),
-        checks_source=said.get("SourceDestCheck", True),
+        vpc=item["VpcId"],
+        groups=tuple(entry["GroupId"] for entry in item.get("Groups", ())),
+        checks_source=item.get("SourceDestCheck", True),
         instance=attachment.get("InstanceId"),
         index=attachment.get("DeviceIndex"),
     )
 
 
-def _instances(answer: Mapping[str, Any]) -> dict[str, Instance]:
-    found = (item for reservation in answer["Reservations"] for item in reservation["Instances"])
-    return {item["InstanceId"]: _instance(item) for item in found}
+def _parse_instances(response: Mapping[str, Any]) -> dict[str, Instance]:
+    found = (item for reservation in response["Reservations"] for item in reservation["Instances"])
+    return {item["InstanceId"]: _parse_instance(item) for item in found}
 
 
-def _instance(said: Mapping[str, Any]) -> Instance:
-    metadata = said.get("MetadataOptions", {})
+def _parse_instance(item: Mapping[str, Any]) -> Instance:
+    metadata = item.get("MetadataOptions", {})
     return Instance(
-        id=said["InstanceId"],
-        state=said["State"]["Name"],
-        zone=said["Placement"]["AvailabilityZone"],
-        has_profile=bool(said.get("IamInstanceProfile")),
+        id=item["InstanceId"],
+        state=item["State"]["Name"],
+        zone=item["Placement"]["AvailabilityZone"],
+        has_profile=bool(item.get("IamInstanceProfile")),
         metadata_endpoint=metadata.get("HttpEndpoint"),
         hop_limit=metadata.get("HttpPutResponseHopLimit"),
     )
 
 
-def _groups(answer: Mapping[str, Any]) -> dict[str, SecurityGroup]:
+def _parse_groups(response: Mapping[str, Any]) -> dict[str, SecurityGroup]:
     return {
         group["GroupId"]: SecurityGroup(
             id=group["GroupId"],
-            incoming=tuple(map(_rule, group.get("IpPermissions", ()))),
-            outgoing=tuple(map(_rule, group.get("IpPermissionsEgress", ()))),
+            incoming=tuple(map(_parse_rule, group.get("IpPermissions", ()))),
+            outgoing=tuple(map(_parse_rule, group.get("IpPermissionsEgress", ()))),
         )
-        for group in answer["SecurityGroups"]
+        for group in response["SecurityGroups"]
     }
 
 
-def _rule(said: Mapping[str, Any]) -> SecurityGroupRule:
-    ranges = [entry["CidrIp"] for entry in said.get("IpRanges", ())]
-    ranges += [entry["CidrIpv6"] for entry in said.get("Ipv6Ranges", ())]
+def _parse_rule(item: Mapping[str, Any]) -> SecurityGroupRule:
+    ranges = [entry["CidrIp"] for entry in item.get("IpRanges", ())]
+    ranges += [entry["CidrIpv6"] for entry in item.get("Ipv6Ranges", ())]
     return SecurityGroupRule(
-        protocol=said["IpProtocol"],
-        first=said.get("FromPort"),
-        last=said.get("ToPort"),
+        protocol=item["IpProtocol"],
+        from_port=item.get("FromPort"),
+        to_port=item.get("ToPort"),
         networks=tuple(ip_network(entry, strict=False) for entry in ranges),
-        groups=tuple(entry["GroupId"] for entry in said.get("UserIdGroupPairs", ()) if "GroupId" in entry),
-        lists=tuple(entry["PrefixListId"] for entry in said.get("PrefixListIds", ())),
+        groups=tuple(entry["GroupId"] for entry in item.get("UserIdGroupPairs", ()) if "GroupId" in entry),
+        prefix_lists=tuple(entry["PrefixListId"] for entry in item.get("PrefixListIds", ())),
     )
 
 
-def _vpcs(answer: Mapping[str, Any]) -> dict[str, tuple[Network, ...]]:
+def _parse_vpcs(response: Mapping[str, Any]) -> dict[str, tuple[Network, ...]]:
     return {
         vpc["VpcId"]: tuple(
             ip_network(block[key])
@@ -247,25 +260,25 @@ def _vpcs(answer: Mapping[str, Any]) -> dict[str, tuple[Network, ...]]:
             )
             for block in vpc.get(set_key, ())
         )
-        for vpc in answer["Vpcs"]
+        for vpc in response["Vpcs"]
     }
 
 
-def _tables(answer: Mapping[str, Any]) -> dict[str, SubnetsTable]:
-    return {item["RouteTableId"]: _table(item) for item in answer["RouteTables"]}
+def _parse_tables(response: Mapping[str, Any]) -> dict[str, VpcRouteTable]:
+    return {item["RouteTableId"]: _parse_table(item) for item in response["RouteTables"]}
 
 
-def _table(said: Mapping[str, Any]) -> SubnetsTable:
-    associations = said.get("Associations", ())
-    return SubnetsTable(
-        id=said["RouteTableId"],
-        vpc=said["VpcId"],
+def _parse_table(item: Mapping[str, Any]) -> VpcRouteTable:
+    associations = item.get("Associations", ())
+    return VpcRouteTable(
+        id=item["RouteTableId"],
+        vpc=item["VpcId"],
         subnets=tuple(entry["SubnetId"] for entry in associations if entry.get("SubnetId")),
         main=any(entry.get("Main") for entry in associations),
-        tags={entry["Key"]: entry["Value"] for entry in said.get("Tags", ())},
+        tags={entry["Key"]: entry["Value"] for entry in item.get("Tags", ())},
         destinations=frozenset(
             entry[key]
-            for entry in said.get("Routes", ())
+            for entry in item.get("Routes", ())
             if entry.get("Origin") != PROPAGATED
             for key in ("DestinationCidrBlock", "DestinationIpv6CidrBlock", "DestinationPrefixListId")
             if entry.get(key)
@@ -273,5 +286,5 @@ def _table(said: Mapping[str, Any]) -> SubnetsTable:
     )
 
 
-def _subnets(answer: Mapping[str, Any]) -> dict[str, str]:
-    return {subnet["SubnetId"]: subnet["VpcId"] for subnet in answer["Subnets"]}
+def _parse_subnets(response: Mapping[str, Any]) -> dict[str, str]:
+    return {subnet["SubnetId"]: subnet["VpcId"] for subnet in response["Subnets"]}

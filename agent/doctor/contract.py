@@ -26,26 +26,26 @@ class DoctorVerdict:
     remedy: str = ""  # The command or step that fixes the problem; empty if the outcome is OK.
 
 
-class Untold(Exception):
+class FactUnavailableError(Exception):
     """A fact that a check needs could not be collected.
 
     `reason` gives the cause and `remedy` the operator's next step. An instance is stored in place of the
     missing fact, and is raised when a check tries to use that fact.
     """
 
-    def __init__(self, why: str, step: str = "") -> None:
-        super().__init__(why)
-        self.why, self.step = why, step
+    def __init__(self, reason: str, remedy: str = "") -> None:
+        super().__init__(reason)
+        self.reason, self.remedy = reason, remedy
 
 
-def told(answer: T | Untold) -> T:
+def require_fact(fact: T | FactUnavailableError) -> T:
     """Return `fact`, or raise it if it is a FactUnavailableError.
 
     The check runner converts the exception into an UNKNOWN verdict.
     """
-    if isinstance(answer, Untold):
-        raise answer
-    return answer
+    if isinstance(fact, FactUnavailableError):
+        raise fact
+    return fact
 
 
 def ok(text: str) -> DoctorVerdict:

@@ -15,30 +15,39 @@ from agent.config.model import Config
 from agent.config.schema.fencing import AgentLevel
 from agent.config.schema.notify import ScriptParameters
 from agent.core.ids import NodeId
-from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unknown
+from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, problem, require_fact, unknown
 from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.self_fence import SYSRQ
 from agent.system.programs import find_program
 
 _TIME_ERROR = 5  # The return value of adjtimex(2) for an unsynchronised clock.
-_MODULES = ("/etc/modules", "/etc/modules-load.d", "/usr/lib/modules-load.d", "/run/modules-load.d")
-_SYSTEMD = ("/usr/lib/systemd/system.conf", "/etc/systemd/system.conf", "/etc/systemd/system.conf.d")
-_CONTAINERS = ("/.dockerenv", "/run/.containerenv")
+_MODULES_LOAD_PATHS = (
+    "/etc/modules",
+    "/etc/modules-load.d",
+    "/usr/lib/modules-load.d",
+    "/run/modules-load.d",
+)
+_SYSTEMD_CONF_PATHS = (
+    "/usr/lib/systemd/system.conf",
+    "/etc/systemd/system.conf",
+    "/etc/systemd/system.conf.d",
+)
+_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 _OFF = frozenset({"", "0", "off", "default"})
 _SOFTDOG = "Software Watchdog"
 _SOFTDOG_UNIT = "kagemusha-softdog.service"
-_DENIED = ("/usr/lib/modprobe.d", "/lib/modprobe.d", "/run/modprobe.d", "/etc/modprobe.d")
-_ENABLED = ("/etc/systemd/system", "/usr/lib/systemd/system", "/run/systemd/system")
-_NETWORKS = ("/usr/lib/systemd/network", "/run/systemd/network", "/etc/systemd/network")
+_MODPROBE_DIRS = ("/usr/lib/modprobe.d", "/lib/modprobe.d", "/run/modprobe.d", "/etc/modprobe.d")
+_UNIT_DIRS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/run/systemd/system")
+_NETWORKD_CONF_DIRS = ("/usr/lib/systemd/network", "/run/systemd/network", "/etc/systemd/network")
 # The state of systemd-networkd, with one file per interface index.
-_NETWORKD = Path("/run/systemd/netif/links")
-_NM = ("/usr/lib/NetworkManager/conf.d", "/etc/NetworkManager/conf.d")
-_KEEPS = frozenset({"yes", "true", "on", "1", "static"})
+_NETWORKD_LINKS_DIR = Path("/run/systemd/netif/links")
+_NETWORK_MANAGER_DIRS = ("/usr/lib/NetworkManager/conf.d", "/etc/NetworkManager/conf.d")
+_KEEP_CONFIGURATION_VALUES = frozenset({"yes", "true", "on", "1", "static"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class File:
+class FilePermissions:
     """The owner and mode of a file or directory."""
 
     owner: int
@@ -59,12 +68,12 @@ class File:
 class Host:
     """The facts about the local host that the `kage doctor` checks evaluate."""
 
-    synchronised: bool | Untold  # Whether the system clock is synchronised.
+    synchronised: bool | FactUnavailableError  # Whether the system clock is synchronised.
     # Keyed by path: the configuration file, its programs and their parent directories.
-    configuration: Mapping[str, File] | Untold
+    configuration: Mapping[str, FilePermissions] | FactUnavailableError
     # Maps the self-fence command or sysrq file to whether this process may use it.
-    last_means: Mapping[str, bool]
-    reach: ResetScope  # What a self-fence would reset: this node only, or the host of its container.
+    self_fence_access: Mapping[str, bool]
+    reset_scope: ResetScope  # What a self-fence would reset: this node only, or the host of its container.
     watchdogs: Mapping[str, str]  # Maps a device name such as "watchdog0" to its driver's identity.
     boot_modules: frozenset[str]  # The kernel modules that are configured to load at every boot.
     systemd_watchdog: str  # The value of RuntimeWatchdogSec; "" if it is not set.
@@ -72,7 +81,9 @@ class Host:
     # Maps each link that systemd-networkd manages to its KeepConfiguration value.
     networkd: Mapping[str, str] = field(default_factory=dict)
     network_manager: str = ""  # The value of keep-configuration; "" if it is not set, which means yes.
-    console_open: tuple[str, ...] = ()  # The world-readable files that contain secrets of the web console.
+    exposed_console_secrets: tuple[
+        str, ...
+    ] = ()  # The world-readable files that contain secrets of the web console.
 
 
 def read_host(config: Config) -> Host:
@@ -83,29 +94,34 @@ def read_host(config: Config) -> Host:
     self_fence_path = Path(config.self_fence.command[0]) if config.self_fence.command else SYSRQ
     access_mode = os.X_OK if config.self_fence.command else os.W_OK
     return Host(
-        synchronised=_clock(),
-        configuration=_files(config),
-        last_means={str(self_fence_path): os.access(self_fence_path, access_mode)},
-        reach=reset_scope.look(config.self_fence),
+        synchronised=_is_clock_synchronised(),
+        configuration=_collect_permissions(config),
+        self_fence_access={str(self_fence_path): os.access(self_fence_path, access_mode)},
+        reset_scope=reset_scope.detect(config.self_fence),
         watchdogs={
-            path.parent.name: _text(path).strip() for path in Path("/sys/class/watchdog").glob("*/identity")
+            path.parent.name: _read_or_empty(path).strip()
+            for path in Path("/sys/class/watchdog").glob("*/identity")
         },
-        boot_modules=_boot_modules(map(Path, _MODULES), map(Path, _DENIED), map(Path, _ENABLED)),
-        systemd_watchdog=_setting("Manager", "RuntimeWatchdogSec", map(Path, _SYSTEMD)),
-        networkd=_networkd(_NETWORKD, [Path(path) for path in _NETWORKS]),
-        network_manager=_setting("device*", "keep-configuration", map(Path, _NM)),
-        in_container=any(Path(path).exists() for path in _CONTAINERS),
-        console_open=tuple(str(path) for path in _console_secrets(config) if _open_to_all(path)),
+        boot_modules=_boot_modules(
+            map(Path, _MODULES_LOAD_PATHS), map(Path, _MODPROBE_DIRS), map(Path, _UNIT_DIRS)
+        ),
+        systemd_watchdog=_read_setting("Manager", "RuntimeWatchdogSec", map(Path, _SYSTEMD_CONF_PATHS)),
+        networkd=_networkd_keep_settings(_NETWORKD_LINKS_DIR, [Path(path) for path in _NETWORKD_CONF_DIRS]),
+        network_manager=_read_setting("device*", "keep-configuration", map(Path, _NETWORK_MANAGER_DIRS)),
+        in_container=any(Path(path).exists() for path in _CONTAINER_MARKERS),
+        exposed_console_secrets=tuple(
+            str(path) for path in _console_secrets(config) if _is_world_readable(path)
+        ),
     )
 
 
-def clock(host: Host) -> Iterator[DoctorVerdict]:
+def check_clock(host: Host) -> Iterator[DoctorVerdict]:
     """Check that the system clock is synchronised.
 
     AWS rejects requests that are signed with a clock error of five minutes, and operators need to correlate
     the logs of different nodes.
     """
-    if told(host.synchronised):
+    if require_fact(host.synchronised):
         yield ok("the system clock is synchronised")
     else:
         yield problem(
@@ -115,20 +131,20 @@ def clock(host: Host) -> Iterator[DoctorVerdict]:
         )
 
 
-def configuration_file(host: Host) -> Iterator[DoctorVerdict]:
+def check_file_permissions(host: Host) -> Iterator[DoctorVerdict]:
     """Check that only root can modify cluster.toml, the programs that it names, and their directories.
 
     A user who can write or replace any of them can run code as root. Also check that the files with the web
     console's password hashes and TLS key are not world-readable.
     """
     unsafe = False
-    for path, file in told(host.configuration).items():
+    for path, file in require_fact(host.configuration).items():
         if not file.safe:
             unsafe = True
             yield problem(
                 f"{path} can be modified by users other than root", f"chown root {path} && chmod go-w {path}"
             )
-    for secret_path in host.console_open:
+    for secret_path in host.exposed_console_secrets:
         yield problem(
             f"{secret_path} contains secrets of the web console, but is readable by every user",
             f"chmod o= {secret_path}",
@@ -137,21 +153,21 @@ def configuration_file(host: Host) -> Iterator[DoctorVerdict]:
         yield ok("only root can modify the configuration file and the fencing and notification programs")
 
 
-def last_means(host: Host) -> Iterator[DoctorVerdict]:
+def check_self_fence(host: Host) -> Iterator[DoctorVerdict]:
     """Check that this node can self-fence (reset itself), and that doing so resets nothing else.
 
     A node must self-fence when it loses its lease. In a container, that must not reset the container's host.
     """
-    if host.reach.wrong:
+    if host.reset_scope.is_unsafe:
         yield problem(
-            host.reach.value,
+            host.reset_scope.value,
             "set self_fence.command to a program that stops only the container, such as one that calls "
             "reboot(2) with CAP_SYS_BOOT",
         )
         return
-    if host.reach is ResetScope.UNKNOWN:
-        yield unknown(host.reach.value, "if this node runs in a container, set self_fence.command")
-    for path, usable in host.last_means.items():
+    if host.reset_scope is ResetScope.UNKNOWN:
+        yield unknown(host.reset_scope.value, "if this node runs in a container, set self_fence.command")
+    for path, usable in host.self_fence_access.items():
         if usable:
             yield ok(f"{path} is available for self-fencing")
         else:
@@ -162,7 +178,7 @@ def last_means(host: Host) -> Iterator[DoctorVerdict]:
             )
 
 
-def kept_addresses(config: Config, node: NodeId, host: Host) -> Iterator[DoctorVerdict]:
+def check_address_retention(config: Config, node: NodeId, host: Host) -> Iterator[DoctorVerdict]:
     """Check that systemd-networkd and NetworkManager do not remove virtual IP addresses.
 
     If an address is removed, clients cannot connect until the agent has restored it.
@@ -174,7 +190,7 @@ def kept_addresses(config: Config, node: NodeId, host: Host) -> Iterator[DoctorV
     }
     has_problem = False
     for device in sorted(devices & host.networkd.keys()):
-        if host.networkd[device].lower() not in _KEEPS:
+        if host.networkd[device].lower() not in _KEEP_CONFIGURATION_VALUES:
             has_problem = True
             yield problem(
                 f"systemd-networkd removes virtual IP addresses from {device} whenever it reconfigures "
@@ -193,7 +209,7 @@ def kept_addresses(config: Config, node: NodeId, host: Host) -> Iterator[DoctorV
         yield ok("the host's network configuration does not remove virtual IP addresses")
 
 
-def watchdog(config: Config, host: Host) -> Iterator[DoctorVerdict]:
+def check_watchdog(config: Config, host: Host) -> Iterator[DoctorVerdict]:
     """Check that the watchdog device will still exist after a reboot, and that systemd does not use it."""
     if config.watchdog is None:
         return
@@ -220,25 +236,27 @@ def watchdog(config: Config, host: Host) -> Iterator[DoctorVerdict]:
         )
 
 
-def _clock() -> bool | Untold:
+def _is_clock_synchronised() -> bool | FactUnavailableError:
     libc = ctypes.CDLL(None, use_errno=True)
     # The buffer is larger than struct timex. Its `modes` field is 0, so the call only reads.
     timex = ctypes.create_string_buffer(512)
     state = libc.adjtimex(timex)
     return (
-        Untold(f"cannot query the clock status: adjtimex: {os.strerror(ctypes.get_errno())}")
+        FactUnavailableError(f"cannot query the clock status: adjtimex: {os.strerror(ctypes.get_errno())}")
         if state < 0
         else state != _TIME_ERROR
     )
 
 
-def _files(config: Config) -> dict[str, File] | Untold:
+def _collect_permissions(config: Config) -> dict[str, FilePermissions] | FactUnavailableError:
     """Return the owner and mode of the configuration file, the programs it names, and all their parents."""
     try:
         paths = [config.source.resolve(strict=True), *(program.resolve() for program in _programs(config))]
-        return {str(entry): _file(entry) for path in paths for entry in (path, *path.parents)}
+        return {str(entry): _read_permissions(entry) for path in paths for entry in (path, *path.parents)}
     except OSError as error:
-        return Untold(f"cannot check the permissions of {config.source} and its programs: {error.strerror}")
+        return FactUnavailableError(
+            f"cannot check the permissions of {config.source} and its programs: {error.strerror}"
+        )
 
 
 def _programs(config: Config) -> Iterator[Path]:
@@ -265,62 +283,69 @@ def _console_secrets(config: Config) -> Iterator[Path]:
         yield config.console.table.certificate_key
 
 
-def _open_to_all(path: Path) -> bool:
+def _is_world_readable(path: Path) -> bool:
     try:
         return bool(path.stat().st_mode & stat.S_IROTH)
     except OSError:  # `kage check` reports missing files.
         return False
 
 
-def _file(path: Path) -> File:
+def _read_permissions(path: Path) -> FilePermissions:
     status = path.stat()
-    return File(owner=status.st_uid, mode=status.st_mode)
+    return FilePermissions(owner=status.st_uid, mode=status.st_mode)
 
 
-def _boot_modules(places: Iterator[Path], denied: Iterator[Path], units: Iterator[Path]) -> frozenset[str]:
+def _boot_modules(
+    load_paths: Iterator[Path], modprobe_dirs: Iterator[Path], unit_dirs: Iterator[Path]
+) -> frozenset[str]:
     """Return the names of the kernel modules that are loaded at every boot.
 
     These are the modules listed for systemd-modules-load, except blacklisted ones, plus softdog if
     `kagemusha-softdog.service` is enabled.
     """
-    names = {line.split()[0] for line in _lines(places)}
-    directives = [line.split() for line in _lines(denied)]
+    names = {line.split()[0] for line in _conf_lines(load_paths)}
+    directives = [line.split() for line in _conf_lines(modprobe_dirs)]
     names -= {directive[1] for directive in directives if len(directive) == 2 and directive[0] == "blacklist"}
-    enabled = any(link for directory in units for link in directory.glob(f"*.wants/{_SOFTDOG_UNIT}"))
+    enabled = any(link for directory in unit_dirs for link in directory.glob(f"*.wants/{_SOFTDOG_UNIT}"))
     return frozenset(names | ({"softdog"} if enabled else set()))
 
 
-def _lines(places: Iterator[Path]) -> list[str]:
+def _conf_lines(paths: Iterator[Path]) -> list[str]:
     """Return the lines of the given files and `*.conf` directories, without blank lines and comments."""
-    lines = [line.strip() for path in places for file in _confs(path) for line in _text(file).splitlines()]
+    lines = [
+        line.strip()
+        for path in paths
+        for file in _conf_files(path)
+        for line in _read_or_empty(file).splitlines()
+    ]
     return [line for line in lines if line and line[0] not in "#;"]
 
 
-def _networkd(links: Path, places: Sequence[Path]) -> dict[str, str]:
+def _networkd_keep_settings(links: Path, conf_dirs: Sequence[Path]) -> dict[str, str]:
     """Map each link that systemd-networkd manages to its KeepConfiguration value ("" if not set)."""
     found = {}
     for link in links.glob("*"):
-        state = dict(line.partition("=")[::2] for line in _text(link).splitlines())
+        state = dict(line.partition("=")[::2] for line in _read_or_empty(link).splitlines())
         if not (file := state.get("NETWORK_FILE")) or state.get("ADMIN_STATE") == "unmanaged":
             continue
         try:
             name = socket.if_indextoname(int(link.name))
         except (OSError, ValueError):  # The link has been removed in the meantime.
             continue
-        drop_in_dirs = [directory / f"{Path(file).name}.d" for directory in places]
-        found[name] = _setting("Network", "KeepConfiguration", iter((Path(file), *drop_in_dirs)))
+        drop_in_dirs = [directory / f"{Path(file).name}.d" for directory in conf_dirs]
+        found[name] = _read_setting("Network", "KeepConfiguration", iter((Path(file), *drop_in_dirs)))
     return found
 
 
-def _setting(section: str, key: str, places: Iterator[Path]) -> str:
+def _read_setting(section: str, key: str, paths: Iterator[Path]) -> str:
     """Return the last value of `key` in systemd-style configuration files, or "" if it is not set.
 
     `section` is a glob pattern for the section name. Later files override earlier ones.
     """
     value = ""
-    for file in (file for path in places for file in _confs(path)):
+    for file in (file for path in paths for file in _conf_files(path)):
         in_section = False
-        for line in map(str.strip, _text(file).splitlines()):
+        for line in map(str.strip, _read_or_empty(file).splitlines()):
             name, equals, raw_value = line.partition("=")
             if line.startswith("["):
                 in_section = fnmatchcase(line, f"[[]{section}]")
@@ -329,11 +354,11 @@ def _setting(section: str, key: str, places: Iterator[Path]) -> str:
     return value
 
 
-def _confs(place: Path) -> list[Path]:
-    return sorted(place.glob("*.conf")) if place.is_dir() else [place]
+def _conf_files(path: Path) -> list[Path]:
+    return sorted(path.glob("*.conf")) if path.is_dir() else [path]
 
 
-def _text(path: Path) -> str:
+def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError:

@@ -13,15 +13,15 @@ from agent.config.toml.durations import format_duration
 from agent.core.enums import Quorum
 from agent.core.model import Resource
 from agent.doctor.contract import DoctorVerdict, ok, problem
-from recovery_kits.aws.retry import TRIES
+from recovery_kits.aws.retry import MAX_ATTEMPTS
 from recovery_kits.registry import kits
 
 # A restore makes a change and reads it back, and tries each call up to TRIES times.
-RESTORE_CALLS = 2 * TRIES
-WAITS = ("wait_ms", "in_sync_within_ms")  # The kit parameters that set how long a restore waits.
+RESTORE_CALLS = 2 * MAX_ATTEMPTS
+WAIT_PARAMETERS = ("wait_ms", "in_sync_within_ms")  # The kit parameters that set how long a restore waits.
 
 
-def aws_limits(config: Config) -> Iterator[DoctorVerdict]:
+def check_aws_timeouts(config: Config) -> Iterator[DoctorVerdict]:
     """Check that the timeout of each resource action exceeds the worst-case duration of its AWS calls.
 
     Otherwise an AWS outage would be mistaken for a failure of the resource.
@@ -33,7 +33,7 @@ def aws_limits(config: Config) -> Iterator[DoctorVerdict]:
     for resource in aws_resources:
         for action, timeout_ms, calls_ms in (
             ("quick_check", resource.limits.check_ms, call_ms),
-            ("restore", resource.limits.restore_ms, RESTORE_CALLS * call_ms + _wait_ms(config, resource)),
+            ("restore", resource.limits.restore_ms, RESTORE_CALLS * call_ms + _max_wait_ms(config, resource)),
         ):
             if timeout_ms <= calls_ms:
                 all_ok = False
@@ -51,7 +51,7 @@ def aws_limits(config: Config) -> Iterator[DoctorVerdict]:
         )
 
 
-def recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
+def check_recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
     """Check that enough failures to trigger a failover can be detected within each `recovery_window`."""
     all_ok = True
     for resource in _resources(config):
@@ -69,7 +69,7 @@ def recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
         yield ok("every recovery_window is long enough for repeated failures to cause a failover")
 
 
-def cold_starts(config: Config) -> Iterator[DoctorVerdict]:
+def check_startup_grace(config: Config) -> Iterator[DoctorVerdict]:
     """Check that a starting node waits long enough to receive its peers' heartbeats.
 
     This matters only with `quorum = "none"`, where no vote prevents two nodes from starting the same
@@ -90,10 +90,13 @@ def cold_starts(config: Config) -> Iterator[DoctorVerdict]:
         yield ok("startup_grace is long enough for a starting node to receive its peers' heartbeats")
 
 
-def _wait_ms(config: Config, resource: Resource) -> int:
+def _max_wait_ms(config: Config, resource: Resource) -> int:
     """Return the longest time that the resource's kit parameters let a restore wait for AWS on any node."""
     node_parameters = config.resources[resource.tag].parameters.values()
-    return max((getattr(parameters, name, 0) for parameters in node_parameters for name in WAITS), default=0)
+    return max(
+        (getattr(parameters, name, 0) for parameters in node_parameters for name in WAIT_PARAMETERS),
+        default=0,
+    )
 
 
 def _resources(config: Config) -> Iterator[Resource]:

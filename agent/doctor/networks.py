@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from agent.config.model import Address, Config
 from agent.core.ids import NodeId
 from agent.doctor.cloud import Cloud, PathInterface, SecurityGroup, SecurityGroupRule
-from agent.doctor.contract import DoctorVerdict, ok, problem, told, unknown
+from agent.doctor.contract import DoctorVerdict, ok, problem, require_fact, unknown
 from recovery_kits.mirror.parameters import MirrorParameters
 
-_NUMBERS = {"tcp": "6", "udp": "17"}
+_PROTOCOL_NUMBERS = {"tcp": "6", "udp": "17"}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Need:
+class TrafficFlow:
     """A traffic flow that the cluster requires, from one node to a port of another node on one comm path."""
 
-    what: str  # The kind of traffic, such as "heartbeats".
+    purpose: str  # The kind of traffic, such as "heartbeats".
     path: str  # The name of the comm path.
     protocol: str
     port: int
@@ -33,7 +33,7 @@ class Need:
     target: Address
 
 
-def needs(config: Config) -> Iterator[Need]:
+def required_flows(config: Config) -> Iterator[TrafficFlow]:
     """Yield every required traffic flow between the nodes, with each direction as a separate flow."""
     mirrors = dict(_mirrors(config))
     for path in config.paths:
@@ -48,8 +48,8 @@ def needs(config: Config) -> Iterator[Need]:
                     if {sender, receiver} <= nodes
                 ]
                 for purpose, protocol, port in ports + mirror_ports:
-                    yield Need(
-                        what=purpose,
+                    yield TrafficFlow(
+                        purpose=purpose,
                         path=path.name,
                         protocol=protocol,
                         port=port,
@@ -67,16 +67,16 @@ def _mirrors(config: Config) -> Iterator[tuple[str, tuple[int, set[NodeId]]]]:
                 yield tag, (parameters.port, set(setup.parameters))
 
 
-def security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
+def check_security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
     """Check that the security groups allow every required traffic flow between the nodes.
 
     Yield a verdict for each flow that is blocked or cannot be evaluated, and one summary for all allowed
     flows.
     """
-    groups, allowed_count = told(cloud.groups), 0
-    for flow in needs(config):
+    groups, allowed_count = require_fact(cloud.groups), 0
+    for flow in required_flows(config):
         sender, receiver = cloud.interface(flow.source), cloud.interface(flow.target)
-        blockers = list(_closed(flow, sender, receiver, groups))
+        blockers = list(_check_flow(flow, sender, receiver, groups))
         allowed_count += not blockers
         yield from blockers
     if allowed_count:
@@ -86,8 +86,8 @@ def security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
         )
 
 
-def _closed(
-    need: Need, sender: PathInterface, receiver: PathInterface, groups: Mapping[str, SecurityGroup]
+def _check_flow(
+    flow: TrafficFlow, sender: PathInterface, receiver: PathInterface, groups: Mapping[str, SecurityGroup]
 ) -> Iterator[DoctorVerdict]:
     """Yield a verdict for each side (sender's egress, receiver's ingress) that blocks or may block `flow`."""
     egress_rules = [
@@ -96,13 +96,13 @@ def _closed(
     ingress_rules = [
         rule for group_id in receiver.groups if group_id in groups for rule in groups[group_id].incoming
     ]
-    port = f"{need.protocol.upper()} {need.port}"
-    description = f"{need.what} ({port}) from {need.sender} to {need.receiver} on {need.path}"
+    port = f"{flow.protocol.upper()} {flow.port}"
+    description = f"{flow.purpose} ({port}) from {flow.sender} to {flow.receiver} on {flow.path}"
     for preposition, direction, interface, remote, address, rules in (
-        ("out of", "egress", sender, receiver, need.target, egress_rules),
-        ("into", "ingress", receiver, sender, need.source, ingress_rules),
+        ("out of", "egress", sender, receiver, flow.target, egress_rules),
+        ("into", "ingress", receiver, sender, flow.source, ingress_rules),
     ):
-        allowed = _allowed(need, remote, address, rules)
+        allowed = _is_allowed(flow, remote, address, rules)
         if allowed is None:
             text = (
                 f"{description}: cannot determine whether this traffic is allowed {preposition} "
@@ -111,39 +111,39 @@ def _closed(
             yield unknown(text, f"check the prefix lists in the rules of {', '.join(interface.groups)}")
         elif not allowed:
             text = f"{description}: no security group allows this traffic {preposition} {interface.id}"
-            yield problem(text, _remedy(need, direction, interface, address))
+            yield problem(text, _remedy(flow, direction, interface, address))
 
 
-def _allowed(
-    need: Need, other: PathInterface, address: Address, rules: list[SecurityGroupRule]
+def _is_allowed(
+    flow: TrafficFlow, remote: PathInterface, address: Address, rules: list[SecurityGroupRule]
 ) -> bool | None:
     """Return whether any of `rules` allows `flow`, or None if the result depends on a prefix list."""
-    matching = [rule for rule in rules if _fits(rule, need)]
-    if any(set(rule.groups) & set(other.groups) for rule in matching):
+    matching = [rule for rule in rules if _matches_port(rule, flow)]
+    if any(set(rule.groups) & set(remote.groups) for rule in matching):
         return True
     # An address never matches a network of the other IP version.
     if any(address in network for rule in matching for network in rule.networks):
         return True
-    return None if any(rule.lists for rule in matching) else False
+    return None if any(rule.prefix_lists for rule in matching) else False
 
 
-def _fits(rule: SecurityGroupRule, need: Need) -> bool:
+def _matches_port(rule: SecurityGroupRule, flow: TrafficFlow) -> bool:
     if rule.protocol == "-1":
         return True
-    if rule.protocol not in (need.protocol, _NUMBERS[need.protocol]):
+    if rule.protocol not in (flow.protocol, _PROTOCOL_NUMBERS[flow.protocol]):
         return False
-    first, last = rule.first, rule.last
-    return first is None or last is None or first == -1 or first <= need.port <= last
+    first, last = rule.from_port, rule.to_port
+    return first is None or last is None or first == -1 or first <= flow.port <= last
 
 
-def _remedy(need: Need, direction: str, own: PathInterface, address: Address) -> str:
+def _remedy(flow: TrafficFlow, direction: str, interface: PathInterface, address: Address) -> str:
     ranges = (
         f"IpRanges=[{{CidrIp={address}/32}}]"
         if address.version == 4
         else f"Ipv6Ranges=[{{CidrIpv6={address}/128}}]"
     )
-    group = own.groups[0] if own.groups else "sg-…"
+    group = interface.groups[0] if interface.groups else "sg-…"
     return (
         f"aws ec2 authorize-security-group-{direction} --group-id {group} --ip-permissions "
-        f"'IpProtocol={need.protocol},FromPort={need.port},ToPort={need.port},{ranges}'"
+        f"'IpProtocol={flow.protocol},FromPort={flow.port},ToPort={flow.port},{ranges}'"
     )

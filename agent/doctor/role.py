@@ -9,45 +9,45 @@ import ctypes
 import os
 from collections.abc import Iterator
 
-from agent.aws.metadata import answers
-from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told
+from agent.aws.metadata import is_imds_reachable
+from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, problem, require_fact
 
-_NOBODY = 65_534
+_NOBODY_UID = 65_534
 
 
-def others_reach_it(timeout_s: float) -> bool | Untold:
+def unprivileged_user_reaches_imds(timeout_s: float) -> bool | FactUnavailableError:
     """Return whether an unprivileged user can connect to the instance metadata service (IMDS).
 
     Return a FactUnavailableError if that cannot be tested. Blocks for at most twice `timeout_s`.
     """
-    if not answers(timeout_s):
-        return Untold(
+    if not is_imds_reachable(timeout_s):
+        return FactUnavailableError(
             "the instance metadata service (IMDS) did not respond",
             "run `kage doctor` as root, and see the result of the `metadata` check",
         )
     libc = ctypes.CDLL(None)
     # setfsuid affects only this thread. The packet filter attributes a connection to the fsuid of the thread
     # that opens it.
-    libc.setfsuid(_NOBODY)
+    libc.setfsuid(_NOBODY_UID)
     try:
         # An invalid ID changes nothing, and the call returns the current fsuid.
-        if libc.setfsuid(-1) != _NOBODY:
-            return Untold(
+        if libc.setfsuid(-1) != _NOBODY_UID:
+            return FactUnavailableError(
                 "cannot test IMDS access as an unprivileged user: this process is not permitted to "
                 "change its user ID",
                 "run `kage doctor` as root",
             )
-        return answers(timeout_s)
+        return is_imds_reachable(timeout_s)
     finally:
         libc.setfsuid(os.geteuid())
 
 
-def metadata_users(open_to_all: bool | Untold) -> Iterator[DoctorVerdict]:
+def check_metadata_access(open_to_all: bool | FactUnavailableError) -> Iterator[DoctorVerdict]:
     """Check that unprivileged users cannot get the node's IAM role credentials from the metadata service.
 
     A user with those credentials could change the cluster's routes and write votes to its arbiter.
     """
-    if told(open_to_all):
+    if require_fact(open_to_all):
         yield problem(
             "every user on this host can get the node's IAM role credentials from the instance "
             "metadata service",

@@ -22,19 +22,23 @@ from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.fault_injection import FaultInjector
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
-from recovery_kits.linux.exhaustion import is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
-GIVE_UP_S = 10.0  # How long a cancelled action may take to exit, including the grace period before SIGKILL.
-MANY_ENDS = 8  # If at least this many more results are queued, the core defers its decision until later ones.
+CANCEL_TIMEOUT_S = (
+    10.0  # How long a cancelled action may take to exit, including the grace period before SIGKILL.
+)
+BATCH_THRESHOLD = (
+    8  # If at least this many more results are queued, the core defers its decision until later ones.
+)
 # The maximum length of a failure detail in characters, and how many of those are taken from its start.
-MOST_DETAIL, MOST_HEAD = 2_000, 200
+MAX_DETAIL_CHARS, DETAIL_HEAD_CHARS = 2_000, 200
 
 # Actions that report UNKNOWN instead of FAILED if the host runs out of memory, descriptors or disk space, so
 # that the shortage causes no failover. A remove is excluded, because nothing would follow an unknown result.
 MAY_BE_UNKNOWN = frozenset({Action.CHECK, Action.RESTORE, Action.RECOVER, Action.REASSERT})
 
-_journal = logging.getLogger(__name__)
-_OF_HEALTH = {Health.OK: Outcome.OK, Health.FAILED: Outcome.FAILED, Health.UNKNOWN: Outcome.UNKNOWN}
+_log = logging.getLogger(__name__)
+_OUTCOME_BY_HEALTH = {Health.OK: Outcome.OK, Health.FAILED: Outcome.FAILED, Health.UNKNOWN: Outcome.UNKNOWN}
 
 
 def _future() -> asyncio.Future[None]:
@@ -42,75 +46,81 @@ def _future() -> asyncio.Future[None]:
 
 
 @dataclass
-class _Doing:
+class _RunningAction:
     """The state of an action in progress. Times are in seconds on the event loop's clock."""
 
-    order: StartAction
+    request: StartAction
     cancelled: asyncio.Future[None] = field(default_factory=_future)  # Resolved to request cancellation.
-    began_s: float = 0.0
-    until_s: float = math.inf  # The time at which the action times out.
+    started_s: float = 0.0
+    deadline_s: float = math.inf  # The time at which the action times out.
     progress: str = ""  # The kit's most recent progress message.
 
-    def begin(self, now_s: float) -> None:
+    def start_timer(self, now_s: float) -> None:
         """Record the action's start time and set its deadline."""
-        self.began_s, self.until_s = now_s, now_s + self.order.limit_ms / 1_000
+        self.started_s, self.deadline_s = now_s, now_s + self.request.limit_ms / 1_000
 
-    def progressed(self, text: str, now_s: float) -> None:
+    def record_progress(self, text: str, now_s: float) -> None:
         """Record a progress message and restart the timeout, up to the action's maximum total duration."""
         self.progress = text
-        max_deadline_s = self.began_s + self.order.most_ms / 1_000
-        self.until_s = max(self.until_s, min(now_s + self.order.limit_ms / 1_000, max_deadline_s))
+        max_deadline_s = self.started_s + self.request.most_ms / 1_000
+        self.deadline_s = max(self.deadline_s, min(now_s + self.request.limit_ms / 1_000, max_deadline_s))
 
-    def out_of_time(self) -> str:
+    def timeout_detail(self) -> str:
         """Return the failure detail for an action that timed out, including its last progress message."""
-        detail = f"timed out after {round(self.until_s - self.began_s, 2):g} s and was cancelled"
+        detail = f"timed out after {round(self.deadline_s - self.started_s, 2):g} s and was cancelled"
         return f"{detail}; last reported progress: {self.progress}" if self.progress else detail
 
 
-async def _at_once(_tag: Tag) -> None:
+async def _no_wait(_tag: Tag) -> None:
     """Return immediately. This is the default for callers that run no background tasks to wait for."""
 
 
-def _ended(_tag: Tag) -> None:
+def _ignore_action_end(_tag: Tag) -> None:
     """Do nothing. This is the default for callers that do not monitor application processes."""
 
 
-class Actions:
+class ActionRunner:
     """Starts, times out and cancels the kit actions on this node, and reports their results."""
 
     def __init__(
         self,
         group: asyncio.TaskGroup,
         clock_ms: Callable[[], Instant],
-        finished: Callable[[ActionFinished], None],
+        on_finished: Callable[[ActionFinished], None],
         *,
-        idle: Callable[[Tag], Awaitable[None]] = _at_once,
-        ended: Callable[[Tag], None] = _ended,
-        pretences: FaultInjector | None = None,
+        wait_for_background_task: Callable[[Tag], Awaitable[None]] = _no_wait,
+        on_executed: Callable[[Tag], None] = _ignore_action_end,
+        fault_injector: FaultInjector | None = None,
     ) -> None:
-        self._group, self._clock_ms, self._finished = group, clock_ms, finished
-        self._idle = idle  # Waits until a resource's cancelled background task has exited.
-        self._ended = ended  # Called after each action that a kit has executed.
-        self._pretences = pretences or FaultInjector()
+        self._group, self._clock_ms, self._on_finished = group, clock_ms, on_finished
+        self._wait_for_background_task = (
+            wait_for_background_task  # Waits until a resource's cancelled background task has exited.
+        )
+        self._on_executed = on_executed  # Called after each action that a kit has executed.
+        self._fault_injector = fault_injector or FaultInjector()
         self._kits: Mapping[Tag, Kit[Any]] = {}
-        self._in_progress: dict[ActionId, _Doing] = {}
-        self._latest: dict[Tag, _Doing] = {}  # The most recently started action in progress, per resource.
-        self._followers: set[asyncio.Task[None]] = set()
-        self._turn = asyncio.Lock()
-        self._ended_untold = 0  # The number of finished actions that are queued to report their result.
-        self.checked_ms: dict[Tag, int] = {}  # The duration of each resource's most recent quick check.
+        self._in_progress: dict[ActionId, _RunningAction] = {}
+        self._latest: dict[
+            Tag, _RunningAction
+        ] = {}  # The most recently started action in progress, per resource.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._yield_lock = asyncio.Lock()
+        self._queued_results = 0  # The number of finished actions that are queued to report their result.
+        self.check_durations_ms: dict[
+            Tag, int
+        ] = {}  # The duration of each resource's most recent quick check.
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Use `kits` for new actions. Actions in progress continue with their old kits."""
         self._kits = kits
 
-    def start(self, order: StartAction) -> None:
+    def start(self, request: StartAction) -> None:
         """Start an action in a new task. Its result is passed to the `on_finished` callback."""
-        self._in_progress[order.id] = self._latest[order.tag] = running = _Doing(order)
-        name = f"{order.action.value} {order.tag}"
-        task = self._group.create_task(self._follow(running), name=name)
-        self._followers.add(task)
-        task.add_done_callback(self._followers.discard)
+        self._in_progress[request.id] = self._latest[request.tag] = running = _RunningAction(request)
+        name = f"{request.action.value} {request.tag}"
+        task = self._group.create_task(self._supervise(running), name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def cancel(self, action: ActionId) -> None:
         """Request the cancellation of an action. Do nothing if the action has already finished."""
@@ -118,93 +128,99 @@ class Actions:
         if running is not None and not running.cancelled.done():
             running.cancelled.set_result(None)
 
-    def progressed(self, tag: Tag, text: str) -> None:
+    def record_progress(self, tag: Tag, text: str) -> None:
         """Record a kit's progress message for a resource's current action, which restarts its timeout."""
         if (running := self._latest.get(tag)) is not None:
-            running.progressed(text, asyncio.get_running_loop().time())
+            running.record_progress(text, asyncio.get_running_loop().time())
 
     def progress_of(self, tag: Tag) -> str:
         """Return the latest progress message of a resource's current action, or "" if there is none."""
         return self._latest[tag].progress if tag in self._latest else ""
 
-    async def idle(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no action is in progress."""
-        while self._followers:
-            await asyncio.wait(self._followers)
+        while self._tasks:
+            await asyncio.wait(self._tasks)
 
     def abandon(self) -> None:
         """Cancel all actions without waiting for their results, because the agent is exiting."""
-        for task in self._followers:
+        for task in self._tasks:
             task.cancel()
 
-    async def _take_turn(self) -> None:
+    async def _yield_to_loop(self) -> None:
         """Yield to the event loop one caller at a time, so that many actions cannot delay heartbeats."""
-        async with self._turn:
+        async with self._yield_lock:
             await asyncio.sleep(0)
 
-    async def _follow(self, doing: _Doing) -> None:
+    async def _supervise(self, running: _RunningAction) -> None:
         """Execute an action, enforce its timeout and cancellation, and report its result exactly once."""
-        request, cancelled = doing.order, doing.cancelled
-        await self._take_turn()
+        request, cancelled = running.request, running.cancelled
+        await self._yield_to_loop()
         kit = self._kits.get(request.tag)
         if kit is None:
-            self._tell(request, Outcome.FAILED, "the resource is not configured for this node")
+            self._report_result(request, Outcome.FAILED, "the resource is not configured for this node")
             return
         if cancelled.done():
-            self._tell(request, Outcome.CANCELLED, "")
+            self._report_result(request, Outcome.CANCELLED, "")
             return
-        if injected_failure := self._pretences.why_failed(request, self._clock_ms()):
-            self._tell(request, Outcome.FAILED, injected_failure)
+        if injected_failure := self._fault_injector.injected_failure(request, self._clock_ms()):
+            self._report_result(request, Outcome.FAILED, injected_failure)
             return
-        await self._idle(request.tag)
+        await self._wait_for_background_task(request.tag)
         task = asyncio.create_task(_perform(kit, request.action), name=f"kit of {request.tag}")
         try:
-            await _until_over(doing, task, cancelled)
+            await _wait_until_deadline(running, task, cancelled)
             in_time = task.done() or cancelled.done()
-            took_ms = round((asyncio.get_running_loop().time() - doing.began_s) * 1_000)
+            took_ms = round((asyncio.get_running_loop().time() - running.started_s) * 1_000)
             if not task.done():
                 task.cancel()
-                await asyncio.wait([task], timeout=GIVE_UP_S)
+                await asyncio.wait([task], timeout=CANCEL_TIMEOUT_S)
         finally:
             task.cancel()  # This matters if the agent exits while the action is running.
-        self._ended_untold += 1
-        await self._take_turn()
-        self._ended_untold -= 1
-        self._ended(request.tag)
+        self._queued_results += 1
+        await self._yield_to_loop()
+        self._queued_results -= 1
+        self._on_executed(request.tag)
         if not task.done():
-            self._tell(
+            self._report_result(
                 request,
                 Outcome.TIMED_OUT,
                 "the action did not exit when cancelled; one of its processes may be hung in the kernel",
             )
         elif not in_time:
-            self._tell(request, Outcome.TIMED_OUT, "; ".join([doing.out_of_time(), *_notes(task)]))
+            self._report_result(
+                request, Outcome.TIMED_OUT, "; ".join([running.timeout_detail(), *_exception_notes(task)])
+            )
         else:
             if request.action is Action.CHECK:
-                self.checked_ms[request.tag] = took_ms
-            self._tell(request, *_ending(task, request, cancelled=cancelled.done()))
+                self.check_durations_ms[request.tag] = took_ms
+            self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
 
-    def _tell(self, order: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE) -> None:
-        if self._in_progress.pop(order.id) is self._latest.get(order.tag):
-            del self._latest[order.tag]
-        more = self._ended_untold >= MANY_ENDS
-        self._finished(ActionFinished(self._clock_ms(), order.id, outcome, _short(detail), fault, more))
+    def _report_result(
+        self, request: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE
+    ) -> None:
+        if self._in_progress.pop(request.id) is self._latest.get(request.tag):
+            del self._latest[request.tag]
+        more = self._queued_results >= BATCH_THRESHOLD
+        self._on_finished(
+            ActionFinished(self._clock_ms(), request.id, outcome, _truncate(detail), fault, more)
+        )
 
 
-async def _until_over(doing: _Doing, *ends: asyncio.Future[Any]) -> None:
+async def _wait_until_deadline(running: _RunningAction, *futures: asyncio.Future[Any]) -> None:
     """Start the action's timeout, and wait until one of `futures` completes or the deadline passes.
 
     A progress report may extend the deadline during the wait.
     """
     clock = asyncio.get_running_loop().time
-    doing.begin(clock())
-    while (left_s := doing.until_s - clock()) > 0:
-        done, _ = await asyncio.wait(ends, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+    running.start_timer(clock())
+    while (left_s := running.deadline_s - clock()) > 0:
+        done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
 
 
-def _notes(task: asyncio.Task[Check]) -> list[str]:
+def _exception_notes(task: asyncio.Task[Check]) -> list[str]:
     """Return the notes on a cancelled action's exception, which hold its command's last output."""
     try:
         error = task.exception()
@@ -213,14 +229,14 @@ def _notes(task: asyncio.Task[Check]) -> list[str]:
     return [*getattr(error, "__notes__", ())]
 
 
-def _short(detail: str) -> str:
+def _truncate(detail: str) -> str:
     """Truncate a long failure detail in the middle.
 
     The start names the operation that failed, and the end usually gives the cause.
     """
-    if len(detail) <= MOST_DETAIL:
+    if len(detail) <= MAX_DETAIL_CHARS:
         return detail
-    return f"{detail[:MOST_HEAD]} … {detail[-(MOST_DETAIL - MOST_HEAD - 3) :]}"
+    return f"{detail[:DETAIL_HEAD_CHARS]} … {detail[-(MAX_DETAIL_CHARS - DETAIL_HEAD_CHARS - 3) :]}"
 
 
 async def _perform(kit: Kit[Any], action: Action) -> Check:
@@ -250,7 +266,9 @@ async def _call(kit: Kit[Any], action: Action) -> Check:
     return Check.ok()
 
 
-def _ending(task: asyncio.Task[Check], order: StartAction, *, cancelled: bool) -> tuple[Outcome, str, Fault]:
+def _classify_result(
+    task: asyncio.Task[Check], request: StartAction, *, cancelled: bool
+) -> tuple[Outcome, str, Fault]:
     """Map the result or exception of a completed kit task to an outcome, a detail text and a fault scope."""
     if task.cancelled():
         detail = "" if cancelled else "the kit cancelled its own action"
@@ -259,18 +277,18 @@ def _ending(task: asyncio.Task[Check], order: StartAction, *, cancelled: bool) -
         case None:
             check = task.result()
             fault = Fault.EVERYWHERE if check.everywhere else Fault.IN_PART if check.say_again else Fault.HERE
-            return _OF_HEALTH[check.health], str(check.why), fault
+            return _OUTCOME_BY_HEALTH[check.health], str(check.why), fault
         case Unanswered() as error:
             return Outcome.UNKNOWN, str(error.reason), Fault.HERE
         case WorksInPart() as error:
             return Outcome.OK, str(error.reason), Fault.IN_PART
-        case error if order.action in MAY_BE_UNKNOWN and is_shortage(error):
+        case error if request.action in MAY_BE_UNKNOWN and is_resource_exhaustion(error):
             return Outcome.UNKNOWN, f"the host has run out of a system resource: {error}", Fault.HERE
         case KitError() as error:
             fault = Fault.MISSING if error.missing else Fault.EVERYWHERE if error.everywhere else Fault.HERE
             return Outcome.FAILED, str(error.reason), fault
         case error:  # A bug in a kit must be reported, but must not crash the agent.
-            _journal.error(
-                "%s: %s failed because of a bug in the kit", order.tag, order.action.value, exc_info=error
+            _log.error(
+                "%s: %s failed because of a bug in the kit", request.tag, request.action.value, exc_info=error
             )
             return Outcome.FAILED, f"the kit has a defect: {type(error).__name__}: {error}", Fault.HERE

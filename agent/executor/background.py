@@ -21,19 +21,21 @@ from agent.core.context import NodeContext
 from agent.core.enums import Action
 from agent.core.ids import Tag
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, Goal, ResourceLife
+from agent.core.state import Activity, Goal, ResourceRecord
 from agent.executor.standby_records import StandbyRecords
 from recovery_kits.contract import Kit, KitError
 
-PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
-END_WITHIN_S = 10.0  # How long an action waits for a cancelled background task before it starts anyway.
+RETRY_BACKOFF_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
+CANCEL_TIMEOUT_S = 10.0  # How long an action waits for a cancelled background task before it starts anyway.
 
-_journal = logging.getLogger(__name__)
-_LOOKS = frozenset({Action.CHECK, Action.REASSERT})  # Actions that neither start nor stop a resource.
+_log = logging.getLogger(__name__)
+_PASSIVE_ACTIONS = frozenset(
+    {Action.CHECK, Action.REASSERT}
+)  # Actions that neither start nor stop a resource.
 _Resource = tuple[Tag, str]  # A tag and a kit kind. The same tag with another kit is a different resource.
 
 
-class Duty(Enum):
+class TaskKind(Enum):
     """The background task that a resource's kit should be running between actions."""
 
     NONE = "none"
@@ -43,113 +45,119 @@ class Duty(Enum):
     WITHDRAW = "withdraw"  # The resource was removed from this node's configuration.
 
 
-_OUT_OF_SERVICE = frozenset({Duty.WAIT, Duty.STAND_BY})
+_OUT_OF_SERVICE = frozenset({TaskKind.WAIT, TaskKind.STAND_BY})
 
 
 class BackgroundTasks:
     """Runs one task for each resource whose kit implements `attend`, `stand_by` or `withdraw`."""
 
     def __init__(
-        self, group: asyncio.TaskGroup, broken: Callable[[Tag, str], None], records: StandbyRecords
+        self, group: asyncio.TaskGroup, on_failure: Callable[[Tag, str], None], records: StandbyRecords
     ) -> None:
-        self._group, self._broken, self._records = group, broken, records
+        self._group, self._on_failure, self._records = group, on_failure, records
         self._kits: dict[Tag, Kit[Any]] = {}
-        self._now: dict[_Resource, tuple[Duty, Kit[Any]]] = {}
+        self._current: dict[_Resource, tuple[TaskKind, Kit[Any]]] = {}
         self._tasks: dict[_Resource, asyncio.Task[None]] = {}
-        self._ending: dict[Tag, set[asyncio.Task[None]]] = {}  # Cancelled tasks that have not exited yet.
+        self._cancelled: dict[Tag, set[asyncio.Task[None]]] = {}  # Cancelled tasks that have not exited yet.
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Replace the set of kits. The next `after_step` call cancels the replaced kits' tasks."""
-        self._kits = {tag: kit for tag, kit in kits.items() if _has_duties(kit)}
+        self._kits = {tag: kit for tag, kit in kits.items() if _has_background_tasks(kit)}
 
     def withdraw_removed(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Register resources that were on standby in the agent's previous run and are no longer configured.
 
         The next `after_step` call runs `Kit.withdraw` for them.
         """
-        self._now |= {(tag, kit.kind): (Duty.STAND_BY, kit) for tag, kit in kits.items()}
+        self._current |= {(tag, kit.kind): (TaskKind.STAND_BY, kit) for tag, kit in kits.items()}
 
-    def see(self, parts: NodeContext) -> None:
+    def after_step(self, node_context: NodeContext) -> None:
         """Start and cancel background tasks to match the resources' states after a step of the core."""
-        if not self._kits and not self._now:
+        if not self._kits and not self._current:
             return
         wanted = {
-            (tag, kit.kind): (_duty(machine, record), kit)
-            for machine in parts.machines.values()
-            for tag, record in machine.life.resources.items()
+            (tag, kit.kind): (_desired_task(machine, record), kit)
+            for machine in node_context.machines.values()
+            for tag, record in machine.state.resources.items()
             if (kit := self._kits.get(tag)) is not None
         }
-        for resource in self._now | wanted:
-            if (desired := wanted.get(resource)) != self._now.get(resource):
-                self._change(resource, desired)
+        for resource in self._current | wanted:
+            if (desired := wanted.get(resource)) != self._current.get(resource):
+                self._switch_task(resource, desired)
 
-    async def suspended(self, tag: Tag) -> None:
+    async def wait_until_stopped(self, tag: Tag) -> None:
         """Wait until a resource's cancelled background tasks have exited, for at most `CANCEL_TIMEOUT_S`."""
-        if cancelled := self._ending.get(tag):
-            await asyncio.wait(set(cancelled), timeout=END_WITHIN_S)
+        if cancelled := self._cancelled.get(tag):
+            await asyncio.wait(set(cancelled), timeout=CANCEL_TIMEOUT_S)
 
     def abandon(self) -> None:
         """Cancel all background tasks because the agent is exiting. Their processes keep running."""
         for task in self._tasks.values():
             task.cancel()
 
-    def _change(self, resource: _Resource, now: tuple[Duty, Kit[Any]] | None) -> None:
+    def _switch_task(self, resource: _Resource, desired: tuple[TaskKind, Kit[Any]] | None) -> None:
         """Cancel a resource's background task, update its standby record, and start the task that is now due.
 
         `desired` is None if the resource is no longer configured.
         """
         tag, _ = resource
-        cancelled = self._ending.setdefault(tag, set())
+        cancelled = self._cancelled.setdefault(tag, set())
         if (previous := self._tasks.pop(resource, None)) is not None and previous.cancel():
             cancelled.add(previous)
             previous.add_done_callback(cancelled.discard)
-        is_first = resource not in self._now
-        if now is None:
-            last, kit = self._now.pop(resource)
-            task_kind = Duty.WITHDRAW if last in _OUT_OF_SERVICE else Duty.NONE
+        is_first = resource not in self._current
+        if desired is None:
+            last, kit = self._current.pop(resource)
+            task_kind = TaskKind.WITHDRAW if last in _OUT_OF_SERVICE else TaskKind.NONE
         else:
-            task_kind, kit = self._now[resource] = now
+            task_kind, kit = self._current[resource] = desired
         if task_kind in _OUT_OF_SERVICE:
             self._records.add(tag, kit)
-        elif task_kind is Duty.ATTEND or (task_kind is Duty.NONE and not is_first):
+        elif task_kind is TaskKind.ATTEND or (task_kind is TaskKind.NONE and not is_first):
             # The previous run's record stays valid until the first check has a result.
             self._records.discard(tag, kit)
-        if task_kind not in {Duty.NONE, Duty.WAIT}:
-            coroutine = self._follow(tag, task_kind, kit, set(cancelled))
+        if task_kind not in {TaskKind.NONE, TaskKind.WAIT}:
+            coroutine = self._run_task(tag, task_kind, kit, set(cancelled))
             self._tasks[resource] = self._group.create_task(coroutine, name=f"{task_kind.value} {tag}")
 
-    async def _follow(self, tag: Tag, duty: Duty, kit: Kit[Any], before: set[asyncio.Task[None]]) -> None:
+    async def _run_task(
+        self, tag: Tag, task_kind: TaskKind, kit: Kit[Any], predecessors: set[asyncio.Task[None]]
+    ) -> None:
         """Wait for the `predecessors` to exit, then run a kit's background method, retrying with backoff."""
-        if before:
-            await asyncio.wait(before)
-        method = {Duty.ATTEND: kit.attend, Duty.STAND_BY: kit.stand_by, Duty.WITHDRAW: kit.withdraw}[duty]
+        if predecessors:
+            await asyncio.wait(predecessors)
+        method = {
+            TaskKind.ATTEND: kit.attend,
+            TaskKind.STAND_BY: kit.stand_by,
+            TaskKind.WITHDRAW: kit.withdraw,
+        }[task_kind]
         for failures in range(1 << 62):
             try:
                 await method()
             except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
                 reason = error.reason if isinstance(error, KitError) else f"{type(error).__name__}: {error}"
-                _journal.warning(
-                    "%s: the background task %s failed and will be retried: %s", tag, duty.value, reason
+                _log.warning(
+                    "%s: the background task %s failed and will be retried: %s", tag, task_kind.value, reason
                 )
                 if failures == 0:
-                    self._broken(tag, f"{duty.value}: {reason}")
-                await asyncio.sleep(PAUSES_S[min(failures, len(PAUSES_S) - 1)])
+                    self._on_failure(tag, f"{task_kind.value}: {reason}")
+                await asyncio.sleep(RETRY_BACKOFF_S[min(failures, len(RETRY_BACKOFF_S) - 1)])
             else:
-                if duty is Duty.WITHDRAW:
+                if task_kind is TaskKind.WITHDRAW:
                     self._records.discard(tag, kit)
                 return
 
 
-def _has_duties(kit: Kit[Any]) -> bool:
+def _has_background_tasks(kit: Kit[Any]) -> bool:
     kind = type(kit)
     return (kind.attend, kind.stand_by, kind.withdraw) != (Kit.attend, Kit.stand_by, Kit.withdraw)
 
 
-def _duty(machine: HierarchyMachine, life: ResourceLife) -> Duty:
-    if life.running is not None and life.running.action not in _LOOKS:
-        return Duty.NONE
-    if life.activity is Activity.ACTIVE:
-        return Duty.ATTEND
-    if life.activity is Activity.INACTIVE:
-        return Duty.STAND_BY if machine.life.goal is Goal.DOWN else Duty.WAIT
-    return Duty.NONE
+def _desired_task(machine: HierarchyMachine, record: ResourceRecord) -> TaskKind:
+    if record.running is not None and record.running.action not in _PASSIVE_ACTIONS:
+        return TaskKind.NONE
+    if record.activity is Activity.ACTIVE:
+        return TaskKind.ATTEND
+    if record.activity is Activity.INACTIVE:
+        return TaskKind.STAND_BY if machine.state.goal is Goal.DOWN else TaskKind.WAIT
+    return TaskKind.NONE

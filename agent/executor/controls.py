@@ -19,10 +19,10 @@ from agent.core.events import KitAnswered
 from agent.core.ids import Instant, Tag
 from recovery_kits.contract import Kit, KitError
 
-LIMIT_S = 4.0  # Shorter than the time for which a node waits for the reply to a forwarded command.
-MOST_AT_ONCE = 16
+CONTROL_TIMEOUT_S = 4.0  # Shorter than the time for which a node waits for the reply to a forwarded command.
+MAX_CONCURRENT_REQUESTS = 16
 
-_journal = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
 class KitControls:
@@ -32,9 +32,9 @@ class KitControls:
         self,
         group: asyncio.TaskGroup,
         clock_ms: Callable[[], Instant],
-        answered: Callable[[KitAnswered], None],
+        on_response: Callable[[KitAnswered], None],
     ) -> None:
-        self._group, self._clock_ms, self._answered = group, clock_ms, answered
+        self._group, self._clock_ms, self._on_response = group, clock_ms, on_response
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -42,14 +42,14 @@ class KitControls:
         """Use `kits` for new control requests."""
         self._kits = kits
 
-    def start(self, order: ControlKit) -> None:
+    def start(self, control: ControlKit) -> None:
         """Start a control request, or reject it if too many are running. The result goes to `on_response`."""
-        if len(self._tasks) >= MOST_AT_ONCE:
-            self._tell(
-                order, accepted=False, text="the node is handling too many kit requests. Try again later."
+        if len(self._tasks) >= MAX_CONCURRENT_REQUESTS:
+            self._respond(
+                control, accepted=False, text="the node is handling too many kit requests. Try again later."
             )
             return
-        task = self._group.create_task(self._follow(order), name=f"{order.verb} {order.tag}")
+        task = self._group.create_task(self._execute(control), name=f"{control.verb} {control.tag}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -58,33 +58,35 @@ class KitControls:
         for task in self._tasks:
             task.cancel()
 
-    async def _follow(self, order: ControlKit) -> None:
-        kit = self._kits.get(order.tag)
+    async def _execute(self, control: ControlKit) -> None:
+        kit = self._kits.get(control.tag)
         if kit is None:
-            self._tell(order, accepted=False, text="the resource is not configured for this node")
+            self._respond(control, accepted=False, text="the resource is not configured for this node")
             return
         try:
-            async with asyncio.timeout(LIMIT_S):
-                text = await _ask(kit, order)
+            async with asyncio.timeout(CONTROL_TIMEOUT_S):
+                text = await _call_kit(kit, control)
         except TimeoutError:
             text = (
-                f"the kit request timed out after {LIMIT_S:g} s and was cancelled. "
+                f"the kit request timed out after {CONTROL_TIMEOUT_S:g} s and was cancelled. "
                 "Run `kage events` to find the cause."
             )
-            self._tell(order, accepted=False, text=text)
+            self._respond(control, accepted=False, text=text)
         except KitError as error:
-            self._tell(order, accepted=False, text=error.reason)
+            self._respond(control, accepted=False, text=error.reason)
         except Exception as error:  # noqa: BLE001 (report a bug in a kit without crashing the agent)
-            _journal.error("%s: %s failed because of a bug in the kit", order.tag, order.verb, exc_info=error)
-            self._tell(order, accepted=False, text=f"the kit has a defect: {type(error).__name__}: {error}")
+            _log.error("%s: %s failed because of a bug in the kit", control.tag, control.verb, exc_info=error)
+            self._respond(
+                control, accepted=False, text=f"the kit has a defect: {type(error).__name__}: {error}"
+            )
         else:
-            self._tell(order, accepted=True, text=text)
+            self._respond(control, accepted=True, text=text)
 
-    def _tell(self, order: ControlKit, *, accepted: bool, text: str) -> None:
-        self._answered(KitAnswered(self._clock_ms(), order.request, accepted, text))
+    def _respond(self, control: ControlKit, *, accepted: bool, text: str) -> None:
+        self._on_response(KitAnswered(self._clock_ms(), control.request, accepted, text))
 
 
-async def _ask(kit: Kit[Any], order: ControlKit) -> str:
-    if order.verb == DETAILS:
+async def _call_kit(kit: Kit[Any], control: ControlKit) -> str:
+    if control.verb == DETAILS:
         return json.dumps(kit.details())
-    return await kit.control(order.verb, dict(order.arguments))
+    return await kit.control(control.verb, dict(control.arguments))

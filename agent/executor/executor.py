@@ -9,7 +9,7 @@ from typing import Any
 from agent.core.context import NodeContext
 from agent.core.events import Event, Suspected
 from agent.core.ids import Tag
-from agent.executor.actions import Actions
+from agent.executor.actions import ActionRunner
 from agent.executor.background import BackgroundTasks
 from agent.executor.controls import KitControls
 from agent.executor.exit_monitor import ExitMonitor
@@ -30,42 +30,42 @@ class KitExecutor:
         self,
         group: asyncio.TaskGroup,
         feed: Callable[[Event], None],
-        duty_broke: Callable[[Tag, str], None],
+        on_task_failure: Callable[[Tag, str], None],
         standbys: StandbyRecords,
         *,
-        pretences: FaultInjector | None = None,
+        fault_injector: FaultInjector | None = None,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
-        self._deaths = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self.duties = BackgroundTasks(group, duty_broke, standbys)
-        self.actions = Actions(
+        self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
+        self.background_tasks = BackgroundTasks(group, on_task_failure, standbys)
+        self.actions = ActionRunner(
             group,
             boottime_ms,
             feed,
-            idle=self.duties.suspended,
-            ended=self._deaths.look,
-            pretences=pretences,
+            wait_for_background_task=self.background_tasks.wait_until_stopped,
+            on_executed=self._exit_monitor.refresh_pids,
+            fault_injector=fault_injector,
         )
         self.controls = KitControls(group, boottime_ms, feed)
-        self._reaching = ReachabilityMonitor(group, feed)
-        self._deaths.open()
+        self._reachability = ReachabilityMonitor(group, feed)
+        self._exit_monitor.open()
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Use `kits` for new work. Actions and control requests in progress keep their old kits."""
         self._kits = kits
-        for component in (self.actions, self.duties, self.controls, self._reaching):
+        for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.use(kits)
 
-    def see(self, parts: NodeContext) -> None:
+    def after_step(self, node_context: NodeContext) -> None:
         """Update the background tasks and the reachability monitor after a step of the core."""
-        self.duties.see(parts)
-        self._reaching.see(parts)
+        self.background_tasks.after_step(node_context)
+        self._reachability.after_step(node_context)
 
     def abandon(self) -> None:
         """Cancel all kit tasks because the agent is exiting. Resources stay in their current state."""
-        for component in (self.actions, self.duties, self.controls, self._reaching):
+        for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.abandon()
 
     def close(self) -> None:
         """Stop monitoring application processes."""
-        self._deaths.close()
+        self._exit_monitor.close()

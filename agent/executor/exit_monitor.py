@@ -29,15 +29,22 @@ from agent.core.ids import Tag
 from recovery_kits.contract import Kit
 
 # NETLINK_CONNECTOR; CN_IDX_PROC, which equals CN_VAL_PROC and the multicast group.
-_CONNECTOR, _PROCESSES = 11, 1
+_NETLINK_CONNECTOR, _CN_IDX_PROC = 11, 1
 _LISTEN, _IGNORE = 1, 2  # PROC_CN_MCAST_LISTEN, PROC_CN_MCAST_IGNORE
 _EXIT = 0x8000_0000  # PROC_EVENT_EXIT
 _HEADERS = struct.Struct("=IHHII IIIIHH")  # struct nlmsghdr, struct cn_msg
 _WHAT, _PID, _TGID, _CODE = 36, 52, 56, 60  # Byte offsets of the fields of struct proc_event in a message.
-_NUMBER = struct.Struct("=I")
-_REQUESTS = {1, 2, 3, 13, 14, 15}  # Signals that request termination: HUP, INT, QUIT, PIPE, ALRM, TERM.
-_MESSAGES_AT_ONCE = 64
-_REAPED_WITHIN_S, _LOOK_S = 1.0, 0.01
+_UINT32 = struct.Struct("=I")
+_TERMINATION_SIGNALS = {
+    1,
+    2,
+    3,
+    13,
+    14,
+    15,
+}  # Signals that request termination: HUP, INT, QUIT, PIPE, ALRM, TERM.
+_MAX_MESSAGES_PER_READ = 64
+_REAP_TIMEOUT_S, _REAP_POLL_INTERVAL_S = 1.0, 0.01
 
 _log = logging.getLogger(__name__)
 
@@ -54,15 +61,15 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
 class ExitMonitor:
     """Tracks the PIDs of each resource's application, and calls `on_killed` when one of them is killed."""
 
-    def __init__(self, kits: Callable[[], Mapping[Tag, Kit[Any]]], killed: Callable[[Tag], None]) -> None:
-        self._kits, self._killed = kits, killed
-        self._known: dict[Tag, Collection[int]] = {}
+    def __init__(self, kits: Callable[[], Mapping[Tag, Kit[Any]]], on_killed: Callable[[Tag], None]) -> None:
+        self._kits, self._on_killed = kits, on_killed
+        self._pids: dict[Tag, Collection[int]] = {}
         self._socket: socket.socket | None = None
 
     def open(self) -> None:
         """Subscribe to the kernel's process events. If they are unavailable, log that and continue."""
         try:
-            self._socket = _connected()
+            self._socket = _subscribe()
         except OSError as error:
             _log.info(
                 "Cannot subscribe to process exit events, so a killed application is detected only by "
@@ -70,72 +77,76 @@ class ExitMonitor:
                 error.strerror,
             )
             return
-        asyncio.get_running_loop().add_reader(self._socket, self._hear, self._socket)
+        asyncio.get_running_loop().add_reader(self._socket, self._read_events, self._socket)
 
     def close(self) -> None:
         """Unsubscribe from the kernel's process events and close the socket."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             with suppress(OSError):
-                _ask(self._socket, _IGNORE)  # Otherwise, an older kernel keeps generating events.
+                _send_operation(self._socket, _IGNORE)  # Otherwise, an older kernel keeps generating events.
             self._socket.close()
             self._socket = None
 
-    def look(self, tag: Tag) -> None:
+    def refresh_pids(self, tag: Tag) -> None:
         """Refresh the tracked PIDs of a resource, because an action may have started or stopped processes."""
         if self._socket is not None and (kit := self._kits().get(tag)) is not None:
-            self._known[tag] = processes_of(tag, kit)
+            self._pids[tag] = processes_of(tag, kit)
 
-    def _hear(self, told: socket.socket) -> None:
-        for _ in range(_MESSAGES_AT_ONCE):
+    def _read_events(self, sock: socket.socket) -> None:
+        for _ in range(_MAX_MESSAGES_PER_READ):
             try:
-                message = told.recv(1_024)
+                message = sock.recv(1_024)
             except BlockingIOError:
                 return
             except OSError:  # The socket's receive buffer overflowed, and events were lost.
                 continue
-            if len(message) > _CODE and message[_CODE] & 0x7F not in _REQUESTS:
-                (pid,) = _NUMBER.unpack_from(message, _PID)
-                for tag in [tag for tag, processes in self._known.items() if pid in processes]:
-                    self._tell(tag, pid, time.monotonic() + _REAPED_WITHIN_S)
+            if len(message) > _CODE and message[_CODE] & 0x7F not in _TERMINATION_SIGNALS:
+                (pid,) = _UINT32.unpack_from(message, _PID)
+                for tag in [tag for tag, processes in self._pids.items() if pid in processes]:
+                    self._notify_when_reaped(tag, pid, time.monotonic() + _REAP_TIMEOUT_S)
 
-    def _tell(self, tag: Tag, pid: int, until: float) -> None:
+    def _notify_when_reaped(self, tag: Tag, pid: int, deadline: float) -> None:
         """Call `on_killed` once the parent has reaped the process, or at the deadline.
 
         A quick check that probes the PID with a signal would find an unreaped zombie alive.
         """
         if self._socket is None:
             return
-        if time.monotonic() < until and Path(f"/proc/{pid}").exists():
-            asyncio.get_running_loop().call_later(_LOOK_S, self._tell, tag, pid, until)
+        if time.monotonic() < deadline and Path(f"/proc/{pid}").exists():
+            asyncio.get_running_loop().call_later(
+                _REAP_POLL_INTERVAL_S, self._notify_when_reaped, tag, pid, deadline
+            )
         else:
-            self._killed(tag)
+            self._on_killed(tag)
 
 
-def _connected() -> socket.socket:
+def _subscribe() -> socket.socket:
     """Return a netlink socket that is subscribed to process exit events.
 
     Raise OSError if that is not permitted or the kernel has no process connector.
     """
-    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _CONNECTOR)
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _NETLINK_CONNECTOR)
     try:
-        _filter(sock)
-        sock.bind((0, _PROCESSES))
-        _ask(sock, _LISTEN)
+        _attach_filter(sock)
+        sock.bind((0, _CN_IDX_PROC))
+        _send_operation(sock, _LISTEN)
     except OSError:
         sock.close()
         raise
     return sock
 
 
-def _ask(made: socket.socket, what: int) -> None:
+def _send_operation(sock: socket.socket, operation: int) -> None:
     """Send a subscribe or unsubscribe operation to the kernel's process connector."""
-    body = _NUMBER.pack(what)
+    body = _UINT32.pack(operation)
     length = _HEADERS.size + len(body)
-    made.send(_HEADERS.pack(length, 3, 0, 0, os.getpid(), _PROCESSES, _PROCESSES, 0, 0, len(body), 0) + body)
+    sock.send(
+        _HEADERS.pack(length, 3, 0, 0, os.getpid(), _CN_IDX_PROC, _CN_IDX_PROC, 0, 0, len(body), 0) + body
+    )
 
 
-def _filter(made: socket.socket) -> None:
+def _attach_filter(sock: socket.socket) -> None:
     """Attach a BPF filter that passes only the exits of processes (not threads) that a signal caused.
 
     BPF loads words in network byte order, so the event constant is converted with `htonl`.
@@ -158,4 +169,4 @@ def _filter(made: socket.socket) -> None:
     code = b"".join(struct.pack("=HBBI", *instruction) for instruction in program)
     memory = ctypes.create_string_buffer(code, len(code))
     sock_fprog = struct.pack("@HP", len(program), ctypes.addressof(memory))
-    made.setsockopt(socket.SOL_SOCKET, 26, sock_fprog)  # SO_ATTACH_FILTER
+    sock.setsockopt(socket.SOL_SOCKET, 26, sock_fprog)  # SO_ATTACH_FILTER

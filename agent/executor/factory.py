@@ -18,18 +18,18 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
-from agent.process.app_cgroup import Apart
+from agent.process.app_cgroup import AppCgroupMover
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
 from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Site, Tools
 from recovery_kits.registry import kits
 
-WARM_UP_PAUSES_S = (2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
+WARM_UP_BACKOFF_S = (2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
 
 _log = logging.getLogger(__name__)
 
 
-class KitBroken(Exception):
+class KitCreationError(Exception):
     """The constructor of a recovery kit raised an exception for a resource."""
 
 
@@ -45,7 +45,7 @@ class HierarchyAuthority:
         return self.time_left_ms(self.hierarchy)
 
 
-def none_replicated(_hierarchy: HierarchyId, _tag: Tag) -> Replicas:
+def no_replicas(_hierarchy: HierarchyId, _tag: Tag) -> Replicas:
     """Return a `Replicas` stub for kits that run without an agent and cannot commit an in-sync set."""
     return NOT_REPLICATED
 
@@ -55,7 +55,7 @@ def no_secrets(_purpose: str) -> tuple[bytes, ...]:
     return ()
 
 
-def always(_hierarchy: HierarchyId) -> int:
+def unlimited_time_left(_hierarchy: HierarchyId) -> int:
     """Return an unlimited lease time, for kits that run without an agent and so without ownership checks."""
     return FOREVER
 
@@ -74,27 +74,29 @@ class KitFactory:
         runtime_dir: Path,
         *,
         log_line: Callable[[str, str], None] = lambda _tag, _line: None,
-        time_left_ms: Callable[[HierarchyId], int] = always,
-        replicas_of: Callable[[HierarchyId, Tag], Replicas] = none_replicated,
+        time_left_ms: Callable[[HierarchyId], int] = unlimited_time_left,
+        replicas_of: Callable[[HierarchyId, Tag], Replicas] = no_replicas,
         state_dir: Path = Path("/var/lib/kagemusha"),
         secrets: Callable[[str], tuple[bytes, ...]] = no_secrets,
-        tell: Callable[[Kind, Severity, str, Tag], None] = lambda _kind, _severity, _text, _tag: None,
+        emit: Callable[[Kind, Severity, str, Tag], None] = lambda _kind, _severity, _text, _tag: None,
         progress: Callable[[Tag, str], None] = lambda _tag, _text: None,
     ) -> None:
         self._me, self._log_line, self._time_left_ms = me, log_line, time_left_ms
         self._replicas_of, self._state_dir, self._runtime_dir = replicas_of, state_dir, runtime_dir
-        self._secrets, self._tell, self._progress = secrets, tell, progress
-        self._apart = Apart.from_environment()
-        self.run = Runner(runtime_dir / "output", apart=self._apart)
+        self._secrets, self._emit, self._progress = secrets, emit, progress
+        self._app_cgroups = AppCgroupMover.from_environment()
+        self.run = Runner(runtime_dir / "output", cgroup_mover=self._app_cgroups)
         self._aws = AwsSession(
             config.aws.region,
             connect_timeout_ms=connect_timeout_ms(config),
             read_timeout_ms=config.aws.read_timeout_ms,
             name=f"{config.cluster.name}.{me}",
         )
-        self._kinds = kits()
-        self.made: Mapping[Tag, Kit[Any]] = {}
-        self._new = asyncio.Event()  # Set when `kits` changes, so that their AWS clients are preloaded.
+        self._kit_classes = kits()
+        self.kits: Mapping[Tag, Kit[Any]] = {}
+        self._kits_changed = (
+            asyncio.Event()
+        )  # Set when `kits` changes, so that their AWS clients are preloaded.
 
     def make(self, config: Config) -> Mapping[Tag, Kit[Any]]:
         """Build a kit for each resource that may run on this node, store the kits in `kits`, and return them.
@@ -103,11 +105,11 @@ class KitFactory:
         """
         return self.use(self.build(config))
 
-    def use(self, made: Mapping[Tag, Kit[Any]]) -> Mapping[Tag, Kit[Any]]:
+    def use(self, new_kits: Mapping[Tag, Kit[Any]]) -> Mapping[Tag, Kit[Any]]:
         """Make the given kits active, trigger the preloading of their AWS clients, and return them."""
-        self.made = made
-        self._new.set()
-        return made
+        self.kits = new_kits
+        self._kits_changed.set()
+        return new_kits
 
     def build(self, config: Config) -> Mapping[Tag, Kit[Any]]:
         """Return a kit for each resource that may run on this node, without changing the active kits.
@@ -116,7 +118,7 @@ class KitFactory:
         such as a change that the eventually consistent AWS API does not show yet.
         """
         return {
-            resource.tag: self._make_one(config, hierarchy, resource.tag)
+            resource.tag: self._build_kit(config, hierarchy, resource.tag)
             for hierarchy in config.cluster.hierarchies
             for resource in hierarchy.resources
             if self._me in config.resources[resource.tag].parameters
@@ -125,8 +127,8 @@ class KitFactory:
     async def keep_warm(self) -> None:
         """Preload the kits' AWS clients whenever a new set of kits becomes active, until cancelled."""
         while True:
-            await self._new.wait()
-            self._new.clear()
+            await self._kits_changed.wait()
+            self._kits_changed.clear()
             await self.warm_up()
 
     async def warm_up(self) -> None:
@@ -136,7 +138,7 @@ class KitFactory:
         a failover.
         """
         for attempt in itertools.count():
-            services = sorted({service for kit in self.made.values() for service in kit.aws_services})
+            services = sorted({service for kit in self.kits.values() for service in kit.aws_services})
             if not services:
                 return
             try:
@@ -146,15 +148,15 @@ class KitFactory:
                 log("Cannot initialize the AWS clients yet; retrying: %s", error)
             else:
                 return
-            await asyncio.sleep(WARM_UP_PAUSES_S[min(attempt, len(WARM_UP_PAUSES_S) - 1)])
+            await asyncio.sleep(WARM_UP_BACKOFF_S[min(attempt, len(WARM_UP_BACKOFF_S) - 1)])
 
     def close(self) -> None:
         """Close the AWS session and release its threads."""
         self._aws.close()
 
-    def _make_one(self, config: Config, hierarchy: Hierarchy, tag: Tag) -> Kit[Any]:
+    def _build_kit(self, config: Config, hierarchy: Hierarchy, tag: Tag) -> Kit[Any]:
         setup = config.resources[tag]
-        kind = self._kinds[setup.kit]
+        kind = self._kit_classes[setup.kit]
 
         def log(line: str) -> None:
             self._log_line(setup.tag, line)
@@ -163,7 +165,7 @@ class KitFactory:
             tag=tag,
             node=self._me,
             run=self.run,
-            group=ResourceGroup(self._apart.apps, tag, self.run) if self._apart else None,
+            group=ResourceGroup(self._app_cgroups.apps, tag, self.run) if self._app_cgroups else None,
             aws=self._aws,
             authority=HierarchyAuthority(hierarchy.name, self._time_left_ms),
             replicas=self._replicas_of(hierarchy.name, tag),
@@ -171,29 +173,29 @@ class KitFactory:
             limits=_limits(hierarchy, tag) if kind.by_limits else Limits(),
             secrets=self._secrets,
             log=log,
-            tell=lambda text: self._tell(Kind.RESOURCE_RECOVERED, Severity.WARNING, text, tag),
-            tell_pool=partial(self._tell_pool, tag),
+            tell=lambda text: self._emit(Kind.RESOURCE_RECOVERED, Severity.WARNING, text, tag),
+            tell_pool=partial(self._emit_pool_event, tag),
             progress=partial(self._progress, tag),
         )
-        parameters, previous = setup.parameters[self._me], self.made.get(tag)
+        parameters, previous = setup.parameters[self._me], self.kits.get(tag)
         if (
             type(previous) is kind
             and previous.parameters == parameters
-            and _place(previous.tools) == _place(tools)
+            and _config_dependent_tools(previous.tools) == _config_dependent_tools(tools)
         ):
             return previous
         try:
             return kind(parameters, tools)
         except Exception as error:  # A third-party kit may raise any exception.
             reason = f"{type(error).__name__}: {error}"
-            raise KitBroken(f"{setup.tag}: cannot initialize the {setup.kit} kit: {reason}") from error
+            raise KitCreationError(f"{setup.tag}: cannot initialize the {setup.kit} kit: {reason}") from error
 
-    def _tell_pool(self, tag: Tag, event: PoolEvent, text: str) -> None:
+    def _emit_pool_event(self, tag: Tag, event: PoolEvent, text: str) -> None:
         if event == "pool-down":
-            self._tell(Kind.POOL_DOWN, Severity.ALARM, text, tag)
+            self._emit(Kind.POOL_DOWN, Severity.ALARM, text, tag)
         else:
             severity = Severity.WARNING if event in {"member-down", "class-late"} else Severity.INFO
-            self._tell(Kind(event), severity, text, tag)
+            self._emit(Kind(event), severity, text, tag)
 
     def _site(self, config: Config, hierarchy: Hierarchy) -> Site:
         paths = sorted(config.paths, key=lambda path: path.priority)
@@ -211,7 +213,7 @@ def _limits(hierarchy: Hierarchy, tag: Tag) -> Limits:
     return next(resource.limits for resource in hierarchy.resources if resource.tag == tag)
 
 
-def _place(tools: Tools) -> tuple[object, ...]:
+def _config_dependent_tools(tools: Tools) -> tuple[object, ...]:
     """Return the members of `tools` that depend on the configuration, for detecting a change."""
     return tools.site, tools.limits, tools.authority, tools.replicas
 

@@ -18,19 +18,19 @@ class FaultInjector:
     """Holds the resource failures that drills have injected on this node, each with an expiry time."""
 
     def __init__(self) -> None:
-        self._failed: dict[Tag, tuple[Instant, str]] = {}
+        self._faults: dict[Tag, tuple[Instant, str]] = {}
 
-    def fail(self, tag: Tag, until: Instant, why: str) -> None:
+    def fail(self, tag: Tag, until: Instant, reason: str) -> None:
         """Make a resource's quick checks and local recoveries fail with `reason` until the time `until`."""
-        self._failed[tag] = until, why
+        self._faults[tag] = until, reason
 
-    def why_failed(self, order: StartAction, at: Instant) -> str:
+    def injected_failure(self, request: StartAction, at: Instant) -> str:
         """Return the injected failure reason for an action that is about to start, or "" to run it normally.
 
         Clear the fault if it has expired, or if the action restores or removes the resource.
         """
-        until, reason = self._failed.get(order.tag, (at, ""))
-        if order.action in _STARTS_OR_STOPS or at >= until:
-            self._failed.pop(order.tag, None)
+        until, reason = self._faults.get(request.tag, (at, ""))
+        if request.action in _STARTS_OR_STOPS or at >= until:
+            self._faults.pop(request.tag, None)
             return ""
-        return reason if order.action in (Action.CHECK, Action.RECOVER) else ""
+        return reason if request.action in (Action.CHECK, Action.RECOVER) else ""

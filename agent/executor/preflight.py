@@ -16,23 +16,23 @@ from agent.core.ids import Tag
 from agent.core.model import Cluster, Thing
 from recovery_kits.contract import Finding, Kit, KitError, Part
 
-LOOK_LIMIT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
+CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
 
 _log = logging.getLogger(__name__)
 
 
-async def objections(
+async def preflight_errors(
     cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
 ) -> list[str]:
     """Return one message for each problem that would keep the resources `tags` from working on this host.
 
     `active` lists the resources that are in service on this node.
     """
-    found = [*await findings(cluster, kits, tags, active), *await doubles(kits, tags)]
+    found = [*await blocking_findings(cluster, kits, tags, active), *await find_alias_conflicts(kits, tags)]
     return [f"{tag}: {finding.problem} ({finding.remedy})" for tag, finding in found]
 
 
-async def findings(
+async def blocking_findings(
     cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
 ) -> list[tuple[Tag, Finding]]:
     """Validate the resources `tags`, and return the findings that would certainly make an action fail.
@@ -46,16 +46,22 @@ async def findings(
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
         for finding in tag_findings
-        if absent(cluster, kits, tag, active).isdisjoint([finding.of] if finding.of else kits[tag].looks_at)
+        if unavailable_parts(cluster, kits, tag, active).isdisjoint(
+            [finding.of] if finding.of else kits[tag].looks_at
+        )
     ]
 
 
-async def doubles(kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag]) -> list[tuple[Tag, Finding]]:
+async def find_alias_conflicts(
+    kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag]
+) -> list[tuple[Tag, Finding]]:
     """Return a finding for each resource in `tags` that manages the same object as another resource.
 
     This detects aliases that only the host can resolve, such as two paths to one device.
     """
-    objects_by_tag = dict(zip(kits, await asyncio.gather(*map(_things, kits, kits.values())), strict=True))
+    objects_by_tag = dict(
+        zip(kits, await asyncio.gather(*map(_managed_objects, kits, kits.values())), strict=True)
+    )
     holders, found = dict[Thing, Tag](), list[tuple[Tag, Finding]]()
     for tag in sorted(kits, key=lambda other: other in tags):  # Existing resources claim their objects first.
         for managed in objects_by_tag[tag]:
@@ -66,20 +72,22 @@ async def doubles(kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag]) -> list[t
     return found
 
 
-def absent(cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tag: Tag, active: Collection[Tag]) -> set[Part]:
+def unavailable_parts(
+    cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tag: Tag, active: Collection[Tag]
+) -> set[Part]:
     """Return the parts of the host that a resource's inactive dependencies would provide.
 
     For example, a script may be missing only because its filesystem is mounted on another node.
     """
     return {
         part
-        for dependency in below(cluster, tag)
+        for dependency in dependencies_of(cluster, tag)
         if dependency not in active
         for part in kits[dependency].brings
     }
 
 
-def below(cluster: Cluster, tag: Tag) -> set[Tag]:
+def dependencies_of(cluster: Cluster, tag: Tag) -> set[Tag]:
     """Return the direct and transitive dependencies of a resource."""
     spec = next(
         spec for spec in cluster.hierarchies if any(resource.tag == tag for resource in spec.resources)
@@ -93,13 +101,13 @@ def below(cluster: Cluster, tag: Tag) -> set[Tag]:
     return found
 
 
-async def _things(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
+async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
     """Return the objects that a resource manages under their host-specific names, or none if that fails."""
     if type(kit).touches_here is Kit.touches_here:
         # The names are the same on every host, so agent.config.resolve.conflicts has compared them.
         return ()
     try:
-        async with asyncio.timeout(LOOK_LIMIT_S):
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
             return await kit.touches_here()
     except (KitError, TimeoutError):
         return ()
@@ -115,7 +123,7 @@ async def _things(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
 
 async def _validate(tag: Tag, kit: Kit[Any]) -> list[Finding]:
     try:
-        async with asyncio.timeout(LOOK_LIMIT_S):
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
             findings = await kit.validate()
     except (KitError, TimeoutError) as error:
         _log.info(

@@ -18,13 +18,13 @@ from typing import Any
 from agent.core.context import NodeContext
 from agent.core.events import ReachFound
 from agent.core.ids import Tag
-from agent.core.messages import Reach
+from agent.core.messages import ReachabilityReport
 from agent.core.model import Hierarchy
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit, KitError
 
-EVERY_S = 1.0
-WITHIN_S = 3.0
+POLL_INTERVAL_S = 1.0
+POLL_TIMEOUT_S = 3.0
 
 _log = logging.getLogger(__name__)
 
@@ -35,17 +35,17 @@ class ReachabilityMonitor:
     def __init__(self, group: asyncio.TaskGroup, feed: Callable[[ReachFound], None]) -> None:
         self._feed = feed
         self._kits: Mapping[Tag, Kit[Any]] = {}
-        self._parts: NodeContext | None = None
-        self._troubles = dict[Tag, str]()  # The last logged error of each kit whose poll is failing.
+        self._node_context: NodeContext | None = None
+        self._errors = dict[Tag, str]()  # The last logged error of each kit whose poll is failing.
         self._task = group.create_task(self._run(), name="reach")
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Replace the polled kits with those in `kits` that implement `reach`."""
         self._kits = {tag: kit for tag, kit in kits.items() if type(kit).reach is not Kit.reach}
 
-    def see(self, parts: NodeContext) -> None:
+    def after_step(self, node_context: NodeContext) -> None:
         """Store the core's node context after a step. Polling starts after the first call."""
-        self._parts = parts
+        self._node_context = node_context
 
     def abandon(self) -> None:
         """Stop polling, because the agent is exiting."""
@@ -53,52 +53,58 @@ class ReachabilityMonitor:
 
     async def _run(self) -> None:
         while True:
-            if (parts := self._parts) is not None:
-                specs = [spec for spec in parts.state.cluster.hierarchies if self._concerns(parts, spec)]
-                await asyncio.gather(*(self._count(parts, spec) for spec in specs))
-            await asyncio.sleep(EVERY_S)
+            if (node_context := self._node_context) is not None:
+                specs = [
+                    spec
+                    for spec in node_context.state.cluster.hierarchies
+                    if self._needs_poll(node_context, spec)
+                ]
+                await asyncio.gather(*(self._poll_hierarchy(node_context, spec) for spec in specs))
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _concerns(self, parts: NodeContext, spec: Hierarchy) -> bool:
+    def _needs_poll(self, node_context: NodeContext, spec: Hierarchy) -> bool:
         """Return whether a hierarchy has a kit to poll, or an earlier count that must be cleared."""
-        known = parts.machines[spec.name].life.reach
+        known = node_context.machines[spec.name].state.reach
         return known is not None or any(resource.tag in self._kits for resource in spec.resources)
 
-    async def _count(self, parts: NodeContext, spec: Hierarchy) -> None:
+    async def _poll_hierarchy(self, node_context: NodeContext, spec: Hierarchy) -> None:
         kits = [self._kits[resource.tag] for resource in spec.resources if resource.tag in self._kits]
-        reach = _sum(await asyncio.gather(*map(self._ask, kits)))
-        machine = parts.machines.get(spec.name)  # A reload may have removed the hierarchy during the poll.
-        if machine is not None and machine.life.reach != reach:
+        reach = _combine(await asyncio.gather(*map(self._poll_kit, kits)))
+        machine = node_context.machines.get(
+            spec.name
+        )  # A reload may have removed the hierarchy during the poll.
+        if machine is not None and machine.state.reach != reach:
             self._feed(ReachFound(boottime_ms(), spec.name, reach))
 
-    async def _ask(self, kit: Kit[Any]) -> Mapping[str, bool] | None:
+    async def _poll_kit(self, kit: Kit[Any]) -> Mapping[str, bool] | None:
         """Return whether each of a kit's targets is reachable, or None if the kit fails or times out."""
         tag = Tag(kit.tools.tag)
         try:
-            async with asyncio.timeout(WITHIN_S):
+            async with asyncio.timeout(POLL_TIMEOUT_S):
                 targets = await kit.reach()
         except KitError as error:
             reason = error.reason
         except TimeoutError:
-            reason = f"the kit did not respond within {WITHIN_S:g} s"
+            reason = f"the kit did not respond within {POLL_TIMEOUT_S:g} s"
         except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
             reason = f"{type(error).__name__}: {error}"
         else:
-            self._troubles.pop(tag, None)
+            self._errors.pop(tag, None)
             return {f"{tag} {name}": reached for name, reached in targets.items()}
-        if reason != self._troubles.get(tag):
+        if reason != self._errors.get(tag):
             _log.warning("%s: cannot determine which network targets are reachable: %s", tag, reason)
-            self._troubles[tag] = reason
+            self._errors[tag] = reason
         return None
 
 
-def _sum(told: Iterable[Mapping[str, bool] | None]) -> Reach | None:
+def _combine(results: Iterable[Mapping[str, bool] | None]) -> ReachabilityReport | None:
     """Sum the kits' reachability results. Return None if any is unknown or there are no targets."""
     targets = dict[str, bool]()
-    for result in told:
+    for result in results:
         if result is None:
             return None
         targets |= result
     if not targets:
         return None
     fingerprint = zlib.crc32("\n".join(sorted(targets)).encode())
-    return Reach(reached=sum(targets.values()), asked=len(targets), mark=f"{fingerprint:08x}")
+    return ReachabilityReport(reached=sum(targets.values()), asked=len(targets), mark=f"{fingerprint:08x}")

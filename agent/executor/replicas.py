@@ -11,98 +11,106 @@ import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.enums import Holds
 from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
-from agent.core.messages import CopyReport
+from agent.core.messages import ReplicaReport
 from agent.core.policy import in_sync_set
 from recovery_kits.contract import NotAgreed
 
-AGAIN_S = 0.5  # The interval for resending a change, because the core may have had no lease at first.
+RETRY_INTERVAL_S = (
+    0.5  # The interval for resending a change, because the core may have had no lease at first.
+)
 
 
-class Agreements:
+class InSyncSets:
     """Lets kits that replicate data read and change a hierarchy's in-sync set, which the core stores."""
 
     def __init__(
         self, feed: Callable[[ReplicasChanged | CopyFound], None], clock_ms: Callable[[], Instant]
     ) -> None:
         self._feed, self._clock_ms = feed, clock_ms
-        self._parts: NodeContext | None = None
+        self._node_context: NodeContext | None = None
         # Exists only while a caller waits for the core's next step.
         self._next_step: asyncio.Event | None = None
 
-    def stepped(self, parts: NodeContext) -> None:
+    def after_step(self, node_context: NodeContext) -> None:
         """Store the node context after a step of the core, and wake the callers that wait for a commit."""
-        self._parts = parts
+        self._node_context = node_context
         if self._next_step is not None:
             self._next_step.set()
             self._next_step = None
 
-    def of(self, hierarchy: HierarchyId, tag: Tag) -> ResourceReplicas:
+    def for_resource(self, hierarchy: HierarchyId, tag: Tag) -> ResourceReplicas:
         """Return the implementation of `recovery_kits.contract.Replicas` for one resource."""
         return ResourceReplicas(self, hierarchy, tag)
 
     def in_sync(self, hierarchy: HierarchyId) -> tuple[NodeId, ...]:
         """Return the in-sync nodes from the newest ownership record of a hierarchy that this node knows."""
-        known = self._parts is not None and hierarchy in self._parts.machines
-        return self._parts.authority.register(hierarchy).in_sync if self._parts and known else ()
+        known = self._node_context is not None and hierarchy in self._node_context.machines
+        return (
+            self._node_context.authority.register(hierarchy).in_sync if self._node_context and known else ()
+        )
 
-    def found(self, hierarchy: HierarchyId, copy: CopyReport) -> None:
+    def report_replica(self, hierarchy: HierarchyId, report: ReplicaReport) -> None:
         """Report the state of the replica on this node's disk to the core."""
-        self._feed(CopyFound(self._clock_ms(), hierarchy, copy))
+        self._feed(CopyFound(self._clock_ms(), hierarchy, report))
 
-    async def agree(self, hierarchy: HierarchyId, tag: Tag, nodes: tuple[NodeId, ...]) -> None:
+    async def commit(self, hierarchy: HierarchyId, tag: Tag, nodes: tuple[NodeId, ...]) -> None:
         """Propose `nodes` as the in-sync set, and resend the proposal until the core has committed it.
 
         Raise NotAgreed if the hierarchy is not configured or this node does not own it.
         """
         while True:
-            next_step = self._step_to_come()  # Subscribe first, because the event below also causes a step.
+            next_step = (
+                self._next_step_event()
+            )  # Subscribe first, because the event below also causes a step.
             self._feed(ReplicasChanged(self._clock_ms(), hierarchy, tag, nodes))
-            retry_at = self._clock_ms() + round(AGAIN_S * 1_000)
+            retry_at = self._clock_ms() + round(RETRY_INTERVAL_S * 1_000)
             while (left_ms := retry_at - self._clock_ms()) > 0:
-                if self._is_agreed(hierarchy, nodes):
+                if self._is_committed(hierarchy, nodes):
                     return
                 try:
                     async with asyncio.timeout(left_ms / 1_000):
                         await next_step.wait()
                 except TimeoutError:
                     break
-                next_step = self._step_to_come()
+                next_step = self._next_step_event()
 
-    def _step_to_come(self) -> asyncio.Event:
+    def _next_step_event(self) -> asyncio.Event:
         self._next_step = self._next_step or asyncio.Event()
         return self._next_step
 
-    def _is_agreed(self, hierarchy: HierarchyId, nodes: tuple[NodeId, ...]) -> bool:
-        parts, at = self._parts, self._clock_ms()
-        if parts is None or hierarchy not in parts.machines:
+    def _is_committed(self, hierarchy: HierarchyId, nodes: tuple[NodeId, ...]) -> bool:
+        node_context, at = self._node_context, self._clock_ms()
+        if node_context is None or hierarchy not in node_context.machines:
             raise NotAgreed(f"the agent does not manage the hierarchy {hierarchy}")
-        if parts.authority.standing(hierarchy, at) is Standing.NONE:
+        if node_context.authority.status(hierarchy, at) is AuthorityStatus.NONE:
             raise NotAgreed(f"this node does not own the hierarchy {hierarchy}")
-        return in_sync_set.agreed(parts, hierarchy, nodes, at)
+        return in_sync_set.is_committed(node_context, hierarchy, nodes, at)
 
 
 @dataclass(frozen=True)
 class ResourceReplicas:
     """Implements the kit contract's `Replicas` interface for one resource by delegating to the core."""
 
-    agreements: Agreements
+    in_sync_sets: InSyncSets
     hierarchy: HierarchyId
     tag: Tag
 
     def in_sync(self) -> tuple[str, ...]:
         """Return the nodes that have an in-sync replica, according to this node's latest information."""
-        return self.agreements.in_sync(self.hierarchy)
+        return self.in_sync_sets.in_sync(self.hierarchy)
 
     async def agree(self, nodes: Collection[str]) -> None:
         """Wait until the cluster has committed exactly `nodes` as the in-sync set. See `Replicas.agree`."""
         names = tuple(NodeId(node) for node in sorted(nodes))
-        await self.agreements.agree(self.hierarchy, self.tag, names)
+        await self.in_sync_sets.commit(self.hierarchy, self.tag, names)
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Report to the core which data this node's replica holds. See `Replicas.found`."""
-        self.agreements.found(self.hierarchy, CopyReport(tag=self.tag, holds=holds, as_of_s=as_of_s))
+        self.in_sync_sets.report_replica(
+            self.hierarchy, ReplicaReport(tag=self.tag, holds=holds, as_of_s=as_of_s)
+        )

@@ -20,9 +20,9 @@ import msgspec
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.config.resolve.workers import seen_by
+from agent.config.resolve.workers import config_for_node
 from agent.core.ids import NodeId, Tag
-from agent.executor.factory import KitBroken, KitFactory
+from agent.executor.factory import KitCreationError, KitFactory
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
@@ -58,16 +58,23 @@ class StandbyRecords:
         """Delete a resource's record, if there is one. A failure is only logged."""
         _delete(self._path(tag, kit.kind))
 
-    def removed_kits(self, me: NodeId, box: KitFactory) -> Mapping[Tag, Kit[Any]]:
+    def removed_kits(self, me: NodeId, factory: KitFactory) -> Mapping[Tag, Kit[Any]]:
         """Build the kits of the recorded resources that `factory` no longer has. Delete unusable records."""
-        configured = {self._path(tag, kit.kind) for tag, kit in box.made.items()}
+        configured = {self._path(tag, kit.kind) for tag, kit in factory.kits.items()}
         removed = {}
         for path in sorted(set(self._directory.glob("*.json")) - configured):
             try:
                 record = msgspec.json.decode(path.read_bytes(), type=_Record)
                 config = parse(record.config, self._active_config().source, kits(), None)
-                removed[record.tag] = box.build(seen_by(me, config))[record.tag]
-            except (OSError, ValueError, KeyError, msgspec.DecodeError, ConfigError, KitBroken) as error:
+                removed[record.tag] = factory.build(config_for_node(me, config))[record.tag]
+            except (
+                OSError,
+                ValueError,
+                KeyError,
+                msgspec.DecodeError,
+                ConfigError,
+                KitCreationError,
+            ) as error:
                 _log.warning(
                     "Cannot clean up the removed resource %s; its processes may run until a reboot: %s",
                     path.stem,

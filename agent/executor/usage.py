@@ -15,13 +15,13 @@ from agent.process.resource_cgroup import ControlGroup, ResourceGroup
 from recovery_kits.contract import Kit
 
 
-class Consumption:
+class UsageMeter:
     """Reads each hierarchy's resource usage on this node. A measurement is None if it is unavailable."""
 
     def __init__(
-        self, kits: Callable[[], Mapping[Tag, Kit[Any]]], checked_ms: Callable[[], Mapping[Tag, int]]
+        self, kits: Callable[[], Mapping[Tag, Kit[Any]]], check_durations_ms: Callable[[], Mapping[Tag, int]]
     ) -> None:
-        self._kits, self._checked_ms = kits, checked_ms
+        self._kits, self._check_durations_ms = kits, check_durations_ms
 
     def cpu_s(self, spec: Hierarchy) -> float | None:
         """Return the cumulative CPU time, in seconds, of the control groups of a hierarchy's resources."""
@@ -41,7 +41,7 @@ class Consumption:
 
     def check_ms(self, spec: Hierarchy) -> int | None:
         """Return the duration of the slowest of the most recent quick checks of a hierarchy's resources."""
-        took_ms = self._checked_ms()
+        took_ms = self._check_durations_ms()
         return max(
             (took_ms[resource.tag] for resource in spec.resources if resource.tag in took_ms), default=None
         )

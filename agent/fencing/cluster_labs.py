@@ -23,23 +23,23 @@ from pathlib import Path
 
 from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
-from agent.fencing.contract import FenceFailed, FenceUnanswered
-from agent.fencing.secretfiles import exposed
-from agent.system.command import Ended, run
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
+from agent.fencing.secretfiles import find_exposed_secrets
+from agent.system.command import CommandResult, run
 from agent.system.text import UNREADABLE, first_line
 from recovery_kits.contract import Finding
 
 POLL_S, POLL_MAX_S = 0.25, 2.0
-ON_LIMIT_S = 10.0  # Powering the node on again is optional and must not delay a takeover for long.
+POWER_ON_TIMEOUT_S = 10.0  # Powering the node on again is optional and must not delay a takeover for long.
 STATUS_SHARE = 0.25  # The share of the timeout that is reserved for `status` in case `off` hangs.
-TOLD_CHARACTERS = 1_000  # The maximum length of a fence agent's output in messages.
+MAX_OUTPUT_CHARACTERS = 1_000  # The maximum length of a fence agent's output in messages.
 MASK = "***"
 _OFF = re.compile(r"^\s*status:\s*off\s*$", re.IGNORECASE | re.MULTILINE)
 # Printed for a device that is neither on nor off. For fence_aws, that is a stopping or terminated instance.
-_BETWEEN = "Unable to obtain correct plug status"
+_INDETERMINATE_STATUS = "Unable to obtain correct plug status"
 # Fence agents exit with 1 for every error, so permanent errors are recognized by the messages of their shared
 # library. Each message maps to its remedy.
-_CERTAIN = {
+_PERMANENT_ERRORS = {
     "does not have the correct privileges": "grant the fence device's user the privilege to control power",
     "You have to set login password": 'configure a password: secrets = ["password=/path/of/a/file"]',
     "You have to enter": "add the missing options, which `AGENT -o metadata` lists",
@@ -49,7 +49,7 @@ _CERTAIN = {
 
 
 @dataclass(frozen=True)
-class _Given:
+class _LoadedTarget:
     """A fence agent's target together with the values of its secrets, loaded for one fencing attempt."""
 
     target: ClusterLabsTarget
@@ -60,12 +60,12 @@ class _Given:
         secret = [f"{key}={value}" for key, value in self.secrets.items()]
         return "\n".join((*self.target.options, *secret, f"action={action}", ""))
 
-    def told(self, ended: Ended) -> str:
+    def masked_output(self, result: CommandResult) -> str:
         """Return the end of a fence agent's output as one line, with all secrets masked."""
-        text = ended.output
+        text = result.output
         for secret in sorted(self.secrets.values(), key=len, reverse=True):
             text = text.replace(secret, MASK)
-        return " / ".join(line.strip() for line in text.splitlines() if line.strip())[-TOLD_CHARACTERS:]
+        return " / ".join(line.strip() for line in text.splitlines() if line.strip())[-MAX_OUTPUT_CHARACTERS:]
 
 
 class ClusterLabsFence:
@@ -80,59 +80,64 @@ class ClusterLabsFence:
         For the `reboot` action, power the node on again afterwards.
         """
         if node == self._me:
-            raise FenceFailed(
+            raise FenceFailedError(
                 f"cannot fence {node} because it is the local node",
                 "a fence agent can fence only other nodes",
             )
         if node not in self._targets:
-            raise FenceFailed(f"no fence agent is configured for {node}", "add the node to the fencing level")
+            raise FenceFailedError(
+                f"no fence agent is configured for {node}", "add the node to the fencing level"
+            )
         deadline = time.monotonic() + self._targets[node].limit_ms / 1_000
         loaded = await _read_secrets(self._targets[node])
-        evidence = await self._off(loaded, deadline)
+        evidence = await self._power_off(loaded, deadline)
         if loaded.target.action == "reboot":
-            evidence += await self._on(loaded)
+            evidence += await self._power_on(loaded)
         return evidence
 
-    async def _off(self, given: _Given, until: float) -> str:
+    async def _power_off(self, loaded: _LoadedTarget, deadline: float) -> str:
         """Run the `off` action, poll `status` until the power is confirmed to be off, and return the
         evidence.
         """
-        timeout_s = given.target.limit_ms / 1_000
-        result = await _call(given, "off", until - time.monotonic() - timeout_s * STATUS_SHARE)
-        off_output = given.told(result) or f"exited with code {result.code}"
-        if not given.target.has_status:
+        timeout_s = loaded.target.limit_ms / 1_000
+        result = await _run_agent(loaded, "off", deadline - time.monotonic() - timeout_s * STATUS_SHARE)
+        off_output = loaded.masked_output(result) or f"exited with code {result.code}"
+        if not loaded.target.has_status:
             if result.code == 0:
-                return f"{given.target.agent} reported a successful power-off: {off_output}"
-            raise _failure(given, result, "off")
+                return f"{loaded.target.agent} reported a successful power-off: {off_output}"
+            raise _failure(loaded, result, "off")
         pause_s = POLL_S
-        while (remaining_s := until - time.monotonic()) > 0:
-            status = await _call(given, "status", remaining_s)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            status = await _run_agent(loaded, "status", remaining_s)
             if status.code == 2 and _OFF.search(status.output):
-                return f"{given.target.agent} reported {given.told(status)} (action off: {off_output})"
+                return (
+                    f"{loaded.target.agent} reported {loaded.masked_output(status)} "
+                    f"(action off: {off_output})"
+                )
             last = result if status.code is None else status  # A `status` call that timed out shows nothing.
             # Give up if `off` failed and nothing indicates that a power-off is in progress.
-            if result.code != 0 and _BETWEEN not in last.output:
-                raise _failure(given, result, "off")
-            await asyncio.sleep(min(pause_s, max(0, until - time.monotonic())))
+            if result.code != 0 and _INDETERMINATE_STATUS not in last.output:
+                raise _failure(loaded, result, "off")
+            await asyncio.sleep(min(pause_s, max(0, deadline - time.monotonic())))
             pause_s = min(pause_s * 1.5, POLL_MAX_S)
         text = (
-            f"{given.target.agent} did not confirm within {timeout_s:g} s that the node is off "
+            f"{loaded.target.agent} did not confirm within {timeout_s:g} s that the node is off "
             f"(action off: {off_output})"
         )
-        if _BETWEEN in result.output:
+        if _INDETERMINATE_STATUS in result.output:
             text += '. fence_aws cannot confirm that a terminated instance is off; use kind = "ec2" instead'
-        raise FenceUnanswered(text)
+        raise FenceUnconfirmedError(text)
 
-    async def _on(self, given: _Given) -> str:
+    async def _power_on(self, loaded: _LoadedTarget) -> str:
         """Power a fenced node on again, and return the outcome as a suffix for the evidence text.
 
         A failed `on` action is only reported, because the node has been fenced either way.
         """
-        result = await _call(given, "on", ON_LIMIT_S)
+        result = await _run_agent(loaded, "on", POWER_ON_TIMEOUT_S)
         return (
             ", and the node was powered on again"
             if result.code == 0
-            else f"; powering the node on again failed: {given.told(result)}"
+            else f"; powering the node on again failed: {loaded.masked_output(result)}"
         )
 
     async def findings(self) -> list[Finding]:
@@ -145,42 +150,46 @@ class ClusterLabsFence:
             if node != self._me:
                 found += [
                     replace(finding, problem=f"{node}: {finding.problem}")
-                    for finding in await _trouble(target)
+                    for finding in await _check_target(target)
                 ]
         return found
 
 
-async def _call(given: _Given, action: str, limit_s: float) -> Ended:
+async def _run_agent(loaded: _LoadedTarget, action: str, timeout_s: float) -> CommandResult:
     """Run the fence agent for one action, and return its exit code and output.
 
     Raise `FenceFailedError` if it is not installed, or `FenceUnconfirmedError` if it cannot be started.
     """
-    agent = given.target.agent
+    agent = loaded.target.agent
     try:
-        result = await run((agent,), given.stdin(action), max(limit_s, 0.1))
+        result = await run((agent,), loaded.stdin(action), max(timeout_s, 0.1))
     except OSError as error:
-        raise FenceUnanswered(f"cannot start the fence agent {agent}: {error}") from error
+        raise FenceUnconfirmedError(f"cannot start the fence agent {agent}: {error}") from error
     if result.missing:
-        raise FenceFailed(f"the fence agent {agent} is not installed", "run `apt-get install fence-agents`")
+        raise FenceFailedError(
+            f"the fence agent {agent} is not installed", "run `apt-get install fence-agents`"
+        )
     return result
 
 
-def _failure(given: _Given, ended: Ended, action: str) -> FenceFailed | FenceUnanswered:
+def _failure(
+    loaded: _LoadedTarget, result: CommandResult, action: str
+) -> FenceFailedError | FenceUnconfirmedError:
     """Return the exception for a failed fence agent action, including the fence agent's output.
 
     The failure is permanent only if the output contains a known configuration error.
     """
-    label = f"{given.target.agent}: action {action}"
-    if ended.code is None:
-        return FenceUnanswered(f"{label} timed out: {given.told(ended)}")
-    text = f"{label} exited with code {ended.code}: {given.told(ended) or '(no output)'}"
-    for marker, remedy in _CERTAIN.items():
-        if marker in ended.output:
-            return FenceFailed(text, remedy.replace("AGENT", given.target.agent))
-    return FenceUnanswered(text)
+    label = f"{loaded.target.agent}: action {action}"
+    if result.code is None:
+        return FenceUnconfirmedError(f"{label} timed out: {loaded.masked_output(result)}")
+    text = f"{label} exited with code {result.code}: {loaded.masked_output(result) or '(no output)'}"
+    for marker, remedy in _PERMANENT_ERRORS.items():
+        if marker in result.output:
+            return FenceFailedError(text, remedy.replace("AGENT", loaded.target.agent))
+    return FenceUnconfirmedError(text)
 
 
-async def _read_secrets(target: ClusterLabsTarget) -> _Given:
+async def _read_secrets(target: ClusterLabsTarget) -> _LoadedTarget:
     """Read the secret files of a target, and return the target together with their values.
 
     Raise `FenceFailedError` if a file is unreadable or invalid, or `FenceUnconfirmedError` if reading times
@@ -193,36 +202,36 @@ async def _read_secrets(target: ClusterLabsTarget) -> _Given:
             async with asyncio.timeout(target.limit_ms / 1_000 * STATUS_SHARE):
                 value = first_line(await asyncio.to_thread(Path(path).read_bytes))
         except TimeoutError as error:
-            raise FenceUnanswered(
+            raise FenceUnconfirmedError(
                 f"cannot read the secret file {path}: the disk is not responding"
             ) from error
         except OSError as error:
             remedy = f"write the value of {key} to the file as one line, with mode 0400"
-            raise FenceFailed(f"cannot read the secret file {path}: {error}", remedy) from error
+            raise FenceFailedError(f"cannot read the secret file {path}: {error}", remedy) from error
         if not value:
-            raise FenceFailed(
+            raise FenceFailedError(
                 f"the secret file {path} is empty", f"write the value of {key} to the file as one line"
             )
         if UNREADABLE in value:
-            raise FenceFailed(f"the secret file {path} is not UTF-8 text", "save the file as UTF-8")
+            raise FenceFailedError(f"the secret file {path} is not UTF-8 text", "save the file as UTF-8")
         secrets[key] = value
-    return _Given(target, secrets)
+    return _LoadedTarget(target, secrets)
 
 
-async def _trouble(target: ClusterLabsTarget) -> list[Finding]:
+async def _check_target(target: ClusterLabsTarget) -> list[Finding]:
     """Check one target's secret files, run its fence agent's `monitor` action, and return any problems."""
-    found = [Finding(*exposure) for exposure in exposed(target)]
+    found = [Finding(*exposure) for exposure in find_exposed_secrets(target)]
     try:
         loaded = await _read_secrets(target)
-        result = await _call(loaded, "monitor", target.limit_ms / 1_000)
-    except FenceFailed as failed:
-        return [*found, Finding(failed.text, failed.step)]
-    except FenceUnanswered as unconfirmed:
+        result = await _run_agent(loaded, "monitor", target.limit_ms / 1_000)
+    except FenceFailedError as failed:
+        return [*found, Finding(failed.text, failed.remedy)]
+    except FenceUnconfirmedError as unconfirmed:
         return [*found, Finding(str(unconfirmed), "run the check again", certain=False)]
     if result.code != 0:
         failure = _failure(loaded, result, "monitor")
         found.append(Finding(str(failure), "fix the error that the fence agent reports, then check again"))
     elif "unknown option" in result.output:
         remedy = f"correct the options; `{target.agent} -o metadata` lists the valid ones"
-        found.append(Finding(loaded.told(result), remedy))
+        found.append(Finding(loaded.masked_output(result), remedy))
     return found

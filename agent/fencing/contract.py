@@ -21,18 +21,18 @@ class FenceError(Exception):
     """The base class of errors after which the target node is not confirmed to be fenced."""
 
 
-class FenceFailed(FenceError):
+class FenceFailedError(FenceError):
     """Fencing failed permanently, for example because access was denied or the target was not found.
 
     A retry cannot succeed until an operator acts.
     """
 
-    def __init__(self, text: str, step: str) -> None:
-        super().__init__(f"{text} ({step})" if step else text)
-        self.text, self.step = text, step  # The problem, and the action that the operator should take.
+    def __init__(self, text: str, remedy: str) -> None:
+        super().__init__(f"{text} ({remedy})" if remedy else text)
+        self.text, self.remedy = text, remedy  # The problem, and the action that the operator should take.
 
 
-class FenceUnanswered(FenceError):
+class FenceUnconfirmedError(FenceError):
     """Fencing was not confirmed in time, for example because of throttling or a network failure.
 
     A retry may succeed.

@@ -23,21 +23,23 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.aws import AwsError, AwsFault
-from agent.aws.stop_detection import SwitchedOff
+from agent.aws.stop_detection import StopDetector
 from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
-from agent.fencing.contract import FenceFailed, FenceUnanswered
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission
 
 POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances shares a rate limit with the whole account.
-NOT_NOW = frozenset({"IncorrectInstanceState", "IncorrectState"})  # The instance is pending or shutting down.
-STEPS = {
+TRANSIENT_STATE_ERRORS = frozenset(
+    {"IncorrectInstanceState", "IncorrectState"}
+)  # The instance is pending or shutting down.
+REMEDIES = {
     "OperationNotPermitted": "aws ec2 modify-instance-attribute --no-disable-api-stop "
     "--instance-id {instance}",
     "UnsupportedOperation": "EC2 cannot stop a one-time Spot instance or an instance without an EBS root "
     "volume. Fence this node with another method",
 }
-NOT_FOUND_STEP = (
+NOT_FOUND_REMEDY = (
     "correct the instance ID or the region. If the instance was terminated long ago, confirm that the node "
     "is off with `kage in-service NAME --owner-is-off NODE`"
 )
@@ -48,11 +50,11 @@ class _Progress:
     """The state of one attempt to stop an EC2 instance and confirm that it has stopped."""
 
     accepted: bool = False  # EC2 accepted the latest stop request, so no new request is needed yet.
-    taken_once: bool = False  # EC2 has accepted at least one stop request.
-    switched_off: SwitchedOff = field(default_factory=SwitchedOff)
+    ever_accepted: bool = False  # EC2 has accepted at least one stop request.
+    switched_off: StopDetector = field(default_factory=StopDetector)
     skip_os_shutdown: bool = True
     refusal: AwsError | None = None
-    seen: str = "EC2 has not responded"  # The latest observation, for the timeout message.
+    last_status: str = "EC2 has not responded"  # The latest observation, for the timeout message.
 
 
 class Ec2Fence:
@@ -92,8 +94,11 @@ class Ec2Fence:
                 state = await self._stop(target.instance, progress)
         except TimeoutError as error:
             timeout_s = target.limit_ms / 1_000
-            text = f"could not confirm within {timeout_s:g} s that {target.instance} stopped: {progress.seen}"
-            raise FenceUnanswered(text) from error
+            text = (
+                f"could not confirm within {timeout_s:g} s that {target.instance} "
+                f"stopped: {progress.last_status}"
+            )
+            raise FenceUnconfirmedError(text) from error
         evidence = f"{target.instance} is {state}"
         if target.action == "reboot" and state == "stopped":
             evidence += await self._start(target.instance)
@@ -101,12 +106,12 @@ class Ec2Fence:
 
     def _target(self, node: NodeId) -> Ec2Target:
         if node not in self._targets:
-            raise FenceFailed(
+            raise FenceFailedError(
                 f"no EC2 instance is configured for {node}", "add the node's instance ID to the fencing level"
             )
         target, own = self._targets[node], self._targets.get(self._me)
         if node == self._me or (own is not None and target.instance == own.instance):
-            raise FenceFailed(
+            raise FenceFailedError(
                 f"refusing to stop {target.instance} because it is this node's own instance",
                 "correct the instance IDs in the fencing level",
             )
@@ -118,10 +123,10 @@ class Ec2Fence:
         """
         clock, pause_s, previous_state = asyncio.get_running_loop().time, POLL_S, None
         while True:
-            if not progress.accepted and await self._ask(instance, progress) == "stopped":
+            if not progress.accepted and await self._request_stop(instance, progress) == "stopped":
                 return "stopped"
-            state = await self._look(instance, progress)
-            if state and progress.switched_off.settled(state, clock()) and progress.taken_once:
+            state = await self._describe_state(instance, progress)
+            if state and progress.switched_off.observe(state, clock()) and progress.ever_accepted:
                 return state
             if state == "terminated":
                 return state
@@ -137,7 +142,7 @@ class Ec2Fence:
             )
             await asyncio.sleep(pause_s * random.uniform(0.8, 1.0))  # noqa: S311 (jitter)
 
-    async def _ask(self, instance: str, progress: _Progress) -> str | None:
+    async def _request_stop(self, instance: str, progress: _Progress) -> str | None:
         """Call StopInstances, and return the instance's previous state, or None if it is unknown.
 
         A rejection is stored in `progress` instead of being raised, because the instance may already be
@@ -149,23 +154,23 @@ class Ec2Fence:
                 "stop_instances", authority=ALWAYS, InstanceIds=[instance], Force=True, **skip
             )
         except AwsError as error:
-            progress.seen = str(error)
-            if error.unanswered or error.code in NOT_NOW:
+            progress.last_status = str(error)
+            if error.unanswered or error.code in TRANSIENT_STATE_ERRORS:
                 return None
             if error.kind is AwsFault.REFUSED and progress.skip_os_shutdown:
                 # SkipOsShutdown is not supported everywhere, so retry with Force alone.
                 progress.skip_os_shutdown = False
-                return await self._ask(instance, progress)
-            progress.refusal = None if progress.taken_once else error
+                return await self._request_stop(instance, progress)
+            progress.refusal = None if progress.ever_accepted else error
             return None
-        progress.accepted = progress.taken_once = True
-        progress.switched_off.forget()  # This response is newer than all earlier DescribeInstances results.
+        progress.accepted = progress.ever_accepted = True
+        progress.switched_off.reset()  # This response is newer than all earlier DescribeInstances results.
         changes = (
             change for change in response.get("StoppingInstances", ()) if change.get("InstanceId") == instance
         )
         return next((change.get("PreviousState", {}).get("Name") for change in changes), None)
 
-    async def _look(self, instance: str, progress: _Progress) -> str | None:
+    async def _describe_state(self, instance: str, progress: _Progress) -> str | None:
         """Return the instance's state from DescribeInstances, or None if it is currently unknown.
 
         Raise `FenceFailedError` if EC2 rejects the request permanently.
@@ -175,14 +180,14 @@ class Ec2Fence:
         except AwsError as error:
             if not error.unanswered:
                 raise _failure(instance, progress.refusal or error) from error
-            progress.seen = str(error)
+            progress.last_status = str(error)
             return None
         state = _state(response, instance)
-        progress.seen = (
+        progress.last_status = (
             f"the instance is {state}" if state else "DescribeInstances does not list the instance"
         )
         if state == "stopped":
-            progress.seen = (
+            progress.last_status = (
                 "DescribeInstances reports the instance as stopped, but that may predate its last start"
             )
         return state
@@ -206,21 +211,23 @@ class Ec2Fence:
         found: list[Finding] = []
         for node, target in self._targets.items():
             if node != self._me:
-                found += await self._trouble(node, target)
+                found += await self._check_target(node, target)
         return found
 
-    async def _trouble(self, node: NodeId, target: Ec2Target) -> list[Finding]:
+    async def _check_target(self, node: NodeId, target: Ec2Target) -> list[Finding]:
         instance = target.instance
         try:
             if _state(await self._ec2("describe_instances", InstanceIds=[instance]), instance) is None:
                 problem = f"DescribeInstances does not list the instance {instance}"
-                return [_finding(node, FenceFailed(problem, NOT_FOUND_STEP))]
+                return [_finding(node, FenceFailedError(problem, NOT_FOUND_REMEDY))]
             attribute = await self._ec2(
                 "describe_instance_attribute", InstanceId=instance, Attribute="disableApiStop"
             )
             if attribute.get("DisableApiStop", {}).get("Value"):
-                remedy = STEPS["OperationNotPermitted"].format(instance=instance)
-                return [_finding(node, FenceFailed(f"{instance} has EC2 stop protection enabled", remedy))]
+                remedy = REMEDIES["OperationNotPermitted"].format(instance=instance)
+                return [
+                    _finding(node, FenceFailedError(f"{instance} has EC2 stop protection enabled", remedy))
+                ]
             await self._dry_run("stop_instances", instance)
             if target.action == "reboot":
                 await self._dry_run("start_instances", instance)
@@ -239,13 +246,13 @@ class Ec2Fence:
                 raise
 
 
-def _finding(node: NodeId, failure: FenceFailed, *, certain: bool = True) -> Finding:
-    return Finding(f"{node}: {failure}", failure.step, certain=certain)
+def _finding(node: NodeId, failure: FenceFailedError, *, certain: bool = True) -> Finding:
+    return Finding(f"{node}: {failure}", failure.remedy, certain=certain)
 
 
-def _state(answer: Mapping[str, Any], instance: str) -> str | None:
+def _state(response: Mapping[str, Any], instance: str) -> str | None:
     """Return the state of `instance` in a DescribeInstances response, or None if the response has none."""
-    for reservation in answer.get("Reservations", ()):
+    for reservation in response.get("Reservations", ()):
         for description in reservation.get("Instances", ()):
             if description.get("InstanceId") == instance:
                 state: str | None = description.get("State", {}).get("Name")
@@ -253,9 +260,9 @@ def _state(answer: Mapping[str, Any], instance: str) -> str | None:
     return None
 
 
-def _failure(instance: str, error: AwsError) -> FenceFailed:
+def _failure(instance: str, error: AwsError) -> FenceFailedError:
     """Convert a permanent AWS error to a `FenceFailedError` with a remedy for the operator."""
-    remedy = error.step or STEPS.get(error.code, "").format(instance=instance)
+    remedy = error.step or REMEDIES.get(error.code, "").format(instance=instance)
     if error.kind is AwsFault.NOT_FOUND:
-        remedy = NOT_FOUND_STEP
-    return FenceFailed(f"{instance}: {error.operation}: {error.code}: {error.text}", remedy)
+        remedy = NOT_FOUND_REMEDY
+    return FenceFailedError(f"{instance}: {error.operation}: {error.code}: {error.text}", remedy)

@@ -41,18 +41,18 @@ if TYPE_CHECKING:
 SYSRQ, KERNEL_LOG = "/proc/sysrq-trigger", "/dev/kmsg"
 # These act immediately, without sync or unmount. See Documentation/admin-guide/sysrq.rst.
 REBOOT, POWER_OFF = b"b", b"o"
-COMMAND_LIMIT_MS = 10_000
+COMMAND_TIMEOUT_MS = 10_000
 # How long to wait for each method to take effect. A power-off first shuts down devices.
-AFTER_S = {"command": 1.0, "reboot": 1.0, "poweroff": 5.0}
+METHOD_WAIT_S = {"command": 1.0, "reboot": 1.0, "poweroff": 5.0}
 DISARMED, RETIRE = 0, 2**64 - 1  # Special deadline values: nothing is in service, and the order to exit.
-WORD, TOLD_AT = 8, 16  # In bytes.
+FIELD_BYTES, SETTINGS_OFFSET = 8, 16  # In bytes.
 LATE_MS = 100  # Waking later than this means that the host was paused.
 HORIZON_MS = 7_200_000  # An agent never writes a deadline that is more than two hours ahead.
 READY = "ready"
-_LOOKS = 10
+_MAX_READ_ATTEMPTS = 10
 NAME = "kage-guardian"
-_LOG_LIMIT_MS = 50  # The kernel console may be slow.
-_KILL_MS = 1_000
+_LOG_TIMEOUT_MS = 50  # The kernel console may be slow.
+_KILL_TIMEOUT_MS = 1_000
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "HOME": "/root"}
 _SIGKILL = 9
 _IGNORED = (1, 2, 15)  # SIGHUP, SIGINT and SIGTERM. Stopping the service must not stop the guardian.
@@ -64,7 +64,7 @@ _MCL_CURRENT, _MCL_FUTURE = 1, 2  # From linux/mman.h. All pages are locked, so 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class GuardianOrders:
+class GuardianSettings:
     """The guardian's settings from the shared file: grace period, fencing methods, command and paths.
 
     The agent compares the encoded settings to decide whether it can reuse a running guardian.
@@ -72,7 +72,7 @@ class GuardianOrders:
 
     def __init__(self, text: bytes) -> None:
         _program_hash, grace, timeout, sysrq, kernel_log, order, *command = text.split(b"\0")
-        self.grace_ms, self.command_limit_ms = int(grace), int(timeout)
+        self.grace_ms, self.command_timeout_ms = int(grace), int(timeout)
         self.sysrq, self.kernel_log, self.command = sysrq, kernel_log, command
         self.order = order.decode().split(",")
 
@@ -84,26 +84,26 @@ class GuardianMemory:
 
     def __init__(self, file: int) -> None:
         self._file = file
-        self.instant = DISARMED
-        self.told = GuardianOrders(os.pread(file, os.fstat(file).st_size, TOLD_AT))
+        self.deadline = DISARMED
+        self.settings = GuardianSettings(os.pread(file, os.fstat(file).st_size, SETTINGS_OFFSET))
 
-    def look(self, now: int) -> int:
+    def read_deadline(self, now: int) -> int:
         """Read the self-fence deadline from the shared file, and return the latest plausible value."""
-        for _ in range(_LOOKS):
-            data = os.pread(self._file, WORD, 0)
-            if data == os.pread(self._file, WORD, 0):  # The two reads differ if the agent is writing.
+        for _ in range(_MAX_READ_ATTEMPTS):
+            data = os.pread(self._file, FIELD_BYTES, 0)
+            if data == os.pread(self._file, FIELD_BYTES, 0):  # The two reads differ if the agent is writing.
                 value = int.from_bytes(data, "little")
-                if len(data) == WORD and (value == RETIRE or value <= now + HORIZON_MS):
-                    self.instant = value
+                if len(data) == FIELD_BYTES and (value == RETIRE or value <= now + HORIZON_MS):
+                    self.deadline = value
                 break
-        return self.instant
+        return self.deadline
 
-    def sign(self) -> None:
+    def write_pid(self) -> None:
         """Write this process's PID to the shared file to show that the guardian is ready."""
-        os.pwrite(self._file, os.getpid().to_bytes(WORD, "little"), WORD)
+        os.pwrite(self._file, os.getpid().to_bytes(FIELD_BYTES, "little"), FIELD_BYTES)
 
 
-class Sleep:
+class Sleeper:
     """Waits for a deadline or for activity on the agent's FIFO.
 
     The timer uses CLOCK_BOOTTIME, so a deadline that passes while the host is suspended fires on resume.
@@ -135,55 +135,55 @@ class Sleep:
         return False
 
 
-def watch(memory: GuardianMemory, sleep: Sleep) -> None:
+def watch(memory: GuardianMemory, sleep: Sleeper) -> None:
     """Monitor the self-fence deadline, and fence this node if the deadline passes.
 
     Return when the agent orders an exit, or when the guardian is disarmed and the agent is gone.
     """
     expected_wakeup, grace_until, agent_alive = now_ms(), 0, True
-    while (deadline := memory.look(now := now_ms())) != RETIRE:
+    while (deadline := memory.read_deadline(now := now_ms())) != RETIRE:
         if deadline == DISARMED and not agent_alive:
             return
         due = None if deadline == DISARMED else deadline
         if due is not None and due <= now:
             if now - expected_wakeup > LATE_MS:
-                grace_until = now + memory.told.grace_ms
+                grace_until = now + memory.settings.grace_ms
             if grace_until <= now:
-                fence(memory.told, f"the agent missed its lease renewal deadline by {now - deadline} ms")
+                fence(memory.settings, f"the agent missed its lease renewal deadline by {now - deadline} ms")
             due = grace_until
         agent_alive = sleep.until(due)
         expected_wakeup = due or now_ms()
 
 
-def fence(told: GuardianOrders, reason: str) -> NoReturn:
+def fence(settings: GuardianSettings, reason: str) -> NoReturn:
     """Try the configured self-fencing methods in order, repeatedly, until the node is down."""
-    log = Teller(told.kernel_log)
+    log = KernelLogger(settings.kernel_log)
     while True:
-        for method in told.order:
+        for method in settings.order:
             log(f"self-fencing this node by {method}: {reason}")
             try:
                 if method == "command":
-                    run(told, log)
+                    run_command(settings, log)
                 else:
-                    write(told.sysrq, REBOOT if method == "reboot" else POWER_OFF)
+                    write(settings.sysrq, REBOOT if method == "reboot" else POWER_OFF)
             except OSError as error:
                 log(f"self-fencing this node by {method} failed: {error}")
-            time.sleep(AFTER_S[method])
+            time.sleep(METHOD_WAIT_S[method])
 
 
-def run(told: GuardianOrders, tell: Callable[[str], None]) -> None:
+def run_command(settings: GuardianSettings, log: Callable[[str], None]) -> None:
     """Run the configured self-fence command, and log a timeout or a nonzero exit code."""
-    child = fork(lambda: os.execve(told.command[0], told.command, _ENVIRONMENT))  # noqa: S606
-    if not ended(child, told.command_limit_ms):
-        tell(f"the self-fence command timed out after {told.command_limit_ms} ms")
+    child = fork(lambda: os.execve(settings.command[0], settings.command, _ENVIRONMENT))  # noqa: S606
+    if not wait_for_exit(child, settings.command_timeout_ms):
+        log(f"the self-fence command timed out after {settings.command_timeout_ms} ms")
         os.killpg(child, _SIGKILL)
-        if ended(child, _KILL_MS):  # A child that cannot be killed is abandoned.
+        if wait_for_exit(child, _KILL_TIMEOUT_MS):  # A child that cannot be killed is abandoned.
             os.waitpid(child, 0)
     elif code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
-        tell(f"the self-fence command exited with code {code}")
+        log(f"the self-fence command exited with code {code}")
 
 
-class Teller:
+class KernelLogger:
     """Writes messages to the kernel log, which the serial console still shows after a reboot.
 
     Each write runs in a child process. While one write is blocked, further messages are dropped.
@@ -199,7 +199,7 @@ class Teller:
             # Priority 2 is critical. Each write becomes one record.
             line = f"<2>kagemusha: {text}\n".encode()
             self._child = fork(lambda: write(self._kernel_log, line))
-            ended(self._child, _LOG_LIMIT_MS)
+            wait_for_exit(self._child, _LOG_TIMEOUT_MS)
         except OSError:  # No child process can be created. Fencing matters more than logging.
             self._child = 0
 
@@ -211,14 +211,14 @@ def fork(body: Callable[[], None]) -> int:
     try:
         os.setsid()
         for signal in (*_IGNORED, *_IGNORED_BY_PYTHON):
-            _handle(signal, by_default=True)
+            _set_signal_action(signal, by_default=True)
         body()
         os._exit(0)
     finally:
         os._exit(127)
 
 
-def ended(child: int, limit_ms: int) -> bool:
+def wait_for_exit(child: int, timeout_ms: int) -> bool:
     """Wait up to `timeout_ms` for a child process to exit, and return whether it did. The child is not
     reaped.
     """
@@ -226,7 +226,7 @@ def ended(child: int, limit_ms: int) -> bool:
     try:
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
-        return bool(poll.poll(limit_ms))
+        return bool(poll.poll(timeout_ms))
     finally:
         os.close(pidfd)
 
@@ -251,7 +251,7 @@ def protect() -> list[str]:
     Return a description of each protection that could not be applied.
     """
     for signal in _IGNORED:
-        _handle(signal, by_default=False)
+        _set_signal_action(signal, by_default=False)
     steps: dict[str, Callable[[], object]] = {
         "a name": lambda: write("/proc/self/comm", NAME.encode()),
         "protection from the out-of-memory killer": lambda: write("/proc/self/oom_score_adj", b"-1000"),
@@ -283,9 +283,9 @@ def main(file: int) -> None:
     os.chdir("/")
     os.set_inheritable(file, False)  # Child processes must not inherit the guardian's lock.
     agent = os.dup(0)
-    memory, sleep = GuardianMemory(file), Sleep(agent)
+    memory, sleep = GuardianMemory(file), Sleeper(agent)
     refused = protect()
-    memory.sign()
+    memory.write_pid()
     with suppress(BrokenPipeError):  # The agent has already exited.
         os.write(1, f"{READY}\n{', '.join(refused)}".encode())
     devnull = os.open(os.devnull, os.O_RDWR)
@@ -294,7 +294,7 @@ def main(file: int) -> None:
     watch(memory, sleep)
 
 
-def _handle(signal: int, *, by_default: bool) -> None:
+def _set_signal_action(signal: int, *, by_default: bool) -> None:
     """Set a signal to its default action, or ignore it.
 
     This calls libc directly, because the `signal` module would add a tenth to this process's memory.

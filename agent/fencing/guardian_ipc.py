@@ -25,10 +25,10 @@ from pathlib import Path
 from agent.fencing import guardian
 
 PROGRAM = Path(guardian.__file__)
-START_LIMIT_S = 5.0  # How long a new guardian may take to become ready.
-_REAP_S = 0.1
-_MEMORY = ".guardian"
-_SAID_BYTES = 4_096  # Limits the guardian's readiness message or startup error.
+START_TIMEOUT_S = 5.0  # How long a new guardian may take to become ready.
+_REAP_TIMEOUT_S = 0.1
+_SHARED_FILE_SUFFIX = ".guardian"
+_MAX_OUTPUT_BYTES = 4_096  # Limits the guardian's readiness message or startup error.
 # nice(1) is in the page cache, so a failed disk blocks the launcher instead of the agent's event loop.
 _LAUNCHER = ("nice", "-n", "0", "--")
 
@@ -39,48 +39,48 @@ class GuardianLink:
 
     path: Path
     memory: int  # The descriptor of the shared file.
-    poker: int  # The descriptor of the FIFO's write end.
+    fifo: int  # The descriptor of the FIFO's write end.
 
     @classmethod
     def open(cls, path: Path) -> GuardianLink:
         """Open a guardian's shared file at `path` and its FIFO. Raise OSError if either cannot be opened."""
         memory = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            return cls(path, memory, os.open(_poker(path), os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            return cls(path, memory, os.open(_fifo_path(path), os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
         except OSError:
             os.close(memory)
             raise
 
     def read(self) -> int:
         """Return the deadline value in the shared file, or 0 if the file has been emptied."""
-        return int.from_bytes(os.pread(self.memory, guardian.WORD, 0), "little")
+        return int.from_bytes(os.pread(self.memory, guardian.FIELD_BYTES, 0), "little")
 
-    def write(self, word: int) -> None:
+    def write(self, deadline: int) -> None:
         """Write the self-fence deadline (milliseconds of CLOCK_BOOTTIME), `DISARMED` or `RETIRE` to the
         shared file.
         """
-        os.pwrite(self.memory, word.to_bytes(guardian.WORD, "little"), 0)
+        os.pwrite(self.memory, deadline.to_bytes(guardian.FIELD_BYTES, "little"), 0)
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """Wake the guardian so that it rereads the deadline immediately."""
         # The FIFO is full of wake-ups, or the guardian has exited.
         with suppress(BlockingIOError, BrokenPipeError):
-            os.write(self.poker, b"!")
+            os.write(self.fifo, b"!")
 
     def retire(self) -> None:
         """Order the guardian to exit."""
         self.write(guardian.RETIRE)
-        self.poke()
+        self.wake()
 
-    def told(self) -> bytes:
+    def settings(self) -> bytes:
         """Return the encoded settings with which the guardian was launched."""
-        return os.pread(self.memory, os.fstat(self.memory).st_size, guardian.TOLD_AT)
+        return os.pread(self.memory, os.fstat(self.memory).st_size, guardian.SETTINGS_OFFSET)
 
-    def process(self) -> int | None:
+    def open_pidfd(self) -> int | None:
         """Return a pidfd for the guardian, which the caller must close, or None if it has exited or is not
         ready.
         """
-        pid = int.from_bytes(os.pread(self.memory, guardian.WORD, guardian.WORD), "little")
+        pid = int.from_bytes(os.pread(self.memory, guardian.FIELD_BYTES, guardian.FIELD_BYTES), "little")
         try:
             pidfd = os.pidfd_open(pid)
         except (OSError, OverflowError):
@@ -93,7 +93,7 @@ class GuardianLink:
     def close(self) -> None:
         """Close the agent's descriptors. The guardian keeps running."""
         os.close(self.memory)
-        os.close(self.poker)
+        os.close(self.fifo)
 
     def remove(self) -> None:
         """Delete the shared file and the FIFO of a guardian that has exited."""
@@ -105,7 +105,7 @@ def find(directory: Path) -> Iterator[GuardianLink]:
 
     Raise OSError on a filesystem error.
     """
-    for path in sorted(directory.glob(f"*{_MEMORY}")):
+    for path in sorted(directory.glob(f"*{_SHARED_FILE_SUFFIX}")):
         try:
             link = GuardianLink.open(path)
         except OSError as error:
@@ -119,14 +119,16 @@ def find(directory: Path) -> Iterator[GuardianLink]:
             _remove(path)
 
 
-async def launch(directory: Path, told: bytes, word: int) -> tuple[GuardianLink, str]:
+async def launch(directory: Path, settings: bytes, deadline: int) -> tuple[GuardianLink, str]:
     """Start a guardian with the encoded `settings` and the initial `deadline`, and wait until it is ready.
 
     Return the link and a description of the process protections that the guardian could not apply. Raise
     OSError on failure. If the guardian does not become ready in time, the error is a ChildProcessError with
     its output.
     """
-    link, reader, process = _start(directory / f"{secrets.token_hex(4)}{_MEMORY}", told, word)
+    link, reader, process = _start(
+        directory / f"{secrets.token_hex(4)}{_SHARED_FILE_SUFFIX}", settings, deadline
+    )
     try:
         return link, await _until_ready(reader)
     except BaseException:  # Make sure that a guardian that becomes ready too late exits.
@@ -138,24 +140,28 @@ async def launch(directory: Path, told: bytes, word: int) -> tuple[GuardianLink,
         os.close(reader)
         # The launched process has normally exited already, because the guardian is its forked child.
         with suppress(subprocess.TimeoutExpired):
-            process.wait(_REAP_S)
+            process.wait(_REAP_TIMEOUT_S)
 
 
-def _start(path: Path, told: bytes, word: int) -> tuple[GuardianLink, int, subprocess.Popen[bytes]]:
+def _start(path: Path, settings: bytes, deadline: int) -> tuple[GuardianLink, int, subprocess.Popen[bytes]]:
     """Create a guardian's files and start its process. Return the link, its output pipe and the process."""
-    content = word.to_bytes(guardian.WORD, "little") + bytes(guardian.WORD) + told
+    content = deadline.to_bytes(guardian.FIELD_BYTES, "little") + bytes(guardian.FIELD_BYTES) + settings
     with ExitStack() as inherited, ExitStack() as undo:
         undo.callback(_remove, path)
-        memory = _lend(inherited, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        memory = _close_after_launch(
+            inherited, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        )
         fcntl.flock(memory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.pwrite(memory, content, 0)
-        os.mkfifo(_poker(path), 0o600)
-        fifo_reader = _lend(inherited, os.open(_poker(path), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        os.mkfifo(_fifo_path(path), 0o600)
+        fifo_reader = _close_after_launch(
+            inherited, os.open(_fifo_path(path), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        )
         link = GuardianLink.open(path)
         undo.callback(link.close)
         reader, writer = os.pipe2(os.O_CLOEXEC)
         undo.callback(os.close, reader)
-        _lend(inherited, writer)
+        _close_after_launch(inherited, writer)
         process = subprocess.Popen(
             (*_LAUNCHER, sys.executable, "-I", "-S", str(PROGRAM), str(memory)),
             stdin=fifo_reader,
@@ -182,26 +188,27 @@ async def _until_ready(reader: int) -> str:
 
     def read() -> None:
         nonlocal output
-        output += (more := os.read(reader, _SAID_BYTES))
+        output += (more := os.read(reader, _MAX_OUTPUT_BYTES))
         if not more and not eof.done():
             eof.set_result(None)
 
     loop.add_reader(reader, read)
     try:
-        await asyncio.wait([eof], timeout=START_LIMIT_S)
+        await asyncio.wait([eof], timeout=START_TIMEOUT_S)
     finally:
         loop.remove_reader(reader)
     first, _, rest = output.decode(errors="replace").partition("\n")
     if first != guardian.READY:
         raise ChildProcessError(
-            (first + rest)[-_SAID_BYTES:] or f"the process did not become ready within {START_LIMIT_S:g} s"
+            (first + rest)[-_MAX_OUTPUT_BYTES:]
+            or f"the process did not become ready within {START_TIMEOUT_S:g} s"
         )
     return rest
 
 
-def _lend(lent: ExitStack, file: int) -> int:
+def _close_after_launch(inherited: ExitStack, file: int) -> int:
     """Schedule the closing of the agent's copy of a descriptor that the guardian inherits, and return it."""
-    lent.callback(os.close, file)
+    inherited.callback(os.close, file)
     return file
 
 
@@ -215,10 +222,10 @@ def _is_locked(memory: int) -> bool:
     return False
 
 
-def _poker(path: Path) -> Path:
+def _fifo_path(path: Path) -> Path:
     return path.with_suffix(".poke")
 
 
 def _remove(path: Path) -> None:
     path.unlink(missing_ok=True)
-    _poker(path).unlink(missing_ok=True)
+    _fifo_path(path).unlink(missing_ok=True)

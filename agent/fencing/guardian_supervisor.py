@@ -29,11 +29,11 @@ from agent.fencing import guardian
 from agent.fencing.guardian_ipc import PROGRAM, GuardianLink, find, launch
 from recovery_kits.contract import Finding
 
-END_LIMIT_S = 2.0  # How long a guardian may take to exit after it is ordered to.
-_NO_INSTANT = (guardian.DISARMED, guardian.RETIRE)
+EXIT_TIMEOUT_S = 2.0  # How long a guardian may take to exit after it is ordered to.
+_NO_DEADLINE = (guardian.DISARMED, guardian.RETIRE)
 
 
-class GuardFailed(Exception):
+class GuardianError(Exception):
     """The guardian process cannot be started or does not exit. `finding` has the cause and the remedy."""
 
     def __init__(self, problem: str, remedy: str) -> None:
@@ -41,18 +41,18 @@ class GuardFailed(Exception):
         self.finding = Finding(problem, remedy)
 
 
-class Guard:
+class GuardianSupervisor:
     """Starts or adopts this node's guardian process, and keeps its self-fence deadline up to date."""
 
     def __init__(
         self,
         directory: Path,
-        order: SelfFence,
+        setup: SelfFence,
         grace_ms: int,
         *,
         sysrq: str = guardian.SYSRQ,
         kernel_log: str = guardian.KERNEL_LOG,
-        command_limit_ms: int = guardian.COMMAND_LIMIT_MS,
+        command_timeout_ms: int = guardian.COMMAND_TIMEOUT_MS,
     ) -> None:
         """Prepare the guardian's settings without starting it.
 
@@ -61,14 +61,14 @@ class Guard:
         """
         self._directory = directory
         program_hash = hashlib.sha256(PROGRAM.read_bytes()).hexdigest()
-        methods, command = ",".join(order.order), order.command or ()
-        settings = (program_hash, grace_ms, command_limit_ms, sysrq, kernel_log, methods, *command)
-        self._told = b"\0".join(os.fsencode(str(setting)) for setting in settings)
+        methods, command = ",".join(setup.order), setup.command or ()
+        settings = (program_hash, grace_ms, command_timeout_ms, sysrq, kernel_log, methods, *command)
+        self._settings = b"\0".join(os.fsencode(str(setting)) for setting in settings)
         self._link: GuardianLink | None = None
-        self._process: int | None = None  # The guardian's pidfd, which the event loop watches.
+        self._pidfd: int | None = None  # The guardian's pidfd, which the event loop watches.
         self._gone = asyncio.Event()
         self._gone.set()
-        self._word: int | None = None  # None until this run of the agent has set or inherited a deadline.
+        self._deadline: int | None = None  # None until this run of the agent has set or inherited a deadline.
 
     @property
     def alive(self) -> bool:
@@ -81,9 +81,9 @@ class Guard:
 
         A guardian that was killed before the agent started has not passed its deadline on to the current one.
         """
-        return self.alive and self._word == guardian.DISARMED
+        return self.alive and self._deadline == guardian.DISARMED
 
-    async def died(self) -> None:
+    async def wait_for_exit(self) -> None:
         """Wait until no guardian is running. The caller should then raise an alarm and `start` a new one."""
         await self._gone.wait()
 
@@ -99,16 +99,16 @@ class Guard:
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             former += find(self._directory)
-            if self._word is None:
-                armed = [deadline for link in former if (deadline := link.read()) not in _NO_INSTANT]
-                self._word = min(armed, default=guardian.DISARMED)
+            if self._deadline is None:
+                armed = [deadline for link in former if (deadline := link.read()) not in _NO_DEADLINE]
+                self._deadline = min(armed, default=guardian.DISARMED)
             adopted = any(self._adopt(link) for link in former)
             report = ("the guardian from the agent's previous run") if adopted else await self._launch()
             for link in former:
                 if link is not self._link:
                     link.retire()
         except OSError as error:
-            raise GuardFailed(
+            raise GuardianError(
                 f"cannot start the guardian process: {error}", "fix the cause, or configure a watchdog"
             ) from error
         finally:
@@ -117,22 +117,22 @@ class Guard:
                     link.close()
         return report
 
-    def set(self, harmless_by: Instant | None) -> None:
+    def set_deadline(self, deadline: Instant | None) -> None:
         """Set the time at which the guardian fences this node. This method is cheap and never blocks.
 
         `deadline` is the earliest lease expiry, plus the takeover margin, among the hierarchies in service on
         this node. None (nothing is in service) and `FOREVER` (no other node is waiting for a lease to expire)
         disarm the guardian. If no guardian is running, the deadline is saved for the next one.
         """
-        disarm = harmless_by is None or harmless_by >= FOREVER
-        value = guardian.DISARMED if disarm else max(harmless_by or 0, 1)
-        if value == self._word:
+        disarm = deadline is None or deadline >= FOREVER
+        value = guardian.DISARMED if disarm else max(deadline or 0, 1)
+        if value == self._deadline:
             return
-        previous, self._word = self._word, value
+        previous, self._deadline = self._deadline, value
         if self._link is not None:
             self._link.write(value)
             if value != guardian.DISARMED and (not previous or value < previous):
-                self._link.poke()  # The guardian is sleeping until a later deadline, or indefinitely.
+                self._link.wake()  # The guardian is sleeping until a later deadline, or indefinitely.
 
     async def close(self, *, disarm: bool) -> None:
         """Detach from the guardian, and with `disarm`, also make it exit.
@@ -147,53 +147,53 @@ class Guard:
         try:
             if disarm:
                 link.retire()
-                async with asyncio.timeout(END_LIMIT_S):
-                    await self.died()
+                async with asyncio.timeout(EXIT_TIMEOUT_S):
+                    await self.wait_for_exit()
                 link.remove()
         except TimeoutError as error:
-            raise GuardFailed(
+            raise GuardianError(
                 f"the guardian process that uses {link.path} did not exit when ordered to",
                 "kill the process manually",
             ) from error
         finally:
-            self._drop()
+            self._detach()
 
     def _adopt(self, link: GuardianLink) -> bool:
         """Adopt an existing guardian if it is alive, has the same settings and is not exiting. Return whether
         it was.
         """
-        return link.told() == self._told and link.read() != guardian.RETIRE and self._hold(link)
+        return link.settings() == self._settings and link.read() != guardian.RETIRE and self._attach(link)
 
     async def _launch(self) -> str:
         """Launch a new guardian, and return a description of it for the log."""
-        link, refused = await launch(self._directory, self._told, self._word or guardian.DISARMED)
-        if not self._hold(link):
+        link, refused = await launch(self._directory, self._settings, self._deadline or guardian.DISARMED)
+        if not self._attach(link):
             link.close()
             raise ChildProcessError("the process exited immediately after it became ready")
         return f"a new guardian, which could not obtain: {refused}" if refused else "a new guardian"
 
-    def _hold(self, link: GuardianLink) -> bool:
+    def _attach(self, link: GuardianLink) -> bool:
         """Pass the current deadline to a guardian and start monitoring its process. Return False if it has
         exited.
         """
-        pidfd = link.process()
+        pidfd = link.open_pidfd()
         if pidfd is None:
             return False
-        self._link, self._process = link, pidfd
-        link.write(self._word or guardian.DISARMED)
-        link.poke()
+        self._link, self._pidfd = link, pidfd
+        link.write(self._deadline or guardian.DISARMED)
+        link.wake()
         self._gone.clear()
-        asyncio.get_running_loop().add_reader(pidfd, self._drop)
+        asyncio.get_running_loop().add_reader(pidfd, self._detach)
         return True
 
-    def _drop(self) -> None:
+    def _detach(self) -> None:
         """Close the handles of the current guardian, after it has exited or when the agent detaches from
         it.
         """
-        if self._process is not None:
-            asyncio.get_running_loop().remove_reader(self._process)
-            os.close(self._process)
+        if self._pidfd is not None:
+            asyncio.get_running_loop().remove_reader(self._pidfd)
+            os.close(self._pidfd)
         if self._link is not None:
             self._link.close()
-        self._process = self._link = None
+        self._pidfd = self._link = None
         self._gone.set()

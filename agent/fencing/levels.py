@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.core.ids import NodeId
-from agent.fencing.contract import FenceFailed, FenceUnanswered, FencingMethod
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError, FencingMethod
 
-PAUSE_S = 1.0  # The delay before a level is retried after an unconfirmed attempt.
+RETRY_DELAY_S = 1.0  # The delay before a level is retried after an unconfirmed attempt.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +44,7 @@ class Fenced:
         return f"{self.node} was fenced by {self.level}: {self.evidence}"
 
 
-class NotFenced(Exception):
+class NotFencedError(Exception):
     """No fencing level confirmed that the node is off, so the node may still be running resources.
 
     `failures` has the name and the last error message of each level.
@@ -74,13 +74,13 @@ class Levels:
         failures: list[tuple[str, str]] = []
         for level in self._levels:
             try:
-                return Fenced(node, level.name, await _try(level, node))
-            except (FenceFailed, FenceUnanswered) as error:
+                return Fenced(node, level.name, await _fence_with_retries(level, node))
+            except (FenceFailedError, FenceUnconfirmedError) as error:
                 failures.append((level.name, str(error)))
-        raise NotFenced(node, failures)
+        raise NotFencedError(node, failures)
 
 
-async def _try(level: Level, node: NodeId) -> str:
+async def _fence_with_retries(level: Level, node: NodeId) -> str:
     """Fence `node` with one level, and return the evidence.
 
     `FenceFailedError` propagates immediately, and `FenceUnconfirmedError` only after the last attempt.
@@ -88,6 +88,6 @@ async def _try(level: Level, node: NodeId) -> str:
     for _ in range(level.tries - 1):
         try:
             return await level.fence.fence(node)
-        except FenceUnanswered:
-            await asyncio.sleep(PAUSE_S)
+        except FenceUnconfirmedError:
+            await asyncio.sleep(RETRY_DELAY_S)
     return await level.fence.fence(node)

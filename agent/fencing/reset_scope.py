@@ -14,9 +14,9 @@ from pathlib import Path
 from agent.config.model import SelfFence
 from agent.fencing.self_fence import SYSRQ
 
-FIRST = 0xEFFFFFFC  # PID_NS_INIT_INO from linux/nsfs.h, which is constant since Linux 3.8.
+INITIAL_PID_NAMESPACE = 0xEFFFFFFC  # PID_NS_INIT_INO from linux/nsfs.h, which is constant since Linux 3.8.
 _NAMESPACE = Path("/proc/self/ns/pid")
-_BARE = "this node runs in a container and has no [self_fence] command"
+_NO_COMMAND = "this node runs in a container and has no [self_fence] command"
 
 
 class ResetScope(Enum):
@@ -25,29 +25,29 @@ class ResetScope(Enum):
     """
 
     ITSELF = "self-fencing resets only this node"
-    HOST = f"{_BARE}, so self-fencing would reset the container's host"
-    NOTHING = f"{_BARE}, and cannot self-fence because {SYSRQ} is not writable"
+    HOST = f"{_NO_COMMAND}, so self-fencing would reset the container's host"
+    NOTHING = f"{_NO_COMMAND}, and cannot self-fence because {SYSRQ} is not writable"
     UNKNOWN = f"cannot determine whether this node runs in a container: {_NAMESPACE} is not readable"
 
     @property
-    def wrong(self) -> bool:
+    def is_unsafe(self) -> bool:
         """Return whether self-fencing is known to reset the container's host or to have no effect."""
         return self in {ResetScope.HOST, ResetScope.NOTHING}
 
 
-def reach(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> ResetScope:
+def classify(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> ResetScope:
     """Return the effect of self-fencing, given the inode of the agent's PID namespace (None if unknown).
 
     A container that shares its host's PID namespace (`--pid=host`) is treated as the host.
     """
-    if has_command or namespace == FIRST:
+    if has_command or namespace == INITIAL_PID_NAMESPACE:
         return ResetScope.ITSELF
     if namespace is None:
         return ResetScope.UNKNOWN
     return ResetScope.HOST if sysrq_usable else ResetScope.NOTHING
 
 
-def look(setup: SelfFence) -> ResetScope:
+def detect(setup: SelfFence) -> ResetScope:
     """Return the effect that self-fencing would have from this process. This function performs no disk
     I/O.
     """
@@ -55,4 +55,4 @@ def look(setup: SelfFence) -> ResetScope:
         namespace = os.stat(_NAMESPACE).st_ino  # noqa: PTH116 (runs on the event loop and never blocks)
     except OSError:
         namespace = None
-    return reach(namespace, has_command=setup.command is not None, sysrq_usable=os.access(SYSRQ, os.W_OK))
+    return classify(namespace, has_command=setup.command is not None, sysrq_usable=os.access(SYSRQ, os.W_OK))

@@ -15,7 +15,7 @@ from agent.config.model import Config
 from agent.config.schema.fencing import AgentLevel, ClusterLabsTarget, FencingLevel
 
 
-def exposed(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:
+def find_exposed_secrets(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:
     """Yield (problem, remedy) for each secret file of `target` that other users can read.
 
     This function performs blocking disk I/O.
@@ -35,7 +35,7 @@ def exposed(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:
             )
 
 
-def all_exposed(levels: Sequence[FencingLevel]) -> list[str]:
+def all_exposed_secrets(levels: Sequence[FencingLevel]) -> list[str]:
     """Return a "problem: remedy" message for each secret file in `levels` that other users can read.
 
     Duplicates are omitted. This function performs blocking disk I/O.
@@ -43,13 +43,15 @@ def all_exposed(levels: Sequence[FencingLevel]) -> list[str]:
     targets = [
         target for level in levels if isinstance(level, AgentLevel) for target in level.targets.values()
     ]
-    return list(dict.fromkeys(": ".join(exposure) for target in targets for exposure in exposed(target)))
+    return list(
+        dict.fromkeys(": ".join(exposure) for target in targets for exposure in find_exposed_secrets(target))
+    )
 
 
-def exposed_by(new: Config, before: Config | None) -> list[str]:
+def newly_exposed_secrets(new: Config, before: Config | None) -> list[str]:
     """Return the messages for insecure secret files that `new` adds to the active configuration `before`.
 
     This function performs blocking disk I/O.
     """
-    grandfathered = all_exposed(before.fencing_levels) if before is not None else ()
-    return [problem for problem in all_exposed(new.fencing_levels) if problem not in grandfathered]
+    grandfathered = all_exposed_secrets(before.fencing_levels) if before is not None else ()
+    return [problem for problem in all_exposed_secrets(new.fencing_levels) if problem not in grandfathered]

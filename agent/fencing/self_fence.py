@@ -23,53 +23,53 @@ from agent.fencing import guardian
 from agent.system.command import run
 
 SYSRQ, KERNEL_LOG = Path(guardian.SYSRQ), Path(guardian.KERNEL_LOG)
-_COMMAND_LIMIT_S = guardian.COMMAND_LIMIT_MS / 1_000
-_LOG_LIMIT_S = 0.05  # The system journal may be on the disk that is hung.
-_AFTER_S = guardian.AFTER_S
+_COMMAND_TIMEOUT_S = guardian.COMMAND_TIMEOUT_MS / 1_000
+_LOG_TIMEOUT_S = 0.05  # The system journal may be on the disk that is hung.
+_METHOD_WAIT_S = guardian.METHOD_WAIT_S
 
 _log = logging.getLogger(__name__)
 
 
-async def fence_myself(
+async def fence_self(
     reason: str,
     setup: SelfFence,
     *,
     sysrq: Path = SYSRQ,
     kernel_log: Path = KERNEL_LOG,
-    command_limit_s: float = _COMMAND_LIMIT_S,
+    command_timeout_s: float = _COMMAND_TIMEOUT_S,
 ) -> NoReturn:
     """Try the configured self-fencing methods in order, repeatedly, until this node is down."""
-    log = _Teller(kernel_log)
+    log = _EmergencyLogger(kernel_log)
     for method in cycle(setup.order):
         log(f"self-fencing this node by {method}: {reason}")
         try:
             match method:
                 case "command":
                     assert setup.command is not None
-                    await _run(setup.command, command_limit_s, log)
+                    await _run_command(setup.command, command_timeout_s, log)
                 case "reboot":
                     sysrq.write_bytes(guardian.REBOOT)  # noqa: ASYNC240 (does not return if it succeeds)
                 case "poweroff":
                     sysrq.write_bytes(guardian.POWER_OFF)  # noqa: ASYNC240
         except OSError as error:
             log(f"self-fencing this node by {method} failed: {error}")
-        await asyncio.sleep(_AFTER_S[method])
+        await asyncio.sleep(_METHOD_WAIT_S[method])
     raise AssertionError("no self-fencing method is configured")
 
 
-async def _run(command: tuple[str, ...], limit_s: float, tell: Callable[[str], None]) -> None:
+async def _run_command(command: tuple[str, ...], timeout_s: float, log: Callable[[str], None]) -> None:
     """Run the configured self-fence command, and log a timeout or a nonzero exit code."""
-    result = await run(command, "", limit_s)
+    result = await run(command, "", timeout_s)
     if result.code is None:
-        tell(f"the self-fence command {command[0]} timed out after {limit_s:g} s")
+        log(f"the self-fence command {command[0]} timed out after {timeout_s:g} s")
     elif result.code != 0:
-        tell(
+        log(
             f"the self-fence command {command[0]} exited with code {result.code}: "
             f"{result.output.strip() or '(no output)'}"
         )
 
 
-class _Teller:
+class _EmergencyLogger:
     """Writes self-fencing messages to the kernel log and to the agent's log, without blocking on either.
 
     The serial console still shows the kernel log after a reboot, whereas the system journal may lose the
@@ -83,11 +83,11 @@ class _Teller:
     def __call__(self, text: str) -> None:
         if self._thread is not None and self._thread.is_alive():
             return
-        self._thread = Thread(target=self._tell, args=(text,), name="self-fence log", daemon=True)
+        self._thread = Thread(target=self._write, args=(text,), name="self-fence log", daemon=True)
         self._thread.start()
-        self._thread.join(_LOG_LIMIT_S)
+        self._thread.join(_LOG_TIMEOUT_S)
 
-    def _tell(self, text: str) -> None:
+    def _write(self, text: str) -> None:
         with suppress(OSError):  # A container has no kernel log.
             log = os.open(self._kernel_log, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
             try:

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from agent.config.schema.watchdog import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
+from agent.config.schema.watchdog import Timeouts, WatchdogSetup, min_dead_after_ms, timeouts_for
 from agent.core.ids import Instant, later
 from agent.core.model import Cluster
 from agent.fencing import watchdog_device
@@ -33,10 +33,10 @@ from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from recovery_kits.contract import Finding
 
 T = TypeVar("T")
-DEVICE_LIMIT_S = 2.0  # For opening and for closing the device.
+DEVICE_TIMEOUT_S = 2.0  # For opening and for closing the device.
 
 
-class WatchdogFailed(Exception):
+class WatchdogError(Exception):
     """The watchdog device cannot protect this node or cannot be closed. `finding` has the cause and the
     remedy.
     """
@@ -47,7 +47,7 @@ class WatchdogFailed(Exception):
 
 
 @dataclass
-class _Armed:
+class _ArmedDevice:
     """The state of an open, running watchdog device. Only the device's thread modifies it."""
 
     raw: RawDevice
@@ -68,12 +68,12 @@ class Watchdog:
         opener: Callable[[Path], RawDevice] = DeviceFile,
     ) -> None:
         self._path, self._clock, self._opener = path, clock, opener
-        self._timeout_s, self._sure_s = timeouts
+        self._timeout_s, self._fallback_timeout_s = timeouts
         self._thread = ThreadPoolExecutor(1, "watchdog")
-        self._armed: _Armed | None = None
+        self._armed: _ArmedDevice | None = None
         self._feeding: Future[None] | None = None
 
-    async def open(self, harmless_by: Instant | None) -> str:
+    async def open(self, deadline: Instant | None) -> str:
         """Open and arm the device, and return its name and timeout for the log.
 
         Call this before the first resource is restored. `deadline` has the same meaning as in `feed`. Raise
@@ -81,18 +81,18 @@ class Watchdog:
         nothing is in service on this node. Otherwise, a device that this run or a previous run of the agent
         armed will reset the host.
         """
-        opening = self._thread.submit(self._open, harmless_by)
+        opening = self._thread.submit(self._open, deadline)
         try:
-            self._armed = await _within_limit(opening)
+            self._armed = await _wait_for_device(opening)
         except TimeoutError as error:
-            text = f"opening the watchdog device {self._path} timed out after {DEVICE_LIMIT_S:g} s"
-            raise WatchdogFailed(text, "use another watchdog device, such as softdog") from error
+            text = f"opening the watchdog device {self._path} timed out after {DEVICE_TIMEOUT_S:g} s"
+            raise WatchdogError(text, "use another watchdog device, such as softdog") from error
         finally:
             if self._armed is None:  # Close the device if the abandoned open still succeeds later.
-                opening.add_done_callback(lambda late: _drop(late, disarm=harmless_by is None))
+                opening.add_done_callback(lambda late: _close_abandoned(late, disarm=deadline is None))
         return f"{self._armed.info.identity}, {self._timeout_s} s"
 
-    def feed(self, harmless_by: Instant | None) -> None:
+    def feed(self, deadline: Instant | None) -> None:
         """Feed the watchdog so that it fires no later than `deadline`. This method never blocks.
 
         `deadline` is the earliest lease expiry, plus the takeover margin, among the hierarchies in service on
@@ -101,16 +101,16 @@ class Watchdog:
         """
         assert self._armed is not None, "the watchdog is not open"
         if self._feeding is None or self._feeding.done():
-            self._feeding = self._thread.submit(self._feed, self._armed, harmless_by)
+            self._feeding = self._thread.submit(self._feed, self._armed, deadline)
 
     @property
-    def shortest_ms(self) -> int:
+    def min_timeout_ms(self) -> int:
         """Return the shortest timeout that the device can be set to, in milliseconds."""
         assert self._armed is not None, "the watchdog is not open"
         return self._armed.timeouts_s[-1] * 1_000
 
     @property
-    def trouble(self) -> str:
+    def feed_error(self) -> str:
         """Return the error message of the last feed, or an empty string if it succeeded or is still in
         progress.
         """
@@ -131,69 +131,70 @@ class Watchdog:
         closing = self._thread.submit(watchdog_device.close, armed.raw, disarm=disarm)
         self._thread.shutdown(wait=False)
         try:
-            await _within_limit(closing)
+            await _wait_for_device(closing)
         except OSError as error:  # OSError includes TimeoutError.
             text = f"cannot close the watchdog device {self._path}: {str(error) or 'the call timed out'}"
-            raise WatchdogFailed(text, "the watchdog will reset this host") from error
+            raise WatchdogError(text, "the watchdog will reset this host") from error
 
-    def _open(self, harmless_by: Instant | None) -> _Armed:
-        if harmless_by is not None and self._clock() + self._timeout_s * 1_000 > harmless_by:
+    def _open(self, deadline: Instant | None) -> _ArmedDevice:
+        if deadline is not None and self._clock() + self._timeout_s * 1_000 > deadline:
             text = (
                 f"cannot open the watchdog device {self._path} yet, because its timeout would expire after "
                 "this node's self-fence deadline"
             )
-            raise WatchdogFailed(
+            raise WatchdogError(
                 text, "the device will be opened once a majority has renewed this node's lease"
             )
         try:
             raw = self._opener(self._path)
         except OSError as error:
-            raise WatchdogFailed(
+            raise WatchdogError(
                 f"cannot open the watchdog device {self._path}: {error}", _remedy(error)
             ) from error
         try:
             info = watchdog_device.read_info(raw)
         except OSError as error:
             watchdog_device.close(raw, disarm=False)
-            raise WatchdogFailed(
+            raise WatchdogError(
                 f"{self._path} is not a watchdog device: {error}", "set watchdog.device to another device"
             ) from error
-        return self._arm(raw, info, disarm=harmless_by is None)
+        return self._arm(raw, info, disarm=deadline is None)
 
-    def _arm(self, raw: RawDevice, info: DeviceInfo, *, disarm: bool) -> _Armed:
+    def _arm(self, raw: RawDevice, info: DeviceInfo, *, disarm: bool) -> _ArmedDevice:
         """Test which timeouts the open device supports, and leave it set to the longest.
 
         If the device is unsuitable, close it and raise `WatchdogError`.
         """
-        wanted = sorted({1, self._sure_s, self._timeout_s})
+        wanted = sorted({1, self._fallback_timeout_s, self._timeout_s})
         try:
             actual = {seconds: watchdog_device.set_timeout(raw, seconds) for seconds in wanted}
         except OSError as error:
             watchdog_device.close(raw, disarm=disarm)
-            raise WatchdogFailed(
+            raise WatchdogError(
                 f"cannot set the timeout of the watchdog device {self._path}: {error}", "use softdog"
             ) from error
-        needed = (self._timeout_s, self._sure_s)
+        needed = (self._timeout_s, self._fallback_timeout_s)
         if problem := next(
-            filter(None, (_unfit(self._path, info, actual[seconds], seconds) for seconds in needed)), None
+            filter(
+                None, (_check_suitability(self._path, info, actual[seconds], seconds) for seconds in needed)
+            ),
+            None,
         ):
             watchdog_device.close(raw, disarm=disarm)
             raise problem
         usable = tuple(seconds for seconds in reversed(wanted) if actual[seconds] == seconds)
-        return _Armed(raw, info, usable, self._timeout_s, later(self._clock(), self._timeout_s * 1_000))
+        return _ArmedDevice(raw, info, usable, self._timeout_s, later(self._clock(), self._timeout_s * 1_000))
 
-    def _feed(self, armed: _Armed, harmless_by: Instant | None) -> None:
+    def _feed(self, armed: _ArmedDevice, deadline: Instant | None) -> None:
         now = self._clock()
         in_time = (
-            seconds
-            for seconds in armed.timeouts_s
-            if harmless_by is None or now + seconds * 1_000 <= harmless_by
+            seconds for seconds in armed.timeouts_s if deadline is None or now + seconds * 1_000 <= deadline
         )
         timeout_s = next(in_time, None)
         if timeout_s is None:
             return
         fires_at = later(now, timeout_s * 1_000)
-        too_late = harmless_by is not None and armed.fires_at > harmless_by
+        too_late = deadline is not None and armed.fires_at > deadline
         if fires_at <= armed.fires_at and not too_late:  # Feeding would only bring the reset forward.
             return
         if timeout_s == armed.timeout_s:
@@ -211,7 +212,7 @@ def findings(setup: WatchdogSetup, cluster: Cluster) -> list[Finding]:
     """Return the watchdog problems that can be detected without opening the device, which would arm it."""
     found = []
     if timeouts_for(cluster) is None:
-        actual_ms, required_ms = cluster.heartbeat.dead_after_ms, least_dead_after_ms(cluster)
+        actual_ms, required_ms = cluster.heartbeat.dead_after_ms, min_dead_after_ms(cluster)
         problem = (
             f"the watchdog is not used because dead_after ({actual_ms} ms) is too short for a device that "
             "counts whole seconds"
@@ -222,15 +223,15 @@ def findings(setup: WatchdogSetup, cluster: Cluster) -> list[Finding]:
     return found
 
 
-def _unfit(path: Path, info: DeviceInfo, timeout_s: int, wanted_s: int) -> WatchdogFailed | None:
+def _check_suitability(path: Path, info: DeviceInfo, timeout_s: int, wanted_s: int) -> WatchdogError | None:
     name = f"the watchdog device {path} ({info.identity})"
     if timeout_s != wanted_s:
         text = f"{name} has a timeout of {timeout_s} s and cannot be set to {wanted_s} s"
-        return WatchdogFailed(text, "use softdog, increase dead_after, or configure fencing")
+        return WatchdogError(text, "use softdog, increase dead_after, or configure fencing")
     if info.alarm_only:
-        return WatchdogFailed(f"{name} only raises an alarm and does not reset the host", "use softdog")
+        return WatchdogError(f"{name} only raises an alarm and does not reset the host", "use softdog")
     if not info.magic_close:
-        return WatchdogFailed(f"{name} lacks magic close, so it stops when the agent dies", "use softdog")
+        return WatchdogError(f"{name} lacks magic close, so it stops when the agent dies", "use softdog")
     return None
 
 
@@ -249,16 +250,16 @@ def _remedy(error: OSError) -> str:
     return "use another watchdog device, such as softdog"
 
 
-async def _within_limit(call: Future[T]) -> T:
+async def _wait_for_device(call: Future[T]) -> T:
     """Wait for a call in the device's thread, and return its result.
 
     Raise TimeoutError after `DEVICE_TIMEOUT_S`. The call itself is not cancelled.
     """
-    async with asyncio.timeout(DEVICE_LIMIT_S):
+    async with asyncio.timeout(DEVICE_TIMEOUT_S):
         return await asyncio.shield(asyncio.wrap_future(call))
 
 
-def _drop(late: Future[_Armed], *, disarm: bool) -> None:
+def _close_abandoned(late: Future[_ArmedDevice], *, disarm: bool) -> None:
     """Close a watchdog device that was opened after the caller had stopped waiting for it."""
     if late.exception() is None:
         watchdog_device.close(late.result().raw, disarm=disarm)

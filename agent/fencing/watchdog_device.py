@@ -24,7 +24,7 @@ WDIOF_MAGICCLOSE = 0x0100
 WDIOF_ALARMONLY = 0x0400
 INFO = struct.Struct("=II32s")  # Options, firmware version and identity.
 SECONDS = struct.Struct("=i")
-FOOD, MAGIC = b"\0", b"V"
+KEEPALIVE, MAGIC = b"\0", b"V"
 
 
 class RawDevice(Protocol):
@@ -99,7 +99,7 @@ def set_timeout(raw: RawDevice, seconds: int) -> int:
 
 def feed(raw: RawDevice) -> None:
     """Restart the watchdog timer."""
-    raw.write(FOOD)
+    raw.write(KEEPALIVE)
 
 
 def close(raw: RawDevice, *, disarm: bool) -> None:

@@ -20,12 +20,12 @@ import msgspec
 
 LANGUAGES = ("en", "ja")
 # Maps a placeholder name to the id of the separator between its list items. The default is a comma.
-_BETWEEN = {"clauses": "semicolon", "turns": "then"}
+_SEPARATORS = {"clauses": "semicolon", "turns": "then"}
 
 Values = Mapping[str, str | Sequence[str]]
 
 
-class NoticeWords(msgspec.Struct, frozen=True):
+class NoticeExplanation(msgspec.Struct, frozen=True):
     """The explanation of a notice kind: the event, the cluster's response and the operator's next step."""
 
     happened: str
@@ -41,11 +41,11 @@ class Texts(msgspec.Struct, frozen=True):
     headline: dict[str, str]  # the headline of each status verdict, which follows "NAME is"
     why: dict[str, str]  # the explanations of status verdicts
     advice: dict[str, str]
-    notice: dict[str, NoticeWords]
+    notice: dict[str, NoticeExplanation]
     page: dict[str, str]  # the other texts of the web console
     phrase: dict[str, str]  # the templates of phrases, such as event texts and the text around them
 
-    def event(self, phrase: Mapping[str, Any] | None, english: str) -> str:
+    def render_event(self, phrase: Mapping[str, Any] | None, english: str) -> str:
         """Return the text of an event in this catalogue's language.
 
         Fall back to `english` if the event has no phrase, or if its phrase comes from another agent version
@@ -53,32 +53,32 @@ class Texts(msgspec.Struct, frozen=True):
         """
         if phrase is None or (english and self.language == "en"):
             return english
-        return self.tell(phrase, english)
+        return self.render(phrase, english)
 
-    def tell(self, phrase: Mapping[str, Any], otherwise: str = "") -> str:
+    def render(self, phrase: Mapping[str, Any], fallback: str = "") -> str:
         """Render a phrase (a message id with values) as text in this catalogue's language.
 
         If the id is unknown or a value is missing, return `fallback` or, without one, the raw phrase.
         """
         try:
-            return self._told("", phrase)
+            return self._render_value("", phrase)
         except KeyError:
-            return otherwise or str(phrase)
+            return fallback or str(phrase)
 
-    def _told(self, name: str, fact: object) -> str:
-        if isinstance(fact, dict):
-            values = {name: self._told(name, item) for name, item in fact.items()}
+    def _render_value(self, name: str, value: object) -> str:
+        if isinstance(value, dict):
+            values = {name: self._render_value(name, item) for name, item in value.items()}
             return self.phrase[values["id"]].format_map(values)
-        if isinstance(fact, (list, tuple)):
-            separator = self.page[_BETWEEN.get(name, "comma")]
-            return separator.join(self._told("", item) for item in fact)
-        return str(fact)
+        if isinstance(value, (list, tuple)):
+            separator = self.page[_SEPARATORS.get(name, "comma")]
+            return separator.join(self._render_value("", item) for item in value)
+        return str(value)
 
     def fill(self, text: str, values: Values) -> str:
         """Substitute `values` into the template `text`, formatting times and joining sequences into lists."""
-        return text.format_map({name: self._shown(name, value) for name, value in values.items()})
+        return text.format_map({name: self._format_value(name, value) for name, value in values.items()})
 
-    def _shown(self, name: str, value: str | Sequence[str]) -> str:
+    def _format_value(self, name: str, value: str | Sequence[str]) -> str:
         if name == "at" and isinstance(value, str):
             return time.strftime("%H:%M:%S", time.localtime(float(value)))
         if name == "until" and isinstance(value, str):
@@ -95,12 +95,12 @@ def texts(language: str = "en") -> Texts:
     return _languages()[language]
 
 
-def in_english(words: Mapping[str, Any] | str) -> str:
+def in_english(text: Mapping[str, Any] | str) -> str:
     """Render a phrase in English, or return a plain string unchanged.
 
     Use this for command responses, and for fields that every agent version reads as plain text.
     """
-    return words if isinstance(words, str) else texts().tell(words)
+    return text if isinstance(text, str) else texts().render(text)
 
 
 @functools.cache
@@ -110,9 +110,12 @@ def _languages() -> dict[str, Texts]:
     They are loaded together when the agent starts, because the disk may later fail, or an upgrade may replace
     the files.
     """
-    return {language: msgspec.json.decode(file(language).read_bytes(), type=Texts) for language in LANGUAGES}
+    return {
+        language: msgspec.json.decode(catalogue_path(language).read_bytes(), type=Texts)
+        for language in LANGUAGES
+    }
 
 
-def file(language: str) -> Path:
+def catalogue_path(language: str) -> Path:
     """Return the path of the message catalogue of `language`."""
     return Path(__file__).with_name(f"{language}.json")

@@ -8,11 +8,11 @@ from typing import Any
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
 from agent.config.schema.notify import SesParameters, SnsParameters
-from agent.notify.contract import NotSent
+from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage
 
 
-class Topic:
+class SnsDestination:
     """A notification destination that publishes to an SNS topic. A FIFO topic also preserves the order for
     subscribers.
     """
@@ -40,7 +40,7 @@ class Topic:
             else {}
         )
         if fifo_parameters:
-            fifo_parameters["MessageDeduplicationId"] = message.once[:128]
+            fifo_parameters["MessageDeduplicationId"] = message.deduplication_id[:128]
         try:
             await self._aws.call(
                 "sns",
@@ -56,10 +56,10 @@ class Topic:
                 **fifo_parameters,
             )
         except AwsError as error:
-            raise NotSent(f"{self._arn}: {error}") from error
+            raise NotSentError(f"{self._arn}: {error}") from error
 
 
-class SesMail:
+class SesDestination:
     """A notification destination that sends email through Amazon SES."""
 
     def __init__(self, parameters: SesParameters, aws: AwsSession) -> None:
@@ -84,4 +84,4 @@ class SesMail:
                 },
             )
         except AwsError as error:
-            raise NotSent(f"SES: {error}") from error
+            raise NotSentError(f"SES: {error}") from error

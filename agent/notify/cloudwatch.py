@@ -15,14 +15,16 @@ from typing import Any
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
 from agent.config.schema.notify import CloudWatchParameters
-from agent.notify.contract import NotSent
+from agent.notify.contract import NotSentError
 
-BAD_PERIODS = 3  # Consecutive breaching periods that trigger an alarm, so that one lost update does not.
-DATA_PER_CALL = 1_000  # the limit of PutMetricData
+EVALUATION_PERIODS = (
+    3  # Consecutive breaching periods that trigger an alarm, so that one lost update does not.
+)
+MAX_METRICS_PER_CALL = 1_000  # the limit of PutMetricData
 
 
 @dataclass(frozen=True)
-class NodeFigures:
+class NodeMetrics:
     """A snapshot of the values that a node publishes as CloudWatch metrics."""
 
     nodes_alive: int  # including this node
@@ -41,17 +43,17 @@ class CloudWatch:
         with suppress(AwsError):
             await self._aws.load("cloudwatch")
 
-    async def put(self, notices: int, figures: NodeFigures | None = None) -> None:
+    async def put(self, notices: int, metrics: NodeMetrics | None = None) -> None:
         """Publish the number of `notices` since the previous call and, if given, the node's `metrics`.
 
         Raise NotSentError on failure.
         """
-        data = list(self._data(notices, figures))
-        for first in range(0, len(data), DATA_PER_CALL):
+        data = list(self._data(notices, metrics))
+        for first in range(0, len(data), MAX_METRICS_PER_CALL):
             await self._call(
                 "put_metric_data",
                 Namespace=self._parameters.namespace,
-                MetricData=data[first : first + DATA_PER_CALL],
+                MetricData=data[first : first + MAX_METRICS_PER_CALL],
             )
 
     async def put_alarms(self, hierarchies: Iterable[str]) -> None:
@@ -72,7 +74,9 @@ class CloudWatch:
             dimensions = {"Cluster": self._cluster, "Hierarchy": hierarchy}
             await self._put_alarm(f"{hierarchy} is not in service", "InService", "Maximum", dimensions)
 
-    async def _put_alarm(self, what: str, metric: str, statistic: str, dimensions: Mapping[str, str]) -> None:
+    async def _put_alarm(
+        self, title: str, metric: str, statistic: str, dimensions: Mapping[str, str]
+    ) -> None:
         """Create or update a CloudWatch alarm that fires when the metric's statistic is below 1 or has no
         data.
         """
@@ -80,7 +84,7 @@ class CloudWatch:
         topics = list(self._parameters.alarm_topics)
         await self._call(
             "put_metric_alarm",
-            AlarmName=f"{alarm_prefix(self._cluster)}{what}",
+            AlarmName=f"{alarm_prefix(self._cluster)}{title}",
             AlarmDescription=f"Managed by Kagemusha on {self._node}. "
             "Manual changes are overwritten when the agent next starts.",
             Namespace=self._parameters.namespace,
@@ -88,7 +92,7 @@ class CloudWatch:
             Dimensions=_dimensions(dimensions),
             Statistic=statistic,
             Period=60 * minutes,
-            EvaluationPeriods=BAD_PERIODS,
+            EvaluationPeriods=EVALUATION_PERIODS,
             Threshold=1.0,
             ComparisonOperator="LessThanThreshold",
             TreatMissingData="breaching",
@@ -96,19 +100,19 @@ class CloudWatch:
             OKActions=topics,
         )
 
-    def _data(self, notices: int, figures: NodeFigures | None) -> Iterator[dict[str, Any]]:
+    def _data(self, notices: int, metrics: NodeMetrics | None) -> Iterator[dict[str, Any]]:
         node_dimensions = {"Cluster": self._cluster, "Node": self._node}
         yield _datum("Notices", notices, node_dimensions)
-        if figures is not None:
-            yield _datum("NodesAlive", figures.nodes_alive, node_dimensions)
-            for hierarchy, in_service in figures.in_service.items():
+        if metrics is not None:
+            yield _datum("NodesAlive", metrics.nodes_alive, node_dimensions)
+            for hierarchy, in_service in metrics.in_service.items():
                 yield _datum("InService", int(in_service), {"Cluster": self._cluster, "Hierarchy": hierarchy})
 
     async def _call(self, operation: str, **parameters: Any) -> None:
         try:
             await self._aws.call("cloudwatch", operation, **parameters)
         except AwsError as error:
-            raise NotSent(f"CloudWatch: {error}") from error
+            raise NotSentError(f"CloudWatch: {error}") from error
 
 
 def alarm_prefix(cluster: str) -> str:

@@ -14,22 +14,22 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 
 T = TypeVar("T")
 
 
-class ServerLine:
+class AbortableConnection:
     """A TCP connection with a deadline. A worker thread calls `open`, and any thread may call `abort` at any
     time.
     """
 
-    def __init__(self, limit_s: float) -> None:
-        self._until = time.monotonic() + limit_s
+    def __init__(self, timeout_s: float) -> None:
+        self._deadline = time.monotonic() + timeout_s
         self._lock = threading.Lock()
         # This is a duplicate of the socket, because the original's descriptor may be closed and reused.
         self._handle: socket.socket | None = None
-        self._is_cut = False
+        self._aborted = False
 
     def open(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect, perform a TLS handshake if `context` is given, and return the socket, which the caller
@@ -37,11 +37,11 @@ class ServerLine:
 
         Raise OSError on failure.
         """
-        remaining_s = max(self._until - time.monotonic(), 0.001)
+        remaining_s = max(self._deadline - time.monotonic(), 0.001)
         sock = socket.create_connection((host, port), timeout=remaining_s)
         try:
             with self._lock:
-                if self._is_cut:
+                if self._aborted:
                     raise TimeoutError("the connection attempt timed out")
                 self._handle = sock.dup()
             return context.wrap_socket(sock, server_hostname=host) if context else sock
@@ -49,10 +49,10 @@ class ServerLine:
             sock.close()
             raise
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Shut down the connection, so that pending and future reads and writes fail immediately."""
         with self._lock:
-            self._is_cut, handle, self._handle = True, self._handle, None
+            self._aborted, handle, self._handle = True, self._handle, None
         if handle is not None:
             with handle:
                 try:
@@ -61,18 +61,20 @@ class ServerLine:
                     return  # The server has already closed the connection.
 
 
-async def talk(threads: Blocking, limit_s: float, work: Callable[[ServerLine], T]) -> T:
+async def run_with_connection(
+    threads: BlockingRunner, timeout_s: float, work: Callable[[AbortableConnection], T]
+) -> T:
     """Run `work` with a new connection object in a worker thread, and return its result or raise its
     exception.
 
     Raise TimeoutError (an OSError) on timeout. The connection is always aborted afterwards, which unblocks
     the thread.
     """
-    connection = ServerLine(limit_s)
+    connection = AbortableConnection(timeout_s)
     try:
-        return await threads.do(lambda: work(connection))
+        return await threads.run(lambda: work(connection))
     finally:
-        connection.cut()
+        connection.abort()
 
 
 def tls_context(ca_file: Path | None) -> ssl.SSLContext:
@@ -84,7 +86,7 @@ def tls_context(ca_file: Path | None) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca_file)
 
 
-def why(error: OSError) -> str:
+def describe_connection_error(error: OSError) -> str:
     """Return a human-readable description of a connection error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the server's certificate is not trusted: {error.verify_message}"

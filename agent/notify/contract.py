@@ -7,15 +7,15 @@ from typing import Protocol
 from agent.notify.message import NoticeMessage
 
 
-class NotSent(Exception):
+class NotSentError(Exception):
     """Raised when the delivery of a notification has failed or cannot be confirmed.
 
     The string form is `REASON (SUGGESTED FIX)`.
     """
 
-    def __init__(self, why: str, step: str = "") -> None:
-        super().__init__(f"{why} ({step})" if step else why)
-        self.why, self.step = why, step
+    def __init__(self, reason: str, hint: str = "") -> None:
+        super().__init__(f"{reason} ({hint})" if hint else reason)
+        self.reason, self.hint = reason, hint
 
 
 class Destination(Protocol):

@@ -6,39 +6,39 @@ from collections.abc import Collection
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 
-DISK_LIMIT_S = 2.0
-_ENDING = ".position"
+DISK_TIMEOUT_S = 2.0
+_SUFFIX = ".position"
 
 
-class Damaged(Exception):
+class CorruptPositionError(Exception):
     """Raised when a destination's position file does not contain a valid notice ID."""
 
 
-class Position:
+class PositionFile:
     """The file that stores the ID of the last notice that was processed for one notification destination.
 
     The methods perform their disk I/O in a worker thread and raise OSError on failure.
     """
 
     def __init__(self, directory: Path, name: str) -> None:
-        self.path = directory / (name + _ENDING)
-        self._disk = Blocking("the disk", limit_s=DISK_LIMIT_S, most=1)
+        self.path = directory / (name + _SUFFIX)
+        self._disk = BlockingRunner("the disk", timeout_s=DISK_TIMEOUT_S, max_pending=1)
 
     async def read(self) -> int | None:
         """Return the stored notice ID, or None if the file does not exist. Raise CorruptPositionError if it
         is invalid.
         """
-        return await self._disk.do(self._read)
+        return await self._disk.run(self._read)
 
     async def write(self, sent_id: int) -> None:
         """Store `sent_id`, and return once it is durable."""
-        await self._disk.do(lambda: replace_file(self.path, b"%d\n" % sent_id))
+        await self._disk.run(lambda: replace_file(self.path, b"%d\n" % sent_id))
 
-    async def forget(self) -> None:
+    async def delete(self) -> None:
         """Delete the position file, so that a later destination with the same name is treated as new."""
-        await self._disk.do(lambda: self.path.unlink(missing_ok=True))
+        await self._disk.run(lambda: self.path.unlink(missing_ok=True))
 
     def _read(self) -> int | None:
         try:
@@ -46,17 +46,19 @@ class Position:
         except FileNotFoundError:
             return None
         if not text.strip().isdigit() or len(text) > 20:
-            raise Damaged(f"the notification position file {self.path} does not contain a number")
+            raise CorruptPositionError(
+                f"the notification position file {self.path} does not contain a number"
+            )
         return int(text)
 
 
-async def forget_all_but(directory: Path, names: Collection[str]) -> None:
+async def delete_positions_except(directory: Path, names: Collection[str]) -> None:
     """Delete the position files of all destinations except `names`. Raise OSError on failure."""
-    current_files = {name + _ENDING for name in names}
+    current_files = {name + _SUFFIX for name in names}
 
     def delete() -> None:
-        for path in directory.glob(f"*{_ENDING}"):
+        for path in directory.glob(f"*{_SUFFIX}"):
             if path.name not in current_files:
                 path.unlink(missing_ok=True)
 
-    await Blocking("the disk", limit_s=DISK_LIMIT_S, most=1).do(delete)
+    await BlockingRunner("the disk", timeout_s=DISK_TIMEOUT_S, max_pending=1).run(delete)

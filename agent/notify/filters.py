@@ -12,11 +12,11 @@ from agent.core.ids import HierarchyId, Tag
 _RANK = {severity: rank for rank, severity in enumerate((Severity.INFO, Severity.WARNING, Severity.ALARM))}
 
 
-class Wants:
+class NoticeFilter:
     """A predicate that applies one destination's filters: minimum severity, notice kinds and hierarchies."""
 
-    def __init__(self, table: NotifyTable, homes: Mapping[Tag, HierarchyId]) -> None:
-        self._table, self._homes = table, homes
+    def __init__(self, table: NotifyTable, hierarchy_by_tag: Mapping[Tag, HierarchyId]) -> None:
+        self._table, self._hierarchy_by_tag = table, hierarchy_by_tag
 
     def __call__(self, notice: Notice) -> bool:
         """Return whether the destination should receive `notice`.
@@ -28,11 +28,11 @@ class Wants:
             table.notices and notice.kind not in table.notices
         ):
             return False
-        hierarchy = notice.hierarchy or (self._homes.get(notice.tag) if notice.tag else None)
+        hierarchy = notice.hierarchy or (self._hierarchy_by_tag.get(notice.tag) if notice.tag else None)
         return not table.hierarchies or hierarchy is None or hierarchy in table.hierarchies
 
 
-def homes(config: Config) -> dict[Tag, HierarchyId]:
+def hierarchies_by_tag(config: Config) -> dict[Tag, HierarchyId]:
     """Map each resource tag to its hierarchy, for filtering notices that name only a resource."""
     return {
         resource.tag: hierarchy.name

@@ -9,25 +9,30 @@ from email.message import EmailMessage
 from email.utils import localtime
 
 from agent.config.schema.notify import SmtpParameters
-from agent.notify.connection import ServerLine, talk, tls_context, why
-from agent.notify.contract import NotSent
+from agent.notify.connection import (
+    AbortableConnection,
+    describe_connection_error,
+    run_with_connection,
+    tls_context,
+)
+from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
 from agent.notify.secretfile import read_secret
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 
-TOLD = 200  # the maximum length of a server reply in an error or log message
+MAX_REPLY_LENGTH = 200  # the maximum length of a server reply in an error or log message
 
 _log = logging.getLogger(__name__)
 
 
-class Mail:
+class SmtpDestination:
     """A notification destination that sends email to fixed recipients through one SMTP server."""
 
     def __init__(self, parameters: SmtpParameters) -> None:
         self._parameters = parameters
-        self._place = f"{parameters.host}:{parameters.port_used}"
-        self._limit_s = parameters.limit_ms / 1_000
-        self._threads = Blocking("the server", limit_s=self._limit_s, most=1)
+        self._server_address = f"{parameters.host}:{parameters.port_used}"
+        self._timeout_s = parameters.limit_ms / 1_000
+        self._threads = BlockingRunner("the server", timeout_s=self._timeout_s, max_pending=1)
 
     async def warm_up(self) -> None:
         """Do nothing, because SMTP delivery has nothing to preload."""
@@ -38,23 +43,23 @@ class Mail:
 
         If the server rejects only some recipients, log them.
         """
-        mail = _mail(message, self._parameters)
+        mail = _build_email(message, self._parameters)
         try:
-            refused = await talk(
-                self._threads, self._limit_s, lambda connection: self._hand_over(connection, mail)
+            refused = await run_with_connection(
+                self._threads, self._timeout_s, lambda connection: self._submit(connection, mail)
             )
         except OSError as error:  # smtplib's exceptions are subclasses of OSError.
-            raise NotSent(f"{self._place}: {_words(error)}", _step(error)) from None
+            raise NotSentError(f"{self._server_address}: {_describe_error(error)}", _hint(error)) from None
         for address, (code, reply) in refused.items():
             _log.warning(
                 "the mail server %s rejected the recipient %s: %d %s",
-                self._place,
+                self._server_address,
                 address,
                 code,
-                _said(reply),
+                _format_reply(reply),
             )
 
-    def _hand_over(self, line: ServerLine, mail: EmailMessage) -> dict[str, tuple[int, bytes]]:
+    def _submit(self, connection: AbortableConnection, mail: EmailMessage) -> dict[str, tuple[int, bytes]]:
         """Submit `mail` to the SMTP server, and return the recipients that it rejected while accepting
         others.
 
@@ -62,7 +67,7 @@ class Mail:
         """
         parameters = self._parameters
         password = read_secret(parameters.password_file) if parameters.password_file else ""
-        server = _Server(line, parameters)
+        server = _SmtpClient(connection, parameters)
         try:
             if parameters.tls == "starttls":
                 server.starttls(context=tls_context(parameters.ca_file))
@@ -75,46 +80,46 @@ class Mail:
             server.close()
 
 
-class _Server(smtplib.SMTP):
-    def __init__(self, line: ServerLine, parameters: SmtpParameters) -> None:
-        self._line, self._parameters = line, parameters
+class _SmtpClient(smtplib.SMTP):
+    def __init__(self, connection: AbortableConnection, parameters: SmtpParameters) -> None:
+        self._connection, self._parameters = connection, parameters
         # Pass the local host name, because smtplib would otherwise block on a DNS lookup to find it.
         super().__init__(parameters.host, parameters.port_used, local_hostname=socket.gethostname())
 
     def connect(self, host: str = "", port: int = 0, source_address: object = None) -> tuple[int, bytes]:  # noqa: ARG002
         context = tls_context(self._parameters.ca_file) if self._parameters.tls == "tls" else None
-        self.sock = self._line.open(host, port, context)
+        self.sock = self._connection.open(host, port, context)
         return self.getreply()
 
 
-def _mail(message: NoticeMessage, parameters: SmtpParameters) -> EmailMessage:
+def _build_email(message: NoticeMessage, parameters: SmtpParameters) -> EmailMessage:
     mail = EmailMessage()
     mail["Subject"] = message.subject
     mail["From"] = parameters.sender
     mail["To"] = ", ".join(parameters.to)
     mail["Date"] = localtime()
-    mail["Message-ID"] = f"<{message.once}@kagemusha.invalid>"
+    mail["Message-ID"] = f"<{message.deduplication_id}@kagemusha.invalid>"
     mail["Auto-Submitted"] = "auto-generated"  # Suppresses out-of-office replies (RFC 3834).
     mail.set_content(message.body, cte="quoted-printable")
     return mail
 
 
-def _words(error: OSError) -> str:
+def _describe_error(error: OSError) -> str:
     match error:
         case smtplib.SMTPRecipientsRefused():
             code, reply = next(iter(error.recipients.values()))
-            return f"the server rejected all recipients: {code} {_said(reply)}"
+            return f"the server rejected all recipients: {code} {_format_reply(reply)}"
         case smtplib.SMTPAuthenticationError():
             # Omit the server's reply, because it may echo the credentials.
             return f"the server rejected the login with code {error.smtp_code}"
         case smtplib.SMTPResponseException():
-            return f"{error.smtp_code} {_said(error.smtp_error)}"
+            return f"{error.smtp_code} {_format_reply(error.smtp_error)}"
         case smtplib.SMTPException():
-            return one_line(str(error), TOLD)
-    return why(error)
+            return one_line(str(error), MAX_REPLY_LENGTH)
+    return describe_connection_error(error)
 
 
-def _step(error: OSError) -> str:
+def _hint(error: OSError) -> str:
     match error:
         case smtplib.SMTPAuthenticationError():
             return "correct `user` or the first line of `password_file`"
@@ -129,5 +134,5 @@ def _step(error: OSError) -> str:
     return ""
 
 
-def _said(said: bytes | str) -> str:
-    return one_line(said.decode(errors="replace") if isinstance(said, bytes) else said, TOLD)
+def _format_reply(reply: bytes | str) -> str:
+    return one_line(reply.decode(errors="replace") if isinstance(reply, bytes) else reply, MAX_REPLY_LENGTH)

@@ -18,16 +18,16 @@ import msgspec
 
 from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 from agent.i18n import texts
 
 VERSION = 1  # The version of the JSON format. Keys may be added without incrementing it.
-LONGEST_TEXT = 2_000  # in characters; a notice may quote any amount of script output
-LONGEST_SUBJECT = 99  # SNS requires fewer than 100 characters.
+MAX_TEXT_LENGTH = 2_000  # in characters; a notice may quote any amount of script output
+MAX_SUBJECT_LENGTH = 99  # SNS requires fewer than 100 characters.
 _UNPRINTABLE = dict.fromkeys((*range(32), *range(127, 160), 0x2028, 0x2029), " ")
 
 
-class Logged(Protocol):
+class NoticeLogEntry(Protocol):
     """An entry in this node's notice log: a notice with its ID, time and node."""
 
     @property
@@ -76,7 +76,7 @@ class NoticeMessage:
     language: str = "en"  # the language of `happened`, `text`, `did` and `left`
 
     @property
-    def once(self) -> str:
+    def deduplication_id(self) -> str:
         """Return a key that is unique to this message and stable across redeliveries, so receivers can drop
         duplicates.
 
@@ -90,7 +90,7 @@ class NoticeMessage:
         """Return the subject line for email and SNS, as one line of printable ASCII."""
         about = "/".join(name for name in (self.hierarchy, self.resource) if name) or self.peer or ""
         line = f"[{self.cluster}] {self.severity.upper()} {self.node}: {self.kind} {about}".rstrip()
-        return line.encode("ascii", "replace").decode()[:LONGEST_SUBJECT]
+        return line.encode("ascii", "replace").decode()[:MAX_SUBJECT_LENGTH]
 
     @property
     def body(self) -> str:
@@ -105,8 +105,8 @@ class NoticeMessage:
             self.happened,
             self.text,
             "",
-            texts(self.language).tell(say("message-did", text=self.did)),
-            texts(self.language).tell(say("message-left", text=self.left)),
+            texts(self.language).render(message("message-did", text=self.did)),
+            texts(self.language).render(message("message-left", text=self.left)),
             "",
             f"{self.severity}, {self.kind}, no. {self.id}; {self.time}",
             f"cluster: {self.cluster}",
@@ -121,21 +121,21 @@ class NoticeMessage:
         return msgspec.json.encode({"version": VERSION, **keys})
 
 
-def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMessage:
+def build_message(entry: NoticeLogEntry, cluster: str, language: str = "en") -> NoticeMessage:
     """Build the message for a notice log entry. An INFO notice never asks the operator to act, whatever its
     kind.
     """
-    notice, catalogue = logged.notice, texts(language)
+    notice, catalogue = entry.notice, texts(language)
     explanation = catalogue.notice[notice.kind.value]
     return NoticeMessage(
         cluster=cluster,
-        node=logged.node,
-        id=logged.id,
-        time=iso_time(logged.time),
+        node=entry.node,
+        id=entry.id,
+        time=iso_time(entry.time),
         severity=notice.severity.value,
-        kind=logged.kind,
+        kind=entry.kind,
         happened=explanation.happened,
-        text=one_line(catalogue.event(notice.phrase, notice.text)),
+        text=one_line(catalogue.render_event(notice.phrase, notice.text)),
         did=explanation.did,
         left=catalogue.page["nothing"] if notice.severity is Severity.INFO else explanation.left,
         hierarchy=notice.hierarchy,
@@ -148,11 +148,11 @@ def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMess
     )
 
 
-def dropped_message(node: str, cluster: str, last_id: int, says: Phrase, *, language: str) -> NoticeMessage:
+def dropped_message(node: str, cluster: str, last_id: int, phrase: Phrase, *, language: str) -> NoticeMessage:
     """Build a warning that notices up to `last_id` may not have been delivered. `phrase` gives the
     details.
     """
-    render = texts(language).tell
+    render = texts(language).render
     return NoticeMessage(
         cluster=cluster,
         node=node,
@@ -160,10 +160,10 @@ def dropped_message(node: str, cluster: str, last_id: int, says: Phrase, *, lang
         time=iso_time(time.time()),
         severity=Severity.WARNING.value,
         kind="notices-dropped",
-        happened=render(say("dropped-happened")),
-        text=render(says),
-        did=render(say("dropped-did")),
-        left=render(say("dropped-left")),
+        happened=render(message("dropped-happened")),
+        text=render(phrase),
+        did=render(message("dropped-did")),
+        left=render(message("dropped-left")),
         language=language,
     )
 
@@ -178,20 +178,20 @@ def sample_message(node: str, cluster: str, language: str = "en") -> NoticeMessa
         time=iso_time(time.time()),
         severity=Severity.INFO.value,
         kind="test",
-        happened=catalogue.tell(say("test-happened")),
-        text=catalogue.tell(say("test")),
+        happened=catalogue.render(message("test-happened")),
+        text=catalogue.render(message("test")),
         did=catalogue.page["nothing"],
         left=catalogue.page["nothing"],
         language=language,
     )
 
 
-def one_line(text: str, most: int = LONGEST_TEXT) -> str:
+def one_line(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
     """Sanitize untrusted text by replacing control characters with spaces and truncating it to
     `max_length`.
     """
     line = text.translate(_UNPRINTABLE).encode(errors="replace").decode()
-    return line if len(line) <= most else line[: most - 1] + "…"
+    return line if len(line) <= max_length else line[: max_length - 1] + "…"
 
 
 def iso_time(time_s: float) -> str:

@@ -10,14 +10,14 @@ import logging
 from collections.abc import Callable, Sequence
 
 from agent.core.effects import Notice
-from agent.notify.cloudwatch import CloudWatch, NodeFigures
-from agent.notify.contract import NotSent
+from agent.notify.cloudwatch import CloudWatch, NodeMetrics
+from agent.notify.contract import NotSentError
 from agent.notify.outbox import NoticeSource
 
 _log = logging.getLogger(__name__)
 
 
-class Meter:
+class MetricsPublisher:
     """The background task that periodically publishes metrics for one CloudWatch destination. Start it with
     `run`.
     """
@@ -26,17 +26,26 @@ class Meter:
         self,
         name: str,
         cloudwatch: CloudWatch,
-        wants: Callable[[Notice], bool],
+        notice_filter: Callable[[Notice], bool],
         source: NoticeSource,
         *,
-        figures: Callable[[], NodeFigures],
+        get_metrics: Callable[[], NodeMetrics],
         hierarchies: Sequence[str],
         interval_ms: int,
     ) -> None:
-        self._name, self._cloudwatch, self._wants, self._source = name, cloudwatch, wants, source
-        self._figures, self._hierarchies, self._interval_s = figures, tuple(hierarchies), interval_ms / 1_000
-        self._counted = source.last_id  # Notices up to this ID have been counted.
-        self._alarms_made = self._fails = False
+        self._name, self._cloudwatch, self._notice_filter, self._source = (
+            name,
+            cloudwatch,
+            notice_filter,
+            source,
+        )
+        self._get_metrics, self._hierarchies, self._interval_s = (
+            get_metrics,
+            tuple(hierarchies),
+            interval_ms / 1_000,
+        )
+        self._last_counted_id = source.last_id  # Notices up to this ID have been counted.
+        self._alarms_created = self._failing = False
 
     def wake(self) -> None:
         """Do nothing, because new notices are counted at the next publishing interval."""
@@ -48,20 +57,22 @@ class Meter:
         await self._cloudwatch.warm_up()
         while True:
             try:
-                await self._put()
-            except NotSent as error:
-                if not self._fails:
+                await self._publish()
+            except NotSentError as error:
+                if not self._failing:
                     _log.warning("cannot publish metrics to the destination %s: %s", self._name, error)
-                self._fails = True
+                self._failing = True
             else:
-                self._fails = False
+                self._failing = False
             await asyncio.sleep(self._interval_s)
 
-    async def _put(self) -> None:
+    async def _publish(self) -> None:
         last_id = self._source.last_id
-        new_entries = [entry for entry in self._source.all() if self._counted < entry.id <= last_id]
-        await self._cloudwatch.put(sum(self._wants(entry.notice) for entry in new_entries), self._figures())
-        self._counted = last_id
-        if not self._alarms_made:
+        new_entries = [entry for entry in self._source.all() if self._last_counted_id < entry.id <= last_id]
+        await self._cloudwatch.put(
+            sum(self._notice_filter(entry.notice) for entry in new_entries), self._get_metrics()
+        )
+        self._last_counted_id = last_id
+        if not self._alarms_created:
             await self._cloudwatch.put_alarms(self._hierarchies)
-            self._alarms_made = True
+            self._alarms_created = True

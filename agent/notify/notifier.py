@@ -14,22 +14,22 @@ from pathlib import Path
 from agent.config.model import Config
 from agent.config.schema.notify import CloudWatchParameters, NotifySetup
 from agent.core.ids import NodeId
-from agent.notify.cloudwatch import CloudWatch, NodeFigures
-from agent.notify.cursor import Position, forget_all_but
-from agent.notify.factory import Sessions, open_destination
-from agent.notify.filters import Wants, homes
-from agent.notify.metrics_publisher import Meter
-from agent.notify.outbox import NoticeSource, Outbox, Tell
+from agent.notify.cloudwatch import CloudWatch, NodeMetrics
+from agent.notify.cursor import PositionFile, delete_positions_except
+from agent.notify.factory import RegionalSessions, open_destination
+from agent.notify.filters import NoticeFilter, hierarchies_by_tag
+from agent.notify.metrics_publisher import MetricsPublisher
+from agent.notify.outbox import EmitNotice, NoticeSource, Outbox
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class _At:
+class _RunningDestination:
     """A running destination: its worker, its task, and the configuration from which it was created."""
 
-    made_from: object
-    worker: Outbox | Meter
+    settings: object
+    worker: Outbox | MetricsPublisher
     task: asyncio.Task[None]
 
 
@@ -46,60 +46,63 @@ class Notifier:
         source: NoticeSource,
         *,
         directory: Path,
-        figures: Callable[[], NodeFigures],
-        tell: Tell,
+        get_metrics: Callable[[], NodeMetrics],
+        emit: EmitNotice,
     ) -> None:
         self._me, self._config, self._source, self._directory = me, config, source, directory
-        self._figures, self._tell = figures, tell
+        self._get_metrics, self._emit = get_metrics, emit
         self._group: asyncio.TaskGroup | None = None
-        self._sessions: Sessions | None = None
-        self._at: dict[str, _At] = {}
+        self._sessions: RegionalSessions | None = None
+        self._running: dict[str, _RunningDestination] = {}
         # Unfinished tasks by destination name, including cancelled workers and deletions of position files.
-        self._ending: dict[str, set[asyncio.Task[None]]] = {}
+        self._unfinished_tasks: dict[str, set[asyncio.Task[None]]] = {}
 
     def wake(self) -> None:
         """Signal all destinations that the notice log has new entries. The call does not block."""
-        for destination in self._at.values():
+        for destination in self._running.values():
             destination.worker.wake()
 
-    def use(self, config: Config) -> None:
+    def reconfigure(self, config: Config) -> None:
         """Switch to the destinations in `config`, without interrupting those that are unchanged."""
         self._config = config
         if self._group is not None and self._sessions is not None:
-            self._change(self._group, self._sessions)
+            self._reconcile(self._group, self._sessions)
 
     async def run(self) -> None:
         """Run the destinations' tasks until cancelled. Undelivered notices are sent after the agent
         restarts.
         """
-        self._sessions = Sessions(self._config)
+        self._sessions = RegionalSessions(self._config)
         try:
             async with asyncio.TaskGroup() as self._group:
-                self._change(self._group, self._sessions)
-                await self._tidy()
+                self._reconcile(self._group, self._sessions)
+                await self._delete_unused_positions()
                 await asyncio.Event().wait()
         finally:
             self._group = None
             self._sessions.close()
 
-    def _change(self, group: asyncio.TaskGroup, sessions: Sessions) -> None:
+    def _reconcile(self, group: asyncio.TaskGroup, sessions: RegionalSessions) -> None:
         config = self._config
         wanted = {setup.name: setup for setup in config.notify}
-        tag_hierarchies = homes(config)
-        for name in list(self._at):
+        tag_hierarchies = hierarchies_by_tag(config)
+        for name in list(self._running):
             if name not in wanted:
-                self._end(name)
-                self._begin(group, name, partial(self._forget, name))
-            elif self._at[name].made_from != (wanted[name], tag_hierarchies):
-                self._end(name)
+                self._stop(name)
+                self._start_task(group, name, partial(self._delete_position, name))
+            elif self._running[name].settings != (wanted[name], tag_hierarchies):
+                self._stop(name)
         for name, setup in wanted.items():
-            if name not in self._at:
-                worker = self._worker(setup, sessions)
-                task = self._begin(group, name, worker.run)
-                self._at[name] = _At((setup, tag_hierarchies), worker, task)
+            if name not in self._running:
+                worker = self._create_worker(setup, sessions)
+                task = self._start_task(group, name, worker.run)
+                self._running[name] = _RunningDestination((setup, tag_hierarchies), worker, task)
 
-    def _worker(self, setup: NotifySetup, sessions: Sessions) -> Outbox | Meter:
-        cluster, notice_filter = self._config.cluster, Wants(setup.table, homes(self._config))
+    def _create_worker(self, setup: NotifySetup, sessions: RegionalSessions) -> Outbox | MetricsPublisher:
+        cluster, notice_filter = (
+            self._config.cluster,
+            NoticeFilter(setup.table, hierarchies_by_tag(self._config)),
+        )
         destination = open_destination(setup, cluster.name, self._me, sessions)
         if isinstance(destination, CloudWatch):
             assert isinstance(setup.parameters, CloudWatchParameters), setup
@@ -107,16 +110,16 @@ class Notifier:
                 [hierarchy.name for hierarchy in cluster.hierarchies],
                 setup.parameters.interval_ms,
             )
-            return Meter(
+            return MetricsPublisher(
                 setup.name,
                 destination,
                 notice_filter,
                 self._source,
-                figures=self._figures,
+                get_metrics=self._get_metrics,
                 hierarchies=names,
                 interval_ms=interval_ms,
             )
-        position = Position(self._directory, setup.name)
+        position = PositionFile(self._directory, setup.name)
         return Outbox(
             setup.name,
             destination,
@@ -125,43 +128,43 @@ class Notifier:
             position=position,
             cluster=cluster.name,
             node=self._me,
-            tell=self._tell,
+            emit=self._emit,
             language=setup.table.language,
         )
 
-    def _begin(
+    def _start_task(
         self, group: asyncio.TaskGroup, name: str, work: Callable[[], Awaitable[None]]
     ) -> asyncio.Task[None]:
         """Create a task that runs `work` after all earlier tasks for the destination `name` have finished."""
-        predecessors = set(self._ending.get(name, ()))
-        task = group.create_task(_after(predecessors, work), name=f"notify {name}")
-        tasks = self._ending.setdefault(name, set())
+        predecessors = set(self._unfinished_tasks.get(name, ()))
+        task = group.create_task(_run_after(predecessors, work), name=f"notify {name}")
+        tasks = self._unfinished_tasks.setdefault(name, set())
         tasks.add(task)
         task.add_done_callback(tasks.discard)
         return task
 
-    def _end(self, name: str) -> None:
-        self._at.pop(name).task.cancel()
+    def _stop(self, name: str) -> None:
+        self._running.pop(name).task.cancel()
 
-    async def _forget(self, name: str) -> None:
+    async def _delete_position(self, name: str) -> None:
         """Delete a removed destination's position, so that a later destination with the same name is treated
         as new.
         """
         try:
-            await Position(self._directory, name).forget()
+            await PositionFile(self._directory, name).delete()
         except OSError as error:
             _log.warning(
                 "cannot delete a notification position file in %s: %s", self._directory, error.strerror
             )
 
-    async def _tidy(self) -> None:
+    async def _delete_unused_positions(self) -> None:
         try:
-            await forget_all_but(self._directory, [setup.name for setup in self._config.notify])
+            await delete_positions_except(self._directory, [setup.name for setup in self._config.notify])
         except OSError as error:
             _log.warning("cannot delete unused position files in %s: %s", self._directory, error.strerror)
 
 
-async def _after(before: set[asyncio.Task[None]], work: Callable[[], Awaitable[None]]) -> None:
-    if before:
-        await asyncio.wait(before)
+async def _run_after(predecessors: set[asyncio.Task[None]], work: Callable[[], Awaitable[None]]) -> None:
+    if predecessors:
+        await asyncio.wait(predecessors)
     await work()

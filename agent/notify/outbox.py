@@ -20,18 +20,20 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
-from agent.core.phrases import Words, say
-from agent.notify.contract import Destination, NotSent
-from agent.notify.cursor import Damaged, Position
-from agent.notify.message import Logged, NoticeMessage, dropped_message, message_of
+from agent.core.phrases import Text, message
+from agent.notify.contract import Destination, NotSentError
+from agent.notify.cursor import CorruptPositionError, PositionFile
+from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, dropped_message
 
-LONGEST_PAUSE_S = 300.0
-TELL_AFTER_S = 60.0  # After a destination has failed for this long, a notice is emitted for the others.
-WRITE_EVERY = 500  # While all notices are filtered out, the position is saved once per this many IDs.
+MAX_RETRY_DELAY_S = 300.0
+REPORT_FAILURE_AFTER_S = (
+    60.0  # After a destination has failed for this long, a notice is emitted for the others.
+)
+SAVE_INTERVAL_IDS = 500  # While all notices are filtered out, the position is saved once per this many IDs.
 
 _log = logging.getLogger(__name__)
 
-Tell = Callable[[Kind, Severity, Words], None]
+EmitNotice = Callable[[Kind, Severity, Text], None]
 
 
 class NoticeSource(Protocol):
@@ -41,7 +43,7 @@ class NoticeSource(Protocol):
     def last_id(self) -> int:
         """Return an ID that is lower than that of every future notice. It is 0 before the first notice."""
 
-    def all(self) -> Iterable[Logged]:
+    def all(self) -> Iterable[NoticeLogEntry]:
         """Return all retained notices, oldest first."""
 
 
@@ -52,25 +54,32 @@ class Outbox:
         self,
         name: str,
         destination: Destination,
-        wants: Callable[[Notice], bool],
+        notice_filter: Callable[[Notice], bool],
         source: NoticeSource,
         *,
-        position: Position,
+        position: PositionFile,
         cluster: str,
         node: str,
-        tell: Tell,
+        emit: EmitNotice,
         language: str = "en",
     ) -> None:
         self._language = language
-        self._name, self._destination, self._wants, self._source = name, destination, wants, source
-        self._position, self._cluster, self._node, self._tell = position, cluster, node, tell
-        self._from = source.last_id  # A new destination starts after this ID.
+        self._name, self._destination, self._notice_filter, self._source = (
+            name,
+            destination,
+            notice_filter,
+            source,
+        )
+        self._position, self._cluster, self._node, self._emit = position, cluster, node, emit
+        self._start_id = source.last_id  # A new destination starts after this ID.
         # The newest notice that the agent's previous run could have delivered.
-        self._newest = max((entry.id for entry in source.all()), default=0)
+        self._newest_id_at_start = max((entry.id for entry in source.all()), default=0)
         self._wake = asyncio.Event()
-        self._at = self._written = 0  # the last ID that was processed, and the last that was saved to disk
+        self._processed_id = self._saved_id = (
+            0  # the last ID that was processed, and the last that was saved to disk
+        )
         self._unknown_before = 0  # If not 0, it is unknown which notices with lower IDs were delivered.
-        self._disk_fails = self._told = False
+        self._save_failing = self._failure_reported = False
         self._failing_since: float | None = None
 
     def wake(self) -> None:
@@ -79,29 +88,29 @@ class Outbox:
 
     async def run(self) -> None:
         """Deliver the backlog and then each new notice, until cancelled."""
-        await self._until_it_works(self._begin)
+        await self._retry_until_success(self._load_position)
         await self._destination.warm_up()
         while True:
             self._wake.clear()
-            await self._until_it_works(self._send_all)
+            await self._retry_until_success(self._send_all)
             await self._wake.wait()
 
-    async def _until_it_works(self, work: Callable[[], Awaitable[bool]]) -> None:
+    async def _retry_until_success(self, work: Callable[[], Awaitable[bool]]) -> None:
         failures = 0
         while not await work():
             failures += 1
-            await asyncio.sleep(pause_s(failures))
+            await asyncio.sleep(retry_delay_s(failures))
 
-    async def _begin(self) -> bool:
+    async def _load_position(self) -> bool:
         """Load the saved delivery position. Return False if it cannot be read and the call should be retried.
 
         A destination without a saved position starts with the next new notice.
         """
         try:
             saved = await self._position.read()
-        except Damaged as error:
+        except CorruptPositionError as error:
             _log.warning("%s", error)
-            saved, self._unknown_before = None, self._from + 1
+            saved, self._unknown_before = None, self._start_id + 1
         except OSError as error:
             _log.warning(
                 "cannot read the position of the destination %s from %s: %s",
@@ -111,26 +120,26 @@ class Outbox:
             )
             return False
         # IDs jump when the agent restarts. A destination that was up to date skips the gap, which is empty.
-        self._at = self._from if saved is None or saved >= self._newest else saved
-        if saved != self._at:
-            await self._write()
+        self._processed_id = self._start_id if saved is None or saved >= self._newest_id_at_start else saved
+        if saved != self._processed_id:
+            await self._save_position()
         else:
-            self._written = saved
+            self._saved_id = saved
         return True
 
     async def _send_all(self) -> bool:
         """Send all pending notices in order. Return False as soon as a delivery fails, and otherwise True."""
-        for sent_id, message in self._due():
-            if message is not None:
-                if not await self._try(message):
+        for sent_id, pending in self._pending():
+            if pending is not None:
+                if not await self._try_send(pending):
                     return False
                 self._unknown_before = 0
-            self._at = sent_id
-            if message is not None or self._at - self._written >= WRITE_EVERY:
-                await self._write()
+            self._processed_id = sent_id
+            if pending is not None or self._processed_id - self._saved_id >= SAVE_INTERVAL_IDS:
+                await self._save_position()
         return True
 
-    def _due(self) -> Iterator[tuple[int, NoticeMessage | None]]:
+    def _pending(self) -> Iterator[tuple[int, NoticeMessage | None]]:
         """Yield (ID, message) for each notice after the current position. The message is None if it is
         filtered out.
 
@@ -138,67 +147,69 @@ class Outbox:
         this.
         """
         entries = tuple(self._source.all())
-        first = bisect_right(entries, self._at, key=lambda item: item.id)
+        first = bisect_right(entries, self._processed_id, key=lambda item: item.id)
         if self._unknown_before:
-            text = say("notices-unknown", before=self._unknown_before)
+            text = message("notices-unknown", before=self._unknown_before)
             yield (
-                self._at,
-                dropped_message(self._node, self._cluster, self._at, text, language=self._language),
+                self._processed_id,
+                dropped_message(self._node, self._cluster, self._processed_id, text, language=self._language),
             )
-        elif first == 0 and entries and entries[0].id > self._at + 1:
+        elif first == 0 and entries and entries[0].id > self._processed_id + 1:
             last = entries[0].id - 1
-            text = say("notices-dropped", count=last - self._at, first=self._at + 1, last=last)
+            text = message(
+                "notices-dropped", count=last - self._processed_id, first=self._processed_id + 1, last=last
+            )
             yield last, dropped_message(self._node, self._cluster, last, text, language=self._language)
         for entry in entries[first:]:
-            is_wanted = self._wants(entry.notice)
-            yield entry.id, message_of(entry, self._cluster, self._language) if is_wanted else None
+            is_wanted = self._notice_filter(entry.notice)
+            yield entry.id, build_message(entry, self._cluster, self._language) if is_wanted else None
 
-    async def _try(self, message: NoticeMessage) -> bool:
+    async def _try_send(self, message: NoticeMessage) -> bool:
         try:
             await self._destination.send(message)
-        except NotSent as error:
-            self._failed(str(error))
+        except NotSentError as error:
+            self._record_failure(str(error))
             return False
         except Exception as error:  # noqa: BLE001 (a bug in a notification must never stop the agent)
             _log.exception("internal error in Kagemusha while sending to the destination %s", self._name)
-            self._failed(f"internal error in the agent: {type(error).__name__}")
+            self._record_failure(f"internal error in the agent: {type(error).__name__}")
             return False
-        self._worked()
+        self._record_success()
         return True
 
-    def _failed(self, why: str) -> None:
+    def _record_failure(self, reason: str) -> None:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
-            _log.warning("cannot deliver notices to the destination %s, will retry: %s", self._name, why)
-        elif not self._told and now - self._failing_since >= TELL_AFTER_S:
-            self._told = True
-            self._tell(Kind.DESTINATION_FAILED, Severity.WARNING, f"{self._name}: {why}")
+            _log.warning("cannot deliver notices to the destination %s, will retry: %s", self._name, reason)
+        elif not self._failure_reported and now - self._failing_since >= REPORT_FAILURE_AFTER_S:
+            self._failure_reported = True
+            self._emit(Kind.DESTINATION_FAILED, Severity.WARNING, f"{self._name}: {reason}")
 
-    def _worked(self) -> None:
+    def _record_success(self) -> None:
         if self._failing_since is not None:
             _log.info("the destination %s accepts notices again", self._name)
-        if self._told:
-            self._tell(Kind.DESTINATION_MENDED, Severity.INFO, say("destination-works", name=self._name))
-        self._failing_since, self._told = None, False
+        if self._failure_reported:
+            self._emit(Kind.DESTINATION_MENDED, Severity.INFO, message("destination-works", name=self._name))
+        self._failing_since, self._failure_reported = None, False
 
-    async def _write(self) -> None:
+    async def _save_position(self) -> None:
         """Save the delivery position. If that fails, notices sent since the last save are repeated after a
         restart.
         """
         try:
-            await _to_its_end(self._position.write(self._at))
+            await _finish_despite_cancellation(self._position.write(self._processed_id))
         except OSError as error:
-            if not self._disk_fails:
+            if not self._save_failing:
                 _log.warning(
                     "cannot save the notification position to %s: %s", self._position.path, error.strerror
                 )
-            self._disk_fails = True
+            self._save_failing = True
         else:
-            self._disk_fails, self._written = False, self._at
+            self._save_failing, self._saved_id = False, self._processed_id
 
 
-async def _to_its_end(write: Coroutine[None, None, None]) -> None:
+async def _finish_despite_cancellation(write: Coroutine[None, None, None]) -> None:
     """Await a write of the delivery position, and let it finish even if the caller is cancelled.
 
     An unsaved position would cause duplicate deliveries. The write has its own timeout, so the wait is
@@ -214,9 +225,9 @@ async def _to_its_end(write: Coroutine[None, None, None]) -> None:
         raise
 
 
-def pause_s(tries: int) -> float:
+def retry_delay_s(failures: int) -> float:
     """Return the retry delay in seconds after consecutive `failures`, using exponential backoff with
     jitter.
     """
-    max_delay_s = min(2.0 ** min(tries - 1, 20), LONGEST_PAUSE_S)
+    max_delay_s = min(2.0 ** min(failures - 1, 20), MAX_RETRY_DELAY_S)
     return max_delay_s * random.uniform(0.5, 1.0)  # noqa: S311 (jitter)

@@ -17,10 +17,10 @@ def notice_permissions(config: Config, _node: NodeId | None) -> Iterator[Permiss
     Every node sends its own notices, so all nodes need the same permissions.
     """
     for setup in config.notify:
-        yield from _of(setup, config.cluster.name)
+        yield from _destination_permissions(setup, config.cluster.name)
 
 
-def _of(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
+def _destination_permissions(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
     name = "".join(
         part.capitalize() for part in "".join(c if c.isalnum() else " " for c in setup.name).split()
     )

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from agent.config.schema.notify import ScriptParameters
-from agent.notify.contract import NotSent
+from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
 from agent.system.command import run
 
-TOLD = 200  # the number of trailing output characters that are included in an error
+MAX_OUTPUT_LENGTH = 200  # the number of trailing output characters that are included in an error
 
 
-class Script:
+class ScriptDestination:
     """A notification destination that runs a program once per message, with the message as JSON on stdin."""
 
     def __init__(self, parameters: ScriptParameters) -> None:
-        self._command, self._limit_s = parameters.command, parameters.limit_ms / 1_000
+        self._command, self._timeout_s = parameters.command, parameters.limit_ms / 1_000
 
     async def warm_up(self) -> None:
         """Do nothing, because a script has nothing to preload."""
@@ -25,17 +25,17 @@ class Script:
         """
         name = self._command[0]
         try:
-            result = await run(self._command, message.json().decode() + "\n", self._limit_s)
+            result = await run(self._command, message.json().decode() + "\n", self._timeout_s)
         except OSError as error:
-            raise NotSent(f"cannot start {name}: {error.strerror or error}") from error
+            raise NotSentError(f"cannot start {name}: {error.strerror or error}") from error
         if result.missing:
-            raise NotSent(
+            raise NotSentError(
                 f"{name} does not exist or is not executable", f"install it and run chmod +x {name}"
             )
         if result.code is None:
-            raise NotSent(
-                f"{name} timed out after {self._limit_s:g} s", "increase `timeout` or fix the program"
+            raise NotSentError(
+                f"{name} timed out after {self._timeout_s:g} s", "increase `timeout` or fix the program"
             )
         if result.code != 0:
-            output = one_line(result.output.strip()[-TOLD:]) or "(no output)"
-            raise NotSent(f"{name} exited with code {result.code}: {output}")
+            output = one_line(result.output.strip()[-MAX_OUTPUT_LENGTH:]) or "(no output)"
+            raise NotSentError(f"{name} exited with code {result.code}: {output}")

@@ -8,11 +8,11 @@ import os
 import stat
 from pathlib import Path
 
-from agent.notify.contract import NotSent
+from agent.notify.contract import NotSentError
 from agent.system.text import UNREADABLE, first_line
 
-LONGEST = 4_096
-_MODES = (0o400, 0o600)
+MAX_SECRET_BYTES = 4_096
+_ALLOWED_MODES = (0o400, 0o600)
 
 
 def read_secret(path: Path) -> str:
@@ -24,35 +24,35 @@ def read_secret(path: Path) -> str:
         # O_NONBLOCK keeps the thread from hanging if the path is a named pipe.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
-        raise NotSent(
+        raise NotSentError(
             f"cannot open {path}: {error.strerror}", "write the secret to this file and set its mode to 0400"
         ) from error
     try:
         _check(path, os.fstat(descriptor))
-        line = first_line(os.read(descriptor, 4 * LONGEST))
+        line = first_line(os.read(descriptor, 4 * MAX_SECRET_BYTES))
     except OSError as error:
-        raise NotSent(f"cannot read {path}: {error.strerror}") from error
+        raise NotSentError(f"cannot read {path}: {error.strerror}") from error
     finally:
         os.close(descriptor)
-    if not 1 <= len(line.encode()) <= LONGEST:
-        raise NotSent(
-            f"the first line of {path} must be 1 to {LONGEST} bytes long",
+    if not 1 <= len(line.encode()) <= MAX_SECRET_BYTES:
+        raise NotSentError(
+            f"the first line of {path} must be 1 to {MAX_SECRET_BYTES} bytes long",
             "write the secret on the first line",
         )
     if UNREADABLE in line:
-        raise NotSent(f"{path} is not UTF-8 text", "save it as UTF-8")
+        raise NotSentError(f"{path} is not UTF-8 text", "save it as UTF-8")
     return line
 
 
 def _check(path: Path, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise NotSent(f"{path} is not a regular file")
+        raise NotSentError(f"{path} is not a regular file")
     if status.st_uid != os.geteuid():
-        raise NotSent(
+        raise NotSentError(
             f"{path} is owned by uid {status.st_uid}, but the agent runs as uid {os.geteuid()}",
             "change the file's owner with chown",
         )
-    if (mode := stat.S_IMODE(status.st_mode)) not in _MODES:
-        raise NotSent(
+    if (mode := stat.S_IMODE(status.st_mode)) not in _ALLOWED_MODES:
+        raise NotSentError(
             f"{path} has mode {mode:04o}, but a secret file must have mode 0400 or 0600", f"chmod 0400 {path}"
         )

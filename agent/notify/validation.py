@@ -8,33 +8,33 @@ from pathlib import Path
 
 from agent.config.schema.notify import NotifySetup, ScriptParameters, SmtpParameters, WebhookParameters
 from agent.notify.connection import tls_context
-from agent.notify.contract import NotSent
+from agent.notify.contract import NotSentError
 from agent.notify.secretfile import read_secret
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Finding
 
-LIMIT_S = 5.0
+DISK_TIMEOUT_S = 5.0
 
 
 async def findings(setup: NotifySetup) -> list[Finding]:
     """Return findings for a destination's unreadable or exposed secrets, unusable CA files and missing
     programs.
     """
-    disk = Blocking("the disk", limit_s=LIMIT_S, most=1)
+    disk = BlockingRunner("the disk", timeout_s=DISK_TIMEOUT_S, max_pending=1)
     try:
-        return await disk.do(lambda: list(_look(setup)))
+        return await disk.run(lambda: list(_check_destination(setup)))
     except OSError as error:
         return [Finding(error.strerror or str(error), "check the disk that holds the destination's files")]
 
 
-def _look(setup: NotifySetup) -> Iterator[Finding]:
+def _check_destination(setup: NotifySetup) -> Iterator[Finding]:
     match setup.parameters:
         case SmtpParameters() as smtp:
-            yield from _secret(smtp.password_file)
-            yield from _certificates(smtp.ca_file)
+            yield from _check_secret_file(smtp.password_file)
+            yield from _check_ca_file(smtp.ca_file)
         case WebhookParameters() as webhook:
-            yield from _secret(webhook.secret_file)
-            yield from _certificates(webhook.ca_file)
+            yield from _check_secret_file(webhook.secret_file)
+            yield from _check_ca_file(webhook.ca_file)
         case ScriptParameters() as script:
             if not os.access(script.command[0], os.X_OK):
                 program = script.command[0]
@@ -43,15 +43,15 @@ def _look(setup: NotifySetup) -> Iterator[Finding]:
                 )
 
 
-def _secret(path: Path | None) -> Iterator[Finding]:
+def _check_secret_file(path: Path | None) -> Iterator[Finding]:
     if path is not None:
         try:
             read_secret(path)
-        except NotSent as error:
-            yield Finding(error.why, error.step or "store the secret in a separate file with mode 0400")
+        except NotSentError as error:
+            yield Finding(error.reason, error.hint or "store the secret in a separate file with mode 0400")
 
 
-def _certificates(path: Path | None) -> Iterator[Finding]:
+def _check_ca_file(path: Path | None) -> Iterator[Finding]:
     if path is not None:
         try:
             tls_context(path)

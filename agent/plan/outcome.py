@@ -10,63 +10,69 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, Hierarchy
 from agent.core.policy.explanation import explain
 from agent.plan.incidents import ConfigReplaced, Incident, ResourceFailed
-from agent.plan.simulation import Rehearsal, SimulatedNode
+from agent.plan.simulation import ClusterSimulation, SimulatedNode
 
 # A simulation without new notices ends after this multiple of `Cluster.runs_ms`, plus configured waits.
-PATIENCE = 5
+IDLE_LEASE_PERIODS = 5
 
 
 @dataclass(kw_only=True)
-class Course:
+class HierarchyOutcome:
     """The simulated outcome for one hierarchy: its node before and after the incident, and its downtime."""
 
     hierarchy: Hierarchy
     before: NodeId | None  # the node on which it was in service before the incident
     after: NodeId | None = None
-    out_ms: int = 0  # total time out of service since the simulation started
-    why_not: str = ""  # why it is in service on no node at the end
+    downtime_ms: int = 0  # total time out of service since the simulation started
+    outage_reason: str = ""  # why it is in service on no node at the end
 
 
-def follow(rehearsal: Rehearsal, incident: Incident, asked: NodeId) -> Generator[None, None, list[Course]]:
+def simulate_incident(
+    simulation: ClusterSimulation, incident: Incident, receiver: NodeId
+) -> Generator[None, None, list[HierarchyOutcome]]:
     """Simulate an incident until the cluster is stable, and return the outcome for each hierarchy.
 
     This generator yields after each event, so that the caller can let other work run. An operator's command
     is delivered to node `receiver`.
     """
-    cluster = rehearsal.nodes[asked].node.state.cluster
+    cluster = simulation.nodes[receiver].node.state.cluster
     outcomes = [
-        Course(hierarchy=spec, before=_serves(rehearsal, spec)) for spec in _concerned(cluster, incident)
+        HierarchyOutcome(hierarchy=spec, before=_serving_node(simulation, spec))
+        for spec in _observed_hierarchies(cluster, incident)
     ]
     for outcome in outcomes:
         outcome.after = outcome.before
     idle_timeout_ms = (
-        PATIENCE * cluster.runs_ms
+        IDLE_LEASE_PERIODS * cluster.runs_ms
         + cluster.alone_ms
         + max((spec.confirm.within_ms for spec in cluster.hierarchies if spec.confirm is not None), default=0)
     )
-    min_duration_ms, elapsed_ms = _noticed_within_ms(cluster, incident), 0
-    rehearsal.begin(incident, asked)
-    for _ in rehearsal.play():
+    min_duration_ms, elapsed_ms = _detection_time_ms(cluster, incident), 0
+    simulation.inject(incident, receiver)
+    for _ in simulation.run_events():
         for outcome in outcomes:
-            outcome.out_ms += rehearsal.now - elapsed_ms if outcome.after is None else 0
-            outcome.after = _serves(rehearsal, outcome.hierarchy)
-        elapsed_ms = rehearsal.now
+            outcome.downtime_ms += simulation.now - elapsed_ms if outcome.after is None else 0
+            outcome.after = _serving_node(simulation, outcome.hierarchy)
+        elapsed_ms = simulation.now
         if (
             elapsed_ms >= min_duration_ms
-            and not rehearsal.behind
-            and all(_is_settled(rehearsal, outcome) for outcome in outcomes)
+            and not simulation.awaiting_config
+            and all(_is_settled(simulation, outcome) for outcome in outcomes)
         ):
             break
-        if elapsed_ms > max(rehearsal.news_at, min_duration_ms) + idle_timeout_ms and not rehearsal.is_busy:
+        if (
+            elapsed_ms > max(simulation.last_progress_at, min_duration_ms) + idle_timeout_ms
+            and not simulation.is_busy
+        ):
             break
         yield
     for outcome in outcomes:
         if outcome.after is None:
-            outcome.why_not = _why_nowhere(rehearsal, outcome.hierarchy.name)
+            outcome.outage_reason = _explain_outage(simulation, outcome.hierarchy.name)
     return outcomes
 
 
-def _concerned(cluster: Cluster, incident: Incident) -> list[Hierarchy]:
+def _observed_hierarchies(cluster: Cluster, incident: Incident) -> list[Hierarchy]:
     """Return the hierarchies to observe, each with the resources whose absence counts as downtime.
 
     For a configuration change, these are the resources that exist both before and after the change.
@@ -81,49 +87,49 @@ def _concerned(cluster: Cluster, incident: Incident) -> list[Hierarchy]:
     return observed
 
 
-def _serves(rehearsal: Rehearsal, hierarchy: Hierarchy) -> NodeId | None:
+def _serving_node(simulation: ClusterSimulation, hierarchy: Hierarchy) -> NodeId | None:
     """Return the node on which every resource of the hierarchy works, or None if there is none.
 
     An owner whose agent is stopped cannot be queried, and is assumed to be serving its unattended hierarchy.
     """
     tags = {resource.tag for resource in hierarchy.resources}
-    for name, simulated in (rehearsal.nodes | rehearsal.left).items():
+    for name, simulated in (simulation.nodes | simulation.stopped_nodes).items():
         if tags <= simulated.working:
             return name
-    for simulated in _having(rehearsal, hierarchy.name).values():
-        register = simulated.node.parts.authority.register(hierarchy.name)
-        if register.unattended and register.owner not in {None, *rehearsal.nodes}:
+    for simulated in _nodes_with(simulation, hierarchy.name).values():
+        register = simulated.node.context.authority.register(hierarchy.name)
+        if register.unattended and register.owner not in {None, *simulation.nodes}:
             return register.owner
     return None
 
 
-def _having(rehearsal: Rehearsal, name: HierarchyId) -> dict[NodeId, SimulatedNode]:
+def _nodes_with(simulation: ClusterSimulation, name: HierarchyId) -> dict[NodeId, SimulatedNode]:
     """Return the simulated nodes whose active configuration contains the hierarchy."""
     return {
         node: simulated
-        for node, simulated in rehearsal.nodes.items()
-        if name in simulated.node.parts.machines
+        for node, simulated in simulation.nodes.items()
+        if name in simulated.node.context.machines
     }
 
 
-def _is_settled(rehearsal: Rehearsal, course: Course) -> bool:
+def _is_settled(simulation: ClusterSimulation, outcome: HierarchyOutcome) -> bool:
     """Return whether the hierarchy is stable: running on one node only, or held out of service."""
-    name, phases = course.hierarchy.name, dict[NodeId, Phase]()
-    nodes = _having(rehearsal, name)
+    name, phases = outcome.hierarchy.name, dict[NodeId, Phase]()
+    nodes = _nodes_with(simulation, name)
     for node, simulated in nodes.items():
-        machine = simulated.node.parts.machines[name]
-        if machine.life.leaving is not None or machine.life.trouble is not None:
+        machine = simulated.node.context.machines[name]
+        if machine.state.leaving is not None or machine.state.trouble is not None:
             return False
         phases[node] = machine.phase
-    others = {phase for node, phase in phases.items() if node != course.after}
+    others = {phase for node, phase in phases.items() if node != outcome.after}
     if not others <= {Phase.STOPPED}:
         return False
-    if course.after is not None:
-        return phases.get(course.after, Phase.RUNNING) is Phase.RUNNING
-    return any(simulated.node.parts.authority.register(name).held for simulated in nodes.values())
+    if outcome.after is not None:
+        return phases.get(outcome.after, Phase.RUNNING) is Phase.RUNNING
+    return any(simulated.node.context.authority.register(name).held for simulated in nodes.values())
 
 
-def _noticed_within_ms(cluster: Cluster, incident: Incident) -> int:
+def _detection_time_ms(cluster: Cluster, incident: Incident) -> int:
     """Return the minimum time to simulate, because the cluster may not react to the incident before then."""
     if isinstance(incident, ConfigReplaced):  # A new priority order can trigger an automatic switchback.
         return 2 * cluster.runs_ms + max(
@@ -135,12 +141,12 @@ def _noticed_within_ms(cluster: Cluster, incident: Incident) -> int:
     return max(resource.check_interval_ms for resource in resources if resource.tag == incident.tag)
 
 
-def _why_nowhere(rehearsal: Rehearsal, name: HierarchyId) -> str:
+def _explain_outage(simulation: ClusterSimulation, name: HierarchyId) -> str:
     """Return each node's explanation of why it does not run the hierarchy, joined into one line."""
     reasons = {
-        node: explain(simulated.node.parts, name, simulated.clock(rehearsal.now)).text
-        for node, simulated in _having(rehearsal, name).items()
-        if node in simulated.node.parts.machines[name].spec.nodes
+        node: explain(simulated.node.context, name, simulated.clock(simulation.now)).text
+        for node, simulated in _nodes_with(simulation, name).items()
+        if node in simulated.node.context.machines[name].spec.nodes
     }
     return (
         "; ".join(f"{node}: {reason}" for node, reason in reasons.items())

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from agent.core.ids import HierarchyId
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 
 
 class PolicyMode(Enum):
@@ -50,82 +50,82 @@ class Policy:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Figures:
+class HealthMetrics:
     """The health metrics of one pool instance or one running hierarchy. None means unknown."""
 
     age_ms: int | None = None
     memory: float | None = None  # percent of the memory limit
     requests: int | None = None  # requests received since it started
-    answer_ms: int | None = None  # average response time
+    response_ms: int | None = None  # average response time
 
 
 @dataclass(frozen=True, kw_only=True)
 class HealthRecord:
     """The history of one pool instance or hierarchy under one health policy. Times are Unix milliseconds."""
 
-    full_since_ms: int | None = None  # since when memory use has exceeded the threshold
+    high_memory_since_ms: int | None = None  # since when memory use has exceeded the threshold
     slow_since_ms: int | None = None  # since when the response time has exceeded the threshold
-    unwell_ms: int = 0  # when memory use or response time was last too high or unknown
+    last_unhealthy_ms: int = 0  # when memory use or response time was last too high or unknown
     restarted_ms: int = 0  # when the policy last restarted it; 0 if never
-    in_a_row: int = 0  # consecutive restarts that have not helped
+    consecutive_restarts: int = 0  # consecutive restarts that have not helped
 
 
-def seen(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> HealthRecord:
+def record_metrics(policy: Policy, record: HealthRecord, metrics: HealthMetrics, at_ms: int) -> HealthRecord:
     """Return `record` updated with the latest metrics."""
-    is_full = _exceeds(figures.memory, policy.memory_above)
-    is_slow = _exceeds(figures.answer_ms, policy.slower_than_ms)
-    is_healthy = _is_within(figures.memory, policy.memory_above) and _is_within(
-        figures.answer_ms, policy.slower_than_ms
+    is_full = _exceeds(metrics.memory, policy.memory_above)
+    is_slow = _exceeds(metrics.response_ms, policy.slower_than_ms)
+    is_healthy = _is_within(metrics.memory, policy.memory_above) and _is_within(
+        metrics.response_ms, policy.slower_than_ms
     )
-    unhealthy_ms = record.unwell_ms if is_healthy else at_ms
+    unhealthy_ms = record.last_unhealthy_ms if is_healthy else at_ms
     helped = at_ms - max(unhealthy_ms, record.restarted_ms) >= policy.restart_every_ms
     return replace(
         record,
-        full_since_ms=(record.full_since_ms or at_ms) if is_full else None,
+        high_memory_since_ms=(record.high_memory_since_ms or at_ms) if is_full else None,
         slow_since_ms=(record.slow_since_ms or at_ms) if is_slow else None,
-        unwell_ms=unhealthy_ms,
-        in_a_row=0 if helped else record.in_a_row,
+        last_unhealthy_ms=unhealthy_ms,
+        consecutive_restarts=0 if helped else record.consecutive_restarts,
     )
 
 
-def breach(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> Phrase | None:
+def find_violation(policy: Policy, record: HealthRecord, metrics: HealthMetrics, at_ms: int) -> Phrase | None:
     """Return a message that describes how the policy is violated, or None if it is not."""
     duration_ms = policy.lasting_ms
-    if record.full_since_ms is not None and at_ms - record.full_since_ms >= duration_ms:
-        return say("breach-memory", percent=policy.memory_above or 0, seconds=duration_ms // 1_000)
+    if record.high_memory_since_ms is not None and at_ms - record.high_memory_since_ms >= duration_ms:
+        return message("breach-memory", percent=policy.memory_above or 0, seconds=duration_ms // 1_000)
     if record.slow_since_ms is not None and at_ms - record.slow_since_ms >= duration_ms:
-        return say("breach-slow", ms=policy.slower_than_ms or 0, seconds=duration_ms // 1_000)
-    if _exceeds(figures.requests, policy.requests_above):
-        return say("breach-requests", count=policy.requests_above or 0)
-    if policy.older_than_ms is not None and _exceeds(figures.age_ms, policy.older_than_ms):
-        return say("breach-age", minutes=policy.older_than_ms // 60_000)
+        return message("breach-slow", ms=policy.slower_than_ms or 0, seconds=duration_ms // 1_000)
+    if _exceeds(metrics.requests, policy.requests_above):
+        return message("breach-requests", count=policy.requests_above or 0)
+    if policy.older_than_ms is not None and _exceeds(metrics.age_ms, policy.older_than_ms):
+        return message("breach-age", minutes=policy.older_than_ms // 60_000)
     return None
 
 
-def _exceeds(figure: float | None, most: float | None) -> bool:
-    return figure is not None and most is not None and figure > most
+def _exceeds(value: float | None, threshold: float | None) -> bool:
+    return value is not None and threshold is not None and value > threshold
 
 
-def _is_within(figure: float | None, most: float | None) -> bool:
+def _is_within(value: float | None, threshold: float | None) -> bool:
     """Return whether there is no threshold, or the value is known and does not exceed it."""
-    return most is None or (figure is not None and figure <= most)
+    return threshold is None or (value is not None and value <= threshold)
 
 
-def is_due(policy: Policy, record: HealthRecord, at_ms: int) -> bool:
+def may_restart(policy: Policy, record: HealthRecord, at_ms: int) -> bool:
     """Return whether the policy's minimum interval since the last restart has passed."""
     return not record.restarted_ms or at_ms - record.restarted_ms >= policy.restart_every_ms
 
 
-def is_hopeless(policy: Policy, record: HealthRecord) -> bool:
+def is_restart_limit_reached(policy: Policy, record: HealthRecord) -> bool:
     """Return whether the policy's maximum number of consecutive unsuccessful restarts has been reached."""
-    return record.in_a_row >= policy.restarts_most
+    return record.consecutive_restarts >= policy.restarts_most
 
 
-def restarted(record: HealthRecord, at_ms: int) -> HealthRecord:
+def record_restart(record: HealthRecord, at_ms: int) -> HealthRecord:
     """Return a new record for a service that is being restarted.
 
     Only a restart for memory use or response time counts toward the restart limit. A restart for age or
     request count does not.
     """
-    was_unhealthy = record.full_since_ms is not None or record.slow_since_ms is not None
-    return HealthRecord(restarted_ms=at_ms, in_a_row=record.in_a_row + was_unhealthy)
+    was_unhealthy = record.high_memory_since_ms is not None or record.slow_since_ms is not None
+    return HealthRecord(restarted_ms=at_ms, consecutive_restarts=record.consecutive_restarts + was_unhealthy)

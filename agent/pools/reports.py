@@ -34,7 +34,7 @@ class PoolShown(msgspec.Struct, frozen=True, kw_only=True):
     planned_by: str = ""  # the coordinator node; "" if there is none, in which case nothing is changed
 
 
-class PolicyShown(msgspec.Struct, frozen=True, kw_only=True):
+class PolicyStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one pool instance or hierarchy under one health policy."""
 
     policy: str
@@ -44,11 +44,11 @@ class PolicyShown(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int  # restarts by this policy since this node started to monitor it
 
 
-class Watched(msgspec.Struct, frozen=True, kw_only=True):
+class MonitoringStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of the pools and health policies that one node monitors itself."""
 
     pools: list[PoolShown] = []  # empty unless this node is the coordinator
-    policies: list[PolicyShown] = []
+    policies: list[PolicyStatus] = []
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):

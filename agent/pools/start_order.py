@@ -21,7 +21,7 @@ class Together(msgspec.Struct, frozen=True, kw_only=True):
     stopped_with_all: bool = False  # stopped by `kage out-of-service --all`, and not started since
 
 
-def in_order(
+def ordering_constraints(
     after: Mapping[str, Collection[str]],
     *,
     pools: Collection[str],
@@ -33,7 +33,7 @@ def in_order(
     `after` maps each name to the hierarchies and pools that must be in service before it starts.
     """
     # A balancer must not wait for its own dependencies to stop, because they wait for the balancer.
-    needed = set(_all_below(after, balancers))
+    needed = set(_all_dependencies(after, balancers))
     return [
         Together(
             name=name,
@@ -50,8 +50,8 @@ def in_order(
     ]
 
 
-def _all_below(after: Mapping[str, Collection[str]], names: Iterable[str]) -> Iterator[str]:
+def _all_dependencies(after: Mapping[str, Collection[str]], names: Iterable[str]) -> Iterator[str]:
     """Yield the direct and indirect start dependencies of `names`."""
     for name in names:
         yield from after[name]
-        yield from _all_below(after, after[name])
+        yield from _all_dependencies(after, after[name])

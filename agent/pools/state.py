@@ -58,7 +58,7 @@ class PoolState:
     denied: tuple[tuple[str, int], ...] = ()
     roll: Roll | None = None  # the current rolling update
 
-    def within(self, nodes: Collection[NodeId], at_ms: int) -> PoolState:
+    def pruned(self, nodes: Collection[NodeId], at_ms: int) -> PoolState:
         """Return a copy without expired entries and without references to nodes that are not in `nodes`."""
         roll = self.roll
         if roll is not None and not {*roll.left} <= {*nodes}:

@@ -18,13 +18,13 @@ from pathlib import Path
 
 from agent.fencing.guardian_ipc import PROGRAM as GUARDIAN
 
-VARIABLE = "KAGE_APPS_CGROUP"
+APPS_CGROUP_VARIABLE = "KAGE_APPS_CGROUP"
 _MOUNT = Path("/sys/fs/cgroup")
 
 _log = logging.getLogger(__name__)
 
 
-class Apart:
+class AppCgroupMover:
     """Moves application processes from the agent's cgroup, `own`, into `apps`. Both are cgroup v2
     directories.
     """
@@ -34,15 +34,15 @@ class Apart:
         self._own, self._apps = own / "cgroup.procs", apps / "cgroup.procs"
         self._worker = ThreadPoolExecutor(1, "apart")
         self._sweep: Future[None] | None = None
-        self._told = False
+        self._warned = False
 
     @classmethod
-    def from_environment(cls) -> Apart | None:
+    def from_environment(cls) -> AppCgroupMover | None:
         """Create a mover for the cgroup named by `KAGE_APPS_CGROUP`.
 
         Return None if the agent was not started by its systemd unit or the host has no cgroup v2.
         """
-        apps, own = os.environ.get(VARIABLE), own_group()
+        apps, own = os.environ.get(APPS_CGROUP_VARIABLE), own_group()
         if not apps or own is None:
             return None
         return cls(own, Path(apps))
@@ -65,9 +65,9 @@ class Apart:
                 if pid != os.getpid() and not _is_guardian(pid):
                     self._move(pid)
         except OSError as error:
-            if not self._told:
+            if not self._warned:
                 _log.warning("cannot move application processes out of the agent's control group: %s", error)
-            self._told = True
+            self._warned = True
 
     def _move(self, pid: int) -> None:
         try:

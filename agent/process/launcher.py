@@ -26,12 +26,16 @@ from agent.process.output import Output
 from agent.system.child import Child
 from agent.system.programs import find_program
 
-MOST_DIRECT = 32  # concurrent commands started without setpriv, each of which needs two more descriptors
-CANT_EXECUTE = "setpriv: failed to execute "  # the prefix of setpriv's error message
+MAX_DIRECT_COMMANDS = (
+    32  # concurrent commands started without setpriv, each of which needs two more descriptors
+)
+EXEC_FAILURE_PREFIX = "setpriv: failed to execute "  # the prefix of setpriv's error message
 _SETPRIV = find_program("setpriv") or "setpriv"  # Resolved once, to avoid a PATH search for each command.
 _LAUNCHER = (_SETPRIV, "--pdeathsig", "KILL", "--")
-_ENTER = '{ [ -d "$0" ] || mkdir "$0"; echo 0 >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
-_UNPROTECTED = "echo 0 >/proc/$$/oom_score_adj; "  # Removes the OOM protection before the application starts.
+_ENTER_CGROUP = '{ [ -d "$0" ] || mkdir "$0"; echo 0 >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
+_RESET_OOM_SCORE = (
+    "echo 0 >/proc/$$/oom_score_adj; "  # Removes the OOM protection before the application starts.
+)
 _CHOOM = ("choom", "-n", "0", "--")  # Removes the OOM protection without a shell.
 
 # These openat2(2) flags make the open fail if the path crosses a mount point or resolving it needs disk I/O.
@@ -55,7 +59,7 @@ class Launcher:
         self._has_groups = has_groups
         # Child processes inherit this protection.
         self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0
-        self._direct = 0
+        self._direct_count = 0
 
     def start(
         self, argv: Sequence[str], env: Mapping[str, str], output: Output, *, group: Path | None
@@ -65,26 +69,26 @@ class Launcher:
             Child, env=env, stdin=subprocess.DEVNULL, stdout=output.out.file, stderr=output.err.file
         )
         if group is not None:
-            enter = ("sh", "-c", _UNPROTECTED * self._protected + _ENTER, str(group))
+            enter = ("sh", "-c", _RESET_OOM_SCORE * self._protected + _ENTER_CGROUP, str(group))
             return execute((*enter, *_LAUNCHER, *argv))
         if self._protected and not self._has_groups:
             return execute((*_CHOOM, *_LAUNCHER, *argv))
-        child = self._directly(execute, argv) or execute((*_LAUNCHER, *argv))
+        child = self._start_directly(execute, argv) or execute((*_LAUNCHER, *argv))
         if self._protected:
             with suppress(OSError):  # The process has already exited.
                 # Write the value directly, because running choom(1) would cost as much as setpriv.
                 Path(f"/proc/{child.pid}/oom_score_adj").write_bytes(b"0")
         return child
 
-    def _directly(self, execute: Callable[[Sequence[str]], Child], argv: Sequence[str]) -> Child | None:
+    def _start_directly(self, execute: Callable[[Sequence[str]], Child], argv: Sequence[str]) -> Child | None:
         """Spawn `argv` without setpriv if possible. Return None if the caller must use setpriv instead.
 
         That includes a program that cannot be executed, so that setpriv reports the reason.
         """
-        if self._direct == MOST_DIRECT or not is_in_memory(argv[0]):
+        if self._direct_count == MAX_DIRECT_COMMANDS or not is_in_memory(argv[0]):
             return None
         pipe, child = os.pipe(), None
-        self._direct += 1
+        self._direct_count += 1
         try:
             child = execute(argv)
         except OSError as error:
@@ -93,18 +97,18 @@ class Launcher:
             return None
         finally:
             if child is None:
-                self._let_go(pipe)
+                self._release_pipe(pipe)
         # Only the agent holds the ends of the pipe, so both close when it dies. When the first end closes,
         # the kernel sends SIGKILL to the child, which owns the other. See fcntl(2), "Managing signals".
         for end in pipe:
             fcntl.fcntl(end, fcntl.F_SETOWN, child.pid)
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
-        child.exited.add_done_callback(lambda _: self._let_go(pipe))
+        child.exited.add_done_callback(lambda _: self._release_pipe(pipe))
         return child
 
-    def _let_go(self, pipe: tuple[int, int]) -> None:
-        self._direct -= 1
+    def _release_pipe(self, pipe: tuple[int, int]) -> None:
+        self._direct_count -= 1
         for end in pipe:
             os.close(end)
 
@@ -115,13 +119,13 @@ def is_in_memory(program: str) -> bool:
 
     The check itself performs no disk I/O.
     """
-    head = _head(os.fsencode(program))
+    head = _read_cached_head(os.fsencode(program))
     if head.startswith(b"#!") and (shebang := head[2:].split(maxsplit=1)):
-        head = _head(shebang[0])
+        head = _read_cached_head(shebang[0])
     return head.startswith(b"\x7fELF")
 
 
-def _head(path: bytes) -> bytes:
+def _read_cached_head(path: bytes) -> bytes:
     """Return the first bytes of a file on the root filesystem if they are in the page cache.
 
     Return b"" otherwise, and always on kernels older than Linux 5.12.

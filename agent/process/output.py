@@ -33,7 +33,7 @@ class LineLog:
 
     def __init__(self, log: Log | None) -> None:
         self._log = log
-        self._second, self._logged, self._left_out = 0, 0, 0
+        self._second, self._logged, self._suppressed = 0, 0, 0
 
     def __call__(self, line: bytes) -> None:
         """Log one line, truncated to `LINE_BYTES`. Blank lines are skipped."""
@@ -42,17 +42,17 @@ class LineLog:
         if (second := int(time.monotonic())) != self._second:
             self._second, self._logged = second, 0
         if self._logged == LINES_PER_S:
-            self._left_out += 1
+            self._suppressed += 1
             return
         self._logged += 1
         ellipsis = " …" if len(line) > LINE_BYTES else ""
         self._log(line[:LINE_BYTES].decode(errors="replace").rstrip() + ellipsis)
 
-    def end(self) -> None:
+    def flush(self) -> None:
         """Log the number of lines that the rate limit has suppressed, if any."""
-        if self._log is not None and self._left_out:
-            self._log(f"({self._left_out} more lines of output were not logged)")
-            self._left_out = 0
+        if self._log is not None and self._suppressed:
+            self._log(f"({self._suppressed} more lines of output were not logged)")
+            self._suppressed = 0
 
 
 class OutputFile:
@@ -60,9 +60,9 @@ class OutputFile:
 
     def __init__(self, spool: Spool, name: str, lines: LineLog) -> None:
         self._spool, self._name, self._lines = spool, name, lines
-        self.file, self._path = spool.take(name)
+        self.file, self._path = spool.acquire(name)
         self._offset = 0
-        self._unended = b""  # the last line, if its newline has not been written yet
+        self._partial_line = b""  # the last line, if its newline has not been written yet
         self.tail = b""
 
     def poll(self) -> None:
@@ -73,14 +73,14 @@ class OutputFile:
         self._offset = max(self._offset, size - FILE_BYTES)
         while self._offset < size and (chunk := self._read(self._offset, min(size, self._offset + _CHUNK))):
             self._offset += len(chunk)
-            self._take(chunk)
+            self._consume(chunk)
         shorten(self.file, size)
 
-    def end(self) -> None:
+    def flush(self) -> None:
         """Log the remaining output, including a final line without a newline."""
         self.poll()
-        self._lines(self._unended)
-        self._unended = b""
+        self._lines(self._partial_line)
+        self._partial_line = b""
 
     def text(self) -> str:
         """Return the captured output, limited to its last `FILE_BYTES` bytes."""
@@ -91,17 +91,19 @@ class OutputFile:
         """Close the file and return it to the spool."""
         os.close(self.file)
         if self._path is not None:
-            self._spool.give_back(self._path, self._name)
+            self._spool.release(self._path, self._name)
 
     def _read(self, begin: int, end: int) -> bytes:
         return os.pread(self.file, end - begin, begin)
 
-    def _take(self, chunk: bytes) -> None:
+    def _consume(self, chunk: bytes) -> None:
         self.tail = (self.tail + chunk)[-TAIL_BYTES:]
-        *complete_lines, partial_line = (self._unended + chunk).split(b"\n")
+        *complete_lines, partial_line = (self._partial_line + chunk).split(b"\n")
         for line in complete_lines:
             self._lines(line)
-        self._unended = partial_line[: LINE_BYTES + 1]  # The extra byte lets `LineLog` detect truncation.
+        self._partial_line = partial_line[
+            : LINE_BYTES + 1
+        ]  # The extra byte lets `LineLog` detect truncation.
 
 
 class Output:
@@ -117,11 +119,11 @@ class Output:
         self.out.poll()
         self.err.poll()
 
-    def end(self) -> None:
+    def flush(self) -> None:
         """Log the remaining output after the command has exited."""
-        self.out.end()
-        self.err.end()
-        self._lines.end()
+        self.out.flush()
+        self.err.flush()
+        self._lines.flush()
 
     def tail(self) -> str:
         """Return the last `TAIL_BYTES` of stdout followed by stderr, for use in an error message."""

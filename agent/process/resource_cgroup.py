@@ -22,8 +22,8 @@ from pathlib import Path
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError
 
-END_WITHIN_S = 2.0  # the time to wait after SIGTERM, and again after SIGKILL
-_POLL_S = 0.01
+EXIT_TIMEOUT_S = 2.0  # the time to wait after SIGTERM, and again after SIGKILL
+_POLL_INTERVAL_S = 0.01
 _EMPTY_LINKS = 2  # the link count of a directory without subdirectories
 
 
@@ -65,7 +65,7 @@ class ControlGroup:
         limit = ""
         with suppress(OSError):  # The memory controller may be disabled.
             limit = (self._folder / "memory.max").read_text().strip()
-        return sum(map(_own_bytes, self.processes())), int(limit) if limit.isdigit() else None
+        return sum(map(_anonymous_rss_bytes, self.processes())), int(limit) if limit.isdigit() else None
 
 
 class ResourceGroup(ControlGroup):
@@ -100,16 +100,16 @@ class ResourceGroup(ControlGroup):
         """
         signalled = dict[int, str]()
         for number in (signal.SIGTERM, signal.SIGKILL):
-            deadline = time.monotonic() + END_WITHIN_S
+            deadline = time.monotonic() + EXIT_TIMEOUT_S
             signalled |= self._signal(number)
             while not self.is_empty():
                 if time.monotonic() >= deadline:
                     break
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
                 if number is signal.SIGKILL:  # Also kill processes that were forked meanwhile.
                     signalled |= self._signal(number)
         if survivors := self.processes():
-            raise KitError(self._tag, "remove", f"cannot kill {', '.join(map(_name, survivors))}")
+            raise KitError(self._tag, "remove", f"cannot kill {', '.join(map(_describe_process, survivors))}")
         return tuple(signalled.values())
 
     def _signal(self, number: signal.Signals) -> dict[int, str]:
@@ -122,14 +122,14 @@ class ResourceGroup(ControlGroup):
                     handles.callback(os.close, pidfds[pid])
             # Check membership again, because a PID may have been reused before its pidfd was opened.
             members = [pid for pid in self.processes() if pid in pidfds]
-            names = {pid: _name(pid) for pid in members}
+            names = {pid: _describe_process(pid) for pid in members}
             for pid in members:
                 with suppress(ProcessLookupError):
                     signal.pidfd_send_signal(pidfds[pid], number)
             return names
 
 
-def _own_bytes(pid: int) -> int:
+def _anonymous_rss_bytes(pid: int) -> int:
     with suppress(OSError):  # The process has exited.
         # Read bytes, because the kernel may have truncated the process name in the middle of a character.
         for line in Path(f"/proc/{pid}/status").read_bytes().splitlines():
@@ -138,7 +138,7 @@ def _own_bytes(pid: int) -> int:
     return 0
 
 
-def _name(pid: int) -> str:
+def _describe_process(pid: int) -> str:
     """Return a description of a process, such as `nginx (pid 4711)`."""
     with suppress(OSError):
         return f"{Path(f'/proc/{pid}/comm').read_text().strip()} (pid {pid})"

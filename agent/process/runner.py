@@ -29,19 +29,19 @@ from pathlib import Path
 
 import psutil
 
-from agent.process.app_cgroup import Apart
-from agent.process.launcher import CANT_EXECUTE, Launcher
+from agent.process.app_cgroup import AppCgroupMover
+from agent.process.launcher import EXEC_FAILURE_PREFIX, Launcher
 from agent.process.output import Log, Output
 from agent.process.spool import Spool
-from agent.system.child import ENVIRONMENT, Child, to_its_end
+from agent.system.child import ENVIRONMENT, Child, run_shielded
 from recovery_kits.contract import CommandFailed
 
-MOST_AT_ONCE = 256  # Each command uses three of the 1,024 descriptors that a service has.
-_POLL_S = 0.1  # the interval at which a running command's output is read
-_KILL_POLL_S = 0.01
+MAX_CONCURRENT_COMMANDS = 256  # Each command uses three of the 1,024 descriptors that a service has.
+_POLL_INTERVAL_S = 0.1  # the interval at which a running command's output is read
+_KILL_POLL_INTERVAL_S = 0.01
 _LAST_LINES = 3  # the number of trailing output lines that are reported for a cancelled command
 
-_journal = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 
 
 class Runner:
@@ -52,16 +52,21 @@ class Runner:
     """
 
     def __init__(
-        self, directory: Path, *, grace_ms: int = 500, abandon_ms: int = 2_000, apart: Apart | None = None
+        self,
+        directory: Path,
+        *,
+        grace_ms: int = 500,
+        abandon_ms: int = 2_000,
+        cgroup_mover: AppCgroupMover | None = None,
     ) -> None:
-        self._spool, self._apart = Spool(directory), apart
-        self._launcher = Launcher(has_groups=apart is not None)
+        self._spool, self._cgroup_mover = Spool(directory), cgroup_mover
+        self._launcher = Launcher(has_groups=cgroup_mover is not None)
         self._grace_s, self._abandon_s = grace_ms / 1000, abandon_ms / 1000
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
         # A dedicated thread, because the default executor may be full of slow calls.
         self._scanner = ThreadPoolExecutor(1, "processes")
         self._abandoned: dict[tuple[str, ...], Child] = {}
-        self._slots = asyncio.Semaphore(MOST_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_COMMANDS)
 
     async def __call__(
         self,
@@ -81,7 +86,7 @@ class Runner:
     async def _run(
         self, argv: tuple[str, ...], env: Mapping[str, str], *, log: Log | None, group: Path | None
     ) -> str:
-        self._spool.tidy_sometimes()
+        self._spool.tidy_if_due()
         if (child := self._abandoned.get(argv)) is not None:
             if not child.exited.done():
                 raise CommandFailed(
@@ -91,31 +96,31 @@ class Runner:
         output = Output(self._spool, argv[0].rpartition("/")[2], log)
         try:
             child = self._launcher.start(argv, env, output, group=group)
-            code = await self._follow(child, argv, output)
-            output.end()
+            code = await self._wait_for_exit(child, argv, output)
+            output.flush()
             if code != 0:
                 raise _failure(argv, code, output)
             return output.out.text()
         finally:
             output.close()
-            if self._apart is not None:
-                self._apart.sweep_soon()
+            if self._cgroup_mover is not None:
+                self._cgroup_mover.sweep_soon()
 
-    async def _follow(self, child: Child, argv: tuple[str, ...], output: Output) -> int:
+    async def _wait_for_exit(self, child: Child, argv: tuple[str, ...], output: Output) -> int:
         """Log a command's output until it exits, and return its exit status, which is negative for a signal.
 
         If the wait is cancelled or fails, kill the command.
         """
         try:
             while not child.exited.done():
-                await asyncio.wait([child.exited], timeout=_POLL_S)
+                await asyncio.wait([child.exited], timeout=_POLL_INTERVAL_S)
                 if not child.exited.done():  # After the exit, the caller reads the remaining output.
                     output.poll()
         except BaseException as error:  # Usually a cancellation.
             try:
-                await to_its_end(self._kill(child, argv))
+                await run_shielded(self._kill(child, argv))
             finally:
-                output.end()
+                output.flush()
             # Attach the last output to the exception, because it may explain why the command hung.
             if last_lines := _last_lines(output.tail()):
                 error.add_note(f"last output of {Path(argv[0]).name}: {last_lines}")
@@ -124,23 +129,23 @@ class Runner:
 
     async def _kill(self, child: Child, argv: tuple[str, ...]) -> None:
         """Terminate a command and its descendants, and abandon any process that survives SIGKILL."""
-        processes = await self._family(child)
+        processes = await self._process_tree(child)
         _signal(child, processes, signal.SIGTERM)
-        await _gone(processes, self._grace_s)
-        processes |= await self._family(child)  # Include processes that were forked meanwhile.
+        await _wait_until_exited(processes, self._grace_s)
+        processes |= await self._process_tree(child)  # Include processes that were forked meanwhile.
         _signal(child, processes, signal.SIGKILL)
-        if await _gone(processes, self._abandon_s):
+        if await _wait_until_exited(processes, self._abandon_s):
             await child.exited
             child.reap()
             return
-        stuck = ", ".join(f"{process.pid}" for process in processes if _lives(process))
-        _journal.warning("%s: cannot kill process %s; abandoning it", " ".join(argv), stuck)
-        child.leave_behind()
+        stuck = ", ".join(f"{process.pid}" for process in processes if _is_alive(process))
+        _log.warning("%s: cannot kill process %s; abandoning it", " ".join(argv), stuck)
+        child.abandon()
         if not child.exited.done():
             self._abandoned[argv] = child
 
-    async def _family(self, child: Child) -> set[psutil.Process]:
-        return await asyncio.get_running_loop().run_in_executor(self._scanner, _family_of, child.pid)
+    async def _process_tree(self, child: Child) -> set[psutil.Process]:
+        return await asyncio.get_running_loop().run_in_executor(self._scanner, _find_process_tree, child.pid)
 
 
 def _last_lines(text: str) -> str:
@@ -154,12 +159,12 @@ def _failure(argv: tuple[str, ...], code: int, output: Output) -> Exception:
     exist.
     """
     tail = output.tail()
-    if code == 127 and tail.startswith(CANT_EXECUTE):
+    if code == 127 and tail.startswith(EXEC_FAILURE_PREFIX):
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), argv[0])
-    return CommandFailed(argv, code, tail.removeprefix(CANT_EXECUTE) if code == 126 else tail)
+    return CommandFailed(argv, code, tail.removeprefix(EXEC_FAILURE_PREFIX) if code == 126 else tail)
 
 
-def _family_of(leader: int) -> set[psutil.Process]:
+def _find_process_tree(leader: int) -> set[psutil.Process]:
     """Return the members of the process group `leader` and their descendants, including those in other
     groups.
     """
@@ -172,29 +177,29 @@ def _family_of(leader: int) -> set[psutil.Process]:
     return processes
 
 
-def _signal(child: Child, family: set[psutil.Process], number: signal.Signals) -> None:
+def _signal(child: Child, processes: set[psutil.Process], number: signal.Signals) -> None:
     """Signal the child's process group, and then each of `processes` outside that group. None is signalled
     twice.
     """
     with suppress(ProcessLookupError, PermissionError):  # The caller detects processes that survive.
         os.killpg(child.pid, number)
-    for process in family:
+    for process in processes:
         with suppress(ProcessLookupError, psutil.NoSuchProcess, psutil.AccessDenied):
             if os.getpgid(process.pid) != child.pid:
                 process.send_signal(number)
 
 
-async def _gone(family: set[psutil.Process], within_s: float) -> bool:
+async def _wait_until_exited(processes: set[psutil.Process], timeout_s: float) -> bool:
     """Wait up to `timeout_s` for all `processes` to exit, and return whether they did."""
-    deadline = time.monotonic() + within_s
-    while any(map(_lives, family)):
+    deadline = time.monotonic() + timeout_s
+    while any(map(_is_alive, processes)):
         if time.monotonic() >= deadline:
             return False
-        await asyncio.sleep(_KILL_POLL_S)
+        await asyncio.sleep(_KILL_POLL_INTERVAL_S)
     return True
 
 
-def _lives(process: psutil.Process) -> bool:
+def _is_alive(process: psutil.Process) -> bool:
     with suppress(psutil.NoSuchProcess):
         return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
     return False

@@ -24,9 +24,9 @@ from contextlib import suppress
 from pathlib import Path
 
 FILE_BYTES = 1 << 20  # the amount of trailing output that is preserved when a file grows larger
-ROOM_BYTES = 1 << 16  # the space that is preallocated for each file
-MOST_SPARE = 16  # the maximum number of empty files that are kept for reuse
-_TIDY_EVERY_S = 60
+PREALLOCATED_BYTES = 1 << 16  # the space that is preallocated for each file
+MAX_SPARE_FILES = 16  # the maximum number of empty files that are kept for reuse
+_TIDY_INTERVAL_S = 60
 _KEEP_SIZE, _KEEP_SIZE_PUNCH_HOLE = 0x01, 0x01 | 0x02  # linux/falloc.h
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -41,7 +41,7 @@ class Spool:
         self._tidied_at = 0.0
         self._make_folder()
 
-    def take(self, name: str) -> tuple[int, str | None]:
+    def acquire(self, name: str) -> tuple[int, str | None]:
         """Return the descriptor and path of an empty output file for the command `name`, opened for
         appending.
 
@@ -53,28 +53,28 @@ class Spool:
             with suppress(OSError):  # The spare file has been deleted, by `tidy` or externally.
                 return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC), path
         try:
-            return self._make()
+            return self._create_file()
         except OSError:
             return os.memfd_create(name[:200]), None
 
-    def give_back(self, path: str, name: str) -> None:
+    def release(self, path: str, name: str) -> None:
         """Release the output file of the command `name` after the command has exited and the agent has closed
         the file.
 
         Keep the file if a daemon still writes to it, reuse it if it is empty, and otherwise delete it.
         """
         with suppress(OSError):  # The file has been deleted externally.
-            has_writer = _is_held(path)
+            has_writer = _has_writer(path)
             if has_writer:  # Rename the file to show which command started the writer.
                 Path(path).rename(self._folder / f"{name}-{Path(path).name}")
-            elif has_writer is False and len(self._spare) < MOST_SPARE and _is_as_new(path):
+            elif has_writer is False and len(self._spare) < MAX_SPARE_FILES and _is_reusable(path):
                 self._spare.append(path)
             else:
                 Path(path).unlink()
 
-    def tidy_sometimes(self) -> None:
+    def tidy_if_due(self) -> None:
         """Clean up the spool directory with `tidy`, at most once per `_TIDY_INTERVAL_S`."""
-        if time.monotonic() - self._tidied_at > _TIDY_EVERY_S:
+        if time.monotonic() - self._tidied_at > _TIDY_INTERVAL_S:
             self._tidied_at = time.monotonic()
             with suppress(OSError):  # For example, /run is full.
                 self._make_folder()
@@ -83,7 +83,7 @@ class Spool:
     def _make_folder(self) -> None:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    def _make(self) -> tuple[int, str]:
+    def _create_file(self) -> tuple[int, str]:
         """Create an output file with preallocated space, and return its descriptor and path. Raise OSError on
         failure.
         """
@@ -93,7 +93,7 @@ class Spool:
             self._make_folder()
             file, path = tempfile.mkstemp(dir=self._folder)
         fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
-        if _libc.fallocate(file, _KEEP_SIZE, ctypes.c_long(0), ctypes.c_long(ROOM_BYTES)) != 0:
+        if _libc.fallocate(file, _KEEP_SIZE, ctypes.c_long(0), ctypes.c_long(PREALLOCATED_BYTES)) != 0:
             error = ctypes.get_errno()
             if error in {errno.ENOSPC, errno.EDQUOT}:  # Other errors mean that fallocate is unsupported.
                 os.close(file)
@@ -106,7 +106,7 @@ def tidy(folder: Path) -> None:
     """Delete the output files that no process has open for writing, and limit the size of the others."""
     for path in folder.iterdir():
         # Also delete the file if that is unknown. A writer then loses only its output.
-        if not _is_held(f"{path}"):
+        if not _has_writer(f"{path}"):
             path.unlink(missing_ok=True)
             continue
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -127,7 +127,7 @@ def shorten(file: int, size: int) -> None:
             os.truncate(file, 0)
 
 
-def _is_held(path: str) -> bool | None:
+def _has_writer(path: str) -> bool | None:
     """Return whether any process has the file open for writing, or None if the filesystem does not support
     leases.
 
@@ -149,7 +149,7 @@ def _is_held(path: str) -> bool | None:
         os.close(reader)
 
 
-def _is_as_new(path: str) -> bool:
+def _is_reusable(path: str) -> bool:
     """Return whether a file is empty and still has its preallocated space."""
     status = os.stat(path)  # noqa: PTH116 (runs after every check, and Path is slower)
     return status.st_size == 0 and status.st_blocks > 0

@@ -20,11 +20,13 @@ from agent.config.model import Config
 from agent.core.ids import HierarchyId
 from agent.system.atomic_file import replace_file
 
-NAME = "accepted.json"  # the saved configuration, in the state directory
-KEYS = "accepted.key"  # the saved cluster keys, in the state directory and in the format of a key file
+SAVED_CONFIG_FILE = "accepted.json"  # the saved configuration, in the state directory
+SAVED_KEYS_FILE = (
+    "accepted.key"  # the saved cluster keys, in the state directory and in the format of a key file
+)
 
 
-class KeptConfig(msgspec.Struct, frozen=True, kw_only=True):
+class SavedConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The last accepted configuration as stored on disk: its text, source path and time of acceptance."""
 
     text: str
@@ -34,48 +36,48 @@ class KeptConfig(msgspec.Struct, frozen=True, kw_only=True):
     hierarchies: frozenset[HierarchyId] = frozenset()
 
 
-class KeptDamaged(Exception):
+class SavedConfigDamagedError(Exception):
     """The saved configuration cannot be decoded. The message names the damaged file."""
 
 
-def read_kept(state_dir: Path) -> KeptConfig | None:
+def read_saved_config(state_dir: Path) -> SavedConfig | None:
     """Return the last accepted configuration, or None if none has been saved.
 
     Raises:
         OSError: The file cannot be read.
         SavedConfigDamagedError: The file cannot be decoded.
     """
-    path = state_dir / NAME
+    path = state_dir / SAVED_CONFIG_FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=KeptConfig)
+        return msgspec.json.decode(path.read_bytes(), type=SavedConfig)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise KeptDamaged(f"{path} is damaged ({error})") from error
+        raise SavedConfigDamagedError(f"{path} is damaged ({error})") from error
 
 
-def keep(state_dir: Path, config: Config, accepted_time: float) -> None:
+def save_config(state_dir: Path, config: Config, accepted_time: float) -> None:
     """Atomically replace the saved configuration with `config`.
 
     Raise OSError if the write fails, in which case the previous configuration remains on disk.
     """
     names = frozenset(hierarchy.name for hierarchy in config.cluster.hierarchies)
-    with suppress(KeptDamaged):
-        if (previous := read_kept(state_dir)) is not None:
+    with suppress(SavedConfigDamagedError):
+        if (previous := read_saved_config(state_dir)) is not None:
             names |= previous.hierarchies
-    saved = KeptConfig(
+    saved = SavedConfig(
         text=config.text, source=str(config.source), accepted_time=accepted_time, hierarchies=names
     )
-    replace_file(state_dir / NAME, msgspec.json.encode(saved))
+    replace_file(state_dir / SAVED_CONFIG_FILE, msgspec.json.encode(saved))
 
 
-def forget(state_dir: Path) -> None:
+def delete_saved_config(state_dir: Path) -> None:
     """Delete the saved configuration, so that the next start uses the configuration file. Ignore errors."""
     with suppress(OSError):
-        (state_dir / NAME).unlink()
+        (state_dir / SAVED_CONFIG_FILE).unlink()
 
 
-def replace_source(path: Path, text: str, in_force: str) -> tuple[Callable[[], None], Path | None]:
+def replace_config_file(path: Path, text: str, active_text: str) -> tuple[Callable[[], None], Path | None]:
     """Overwrite the configuration file at `path` with `text`, preserving its permissions.
 
     If the file contains edits that match neither `text` nor `active_text`, first back it up with the suffix
@@ -84,7 +86,7 @@ def replace_source(path: Path, text: str, in_force: str) -> tuple[Callable[[], N
     """
     previous, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
     backup = None
-    if previous not in (text.encode(), in_force.encode()):
+    if previous not in (text.encode(), active_text.encode()):
         backup = path.with_name(f"{path.name}.replaced")
         replace_file(backup, previous, mode=mode)
     replace_file(path, text.encode(), mode=mode)

@@ -29,30 +29,36 @@ from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
-from agent.core.messages import Question
-from agent.core.phrases import Phrase, Words, say
-from agent.core.protocol_version import KINDS
+from agent.core.messages import RpcRequest
+from agent.core.phrases import Phrase, Text, message
+from agent.core.protocol_version import NEW_MESSAGE_TYPES
 from agent.reconfig.arbiter_migration import ArbiterMigration
-from agent.reconfig.drift import DriftDetector, InForce, Unlike, describe
-from agent.reconfig.history import Expected, Version
-from agent.reconfig.reload import CHECK_LIMIT_S, Reloader
+from agent.reconfig.drift import ActiveVersion, DriftDetector, HierarchyConflicts, describe_drift
+from agent.reconfig.history import PendingVersion, Version
+from agent.reconfig.reload import PREVIEW_TIMEOUT_S, Reloader
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, Status, join_lines
 
 # RPC timeouts for validating a configuration, for activating it, and for a query.
-CHECK_S, TAKE_S, TELL_S = CHECK_LIMIT_S + 4.0, 12.0, 3.0
-BUSY_S = 60.0  # A reservation expires after this time if the coordinator never commits or releases it.
-LOOK_EVERY_S = 5.0  # the interval between comparisons with the peers' configurations
+VALIDATE_TIMEOUT_S, COMMIT_TIMEOUT_S, QUERY_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0, 12.0, 3.0
+RESERVATION_TIMEOUT_S = (
+    60.0  # A reservation expires after this time if the coordinator never commits or releases it.
+)
+POLL_INTERVAL_S = 5.0  # the interval between comparisons with the peers' configurations
 # Peers with the same digest are queried too, at this interval, because the digest does not cover comments.
-ASK_ALL_EVERY_S = 30.0
-RECENT_S = 600.0  # Replacing a version younger than this is reported, as the operator may not know of it.
-TAKE_AGAIN_S = 60.0  # A rejected catch-up is retried, because a missing script may have been installed since.
-MOST_TEXT = 700_000  # in characters; a text of this length always fits into one RPC message
+QUERY_ALL_INTERVAL_S = 30.0
+RECENT_VERSION_AGE_S = (
+    600.0  # Replacing a version younger than this is reported, as the operator may not know of it.
+)
+CATCH_UP_RETRY_S = (
+    60.0  # A rejected catch-up is retried, because a missing script may have been installed since.
+)
+MAX_TEXT_LENGTH = 700_000  # in characters; a text of this length always fits into one RPC message
 
 _log = logging.getLogger(__name__)
 
 
-class _Asked(msgspec.Struct, frozen=True):
+class _ConfigRequest(msgspec.Struct, frozen=True):
     """An RPC request for a step of the two-phase commit, or for a peer's version or configuration text."""
 
     do: Literal["preview", "reserve", "free", "apply", "version", "text"]
@@ -63,7 +69,7 @@ class _Asked(msgspec.Struct, frozen=True):
     user: str = ""  # the user who requested the change
 
 
-class _Told(msgspec.Struct, frozen=True):
+class _ConfigResponse(msgspec.Struct, frozen=True):
     """An RPC response with the result of the request and the responder's latest configuration version."""
 
     accepted: bool = True
@@ -77,15 +83,20 @@ class _Told(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
-CONFIGURATION = Method("configuration", json_of(_Asked), json_of(_Told), max(CHECK_S, TAKE_S, TELL_S))
+CONFIGURATION = Method(
+    "configuration",
+    json_of(_ConfigRequest),
+    json_of(_ConfigResponse),
+    max(VALIDATE_TIMEOUT_S, COMMIT_TIMEOUT_S, QUERY_TIMEOUT_S),
+)
 
 
-class _Untaken(NamedTuple):
+class _RejectedCatchUp(NamedTuple):
     """A peer's configuration that this node rejected during catch-up, with the time of the next attempt."""
 
     digest: str = ""
-    why: str = ""
-    again_at: float = 0.0
+    reason: str = ""
+    retry_at: float = 0.0
 
 
 class ConfigCoordinator:
@@ -95,30 +106,30 @@ class ConfigCoordinator:
     report configuration drift.
     """
 
-    def __init__(self, context: ServiceContext, reloader: Reloader, unlike: Unlike) -> None:
+    def __init__(self, context: ServiceContext, reloader: Reloader, conflicts: HierarchyConflicts) -> None:
         self._context, self._reloader = context, reloader
-        self._book = reloader.book
-        self.versions = self._book.versions
+        self._history = reloader.history
+        self.versions = self._history.versions
         # The node that coordinates the change in progress, and the time at which its reservation expires.
-        self._busy: tuple[str, float] = "", 0.0
-        self._untaken = _Untaken()
-        self._differences = DriftDetector(context.config.cluster.nodes, context.me)
-        self._unlike = unlike
-        self._ask_all_s = 0.0
-        self._succession = ArbiterMigration(
-            context, reloader.judge, lambda text: self.apply(text, dry_run=False)
+        self._reservation: tuple[str, float] = "", 0.0
+        self._rejected_catch_up = _RejectedCatchUp()
+        self._drift = DriftDetector(context.config.cluster.nodes, context.me)
+        self._conflicts = conflicts
+        self._next_query_all_s = 0.0
+        self._arbiter_migration = ArbiterMigration(
+            context, reloader.validator, lambda text: self.apply(text, dry_run=False)
         )
-        context.rpc.register(CONFIGURATION, self._tell)
+        context.rpc.register(CONFIGURATION, self._handle_request)
 
     async def run(self) -> None:
         """Load the version history, then catch up with peers and check for drift until cancelled."""
-        await self._book.open(self._context.config)
+        await self._history.open(self._context.config)
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            await self._compare(self._context.clock.monotonic())
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._compare_with_peers(self._context.clock.monotonic())
 
     async def apply(
-        self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "", user: str = ""
+        self, text: str, *, dry_run: bool, base_digest: str = "", name: str = "", user: str = ""
     ) -> Result:
         """Validate `text` on every reachable node, and activate it on all of them if none rejects it.
 
@@ -133,41 +144,43 @@ class ConfigCoordinator:
             name: The name of the file that `text` came from, for error messages.
             user: The user who requested the change.
         """
-        me, reachable = self._context.me, self._heard()
-        if rejection := await self._book.check_loaded() or self._check_can_apply(text, reachable):
+        me, reachable = self._context.me, self._reachable_peers()
+        if rejection := await self._history.check_loaded() or self._check_can_apply(text, reachable):
             return Result.rejected(rejection)
-        if instead_of not in {"", self._context.config.text_digest}:
-            return Result.rejected(self._came_between())
-        self._busy = me, self._context.clock.monotonic() + BUSY_S
+        if base_digest not in {"", self._context.config.text_digest}:
+            return Result.rejected(self._stale_base_message())
+        self._reservation = me, self._context.clock.monotonic() + RESERVATION_TIMEOUT_S
         try:
-            requested, text = text, await self._succession.with_former(text, name)
-            arbiter_note = "" if text == requested else say("both-arbiters-vote")
-            request = _Asked("preview" if dry_run else "reserve", me, text=text, name=name)
-            _, checks = await self._everywhere(
-                reachable, request, self._reloader.preview(text, name), CHECK_S
+            requested, text = text, await self._arbiter_migration.add_former_arbiter(text, name)
+            arbiter_note = "" if text == requested else message("both-arbiters-vote")
+            request = _ConfigRequest("preview" if dry_run else "reserve", me, text=text, name=name)
+            _, checks = await self._run_on_all(
+                reachable, request, self._reloader.preview(text, name), VALIDATE_TIMEOUT_S
             )
             accepted, warnings = all(response.accepted for response in checks.values()), checks[me].warnings
             if dry_run or not accepted:
-                await self._everywhere(reachable, _Asked("free", me), _nothing(), TELL_S)
+                await self._run_on_all(reachable, _ConfigRequest("free", me), _no_op(), QUERY_TIMEOUT_S)
                 if accepted:
-                    return Result.done(join_lines(_lines(checks), arbiter_note), warnings)
-                unchanged = "" if dry_run else say("apply-unchanged")
-                return Result.rejected(join_lines(_lines(checks, refused_alone=True), unchanged))
+                    return Result.done(join_lines(_format_responses(checks), arbiter_note), warnings)
+                unchanged = "" if dry_run else message("apply-unchanged")
+                return Result.rejected(join_lines(_format_responses(checks, only_rejections=True), unchanged))
             previous = self.versions.newest
-            number = 0 if self._is_everywhere(text, checks) else self._next_number(checks)
-            request = _Asked("apply", me, number, text, user=user)
-            local_result, commits = await self._everywhere(reachable, request, self._take(request), TAKE_S)
+            number = 0 if self._is_active_everywhere(text, checks) else self._next_number(checks)
+            request = _ConfigRequest("apply", me, number, text, user=user)
+            local_result, commits = await self._run_on_all(
+                reachable, request, self._commit(request), COMMIT_TIMEOUT_S
+            )
         except ConfigEditError as error:
             return Result.rejected(str(error))
         finally:
-            self._busy = "", 0.0
-        unreachable = (node for node in self._staying() if node not in {me, *reachable})
+            self._reservation = "", 0.0
+        unreachable = (node for node in self._remaining_nodes() if node not in {me, *reachable})
         summary = join_lines(
-            say("apply-version", number=number) if number else "",
-            _lines(commits),
+            message("apply-version", number=number) if number else "",
+            _format_responses(commits),
             arbiter_note,
-            *map(self._later, unreachable),
-            _replaced(previous, self._context.clock.time()) if number else "",
+            *map(self._catch_up_message, unreachable),
+            _replacement_note(previous, self._context.clock.time()) if number else "",
         )
         return Result(
             local_result.status
@@ -177,100 +190,109 @@ class ConfigCoordinator:
             warnings,
         )
 
-    async def of(self, node: NodeId) -> str | Rejection:
+    async def fetch_text(self, node: NodeId) -> str | Rejection:
         """Return the text of a node's active configuration, or the reason why it is unavailable."""
         if node not in self._context.config.cluster.nodes:
-            return Rejection(say("unknown-node", node=node))
+            return Rejection(message("unknown-node", node=node))
         if node == self._context.me:
             return self._context.config.text
         try:
-            return (await self._ask(node, _Asked("text"), TELL_S)).text
+            return (await self._call(node, _ConfigRequest("text"), QUERY_TIMEOUT_S)).text
         except PeerUnavailableError as error:
-            return Rejection(say("about", what=node, why=str(error)))
+            return Rejection(message("about", what=node, why=str(error)))
 
-    def _heard(self) -> list[NodeId]:
-        return [peer for peer in self._context.peers if not self._context.rpc.why_silent(peer)]
+    def _reachable_peers(self) -> list[NodeId]:
+        return [peer for peer in self._context.peers if not self._context.rpc.unavailable_reason(peer)]
 
-    def _check_can_apply(self, text: str, heard: list[NodeId]) -> Rejection | None:
+    def _check_can_apply(self, text: str, reachable: list[NodeId]) -> Rejection | None:
         """Return the reason why this node cannot start a cluster-wide change now, or None if it can."""
         context = self._context
         if is_worker(context.me, context.config):
             voters = " or ".join(context.config.guests)
-            return Rejection(say("apply-on-worker", node=context.me, voters=voters))
-        if self._is_busy():
-            return Rejection(say("apply-busy-retry", node=self._busy[0]))
-        if len(text) > MOST_TEXT:
-            return Rejection(say("apply-too-long", length=len(text), limit=MOST_TEXT))
-        missing = [peer for peer in context.peers if peer not in heard]
+            return Rejection(message("apply-on-worker", node=context.me, voters=voters))
+        if self._is_reserved():
+            return Rejection(message("apply-busy-retry", node=self._reservation[0]))
+        if len(text) > MAX_TEXT_LENGTH:
+            return Rejection(message("apply-too-long", length=len(text), limit=MAX_TEXT_LENGTH))
+        missing = [peer for peer in context.peers if peer not in reachable]
         for peer in missing:
             if context.cluster.peer_status(peer) is PeerStanding.ALIVE:
-                return Rejection(say("apply-peer-too-old", node=peer, why=context.rpc.why_silent(peer)))
+                return Rejection(
+                    message("apply-peer-too-old", node=peer, why=context.rpc.unavailable_reason(peer))
+                )
         if context.cluster.has_majority(context.clock.boottime_ms()):
             return None
-        return Rejection(say("apply-no-majority", missing=missing))
+        return Rejection(message("apply-no-majority", missing=missing))
 
-    def _staying(self) -> list[NodeId]:
+    def _remaining_nodes(self) -> list[NodeId]:
         """Return the configured nodes, except those whose host a pending restart will remove or replace."""
-        active, pending = self._context.config, self._reloader.renewal.next or self._context.config
+        active, pending = (
+            self._context.config,
+            self._reloader.rolling_restart.pending_config or self._context.config,
+        )
         retired = Counter(pending.cluster.replaced) - Counter(active.cluster.replaced)
         return [node for node in active.cluster.nodes if node not in retired]
 
-    def _later(self, away: NodeId) -> Phrase:
+    def _catch_up_message(self, node: NodeId) -> Phrase:
         """Return a message that explains how an unreachable node will receive the change."""
-        if self._context.cluster.protocol_version(away) >= KINDS[Question]:
-            return say("apply-later", node=away)
-        return say("apply-later-by-hand", node=away, source=str(self._context.config.source))
+        if self._context.cluster.protocol_version(node) >= NEW_MESSAGE_TYPES[RpcRequest]:
+            return message("apply-later", node=node)
+        return message("apply-later-by-hand", node=node, source=str(self._context.config.source))
 
-    def _came_between(self) -> Phrase:
+    def _stale_base_message(self) -> Phrase:
         """Return the rejection message for a change that is based on an outdated configuration text."""
         newest = self.versions.newest
         if newest is None:
-            return say("apply-stale-base")
+            return message("apply-stale-base")
         if newest.text != self._context.config.text:
-            return say("apply-stale-comments", number=newest.number)
-        return say("apply-stale-version", number=newest.number, node=newest.node)
+            return message("apply-stale-comments", number=newest.number)
+        return message("apply-stale-version", number=newest.number, node=newest.node)
 
-    def _is_everywhere(self, text: str, told: Mapping[str, _Told]) -> bool:
+    def _is_active_everywhere(self, text: str, responses: Mapping[str, _ConfigResponse]) -> bool:
         """Return whether `text` was already applied cluster-wide and is active on all responding nodes."""
         config, newest = self._context.config, self.versions.newest
-        peers = [response for name, response in told.items() if name != self._context.me]
+        peers = [response for name, response in responses.items() if name != self._context.me]
         is_active_locally = newest is not None and newest.applied and config.text == text
         return is_active_locally and all(
             response.applied and response.digest == config.digest for response in peers
         )
 
-    def _next_number(self, told: Mapping[str, _Told]) -> int:
+    def _next_number(self, responses: Mapping[str, _ConfigResponse]) -> int:
         newest = self.versions.newest
-        return 1 + max([newest.number if newest else 0, *(response.number for response in told.values())])
+        return 1 + max(
+            [newest.number if newest else 0, *(response.number for response in responses.values())]
+        )
 
-    def _is_busy(self) -> bool:
-        return bool(self._busy[0]) and self._context.clock.monotonic() < self._busy[1]
+    def _is_reserved(self) -> bool:
+        return bool(self._reservation[0]) and self._context.clock.monotonic() < self._reservation[1]
 
-    async def _everywhere(
-        self, peers: list[NodeId], asked: _Asked, here: Awaitable[Result], within_s: float
-    ) -> tuple[Result, Mapping[str, _Told]]:
+    async def _run_on_all(
+        self, peers: list[NodeId], request: _ConfigRequest, local: Awaitable[Result], timeout_s: float
+    ) -> tuple[Result, Mapping[str, _ConfigResponse]]:
         """Send `request` to `peers` while awaiting `local`, the same step on this node.
 
         Return the local result and the response of every node, starting with this node. A peer that does not
         respond counts as having rejected the request.
         """
-        remote = self._context.rpc.call_all(peers, CONFIGURATION, asked, timeout_s=within_s)
-        local_result, (replies, failures) = await asyncio.gather(here, remote)
-        replies |= {peer: _Told(accepted=False, words=str(failure)) for peer, failure in failures.items()}
-        local_response = _Told(
+        remote = self._context.rpc.call_all(peers, CONFIGURATION, request, timeout_s=timeout_s)
+        local_result, (replies, failures) = await asyncio.gather(local, remote)
+        replies |= {
+            peer: _ConfigResponse(accepted=False, words=str(failure)) for peer, failure in failures.items()
+        }
+        local_response = _ConfigResponse(
             accepted=local_result.accepted, words=local_result.text, warnings=local_result.warnings
         )
         return local_result, {self._context.me: local_response, **{peer: replies[peer] for peer in peers}}
 
-    async def _ask(self, peer: NodeId, asked: _Asked, within_s: float) -> _Told:
+    async def _call(self, peer: NodeId, request: _ConfigRequest, timeout_s: float) -> _ConfigResponse:
         """Send a configuration request to one peer. Raise PeerUnavailableError if it does not respond."""
-        return await self._context.rpc.call(peer, CONFIGURATION, asked, timeout_s=within_s)
+        return await self._context.rpc.call(peer, CONFIGURATION, request, timeout_s=timeout_s)
 
-    async def _tell(self, asked: _Asked) -> _Told:
+    async def _handle_request(self, request: _ConfigRequest) -> _ConfigResponse:
         """Handle a peer's RPC request, and add this node's latest configuration version to the response."""
-        result = await self._do(asked)
+        result = await self._execute(request)
         newest = self.versions.newest
-        return _Told(
+        return _ConfigResponse(
             accepted=result.accepted,
             words=result.text,
             number=newest.number if newest else 0,
@@ -278,102 +300,111 @@ class ConfigCoordinator:
             digest=self._context.config.digest,
             applied=newest is not None and newest.applied,
             earlier=[version.digest for version in self.versions.all()[:-1]],
-            text=self._context.config.text if asked.do == "text" else "",
+            text=self._context.config.text if request.do == "text" else "",
         )
 
-    async def _do(self, asked: _Asked) -> Result:
+    async def _execute(self, request: _ConfigRequest) -> Result:
         """Execute one step of a peer's two-phase commit, reserving or releasing this node as required."""
-        if asked.do in {"version", "text"}:
-            return await _nothing()
-        if asked.do == "preview":
-            return await self._reloader.preview(asked.text, asked.name)
-        if rejection := await self._book.check_loaded():
+        if request.do in {"version", "text"}:
+            return await _no_op()
+        if request.do == "preview":
+            return await self._reloader.preview(request.text, request.name)
+        if rejection := await self._history.check_loaded():
             return Result.rejected(rejection)
-        if self._is_busy() and self._busy[0] != asked.by:
-            return Result.rejected(say("apply-busy", node=self._busy[0]))
-        self._busy = asked.by, self._context.clock.monotonic() + BUSY_S
+        if self._is_reserved() and self._reservation[0] != request.by:
+            return Result.rejected(message("apply-busy", node=self._reservation[0]))
+        self._reservation = request.by, self._context.clock.monotonic() + RESERVATION_TIMEOUT_S
         try:
-            if asked.do == "reserve":
-                return await self._reloader.preview(asked.text, asked.name)
-            return await (self._take(asked) if asked.do == "apply" else _nothing())
+            if request.do == "reserve":
+                return await self._reloader.preview(request.text, request.name)
+            return await (self._commit(request) if request.do == "apply" else _no_op())
         finally:
-            if asked.do != "reserve":
-                self._busy = "", 0.0
+            if request.do != "reserve":
+                self._reservation = "", 0.0
 
-    async def _take(self, asked: _Asked, *, late: bool = False) -> Result:
+    async def _commit(self, request: _ConfigRequest, *, late: bool = False) -> Result:
         """Write the requested configuration to the file, activate it and record it in the version history.
 
         A request with version number 0 creates no new version. `late` means that this node is catching up on
         a change that it missed.
         """
-        number, text = asked.number, asked.text
+        number, text = request.number, request.text
         version = Version(
-            number=number, digest="", text=text, time=self._context.clock.time(), node=asked.by, applied=True
+            number=number,
+            digest="",
+            text=text,
+            time=self._context.clock.time(),
+            node=request.by,
+            applied=True,
         )
-        how = say("applied-while-away" if late else "applied-to-all")
-        how = say("applied-by", how=how, user=asked.user) if asked.user else how
-        self._book.expected = Expected(version, how) if number else None
+        how = message("applied-while-away" if late else "applied-to-all")
+        how = message("applied-by", how=how, user=request.user) if request.user else how
+        self._history.pending = PendingVersion(version, how) if number else None
         result = await self._reloader.apply(text)
         if result.accepted:
             # The reload records no version if the same text was already active through a local edit.
-            self._book.enter(self._context.config)
+            self._history.record(self._context.config)
         else:
-            self._book.expected = None
+            self._history.pending = None
         return result
 
-    async def _compare(self, at_s: float) -> None:
+    async def _compare_with_peers(self, at_s: float) -> None:
         """Compare configurations with reachable peers, catch up if needed, and update the drift alarms.
 
         Also complete an arbiter migration once all nodes have the same configuration.
         """
         local_digest, infos = self._context.config.digest, self._context.cluster.peer_info()
-        matches = {peer: infos[peer].config_digest == local_digest for peer in self._heard() if peer in infos}
-        query_all = at_s >= self._ask_all_s
+        matches = {
+            peer: infos[peer].config_digest == local_digest
+            for peer in self._reachable_peers()
+            if peer in infos
+        }
+        query_all = at_s >= self._next_query_all_s
         if query_all:
-            self._ask_all_s = at_s + ASK_ALL_EVERY_S
+            self._next_query_all_s = at_s + QUERY_ALL_INTERVAL_S
         for peer, is_same in matches.items():
-            if (query_all or not is_same) and not self._is_busy():
+            if (query_all or not is_same) and not self._is_reserved():
                 await self._catch_up(peer)
-        for peer in self._differences.lasting(matches, at_s):
-            should_report = self._differences.is_mine_to_name(peer, matches)
-            if should_report or not self._unlike.knows(peer, infos[peer].config_digest):
-                await self._hear_apart(peer, is_to_name=should_report)
+        for peer in self._drift.drifted_peers(matches, at_s):
+            should_report = self._drift.should_report(peer, matches)
+            if should_report or not self._conflicts.has_config(peer, infos[peer].config_digest):
+                await self._inspect_drift(peer, should_report=should_report)
         for peer, is_same in matches.items():
             if is_same:
-                self._unlike.forget(peer)
-        self._unlike.tell()
-        if self._reloader.renewal.next is None:
-            await self._succession.go_on(matches, at_s)
-        for peer in self._differences.over(matches):
-            text = say("config-same", peer=peer, node=self._context.me)
+                self._conflicts.discard_config(peer)
+        self._conflicts.report_changes()
+        if self._reloader.rolling_restart.pending_config is None:
+            await self._arbiter_migration.advance(matches, at_s)
+        for peer in self._drift.pop_resolved(matches):
+            text = message("config-same", peer=peer, node=self._context.me)
             self._context.emit(Kind.CONFIG_APART, Severity.INFO, text)
 
-    async def _hear_apart(self, peer: NodeId, *, is_to_name: bool) -> None:
+    async def _inspect_drift(self, peer: NodeId, *, should_report: bool) -> None:
         """Fetch the configuration of a drifted peer, and raise the alarm if `should_report` is set."""
         try:
-            response = await self._ask(peer, _Asked("text"), TELL_S)
+            response = await self._call(peer, _ConfigRequest("text"), QUERY_TIMEOUT_S)
         except PeerUnavailableError:
             return
-        await self._unlike.hear(peer, response.digest, response.text)
+        await self._conflicts.record_config(peer, response.digest, response.text)
         newest = self.versions.newest
-        if is_to_name and newest is not None and response.number and response.digest != newest.digest:
-            local = InForce(self._context.me, newest.number, newest.text, newest.time)
-            remote = InForce(peer, response.number, response.text, response.time)
-            text = describe(local, remote, self._unlike.of(peer))
+        if should_report and newest is not None and response.number and response.digest != newest.digest:
+            local = ActiveVersion(self._context.me, newest.number, newest.text, newest.time)
+            remote = ActiveVersion(peer, response.number, response.text, response.time)
+            text = describe_drift(local, remote, self._conflicts.conflicts_with(peer))
             self._context.emit(Kind.CONFIG_APART, Severity.ALARM, text)
-            self._differences.named(peer)
+            self._drift.mark_reported(peer)
 
     async def _catch_up(self, peer: NodeId) -> None:
         """Adopt the peer's configuration if it was applied cluster-wide and this node's is older."""
         try:
-            response = await self._ask(peer, _Asked("version"), TELL_S)
+            response = await self._call(peer, _ConfigRequest("version"), QUERY_TIMEOUT_S)
             newest, local_digest = self.versions.newest, self._context.config.digest
             is_outdated = (
                 newest is not None and newest.number < response.number and local_digest in response.earlier
             )
             recently_rejected = (
-                self._untaken.digest == response.digest
-                and self._context.clock.monotonic() < self._untaken.again_at
+                self._rejected_catch_up.digest == response.digest
+                and self._context.clock.monotonic() < self._rejected_catch_up.retry_at
             )
             if (
                 not response.applied
@@ -388,41 +419,41 @@ class ConfigCoordinator:
                 and newest.text != self._context.config.text
             ):
                 return  # Catching up would overwrite local comment edits that no version contains.
-            text = (await self._ask(peer, _Asked("text"), TELL_S)).text
+            text = (await self._call(peer, _ConfigRequest("text"), QUERY_TIMEOUT_S)).text
         except PeerUnavailableError:
             return
         result = await self._reloader.preview(text)
         if result.accepted:
-            result = await self._take(_Asked("apply", peer, response.number, text), late=True)
+            result = await self._commit(_ConfigRequest("apply", peer, response.number, text), late=True)
         if result.accepted:
             return
-        previous, retry_at = self._untaken, self._context.clock.monotonic() + TAKE_AGAIN_S
-        self._untaken = _Untaken(response.digest, result.text, retry_at)
-        if previous[:2] != self._untaken[:2]:
-            warning = say("config-not-taken", number=response.number, peer=peer, why=result.message)
+        previous, retry_at = self._rejected_catch_up, self._context.clock.monotonic() + CATCH_UP_RETRY_S
+        self._rejected_catch_up = _RejectedCatchUp(response.digest, result.text, retry_at)
+        if previous[:2] != self._rejected_catch_up[:2]:
+            warning = message("config-not-taken", number=response.number, peer=peer, why=result.message)
             self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, warning)
 
 
-def _replaced(version: Version | None, now: float) -> Words:
+def _replacement_note(version: Version | None, now: float) -> Text:
     """Return a note that a recently applied `version` is being replaced, or "" if it is not recent.
 
     The operator who applies the new configuration may not know of that version.
     """
-    age_s = now - version.time if version is not None else RECENT_S
-    if version is None or not version.applied or age_s >= RECENT_S:
+    age_s = now - version.time if version is not None else RECENT_VERSION_AGE_S
+    if version is None or not version.applied or age_s >= RECENT_VERSION_AGE_S:
         return ""
-    return say("apply-replaces", number=version.number, node=version.node, seconds=f"{max(age_s, 0):.1f}")
+    return message("apply-replaces", number=version.number, node=version.node, seconds=f"{max(age_s, 0):.1f}")
 
 
-async def _nothing() -> Result:
+async def _no_op() -> Result:
     return Result.done()
 
 
-def _lines(told: Mapping[str, _Told], *, refused_alone: bool = False) -> str:
+def _format_responses(responses: Mapping[str, _ConfigResponse], *, only_rejections: bool = False) -> str:
     """Format the nodes' responses as "nodes: message" lines, grouping nodes that sent the same message."""
     nodes_by_message = defaultdict[str, list[str]](list)
-    for name, response in told.items():
-        if not (refused_alone and response.accepted):
+    for name, response in responses.items():
+        if not (only_rejections and response.accepted):
             nodes_by_message[response.words].append(name)
     return "\n".join(
         f"{', '.join(names)}: {line}"

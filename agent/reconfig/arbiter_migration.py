@@ -17,40 +17,44 @@ from contextlib import closing
 from agent.arbiters.factory import open_arbiter
 from agent.config.edit import with_former_arbiter, without_former_arbiter
 from agent.config.model import Config
-from agent.config.resolve.membership import arbiter_mark
+from agent.config.resolve.membership import arbiter_identity
 from agent.config.schema.arbiter import ArbiterParameters
 from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
-from agent.core.phrases import say
-from agent.reconfig.validation import ChangeValidator, Refusal
+from agent.core.phrases import message
+from agent.reconfig.validation import ChangeValidator, ConfigRejectedError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, rejection_of
 
-TELL_AFTER_S = 60.0  # A warning is emitted if removing the former arbiter keeps failing for this long.
-TRY_S = 7.0  # the timeout for validating a new arbiter; shorter than the RPC timeout of that phase
+WARN_AFTER_S = 60.0  # A warning is emitted if removing the former arbiter keeps failing for this long.
+VALIDATE_TIMEOUT_S = (
+    7.0  # the timeout for validating a new arbiter; shorter than the RPC timeout of that phase
+)
 
 
 class ArbiterMigration:
     """Adds the former arbiter to a configuration that replaces it, and removes it after the migration."""
 
     def __init__(
-        self, context: ServiceContext, judge: ChangeValidator, apply: Callable[[str], Awaitable[Result]]
+        self, context: ServiceContext, validator: ChangeValidator, apply: Callable[[str], Awaitable[Result]]
     ) -> None:
         """Initialize the migration. `apply` applies a configuration text to all nodes."""
-        self._context, self._judge, self._apply = context, judge, apply
-        self._since_s: float | None = None  # the time at which the migration was first ready to complete
-        self._told = ""  # the last rejection that was reported
+        self._context, self._validator, self._apply = context, validator, apply
+        self._ready_since_s: float | None = (
+            None  # the time at which the migration was first ready to complete
+        )
+        self._last_warning = ""  # the last rejection that was reported
 
-    async def with_former(self, text: str, name: str) -> str:
+    async def add_former_arbiter(self, text: str, name: str) -> str:
         """Return `text` with the active arbiter added as the former arbiter, if `text` replaces it.
 
         Otherwise return `text` unchanged. Raise ConfigEditError if the text cannot be edited.
         """
         before = self._context.config
         try:
-            cluster = (await self._judge.read(text, name)).cluster
-        except Refusal:  # The validation phase reports the error.
+            cluster = (await self._validator.read(text, name)).cluster
+        except ConfigRejectedError:  # The validation phase reports the error.
             return text
         active_arbiters = before.cluster.arbiters
         if (
@@ -61,7 +65,7 @@ class ArbiterMigration:
             return text
         return await asyncio.to_thread(with_former_arbiter, text, before.text, before.aws.region)
 
-    async def go_on(self, same: Mapping[NodeId, bool], at_s: float) -> None:
+    async def advance(self, matches: Mapping[NodeId, bool], at_s: float) -> None:
         """Remove the former arbiter from the configuration once every node has the transitional one.
 
         Only the first configured node does this. `matches` maps each reachable peer to whether its
@@ -70,9 +74,9 @@ class ArbiterMigration:
         config = self._context.config
         first, *others = config.cluster.nodes
         if config.former_arbiter is None:
-            self._since_s, self._told = None, ""
-        elif first == self._context.me and all(map(same.get, others)):
-            self._since_s = at_s if self._since_s is None else self._since_s
+            self._ready_since_s, self._last_warning = None, ""
+        elif first == self._context.me and all(map(matches.get, others)):
+            self._ready_since_s = at_s if self._ready_since_s is None else self._ready_since_s
             try:
                 text = await asyncio.to_thread(without_former_arbiter, config.text)
                 if self._context.config.text != config.text:
@@ -80,10 +84,14 @@ class ArbiterMigration:
                 result = await self._apply(text)
             except ConfigEditError as error:
                 result = Result.rejected(str(error))
-            if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
-                self._told = result.text
+            if (
+                not result.accepted
+                and at_s - self._ready_since_s > WARN_AFTER_S
+                and result.text != self._last_warning
+            ):
+                self._last_warning = result.text
                 self._context.emit(
-                    Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.message)
+                    Kind.CONFIG_REFUSED, Severity.WARNING, message("old-arbiter", why=result.message)
                 )
 
 
@@ -92,7 +100,7 @@ async def check_new_arbiters(before: Config, after: Config) -> Rejection | None:
     new = [
         arbiter
         for arbiter in after.arbiters
-        if arbiter_mark(arbiter, after.aws.region) not in before.cluster.arbiters
+        if arbiter_identity(arbiter, after.aws.region) not in before.cluster.arbiters
     ]
     return next(filter(None, [await _check_arbiter(arbiter, after) for arbiter in new]), None)
 
@@ -106,10 +114,13 @@ async def _check_arbiter(arbiter: ArbiterParameters, config: Config) -> Rejectio
     )
     with closing(client):
         try:
-            async with asyncio.timeout(TRY_S):
+            async with asyncio.timeout(VALIDATE_TIMEOUT_S):
                 findings = await client.validate()
         except TimeoutError:
-            return Rejection(say("new-arbiter-timed-out", seconds=f"{TRY_S:g}"))
+            return Rejection(message("new-arbiter-timed-out", seconds=f"{VALIDATE_TIMEOUT_S:g}"))
     return rejection_of(
-        *(say("new-arbiter-unusable", problem=finding.problem, remedy=finding.remedy) for finding in findings)
+        *(
+            message("new-arbiter-unusable", problem=finding.problem, remedy=finding.remedy)
+            for finding in findings
+        )
     )

@@ -16,22 +16,22 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from agent.config.diff import unlike
+from agent.config.diff import diverged_hierarchies
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.core.events import PeerApart
+from agent.core.events import PeerConfigDiverged
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 from agent.runtime.context import ServiceContext
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 from recovery_kits.registry import kits
 
-LASTS_S = 120.0  # A difference between two nodes must last this long before it counts as drift.
+DRIFT_AFTER_S = 120.0  # A difference between two nodes must last this long before it counts as drift.
 
 
 @dataclass(frozen=True)
-class InForce:
+class ActiveVersion:
     """The configuration version that is active on one node, and the time of its activation."""
 
     node: NodeId
@@ -48,101 +48,109 @@ class DriftDetector:
 
     def __init__(self, nodes: Sequence[NodeId], me: NodeId) -> None:
         # If one of these nodes is reachable, it raises the alarms instead of this node.
-        self._before_me = frozenset(nodes[: nodes.index(me)])
+        self._preceding_nodes = frozenset(nodes[: nodes.index(me)])
         self._since: dict[NodeId, float] = {}
-        self._told = set[NodeId]()
+        self._reported = set[NodeId]()
 
-    def lasting(self, same: Mapping[NodeId, bool], at_s: float) -> list[NodeId]:
+    def drifted_peers(self, matches: Mapping[NodeId, bool], at_s: float) -> list[NodeId]:
         """Update the drift timers, and return the peers that have differed for `DRIFT_AFTER_S`."""
-        self._since = {peer: self._since.get(peer, at_s) for peer, is_same in same.items() if not is_same}
-        return [peer for peer, since in self._since.items() if at_s - since >= LASTS_S]
+        self._since = {peer: self._since.get(peer, at_s) for peer, is_same in matches.items() if not is_same}
+        return [peer for peer, since in self._since.items() if at_s - since >= DRIFT_AFTER_S]
 
-    def is_mine_to_name(self, peer: NodeId, same: Mapping[NodeId, bool]) -> bool:
+    def should_report(self, peer: NodeId, matches: Mapping[NodeId, bool]) -> bool:
         """Return whether this node should raise the drift alarm for `peer`.
 
         It should if it has not done so yet and no node that precedes it in the configuration is reachable.
         """
-        return peer not in self._told and self._before_me.isdisjoint(same)
+        return peer not in self._reported and self._preceding_nodes.isdisjoint(matches)
 
-    def named(self, peer: NodeId) -> None:
+    def mark_reported(self, peer: NodeId) -> None:
         """Record that the drift alarm for `peer` has been raised."""
-        self._told.add(peer)
+        self._reported.add(peer)
 
-    def over(self, same: Mapping[NodeId, bool]) -> list[NodeId]:
+    def pop_resolved(self, matches: Mapping[NodeId, bool]) -> list[NodeId]:
         """Clear and return the peers that had a drift alarm and now have this node's configuration again."""
-        resolved = [peer for peer in sorted(self._told) if same.get(peer)]
-        self._told.difference_update(resolved)
+        resolved = [peer for peer in sorted(self._reported) if matches.get(peer)]
+        self._reported.difference_update(resolved)
         return resolved
 
 
-def describe(mine: InForce, other: InForce, unlike: Sequence[HierarchyId]) -> Phrase:
+def describe_drift(local: ActiveVersion, remote: ActiveVersion, conflicting: Sequence[HierarchyId]) -> Phrase:
     """Build the alarm message for configuration drift between two nodes.
 
     The message states how many lines differ, which hierarchies neither node will take over from the other,
     and the commands that make either configuration the common one.
     """
     # Counting lines takes linear time. A real diff of a large file would block the event loop for seconds.
-    local_lines, remote_lines = Counter(mine.text.splitlines()), Counter(other.text.splitlines())
+    local_lines, remote_lines = Counter(local.text.splitlines()), Counter(remote.text.splitlines())
     added, removed = (remote_lines - local_lines).total(), (local_lines - remote_lines).total()
-    newer = max(mine, other, key=lambda version: version.since_time)
+    newer = max(local, remote, key=lambda version: version.since_time)
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(newer.since_time))
-    summary = say(
+    summary = message(
         "config-differs",
-        peer=other.node,
-        node=mine.node,
+        peer=remote.node,
+        node=local.node,
         more=added,
         less=removed,
         where=newer.node,
         when=when,
     )
-    summary = say("config-unlike", first=summary, hierarchies=list(unlike)) if unlike else summary
-    return say(
-        "config-apart", first=summary, peer=other.node, node=mine.node, mine=mine.number, its=other.number
+    summary = (
+        message("config-unlike", first=summary, hierarchies=list(conflicting)) if conflicting else summary
+    )
+    return message(
+        "config-apart", first=summary, peer=remote.node, node=local.node, mine=local.number, its=remote.number
     )
 
 
-READ_LIMIT_S = 5.0
+READ_TIMEOUT_S = 5.0
 
 
-class Unlike:
+class HierarchyConflicts:
     """Finds the hierarchies that a peer defines differently from this node, and reports them to the core.
 
     The core does not take such a hierarchy over from that peer, because it would start different resources.
     """
 
-    def __init__(self, context: ServiceContext, report: Callable[[PeerApart], None]) -> None:
+    def __init__(self, context: ServiceContext, report: Callable[[PeerConfigDiverged], None]) -> None:
         self._report = report
-        self._context, self._disk = context, Disk(READ_LIMIT_S)
+        self._context, self._disk = context, DiskRunner(READ_TIMEOUT_S)
         # For each drifted peer: the digest that it reported, and its configuration (None if unparsable).
-        self._theirs = dict[NodeId, tuple[str, Config | None]]()
-        self._told = dict[NodeId, tuple[HierarchyId, ...]]()
+        self._peer_configs = dict[NodeId, tuple[str, Config | None]]()
+        self._reported = dict[NodeId, tuple[HierarchyId, ...]]()
 
-    def knows(self, peer: NodeId, digest: str) -> bool:
+    def has_config(self, peer: NodeId, digest: str) -> bool:
         """Return whether the configuration of `peer` with this digest has already been recorded."""
-        return peer in self._theirs and self._theirs[peer][0] == digest
+        return peer in self._peer_configs and self._peer_configs[peer][0] == digest
 
-    async def hear(self, peer: NodeId, digest: str, text: str) -> None:
+    async def record_config(self, peer: NodeId, digest: str, text: str) -> None:
         """Parse and record the configuration of a peer that has drifted from this node."""
         source, grandfathered = self._context.config.source, self._context.config.borne
         try:
-            peer_config = await self._disk.do(lambda: parse(text, source, kits(), grandfathered))
+            peer_config = await self._disk.run(lambda: parse(text, source, kits(), grandfathered))
         except (ConfigError, OSError):
             peer_config = None
-        self._theirs[peer] = digest, peer_config
+        self._peer_configs[peer] = digest, peer_config
 
-    def forget(self, peer: NodeId) -> None:
+    def discard_config(self, peer: NodeId) -> None:
         """Discard the recorded configuration of `peer`, which matches this node's again."""
-        self._theirs.pop(peer, None)
+        self._peer_configs.pop(peer, None)
 
-    def of(self, peer: NodeId) -> tuple[HierarchyId, ...]:
+    def conflicts_with(self, peer: NodeId) -> tuple[HierarchyId, ...]:
         """Return the hierarchies that `peer` defines differently from this node's active configuration."""
-        _, peer_config = self._theirs.get(peer, ("", None))
-        return unlike(peer_config.cluster, self._context.config.cluster) if peer_config is not None else ()
+        _, peer_config = self._peer_configs.get(peer, ("", None))
+        return (
+            diverged_hierarchies(peer_config.cluster, self._context.config.cluster)
+            if peer_config is not None
+            else ()
+        )
 
-    def tell(self) -> None:
-        """Send the core a `PeerApart` event for each peer whose conflicting hierarchies have changed."""
-        for peer in sorted(self._told.keys() | self._theirs.keys()):
-            hierarchies = self.of(peer)
-            if hierarchies != self._told.get(peer, ()):
-                self._told[peer] = hierarchies
-                self._report(PeerApart(self._context.clock.boottime_ms(), peer, hierarchies))
+    def report_changes(self) -> None:
+        """Send the core a `PeerConfigDiverged` event for each peer whose conflicting hierarchies
+        have changed.
+        """
+        for peer in sorted(self._reported.keys() | self._peer_configs.keys()):
+            hierarchies = self.conflicts_with(peer)
+            if hierarchies != self._reported.get(peer, ()):
+                self._reported[peer] = hierarchies
+                self._report(PeerConfigDiverged(self._context.clock.boottime_ms(), peer, hierarchies))

@@ -16,11 +16,11 @@ from pathlib import Path
 from watchdog.events import FileSystemEvent, FileSystemEventHandler
 from watchdog.observers.polling import PollingObserverVFS
 
-LOOK_EVERY_S = 1.0
-QUIET_S = 0.5  # A change is reported once the file has been unchanged for this long.
-AWAY_S = 10.0  # A file that is missing for this long counts as deleted.
+POLL_INTERVAL_S = 1.0
+DEBOUNCE_S = 0.5  # A change is reported once the file has been unchanged for this long.
+MISSING_GRACE_S = 10.0  # A file that is missing for this long counts as deleted.
 
-_AWAY = os.stat_result((0,) * 10)  # the placeholder status of a missing file
+_MISSING = os.stat_result((0,) * 10)  # the placeholder status of a missing file
 
 
 class ConfigWatch(FileSystemEventHandler):
@@ -31,7 +31,7 @@ class ConfigWatch(FileSystemEventHandler):
 
     def __init__(self, path: Path, changed: Callable[[], None]) -> None:
         self._path, self._changed = path.absolute(), changed
-        self._observer = PollingObserverVFS(self._look, _nothing_below, polling_interval=LOOK_EVERY_S)
+        self._observer = PollingObserverVFS(self._stat, _empty_listing, polling_interval=POLL_INTERVAL_S)
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> ConfigWatch:
@@ -48,23 +48,23 @@ class ConfigWatch(FileSystemEventHandler):
 
     def on_any_event(self, event: FileSystemEvent) -> None:  # noqa: ARG002 - all events are treated alike
         """Restart the debounce timer after a change of the file. This runs in the observer's thread."""
-        wait_s = AWAY_S if self._look() is _AWAY else QUIET_S
-        self._loop.call_soon_threadsafe(self._wait, wait_s)
+        wait_s = MISSING_GRACE_S if self._stat() is _MISSING else DEBOUNCE_S
+        self._loop.call_soon_threadsafe(self._restart_timer, wait_s)
 
-    def _wait(self, wait_s: float) -> None:
+    def _restart_timer(self, wait_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(wait_s, self._changed)
 
-    def _look(self, _folder: str = "") -> os.stat_result:
+    def _stat(self, _folder: str = "") -> os.stat_result:
         """Return the file's status with ctime in place of mtime, to detect permission changes too."""
         try:
             status = self._path.stat()
         except OSError:
-            return _AWAY
+            return _MISSING
         return os.stat_result((*status[:10], status.st_atime, status.st_ctime, status.st_ctime))
 
 
-def _nothing_below(_folder: str | None) -> Iterator[os.DirEntry[str]]:
+def _empty_listing(_folder: str | None) -> Iterator[os.DirEntry[str]]:
     """Return an empty directory listing, so that the observer polls only the watched file."""
     return iter(())

@@ -22,18 +22,20 @@ import msgspec
 
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.core.phrases import Words, say
+from agent.core.phrases import Text, message
 from agent.i18n import in_english
 from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 
-HISTORY = "configurations.json"  # the version history, in the state directory
-WAITING = "waiting.json"  # in the state directory: a version applied cluster-wide that awaits a restart
-MOST = 50
-MOST_BYTES = 4 << 20  # the total size of all configuration texts in the history
-DISK_S, LOAD_AGAIN_S = 5.0, 5.0
-OPEN_S = 3.0  # the time that a configuration change waits for the history to load
+HISTORY_FILE = "configurations.json"  # the version history, in the state directory
+PENDING_RESTART_FILE = (
+    "waiting.json"  # in the state directory: a version applied cluster-wide that awaits a restart
+)
+MAX_VERSIONS = 50
+MAX_TOTAL_BYTES = 4 << 20  # the total size of all configuration texts in the history
+DISK_TIMEOUT_S, LOAD_RETRY_S = 5.0, 5.0
+LOAD_WAIT_S = 3.0  # the time that a configuration change waits for the history to load
 
 _log = logging.getLogger(__name__)
 
@@ -94,40 +96,42 @@ class Versions:
     def add(self, version: Version) -> None:
         """Append a newly activated version, and drop the oldest versions that exceed the size limits."""
         self._all.append(version)
-        bytes_left = MOST_BYTES
+        bytes_left = MAX_TOTAL_BYTES
         for index in range(len(self._all) - 1, -1, -1):
             bytes_left -= len(self._all[index].text)
-            if bytes_left < 0 or len(self._all) - index > MOST:
+            if bytes_left < 0 or len(self._all) - index > MAX_VERSIONS:
                 del self._all[: index + 1]
                 break
         if not self._all:  # The new version is retained even if it alone exceeds the size limit.
             self._all.append(version)
 
 
-class Expected(NamedTuple):
+class PendingVersion(NamedTuple):
     """A version from a cluster-wide change that this node is about to activate."""
 
     version: Version
-    how: Words  # a description of how the version was applied; stored on disk in English
+    how: Text  # a description of how the version was applied; stored on disk in English
 
 
-def await_restart(state_dir: Path, expected: Expected) -> None:
+def save_pending_restart(state_dir: Path, pending: PendingVersion) -> None:
     """Persist a version that awaits a rolling restart. Raise OSError if the write fails.
 
     If the agent is killed before its turn to restart, its next run resumes waiting with this version.
     """
-    replace_file(state_dir / WAITING, msgspec.json.encode(expected._replace(how=in_english(expected.how))))
+    replace_file(
+        state_dir / PENDING_RESTART_FILE, msgspec.json.encode(pending._replace(how=in_english(pending.how)))
+    )
 
 
-def forget_restart(state_dir: Path) -> None:
+def clear_pending_restart(state_dir: Path) -> None:
     """Delete the record of a pending restart that has completed or been cancelled. May raise OSError."""
-    (state_dir / WAITING).unlink(missing_ok=True)
+    (state_dir / PENDING_RESTART_FILE).unlink(missing_ok=True)
 
 
-def awaited(state_dir: Path, text: str) -> Expected | None:
+def read_pending_restart(state_dir: Path, text: str) -> PendingVersion | None:
     """Return the persisted version that awaits a rolling restart if its text is `text`, otherwise None."""
     try:
-        expected = msgspec.json.decode((state_dir / WAITING).read_bytes(), type=Expected)
+        expected = msgspec.json.decode((state_dir / PENDING_RESTART_FILE).read_bytes(), type=PendingVersion)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         # Without the record, the reload rejects the file and reports that it needs a restart.
         return None
@@ -139,21 +143,21 @@ class ConfigHistory:
 
     def __init__(self, path: Path, me: NodeId) -> None:
         self.versions = Versions(path)
-        self.expected: Expected | None = None
-        self._me, self._disk, self._open = me, Disk(DISK_S), asyncio.Event()
+        self.pending: PendingVersion | None = None
+        self._me, self._disk, self._loaded = me, DiskRunner(DISK_TIMEOUT_S), asyncio.Event()
 
     async def open(self, config: Config) -> None:
         """Load the history, retrying until the file is readable, then record the startup configuration."""
         while not self.versions.loaded:
             try:
-                await self._disk.do(self.versions.load)
+                await self._disk.run(self.versions.load)
             except OSError as error:
                 _log.warning(
                     "Cannot read the configuration history %s; retrying: %s", self.versions.path, error
                 )
-                await asyncio.sleep(LOAD_AGAIN_S)
-        self.enter(config)
-        self._open.set()
+                await asyncio.sleep(LOAD_RETRY_S)
+        self.record(config)
+        self._loaded.set()
 
     async def check_loaded(self) -> Rejection | None:
         """Wait briefly for the history to load, and return a rejection if it is still not loaded.
@@ -161,23 +165,23 @@ class ConfigHistory:
         A configuration change must not proceed until then, because it would overwrite the history.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(OPEN_S):
-                await self._open.wait()
-        if self._open.is_set():
+            async with asyncio.timeout(LOAD_WAIT_S):
+                await self._loaded.wait()
+        if self._loaded.is_set():
             return None
-        return Rejection(say("history-unreadable", path=str(self.versions.path)))
+        return Rejection(message("history-unreadable", path=str(self.versions.path)))
 
-    def enter(self, config: Config) -> Words:
+    def record(self, config: Config) -> Text:
         """Record `config` as the active version unless it already is, and return a label for notices."""
-        newest, expected = self.versions.newest, self.expected
+        newest, expected = self.versions.newest, self.pending
         if not self.versions.loaded:
             return "a new configuration"
         if expected is not None and expected.version.text == config.text:
-            self.expected = None
+            self.pending = None
             version = msgspec.structs.replace(expected.version, digest=config.digest, time=time.time())
-            label = say("version-applied", number=version.number, node=version.node, how=expected.how)
+            label = message("version-applied", number=version.number, node=version.node, how=expected.how)
         elif newest is not None and newest.digest == config.digest:
-            return say("version", number=newest.number)
+            return message("version", number=newest.number)
         else:
             version = Version(
                 number=(newest.number if newest else 0) + 1,
@@ -186,13 +190,13 @@ class ConfigHistory:
                 time=time.time(),
                 node=self._me,
             )
-            label = say("version-from-file", number=version.number)
+            label = message("version-from-file", number=version.number)
         self.versions.add(version)
         self._saving = asyncio.create_task(self._save(), name="versions")
         return label
 
     async def _save(self) -> None:
         try:
-            await self._disk.do(self.versions.save)
+            await self._disk.run(self.versions.save)
         except OSError as error:
             _log.warning("Cannot save the configuration history: %s", error)

@@ -21,19 +21,21 @@ from agent.core.enums import RUNS, Action, Health, Outcome, PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource
 from agent.core.node import Node
-from agent.core.policy.switchback import preferred
-from agent.core.resources.machine import limit_ms
+from agent.core.policy.switchback import preferred_node
+from agent.core.resources.machine import action_timeout_ms
 from agent.core.state import Activity, Goal
 from recovery_kits.contract import Check, Kit, KitError, Unanswered
-from recovery_kits.linux.exhaustion import is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
-LATELY = 3  # Only this many recent runs of an action count, so that one slow run is eventually forgotten.
-UNTRIED_MS = 1_000  # the minimum timeout for an action that has never run on this node
+RECENT_RUNS = (
+    3  # Only this many recent runs of an action count, so that one slow run is eventually forgotten.
+)
+MIN_UNTESTED_TIMEOUT_MS = 1_000  # the minimum timeout for an action that has never run on this node
 
-_KEYS = {Action.RESTORE: "restore", Action.REMOVE: "remove", Action.RECOVER: "recover"}
+_TIMEOUT_KEYS = {Action.RESTORE: "restore", Action.REMOVE: "remove", Action.RECOVER: "recover"}
 
 
-async def hurt_by(
+async def find_disruptions(
     node: Node,
     before: Config,
     after: Config,
@@ -50,22 +52,24 @@ async def hurt_by(
     """
     in_service_tags = {tag for service in in_service(node).values() for tag in service.tags}
     to_check, reasons = list[Resource](), list[str]()
-    for old, new in _pairs(before, after):
+    for old, new in _common_resources(before, after):
         if old.tag in in_service_tags:
-            reasons += _too_short(old, new, notices)
-        if works(node, old.tag):
-            if old.tag in retuned or _checks_otherwise(old, new):
+            reasons += _too_short_timeouts(old, new, notices)
+        if is_working(node, old.tag):
+            if old.tag in retuned or _has_stricter_check(old, new):
                 to_check.append(new)
-        elif old.tag in in_service_tags and new.limits.check_ms < min(old.limits.check_ms, UNTRIED_MS):
-            timeout, minimum = format_duration(new.limits.check_ms), format_duration(UNTRIED_MS)
+        elif old.tag in in_service_tags and new.limits.check_ms < min(
+            old.limits.check_ms, MIN_UNTESTED_TIMEOUT_MS
+        ):
+            timeout, minimum = format_duration(new.limits.check_ms), format_duration(MIN_UNTESTED_TIMEOUT_MS)
             reasons.append(
                 f"{old.tag}: timeouts.quick_check would be {timeout}, which cannot be tested because the "
                 f"resource is not running normally on this node. Set it to at least {minimum}."
             )
-    return [*reasons, *await _disagreements(kits, to_check, _doubted(node))]
+    return [*reasons, *await _run_new_checks(kits, to_check, _unknown_resources(node))]
 
 
-def works(node: Node, tag: Tag) -> bool:
+def is_working(node: Node, tag: Tag) -> bool:
     """Return whether a resource is active on this node, has no known failure, and is fully in service.
 
     Its hierarchy must have finished starting, apart from resources that the last reload added. A resource
@@ -88,28 +92,32 @@ def works(node: Node, tag: Tag) -> bool:
     )
 
 
-def moved_by(node: Node, after: Cluster) -> list[str]:
+def describe_moves(node: Node, after: Cluster) -> list[str]:
     """Describe each hierarchy running on this node that `after` would move by automatic switchback.
 
     Hierarchies that the active configuration would move anyway are omitted.
     """
     moves, at = list[str](), node.state.stepped_at
     for spec in after.hierarchies:
-        machine = node.parts.machines.get(spec.name)
-        if machine is None or machine.phase is not Phase.RUNNING or preferred(node.parts, machine.spec, at):
+        machine = node.context.machines.get(spec.name)
+        if (
+            machine is None
+            or machine.phase is not Phase.RUNNING
+            or preferred_node(node.context, machine.spec, at)
+        ):
             continue
-        if (target := preferred(node.parts, spec, at)) is not None:
+        if (target := preferred_node(node.context, spec, at)) is not None:
             moves.append(f"{spec.name} moves to {target} (switchback is automatic)")
     return moves
 
 
-def stranded_by(node: Node, after: Cluster) -> Iterator[str]:
+def describe_lost_replicas(node: Node, after: Cluster) -> Iterator[str]:
     """Yield an error for each hierarchy from which `after` removes every node with an in-sync replica."""
     for spec in after.hierarchies:
-        if not spec.replicated or (machine := node.parts.machines.get(spec.name)) is None:
+        if not spec.replicated or (machine := node.context.machines.get(spec.name)) is None:
             continue
         in_sync = [
-            name for name in node.parts.authority.register(spec.name).in_sync if name in machine.spec.nodes
+            name for name in node.context.authority.register(spec.name).in_sync if name in machine.spec.nodes
         ]
         if in_sync and set(in_sync).isdisjoint(spec.nodes):
             yield (
@@ -119,7 +127,7 @@ def stranded_by(node: Node, after: Cluster) -> Iterator[str]:
             )
 
 
-def ended_by(before: Config, after: Config) -> list[str]:
+def describe_stopped_pools(before: Config, after: Config) -> list[str]:
     """Describe each managed pool that `after` removes from nodes on which it may have an instance."""
     remaining = {pool.name: pool.nodes for pool in after.pools}
     removed = {
@@ -129,36 +137,37 @@ def ended_by(before: Config, after: Config) -> list[str]:
     return [f"pool {name} will stop on {', '.join(nodes)}" for name, nodes in removed.items() if nodes]
 
 
-def altered(before: Config, after: Config) -> tuple[Tag, ...]:
+def altered_resources(before: Config, after: Config) -> tuple[Tag, ...]:
     """Return the tags of the resources whose parameters or timeouts differ between two configurations."""
     return tuple(
         old.tag
-        for old, new in _pairs(before, after)
+        for old, new in _common_resources(before, after)
         if old.limits != new.limits or before.resources[old.tag] != after.resources[new.tag]
     )
 
 
-async def _disagreements(
-    kits: Mapping[Tag, Kit[Any]], tried: Sequence[Resource], doubted: Collection[Tag]
+async def _run_new_checks(
+    kits: Mapping[Tag, Kit[Any]], resources: Sequence[Resource], already_unknown: Collection[Tag]
 ) -> list[str]:
     """Run the new quick checks on working `resources`, and return an error for each check that does not pass.
 
     An unknown result is tolerated for resources in `already_unknown`, whose state the active configuration
     cannot determine either.
     """
-    checkable = [resource for resource in tried if resource.tag in kits and resource.check_interval_ms]
+    checkable = [resource for resource in resources if resource.tag in kits and resource.check_interval_ms]
     checks = await asyncio.gather(
-        *(_check(kits[resource.tag], resource.limits.check_ms) for resource in checkable)
+        *(_run_quick_check(kits[resource.tag], resource.limits.check_ms) for resource in checkable)
     )
     return [
         f"{resource.tag} is working, but {_VERDICTS[check.health]}: {check.why}"
-        f"{_if_wrong(resource.tag, check)}"
+        f"{_failed_check_advice(resource.tag, check)}"
         for resource, check in zip(checkable, checks, strict=True)
-        if check.health is Health.FAILED or (check.health is Health.UNKNOWN and resource.tag not in doubted)
+        if check.health is Health.FAILED
+        or (check.health is Health.UNKNOWN and resource.tag not in already_unknown)
     ]
 
 
-def _if_wrong(tag: Tag, check: Check) -> str:
+def _failed_check_advice(tag: Tag, check: Check) -> str:
     """Return advice to append to a failed check, or "" for any other result.
 
     The new check may be right and the active one wrong, so the advice covers both cases.
@@ -168,39 +177,40 @@ def _if_wrong(tag: Tag, check: Check) -> str:
     return f" (correct the check; or, if {tag} really is broken, run kage stop {tag} --above and retry)"
 
 
-def _too_short(before: Resource, after: Resource, notices: Collection[Notice]) -> Iterator[str]:
+def _too_short_timeouts(before: Resource, after: Resource, notices: Collection[Notice]) -> Iterator[str]:
     """Yield an error message for each shortened timeout that would interrupt an action of this resource."""
-    for action, key in _KEYS.items():
-        timeout_ms = limit_ms(after.limits, action)
-        if timeout_ms >= limit_ms(before.limits, action):
+    for action, key in _TIMEOUT_KEYS.items():
+        timeout_ms = action_timeout_ms(after.limits, action)
+        if timeout_ms >= action_timeout_ms(before.limits, action):
             continue
-        took_ms = _took_ms(after.tag, action, notices)
-        if timeout_ms < (UNTRIED_MS if took_ms is None else took_ms):
+        took_ms = _recent_duration_ms(after.tag, action, notices)
+        if timeout_ms < (MIN_UNTESTED_TIMEOUT_MS if took_ms is None else took_ms):
             reason = (
-                f"the action has never run on this node. Set it to at least {format_duration(UNTRIED_MS)}."
+                "the action has never run on this node. Set it to at least "
+                f"{format_duration(MIN_UNTESTED_TIMEOUT_MS)}."
             )
             if took_ms is not None:
                 reason = f"the action recently took {format_duration(took_ms)} on this node"
             yield f"{after.tag}: timeouts.{key} would be {format_duration(timeout_ms)}, but {reason}"
 
 
-def _doubted(node: Node) -> set[Tag]:
+def _unknown_resources(node: Node) -> set[Tag]:
     """Return the tags of the resources whose state on this node currently cannot be determined."""
     by_hierarchy = [hierarchy.resources.items() for hierarchy in node.state.hierarchies.values()]
     return {tag for resources in by_hierarchy for tag, record in resources if record.unknown_why}
 
 
-def _pairs(before: Config, after: Config) -> Iterator[tuple[Resource, Resource]]:
+def _common_resources(before: Config, after: Config) -> Iterator[tuple[Resource, Resource]]:
     """Yield the old and the new definition of each resource that exists in both configurations."""
     old = {resource.tag: resource for spec in before.cluster.hierarchies for resource in spec.resources}
     for spec in after.cluster.hierarchies:
         yield from ((old[resource.tag], resource) for resource in spec.resources if resource.tag in old)
 
 
-def _checks_otherwise(was: Resource, now: Resource) -> bool:
+def _has_stricter_check(old: Resource, new: Resource) -> bool:
     """Return whether `new` shortens the timeout of a resource's quick check, or turns periodic checks on."""
-    return now.limits.check_ms < was.limits.check_ms or bool(
-        now.check_interval_ms and not was.check_interval_ms
+    return new.limits.check_ms < old.limits.check_ms or bool(
+        new.check_interval_ms and not old.check_interval_ms
     )
 
 
@@ -210,7 +220,7 @@ _VERDICTS = {
 }
 
 
-def _took_ms(tag: Tag, action: Action, notices: Collection[Notice]) -> int | None:
+def _recent_duration_ms(tag: Tag, action: Action, notices: Collection[Notice]) -> int | None:
     """Return the longest duration among the recent successful runs of an action, or None if it has none."""
     durations = [
         notice.took_ms
@@ -218,46 +228,49 @@ def _took_ms(tag: Tag, action: Action, notices: Collection[Notice]) -> int | Non
         if (notice.outcome, notice.tag, notice.action) == (Outcome.OK, tag, action)
         and notice.took_ms is not None
     ]
-    return max(durations[-LATELY:], default=None)
+    return max(durations[-RECENT_RUNS:], default=None)
 
 
-async def _check(kit: Kit[Any], limit_ms: int) -> Check:
+async def _run_quick_check(kit: Kit[Any], timeout_ms: int) -> Check:
     try:
-        async with asyncio.timeout(limit_ms / 1_000):
+        async with asyncio.timeout(timeout_ms / 1_000):
             return await kit.quick_check()
     except TimeoutError:
-        return Check.failed(f"the check timed out after {format_duration(limit_ms)} (timeouts.quick_check)")
+        return Check.failed(f"the check timed out after {format_duration(timeout_ms)} (timeouts.quick_check)")
     except Unanswered as error:
         return Check.unknown(error.reason)
     except KitError as error:
         return Check.failed(error.reason)
     except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
         reason = f"{type(error).__name__}: {error}"
-        return Check.unknown(reason) if is_shortage(error) else Check.failed(reason)
+        return Check.unknown(reason) if is_resource_exhaustion(error) else Check.failed(reason)
 
 
 def in_service(node: Node) -> dict[HierarchyId, InService]:
     """Return the node and the resources of every hierarchy that is or may be running in the cluster."""
-    locations = {spec.name: _where(node, spec) for spec in node.state.cluster.hierarchies}
+    locations = {spec.name: _locate(node, spec) for spec in node.state.cluster.hierarchies}
     return {name: service for name, service in locations.items() if service is not None}
 
 
-def _where(node: Node, spec: Hierarchy) -> InService | None:
+def _locate(node: Node, spec: Hierarchy) -> InService | None:
     """Return where a hierarchy is or may be running, checking this node, then the owner, then other peers."""
-    me, parts = node.state.me, node.parts
-    local_tags = [resource.tag for resource in spec.resources if parts.resource_is_active(resource.tag)]
+    me, node_context = node.state.me, node.context
+    local_tags = [
+        resource.tag for resource in spec.resources if node_context.resource_is_active(resource.tag)
+    ]
     if local_tags:
         return InService(me, local_tags)
-    owner = parts.authority.register(spec.name).owner
+    owner = node_context.authority.register(spec.name).owner
     peers = [peer for peer in node.state.peers if peer != owner]
     if owner is not None and owner != me:
         peers.insert(0, owner)
     return next(
-        (service for peer in peers if (service := _on_peer(node, spec, peer, owner)) is not None), None
+        (service for peer in peers if (service := _running_on_peer(node, spec, peer, owner)) is not None),
+        None,
     )
 
 
-def _on_peer(node: Node, spec: Hierarchy, peer: NodeId, owner: NodeId | None) -> InService | None:
+def _running_on_peer(node: Node, spec: Hierarchy, peer: NodeId, owner: NodeId | None) -> InService | None:
     """Return the resources of a hierarchy that are or may be running on `peer`, or None if there are none.
 
     An unreachable owner is assumed to run all of them. A peer that does not report the hierarchy runs none.
@@ -268,7 +281,7 @@ def _on_peer(node: Node, spec: Hierarchy, peer: NodeId, owner: NodeId | None) ->
     state = node.state.peers[peer]
     if state.standing is not PeerStanding.ALIVE or state.report is None:
         return InService(peer, all_tags) if peer == owner else None
-    report = node.parts.reported(peer, spec.name)
+    report = node.context.peer_report(peer, spec.name)
     if report is None:
         return None
     running = [resource.tag for resource in report.resources if resource.state in RUNS]

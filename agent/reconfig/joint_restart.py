@@ -25,15 +25,15 @@ from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import say
-from agent.core.reporting import arbiter_troubles
+from agent.core.phrases import message
+from agent.core.reporting import arbiter_errors
 from agent.runtime.context import ServiceContext
-from agent.runtime.driver import AGREE_LIMIT_S
+from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S
 from agent.runtime.result import Rejection
 
-ANSWER_S = AGREE_LIMIT_S + 1.0
-STAY_S = ANSWER_S + 1.0  # the longest time that an owner waits for the voter to stop
-LOOK_S = 0.02
+RESPONSE_TIMEOUT_S = SHUTDOWN_CONSENT_TIMEOUT_S + 1.0
+FOLLOW_TIMEOUT_S = RESPONSE_TIMEOUT_S + 1.0  # the longest time that an owner waits for the voter to stop
+POLL_INTERVAL_S = 0.02
 
 Response = TypeVar("Response")
 
@@ -47,8 +47,8 @@ class VoteNeed(Enum):
 
 
 # The request of both methods is the voter's name.
-NEED = Method("need-vote", TEXT, Codec[VoteNeed](lambda need: need.value, VoteNeed), ANSWER_S)
-STOP = Method("stop-with", TEXT, EMPTY, ANSWER_S)
+NEED = Method("need-vote", TEXT, Codec[VoteNeed](lambda need: need.value, VoteNeed), RESPONSE_TIMEOUT_S)
+STOP = Method("stop-with", TEXT, EMPTY, RESPONSE_TIMEOUT_S)
 
 
 class Shutdown(Protocol):
@@ -64,44 +64,48 @@ class Shutdown(Protocol):
 class JointRestart:
     """Both roles of a joint restart: the voter that initiates it and the owner that follows."""
 
-    def __init__(self, context: ServiceContext, parts: NodeContext, shutdown: Shutdown) -> None:
-        self._context, self._parts, self._shutdown = context, parts, shutdown
+    def __init__(self, context: ServiceContext, node_context: NodeContext, shutdown: Shutdown) -> None:
+        self._context, self._node_context, self._shutdown = context, node_context, shutdown
         self.follows: NodeId | None = None  # the voter whose restart this agent has joined
         self.has_failed = False  # whether an owner failed to confirm that it stops with this agent
         self._has_consent = asyncio.Event()
-        context.rpc.register(NEED, self._tell_need)
-        context.rpc.register(STOP, self._follow)
+        context.rpc.register(NEED, self._handle_need_request)
+        context.rpc.register(STOP, self._handle_stop_request)
 
     async def stop(self) -> Rejection | None:
         """Stop this agent, together with the owners' agents if any owner depends on this node's vote.
 
         Return None if the shutdown has started, or the reason why it must wait.
         """
-        parts = self._parts
-        is_voter = parts.state.cluster.quorum is Quorum.MAJORITY
-        owners = [peer for peer in _alive(parts) if is_voter and _owned(parts, peer)]
+        node_context = self._node_context
+        is_voter = node_context.state.cluster.quorum is Quorum.MAJORITY
+        owners = [
+            peer for peer in _alive_peers(node_context) if is_voter and _owned_hierarchies(node_context, peer)
+        ]
         try:
-            needs = await self._ask(owners, NEED)
+            needs = await self._call_all(owners, NEED)
         except PeerUnavailableError as error:
-            return Rejection(say("may-need-vote", why=str(error)))
+            return Rejection(message("may-need-vote", why=str(error)))
         if unable := [peer for peer in owners if needs[peer] is VoteNeed.CANT_STOP]:
-            return Rejection(say("needs-vote", node=unable[0]))
+            return Rejection(message("needs-vote", node=unable[0]))
         # If one owner restarts, more than one vote is missing, so all owners must restart.
         if VoteNeed.NEEDS_IT in needs.values():
-            self._shutdown.stop_with_others(partial(self._take_along, owners))
+            self._shutdown.stop_with_others(partial(self._stop_owners, owners))
         else:
             self._shutdown.stop()
         return None
 
-    async def _take_along(self, owners: list[NodeId]) -> None:
+    async def _stop_owners(self, owners: list[NodeId]) -> None:
         """Request that the agents of `owners` stop with this one. Raise an alarm if any does not confirm."""
         try:
-            await self._ask(owners, STOP)
+            await self._call_all(owners, STOP)
         except PeerUnavailableError as error:
             self.has_failed = True
-            self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(error)))
+            self._context.emit(Kind.UNGUARDED, Severity.ALARM, message("may-need-vote", why=str(error)))
 
-    async def _ask(self, peers: Iterable[NodeId], method: Method[str, Response]) -> dict[NodeId, Response]:
+    async def _call_all(
+        self, peers: Iterable[NodeId], method: Method[str, Response]
+    ) -> dict[NodeId, Response]:
         """Call `method` on all `peers`. Raise PeerUnavailableError unless every one of them responds."""
         replies, failures = await self._context.rpc.call_all(peers, method, self._context.me)
         if failures:
@@ -110,57 +114,60 @@ class JointRestart:
             )
         return replies
 
-    async def _tell_need(self, voter: str) -> VoteNeed:
-        return need_of(self._parts, NodeId(voter))
+    async def _handle_need_request(self, voter: str) -> VoteNeed:
+        return vote_need(self._node_context, NodeId(voter))
 
-    async def _follow(self, name: str) -> None:
+    async def _handle_stop_request(self, name: str) -> None:
         """Handle a voter's request to stop this agent, and respond once a majority has consented.
 
         An agent that does not obtain consent stops without responding.
         """
         voter = NodeId(name)
-        if self.follows is None and voter in self._parts.state.peers:
+        if self.follows is None and voter in self._node_context.state.peers:
             self.follows = voter
-            self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts-with", node=voter))
-            self._shutdown.stop_with_others(partial(self._stay_for, voter))
+            self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, message("restarts-with", node=voter))
+            self._shutdown.stop_with_others(partial(self._wait_for_voter, voter))
         await self._has_consent.wait()
 
-    async def _stay_for(self, voter: NodeId) -> None:
+    async def _wait_for_voter(self, voter: NodeId) -> None:
         """Keep this agent voting until `voter` has stopped or restarted, for at most `FOLLOW_TIMEOUT_S`."""
         self._has_consent.set()
-        peer = self._parts.state.peers[voter]
+        peer = self._node_context.state.peers[voter]
         incarnation = peer.incarnation
         with suppress(TimeoutError):
-            async with asyncio.timeout(STAY_S):
+            async with asyncio.timeout(FOLLOW_TIMEOUT_S):
                 while peer.standing is PeerStanding.ALIVE and peer.incarnation == incarnation:  # noqa: ASYNC110 (the core's state has no event to await)
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def need_of(parts: NodeContext, voter: NodeId) -> VoteNeed:
+def vote_need(node_context: NodeContext, voter: NodeId) -> VoteNeed:
     """Return whether this node needs the vote of `voter` to keep quorum for the hierarchies that it owns.
 
     If it does, the result also shows whether this agent is able to join a restart.
     """
-    state = parts.state
-    if all(2 * _votes_without(parts, name, voter) > state.cluster.voters for name in _owned(parts, state.me)):
+    state = node_context.state
+    if all(
+        2 * _votes_without(node_context, name, voter) > state.cluster.voters
+        for name in _owned_hierarchies(node_context, state.me)
+    ):
         return VoteNeed.SPARES_IT
     cannot_stop = state.ownership.store_failed or state.stopping or state.departing
     return VoteNeed.CANT_STOP if cannot_stop else VoteNeed.NEEDS_IT
 
 
-def _owned(parts: NodeContext, node: NodeId) -> list[HierarchyId]:
-    specs = (spec for spec in parts.state.cluster.hierarchies if spec.resources)
-    return [spec.name for spec in specs if parts.authority.register(spec.name).owner == node]
+def _owned_hierarchies(node_context: NodeContext, node: NodeId) -> list[HierarchyId]:
+    specs = (spec for spec in node_context.state.cluster.hierarchies if spec.resources)
+    return [spec.name for spec in specs if node_context.authority.register(spec.name).owner == node]
 
 
-def _votes_without(parts: NodeContext, name: HierarchyId, voter: NodeId) -> int:
+def _votes_without(node_context: NodeContext, name: HierarchyId, voter: NodeId) -> int:
     """Count the votes that this node holds for a hierarchy, including its own and excluding `voter`'s."""
-    state = parts.state
-    reports = (parts.reported(peer, name) for peer in _alive(parts) if peer != voter)
+    state = node_context.state
+    reports = (node_context.peer_report(peer, name) for peer in _alive_peers(node_context) if peer != voter)
     votes = (report.stance.vote for report in reports if report is not None and report.stance is not None)
     peer_votes = sum(vote is not None and vote.candidate == state.me for vote in votes)
-    return 1 + peer_votes + (state.cluster.arbiter and name not in arbiter_troubles(state))
+    return 1 + peer_votes + (state.cluster.arbiter and name not in arbiter_errors(state))
 
 
-def _alive(parts: NodeContext) -> list[NodeId]:
-    return [name for name, peer in parts.state.peers.items() if peer.standing is PeerStanding.ALIVE]
+def _alive_peers(node_context: NodeContext) -> list[NodeId]:
+    return [name for name, peer in node_context.state.peers.items() if peer.standing is PeerStanding.ALIVE]

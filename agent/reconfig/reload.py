@@ -31,29 +31,39 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
-from agent.core.phrases import Phrase, Words, say
+from agent.core.phrases import Phrase, Text, message
 from agent.core.state import Activity
-from agent.fencing.secretfiles import all_exposed
-from agent.reconfig.active import KEYS, KeptDamaged, keep, read_kept, replace_source
-from agent.reconfig.history import ConfigHistory, forget_restart
-from agent.reconfig.impact import altered, ended_by, moved_by
+from agent.fencing.secretfiles import all_exposed_secrets
+from agent.reconfig.active import (
+    SAVED_KEYS_FILE,
+    SavedConfigDamagedError,
+    read_saved_config,
+    replace_config_file,
+    save_config,
+)
+from agent.reconfig.history import ConfigHistory, clear_pending_restart
+from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools
 from agent.reconfig.key_reload import KeyFile
-from agent.reconfig.rejected_file import FileRefused, tell_refused
+from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.reconfig.startup import StartupConfig
-from agent.reconfig.validation import ChangeValidator, NeedsRestart, Refusal
+from agent.reconfig.validation import ChangeValidator, ConfigRejectedError, RestartRequiredError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status, join_lines
 from agent.runtime.supervisor import FatalError
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
 
-READ_LIMIT_S = 5.0
-ANSWER_S = 8.0  # After this time, the operator gets the response that the reload is still in progress.
-CHECK_LIMIT_S = 40.0  # This is generous, because a slow host is no reason to reject a configuration.
-SETTLE_LIMIT_S = 5.0  # the time that a reload waits for a starting agent to learn which resources are running
-LOOK_S = 0.05
+READ_TIMEOUT_S = 5.0
+RESPONSE_TIMEOUT_S = (
+    8.0  # After this time, the operator gets the response that the reload is still in progress.
+)
+PREVIEW_TIMEOUT_S = 40.0  # This is generous, because a slow host is no reason to reject a configuration.
+SETTLE_TIMEOUT_S = (
+    5.0  # the time that a reload waits for a starting agent to learn which resources are running
+)
+POLL_INTERVAL_S = 0.05
 
 
 class ConfigTarget(Protocol):
@@ -66,7 +76,7 @@ class ConfigTarget(Protocol):
     def feed(self, event: Retiring) -> None:
         """Have the core take the event's resources out of service. An empty list cancels the request."""
 
-    def adopt(
+    def activate_config(
         self,
         config: Config,
         kits: Mapping[Tag, Kit[Any]],
@@ -77,7 +87,7 @@ class ConfigTarget(Protocol):
     ) -> None:
         """Activate a validated configuration."""
 
-    def reword(self, config: Config) -> None:
+    def update_config_text(self, config: Config) -> None:
         """Replace the active configuration's text with one that differs only in comments or layout."""
 
     def abort(self, defect: Exception) -> None:
@@ -91,41 +101,48 @@ class Reloader:
         self,
         context: ServiceContext,
         target: ConfigTarget,
-        disk: Disk,
+        disk: DiskRunner,
         *,
-        judge: ChangeValidator,
+        validator: ChangeValidator,
         key_file: KeyFile,
-        renewal: RollingRestart,
-        book: ConfigHistory,
-        beginning: StartupConfig | None,
+        rolling_restart: RollingRestart,
+        history: ConfigHistory,
+        startup: StartupConfig | None,
     ) -> None:
         self._context, self._target, self._disk, self._source = context, target, disk, context.config.source
-        self.judge, self.key_file, self.renewal, self.book = judge, key_file, renewal, book
+        self.validator, self.key_file, self.rolling_restart, self.history = (
+            validator,
+            key_file,
+            rolling_restart,
+            history,
+        )
         self.loaded_time = time.time()  # the Unix time at which the active configuration was loaded
-        self.refused: FileRefused | None = None  # set while the current configuration file is rejected
-        self.unkept = ""  # the reason why the active configuration could not be saved, or ""
-        if beginning is not None and beginning.refused:
-            self.refused = FileRefused(beginning.refused, time.time(), beginning.refused_digest)
-        self._has_begun = self._secrets_checked = False
-        self._one_at_a_time = asyncio.Lock()
-        self._under_way = set[asyncio.Task[Result]]()
+        self.rejection: FileRejection | None = None  # set while the current configuration file is rejected
+        self.save_error = ""  # the reason why the active configuration could not be saved, or ""
+        if startup is not None and startup.rejection_reason:
+            self.rejection = FileRejection(startup.rejection_reason, time.time(), startup.rejected_digest)
+        self._started = self._secrets_checked = False
+        self._lock = asyncio.Lock()
+        self._tasks = set[asyncio.Task[Result]]()
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Save the active configuration, then reload the files once the state of all resources is known.
 
         A restart of the reload task calls this method again, which does not repeat the startup notices.
         """
-        is_first, self._has_begun = not self._has_begun, True
-        if self.refused is not None and is_first:
-            self._tell_refused(self.refused.why, self.refused.digest)
-        await self.keep()
+        is_first, self._started = not self._started, True
+        if self.rejection is not None and is_first:
+            self._report_rejection(self.rejection.reason, self.rejection.digest)
+        await self.save_active()
         if not self._secrets_checked:
             self._secrets_checked = True
-            await self._tell_exposed()
-        await self._settled(self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_LIMIT_S)
-        await self.changed()
+            await self._report_exposed_secrets()
+        await self._wait_until_settled(
+            self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_TIMEOUT_S
+        )
+        await self.handle_file_change()
 
-    async def _tell_exposed(self) -> None:
+    async def _report_exposed_secrets(self) -> None:
         """Raise an alarm for each fencing secret file that other users can read.
 
         The agent continues to use such a secret, because it is part of the configuration that was already
@@ -133,26 +150,30 @@ class Reloader:
         """
         levels = self._context.config.fencing_levels
         with suppress(OSError):
-            for exposed in await self._disk.do(lambda: all_exposed(levels)):
-                self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("secret-exposed", file=str(exposed)))
+            for exposed in await self._disk.run(lambda: all_exposed_secrets(levels)):
+                self._context.emit(
+                    Kind.UNGUARDED, Severity.ALARM, message("secret-exposed", file=str(exposed))
+                )
 
-    async def keep(self) -> None:
+    async def save_active(self) -> None:
         """Save the active configuration and keys for the next start, unless they are already saved.
 
         A failure sets `save_error` and raises an alarm, which the next successful call clears.
         """
-        async with self._one_at_a_time:
-            config, keyring, previous_error = self._context.config, self.key_file.active, self.unkept
+        async with self._lock:
+            config, keyring, previous_error = self._context.config, self.key_file.active, self.save_error
             try:
-                await self._disk.do(lambda: self._keep_if_new(config, keyring))
+                await self._disk.run(lambda: self._save_if_changed(config, keyring))
             except OSError as error:
-                self.unkept = f"{self._context.state_dir}: {error.strerror}"
+                self.save_error = f"{self._context.state_dir}: {error.strerror}"
             else:
-                self.unkept = ""
-        if self.unkept and not previous_error:
-            self._context.emit(Kind.STORE_FAILED, Severity.ALARM, say("config-not-saved", why=self.unkept))
-        elif previous_error and not self.unkept:
-            self._context.emit(Kind.STORE_MENDED, Severity.INFO, say("config-saved"))
+                self.save_error = ""
+        if self.save_error and not previous_error:
+            self._context.emit(
+                Kind.STORE_FAILED, Severity.ALARM, message("config-not-saved", why=self.save_error)
+            )
+        elif previous_error and not self.save_error:
+            self._context.emit(Kind.STORE_MENDED, Severity.INFO, message("config-saved"))
 
     async def reload(self) -> Result:
         """Reload the configuration file and the key file at an operator's request.
@@ -160,7 +181,7 @@ class Reloader:
         Return a PENDING result if the reload takes longer than `RESPONSE_TIMEOUT_S`. The reload then
         continues in the background.
         """
-        return await self._begun(self._reload_all())
+        return await self._result_or_pending(self._reload_all())
 
     async def apply(self, text: str) -> Result:
         """Write `text` to the configuration file and activate it, or restore the file on rejection.
@@ -168,29 +189,29 @@ class Reloader:
         Return a PENDING result if the change takes longer than `RESPONSE_TIMEOUT_S`. The change then
         continues in the background.
         """
-        return await self._begun(self._apply(text))
+        return await self._result_or_pending(self._apply(text))
 
-    async def take_up(self, text: str) -> Result:
+    async def apply_and_wait(self, text: str) -> Result:
         """Write `text` to the configuration file, activate it, and wait for the result without a timeout.
 
         The previous file is restored if the change is rejected. The change continues if the caller is
         cancelled.
         """
-        return await asyncio.shield(self._start(self._apply(text)))
+        return await asyncio.shield(self._create_task(self._apply(text)))
 
-    def _start(self, reloading: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def _create_task(self, reloading: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         task = asyncio.create_task(reloading, name="reload")
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _begun(self, reloading: Coroutine[Any, Any, Result]) -> Result:
+    async def _result_or_pending(self, reloading: Coroutine[Any, Any, Result]) -> Result:
         """Run a reload as a task, and return its result or, after `RESPONSE_TIMEOUT_S`, a PENDING result."""
-        task = self._start(reloading)
-        await asyncio.wait({task}, timeout=ANSWER_S)
+        task = self._create_task(reloading)
+        await asyncio.wait({task}, timeout=RESPONSE_TIMEOUT_S)
         if task.done():
             return task.result()
-        return Result(Status.PENDING, say("reload-in-progress"))
+        return Result(Status.PENDING, message("reload-in-progress"))
 
     async def preview(self, text: str | None = None, name: str = "") -> Result:
         """Validate a configuration without activating it, and return its effects or its rejection.
@@ -199,100 +220,107 @@ class Reloader:
         the file name for error messages. The call can take up to `PREVIEW_TIMEOUT_S`.
         """
         try:
-            async with asyncio.timeout(CHECK_LIMIT_S):
+            async with asyncio.timeout(PREVIEW_TIMEOUT_S):
                 return await self._preview(text, name)
         except TimeoutError:
-            return Result.rejected(say("preview-timed-out", seconds=f"{CHECK_LIMIT_S:g}"))
+            return Result.rejected(message("preview-timed-out", seconds=f"{PREVIEW_TIMEOUT_S:g}"))
 
     async def _preview(self, text: str | None, name: str) -> Result:
-        async with self._one_at_a_time:
-            await self._settled(SETTLE_LIMIT_S)
+        async with self._lock:
+            await self._wait_until_settled(SETTLE_TIMEOUT_S)
             try:
-                config = await self.judge.read(text, name)
-                await self.judge.check_readable_everywhere(config)
+                config = await self.validator.read(text, name)
+                await self.validator.check_readable_everywhere(config)
                 if config.digest == self._context.config.digest:
-                    summary = say("would-change-nothing", source=str(self._source), digest=config.digest)
+                    summary = message("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
-                        summary = say("would-change-comments", digest=config.digest)
+                        summary = message("would-change-comments", digest=config.digest)
                     return Result.done(summary)
-                plan, _ = await self.judge.examine(config)
-            except NeedsRestart as error:
+                plan, _ = await self.validator.validate(config)
+            except RestartRequiredError as error:
                 if text is None:
                     return Result.rejected(error.message)
-                return await self.renewal.foresee(error)
-            except Refusal as error:
+                return await self.rolling_restart.preview(error)
+            except ConfigRejectedError as error:
                 return Result.rejected(error.message)
-        warnings = _new_notes(self._context.config, config)
-        return Result.done(self.judge.would(plan, config), warnings=warnings)
+        warnings = _new_warnings(self._context.config, config)
+        return Result.done(self.validator.describe_effects(plan, config), warnings=warnings)
 
     async def is_edited(self) -> bool:
         """Return whether the configuration file differs from the active text or cannot be read."""
         try:
-            return await self._disk.do(lambda: read_text(self._source)) != self._context.config.text
+            return await self._disk.run(lambda: read_text(self._source)) != self._context.config.text
         except (ConfigError, OSError):
             return True
 
-    async def changed(self) -> None:
+    async def handle_file_change(self) -> None:
         """Reload the configuration file and the key file after one of them was written, if they have changed.
 
         No operator requested this reload, so a change that would stop or move a resource is rejected.
         """
         try:
-            text = await self._disk.do(lambda: read_text(self._source))
-            resumes = await self._disk.do(lambda: self.renewal.resumes(text))
+            text = await self._disk.run(lambda: read_text(self._source))
+            resumes = await self._disk.run(lambda: self.rolling_restart.restore_pending_restart(text))
         except (ConfigError, OSError):
             text, resumes = "", False  # The reload below reports the error.
-        async with self._one_at_a_time:
-            if self.renewal.next is not None and text == self.renewal.next.text:
+        async with self._lock:
+            if (
+                self.rolling_restart.pending_config is not None
+                and text == self.rolling_restart.pending_config.text
+            ):
                 return  # This text is already waiting for its rolling restart.
             if text != self._context.config.text:
-                await self._reload(asked=False, may_restart=lambda _: resumes)
+                await self._reload(explicit=False, may_restart=lambda _: resumes)
             else:
-                self.refused = None
-                await self._drop_what_waits()
-            await self.key_file.reload(asked=False)
+                self.rejection = None
+                await self._cancel_pending_restart()
+            await self.key_file.reload(explicit=False)
 
     async def _reload_all(self) -> Result:
-        async with self._one_at_a_time:
-            await self._settled(SETTLE_LIMIT_S)
-            result = await self._reload(asked=True)
-            key_result = await self.key_file.reload(asked=True)
+        async with self._lock:
+            await self._wait_until_settled(SETTLE_TIMEOUT_S)
+            result = await self._reload(explicit=True)
+            key_result = await self.key_file.reload(explicit=True)
         if key_result is None:
             return result
         status = result.status if key_result.accepted else Status.REJECTED
-        return Result(status, say("clauses", clauses=(result.message, key_result.message)), result.warnings)
+        return Result(
+            status, message("clauses", clauses=(result.message, key_result.message)), result.warnings
+        )
 
     async def _apply(self, text: str) -> Result:
-        async with self._one_at_a_time:
-            await self._settled(SETTLE_LIMIT_S)
+        async with self._lock:
+            await self._wait_until_settled(SETTLE_TIMEOUT_S)
             active_text = self._context.config.text
             try:
-                restore_file, backup = await self._disk.do(
-                    lambda: replace_source(self._source, text, active_text)
+                restore_file, backup = await self._disk.run(
+                    lambda: replace_config_file(self._source, text, active_text)
                 )
             except OSError as error:
                 return Result.rejected(
-                    say("config-unwritable", source=str(self._source), why=str(error.strerror))
+                    message("config-unwritable", source=str(self._source), why=str(error.strerror))
                 )
             # The first phase of the apply checked the other conditions for a restart. If one of them has
             # ceased to hold since, the rolling restart waits for it.
             result = await self._reload(
-                asked=True, previewed=True, may_restart=lambda needs: not (needs.touched or needs.harm)
+                explicit=True,
+                previewed=True,
+                may_restart=lambda needs: not (needs.changed_resources or needs.disruptions),
             )
             if not result.accepted:
                 with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
-                    await self._disk.do(restore_file)
+                    await self._disk.run(restore_file)
             elif backup is not None:
-                backup_note = say("config-edits-saved", source=str(self._source), copy=str(backup))
+                backup_note = message("config-edits-saved", source=str(self._source), copy=str(backup))
                 return replace(result, message=join_lines(result.message, backup_note))
             return result
 
     async def _reload(
         self,
         *,
-        asked: bool,
+        explicit: bool,
         previewed: bool = False,
-        may_restart: Callable[[NeedsRestart], bool] = lambda _: False,
+        may_restart: Callable[[RestartRequiredError], bool] = lambda _: False,
     ) -> Result:
         """Read the configuration file, and activate it, schedule a rolling restart for it, or reject it.
 
@@ -302,42 +330,43 @@ class Reloader:
         """
         digest, before = "", self._context.config
         try:
-            config = await self.judge.read()
+            config = await self.validator.read()
             digest = config.digest
             if not previewed:
-                await self.judge.check_readable_everywhere(config)
+                await self.validator.check_readable_everywhere(config)
             try:
-                status, summary = Status.DONE, await self._put_in_force(config, asked=asked)
-                await self._drop_what_waits()
-            except NeedsRestart as error:
+                status, summary = Status.DONE, await self._activate(config, explicit=explicit)
+                await self._cancel_pending_restart()
+            except RestartRequiredError as error:
                 if not may_restart(error):
                     raise
-                self.renewal.begin(config)
+                self.rolling_restart.schedule(config)
                 # Without this record, an agent that is killed before its turn reports the manual steps.
                 with suppress(OSError):
-                    await self._disk.do(self.renewal.note)
-                status, summary = Status.PENDING, say("restart-for-config")
-        except Refusal as error:
-            self._tell_refused(error.message, digest, again=asked)
+                    await self._disk.run(self.rolling_restart.persist_pending_restart)
+                status, summary = Status.PENDING, message("restart-for-config")
+        except ConfigRejectedError as error:
+            self._report_rejection(error.message, digest, repeat=explicit)
             return Result.rejected(error.message)
-        self.refused = None
-        return Result(status, summary, _new_notes(before, config))
+        self.rejection = None
+        return Result(status, summary, _new_warnings(before, config))
 
-    async def _drop_what_waits(self) -> None:
+    async def _cancel_pending_restart(self) -> None:
         """Cancel a pending rolling restart, because a later change has superseded its configuration."""
-        if self.renewal.next is not None:
-            self.renewal.next = None
+        if self.rolling_restart.pending_config is not None:
+            self.rolling_restart.pending_config = None
             # A leftover record only matters if the file gets the same text again: this node then restarts.
             with suppress(OSError):
-                await self._disk.do(lambda: forget_restart(self._context.state_dir))
+                await self._disk.run(lambda: clear_pending_restart(self._context.state_dir))
 
-    def _tell_refused(self, why: Words, digest: str, *, again: bool = True) -> None:
-        consequence = say("config-stays")
-        self.refused = replace(
-            tell_refused(self._context.emit, consequence, why, self.refused, again=again), digest=digest
+    def _report_rejection(self, reason: Text, digest: str, *, repeat: bool = True) -> None:
+        consequence = message("config-stays")
+        self.rejection = replace(
+            report_rejection(self._context.emit, consequence, reason, self.rejection, repeat=repeat),
+            digest=digest,
         )
 
-    async def _put_in_force(self, config: Config, *, asked: bool) -> Words:
+    async def _activate(self, config: Config, *, explicit: bool) -> Text:
         """Validate and activate `config`, and return a summary. Raise ConfigRejectedError if it is rejected.
 
         Unless an operator requested the change (`explicit`), it may not stop a resource or a pool instance,
@@ -346,33 +375,38 @@ class Reloader:
         target, before = self._target, self._context.config
         if config.digest == before.digest:
             if config.text == before.text:
-                return say("changed-nothing", source=str(self._source), digest=config.digest)
-            await self._keep(config)
-            target.reword(config)
-            return say("changed-comments", digest=config.digest)
-        plan, kits = await self.judge.examine(config)
-        serving = [tag for tag in plan.retiring if _serves(target.node, tag)]
-        if serving and not asked:
-            raise Refusal(say("saving-stops-no-resource", tags=serving))
-        if (stopped_pools := ended_by(before, config)) and not asked:
-            raise Refusal(say("saving-stops-no-pool", clauses=stopped_pools))
-        moves = moved_by(target.node, config.cluster)
-        if moves and not asked:
-            raise Refusal(say("saving-moves-nothing", clauses=moves))
-        await self.judge.after_others(config, plan.retiring)
-        active = self.judge.active()
-        with self._critical():
+                return message("changed-nothing", source=str(self._source), digest=config.digest)
+            await self._save(config)
+            target.update_config_text(config)
+            return message("changed-comments", digest=config.digest)
+        plan, kits = await self.validator.validate(config)
+        serving = [tag for tag in plan.retiring if _may_be_serving(target.node, tag)]
+        if serving and not explicit:
+            raise ConfigRejectedError(message("saving-stops-no-resource", tags=serving))
+        if (stopped_pools := describe_stopped_pools(before, config)) and not explicit:
+            raise ConfigRejectedError(message("saving-stops-no-pool", clauses=stopped_pools))
+        moves = describe_moves(target.node, config.cluster)
+        if moves and not explicit:
+            raise ConfigRejectedError(message("saving-moves-nothing", clauses=moves))
+        await self.validator.wait_for_peers(config, plan.retiring)
+        active = self.validator.active_resources()
+        with self._abort_on_failure():
             await self._commit(config, plan, kits)
         self.loaded_time = time.time()
         self._context.emit(
-            Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.book.enter(config))
+            Kind.CONFIG_LOADED, Severity.INFO, message("config-in-force", which=self.history.record(config))
         )
-        return say(
-            "clauses", clauses=[say("config-activated", digest=config.digest), *_did(plan, active), *moves]
+        return message(
+            "clauses",
+            clauses=[
+                message("config-activated", digest=config.digest),
+                *_describe_effects(plan, active),
+                *moves,
+            ],
         )
 
     @contextmanager
-    def _critical(self) -> Iterator[None]:
+    def _abort_on_failure(self) -> Iterator[None]:
         """Terminate the agent if the block is interrupted by anything other than a ConfigRejectedError.
 
         Resources may have been stopped by then, and either configuration may be saved. The next run of the
@@ -380,7 +414,7 @@ class Reloader:
         """
         try:
             yield
-        except Refusal:
+        except ConfigRejectedError:
             raise
         except BaseException as error:
             fatal = FatalError(f"a configuration change was interrupted: {error!r}")
@@ -390,56 +424,58 @@ class Reloader:
                 raise fatal from error
             raise
 
-    async def _commit(self, config: Config, found: Plan, made: Mapping[Tag, Kit[Any]]) -> None:
+    async def _commit(self, config: Config, plan: Plan, kits: Mapping[Tag, Kit[Any]]) -> None:
         """Stop the resources that `config` replaces or removes, then save and activate it.
 
         If a step fails, roll back and raise ConfigRejectedError.
         """
         target, before = self._target, self._context.config
-        await self._take_out(target.node, found.retiring)
+        await self._stop_resources(target.node, plan.retiring)
         try:
-            await self._keep(config)
-        except Refusal:
+            await self._save(config)
+        except ConfigRejectedError:
             target.feed(Retiring(boottime_ms(), ()))
             raise
         # A resource may have started while others were being stopped or the configuration was being saved.
-        after = self.judge.plan(config)
-        started = sorted(self.judge.active().intersection(after.retiring))
-        reasons: list[Words] = [*after.refusals, *(say("started-meanwhile", tag=tag) for tag in started)]
+        after = self.validator.plan(config)
+        started = sorted(self.validator.active_resources().intersection(after.retiring))
+        reasons: list[Text] = [*after.refusals, *(message("started-meanwhile", tag=tag) for tag in started)]
         if target.node.state.stopping:
             # A stopping agent would not check the new resources, so its next run could not know that they
             # are not running.
-            reasons.append(say("reload-while-stopping"))
+            reasons.append(message("reload-while-stopping"))
         if reasons:
             target.feed(Retiring(boottime_ms(), ()))
-            await self._keep(before)
-            raise Refusal(join_lines(*reasons))
-        target.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
+            await self._save(before)
+            raise ConfigRejectedError(join_lines(*reasons))
+        target.activate_config(
+            config, kits, changed=plan.replaced, grown=plan.grown, altered=altered_resources(before, config)
+        )
 
-    async def _keep(self, config: Config) -> None:
+    async def _save(self, config: Config) -> None:
         """Save `config` for the next start. Raise ConfigRejectedError if the write fails or times out."""
         directory, before, accepted_time = self._context.state_dir, self._context.config, time.time()
         abandoned = threading.Event()
 
         def write() -> None:
-            keep(directory, config, accepted_time)
+            save_config(directory, config, accepted_time)
             if abandoned.is_set():  # The write finished after its timeout, so the change was rejected.
-                keep(directory, before, self.loaded_time)
+                save_config(directory, before, self.loaded_time)
 
         try:
-            await self._disk.do(write)
+            await self._disk.run(write)
         except OSError as error:
             abandoned.set()
-            raise Refusal(
-                say("config-unsavable", directory=str(directory), why=str(error.strerror))
+            raise ConfigRejectedError(
+                message("config-unsavable", directory=str(directory), why=str(error.strerror))
             ) from error
 
-    async def _take_out(self, node: Node, tags: tuple[Tag, ...]) -> None:
+    async def _stop_resources(self, node: Node, tags: tuple[Tag, ...]) -> None:
         """Stop exactly the resources in `tags` on this node, and wait until they are out of service.
 
         If one fails to stop in time, have the core restore all of them, and raise ConfigRejectedError.
         """
-        if not any(map(node.parts.resource_is_active, tags)):
+        if not any(map(node.context.resource_is_active, tags)):
             return
         timeouts_ms = [
             resource.limits.remove_ms
@@ -449,44 +485,44 @@ class Reloader:
         ]
         deadline = boottime_ms() + sum(timeouts_ms) + 1_000 * len(timeouts_ms)
         self._target.feed(Retiring(boottime_ms(), tags))
-        while active := [tag for tag in tags if node.parts.resource_is_active(tag)]:
+        while active := [tag for tag in tags if node.context.resource_is_active(tag)]:
             records = [hierarchy.resources for hierarchy in node.state.hierarchies.values()]
             stuck = [
                 tag for by_tag in records for tag in active if tag in by_tag and not by_tag[tag].retiring
             ]
             if stuck or boottime_ms() > deadline:
                 self._target.feed(Retiring(boottime_ms(), ()))
-                raise Refusal(say("config-cannot-stop", tags=stuck or active))
-            await asyncio.sleep(LOOK_S)
+                raise ConfigRejectedError(message("config-cannot-stop", tags=stuck or active))
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _settled(self, within_s: float) -> None:
+    async def _wait_until_settled(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` until the agent knows which resources run on this node and on its peers."""
-        deadline = asyncio.get_running_loop().time() + within_s
+        deadline = asyncio.get_running_loop().time() + timeout_s
         while asyncio.get_running_loop().time() < deadline:
             if all(
-                machine.probed and machine.life.settled
-                for machine in self._target.node.parts.machines.values()
+                machine.probed and machine.state.settled
+                for machine in self._target.node.context.machines.values()
             ):
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _keep_if_new(self, config: Config, ring: Keyring) -> None:
+    def _save_if_changed(self, config: Config, keyring: Keyring) -> None:
         directory = self._context.state_dir
         try:
-            saved = read_kept(directory)
-        except KeptDamaged:
+            saved = read_saved_config(directory)
+        except SavedConfigDamagedError:
             saved = None
         if saved is None or saved.text != config.text or not saved.hierarchies:
-            keep(directory, config, self.loaded_time)
+            save_config(directory, config, self.loaded_time)
         try:
-            keys_are_saved = keys.load(directory / KEYS).ids == ring.ids
+            keys_are_saved = keys.load(directory / SAVED_KEYS_FILE).ids == keyring.ids
         except keys.KeyFileError:
             keys_are_saved = False
         if not keys_are_saved:
-            ring.keep(directory / KEYS)
+            keyring.save(directory / SAVED_KEYS_FILE)
 
 
-def _serves(node: Node, tag: Tag) -> bool:
+def _may_be_serving(node: Node, tag: Tag) -> bool:
     """Return whether stopping a resource could interrupt service on this node or on another.
 
     That is assumed unless the resource has failed on this node and its state is unknown. Stopping it then
@@ -500,14 +536,14 @@ def _serves(node: Node, tag: Tag) -> bool:
     return all(record.activity is not Activity.UNKNOWN or not record.failed_why for record in records)
 
 
-def _new_notes(before: Config, after: Config) -> tuple[str, ...]:
+def _new_warnings(before: Config, after: Config) -> tuple[str, ...]:
     """Return the configuration warnings that `after` has and `before` does not."""
     return tuple(note for note in after.notes if note not in before.notes)
 
 
-def _did(found: Plan, active: Collection[Tag]) -> Iterator[Phrase]:
+def _describe_effects(plan: Plan, active: Collection[Tag]) -> Iterator[Phrase]:
     """Yield messages that list the `active` resources that a configuration change restarted or deleted."""
-    if restarted := [tag for tag in found.replaced if tag in active]:
-        yield say("resources-restarted", tags=restarted)
-    if deleted := [tag for tag in found.removed if tag in active]:
-        yield say("resources-deleted", tags=deleted)
+    if restarted := [tag for tag in plan.replaced if tag in active]:
+        yield message("resources-restarted", tags=restarted)
+    if deleted := [tag for tag in plan.removed if tag in active]:
+        yield message("resources-deleted", tags=deleted)

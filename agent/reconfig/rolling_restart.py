@@ -21,26 +21,31 @@ from contextlib import suppress
 import msgspec
 
 from agent.config.model import Config
-from agent.config.resolve.membership import why_not_one_by_one
+from agent.config.resolve.membership import rolling_restart_blockers
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy import preconditions
-from agent.reconfig.active import keep
+from agent.reconfig.active import save_config
 from agent.reconfig.arbiter_migration import check_new_arbiters
-from agent.reconfig.history import ConfigHistory, await_restart, awaited, forget_restart
+from agent.reconfig.history import (
+    ConfigHistory,
+    clear_pending_restart,
+    read_pending_restart,
+    save_pending_restart,
+)
 from agent.reconfig.impact import in_service
 from agent.reconfig.joint_restart import JointRestart
-from agent.reconfig.startup import harm_of_a_restart
-from agent.reconfig.validation import NeedsRestart
+from agent.reconfig.startup import restart_disruptions
+from agent.reconfig.validation import RestartRequiredError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, join_lines, rejection_of
 
-LOOK_S = 0.2
-TELL_AFTER_S = 60.0  # A restart that has waited this long emits a warning with the reason.
-REST_GRANTS = 2  # A restarted peer gets this multiple of `dead_after` to reach its arbiter and its peers.
+POLL_INTERVAL_S = 0.2
+WARN_AFTER_S = 60.0  # A restart that has waited this long emits a warning with the reason.
+SETTLE_FACTOR = 2  # A restarted peer gets this multiple of `dead_after` to reach its arbiter and its peers.
 
 _log = logging.getLogger(__name__)
 
@@ -49,77 +54,83 @@ class RollingRestart:
     """One node's part in a rolling restart: waits for its turn, then stops the agent."""
 
     def __init__(
-        self, context: ServiceContext, node: Node, company: JointRestart, book: ConfigHistory
+        self, context: ServiceContext, node: Node, joint_restart: JointRestart, history: ConfigHistory
     ) -> None:
-        self._context, self._node, self._company, self._book = context, node, company, book
-        self.next: Config | None = None  # the configuration that the agent will use after its restart
-        self._others = tuple[NodeId, ...]()
-        self._begun = asyncio.Event()
+        self._context, self._node, self._joint_restart, self._history = context, node, joint_restart, history
+        self.pending_config: Config | None = (
+            None  # the configuration that the agent will use after its restart
+        )
+        self._participants = tuple[NodeId, ...]()
+        self._scheduled = asyncio.Event()
 
     @property
-    def comes_back(self) -> bool:
+    def is_restarting(self) -> bool:
         """Return whether the agent stops in order to restart, for its own pending change or with a peer."""
-        return self.next is not None or self._company.follows is not None
+        return self.pending_config is not None or self._joint_restart.follows is not None
 
-    def _check_rolling(self, needs: NeedsRestart) -> Rejection | None:
+    def _check_rolling(self, change: RestartRequiredError) -> Rejection | None:
         """Return the reason why a rolling restart cannot activate a change while services run, or None."""
-        if needs.harm:
-            return rejection_of(*needs.harm)
-        if needs.touched:
-            return Rejection(say("restart-changes-resources", tags=list(needs.touched)))
-        return self._check_voters(needs.config, FOREVER)  # FOREVER ignores obstacles that go away with time.
+        if change.disruptions:
+            return rejection_of(*change.disruptions)
+        if change.changed_resources:
+            return Rejection(message("restart-changes-resources", tags=list(change.changed_resources)))
+        return self._check_voters(change.config, FOREVER)  # FOREVER ignores obstacles that go away with time.
 
-    async def foresee(self, needs: NeedsRestart) -> Result:
+    async def preview(self, change: RestartRequiredError) -> Result:
         """Return the result that applying this change cluster-wide with a rolling restart would have.
 
         A rejection includes the manual procedure, if there is one.
         """
         active = self._context.config
-        if (rejection := self._check_rolling(needs)) is None:
+        if (rejection := self._check_rolling(change)) is None:
             # A manual restart would not help with this.
-            unusable = await check_new_arbiters(active, needs.config)
-            return Result.rejected(unusable) if unusable else Result.done(say("restart-for-config"))
-        if self.next is not None:
-            harm = self._check_harm(self.next)
-            advice = harm.message if harm else say("retry-after-restart")
-            return Result.rejected(say("restart-pending", digest=self.next.digest, then=advice))
-        if needs.harm:  # The rejection already includes the next step, and a manual restart is no safer.
+            unusable = await check_new_arbiters(active, change.config)
+            return Result.rejected(unusable) if unusable else Result.done(message("restart-for-config"))
+        if self.pending_config is not None:
+            harm = self._check_disruption(self.pending_config)
+            advice = harm.message if harm else message("retry-after-restart")
+            return Result.rejected(message("restart-pending", digest=self.pending_config.digest, then=advice))
+        if (
+            change.disruptions
+        ):  # The rejection already includes the next step, and a manual restart is no safer.
             return Result.rejected(rejection)
-        manual_steps = say("restart-by-hand", steps=needs.message, source=str(active.source))
+        manual_steps = message("restart-by-hand", steps=change.message, source=str(active.source))
         # A change of voters needs this procedure, whatever else changes.
-        if needs.config.cluster.voters_mark != active.cluster.voters_mark:
-            manual_steps = say("restart-all-by-hand", source=str(active.source))
+        if change.config.cluster.voters_mark != active.cluster.voters_mark:
+            manual_steps = message("restart-all-by-hand", source=str(active.source))
         return Result.rejected(join_lines(rejection.message, manual_steps))
 
     def _check_voters(self, config: Config, at: Instant) -> Rejection | None:
-        blocker = self._node.parts.authority.why_no_change(config.cluster, at)
-        return rejection_of(*why_not_one_by_one(self._context.config, config), blocker)
+        blocker = self._node.context.authority.membership_change_rejection(config.cluster, at)
+        return rejection_of(*rolling_restart_blockers(self._context.config, config), blocker)
 
-    def begin(self, config: Config) -> None:
+    def schedule(self, config: Config) -> None:
         """Schedule a restart with `config`. The `run` task stops the agent when its turn comes."""
         node = self._node
         remaining = [name for name in node.state.peers if name in config.cluster.nodes]
-        self._others = tuple(name for name in remaining if node.parts.standing_of(name) is PeerStanding.ALIVE)
-        self.next = config
-        self._begun.set()
+        self._participants = tuple(
+            name for name in remaining if node.context.peer_status(name) is PeerStanding.ALIVE
+        )
+        self.pending_config = config
+        self._scheduled.set()
 
-    def note(self) -> None:
+    def persist_pending_restart(self) -> None:
         """Persist the pending version, so that an agent that is killed before its turn resumes waiting.
 
         Performs blocking disk I/O.
         """
-        if self._book.expected is not None:
-            await_restart(self._context.state_dir, self._book.expected)
+        if self._history.pending is not None:
+            save_pending_restart(self._context.state_dir, self._history.pending)
 
-    def resumes(self, text: str) -> bool:
+    def restore_pending_restart(self, text: str) -> bool:
         """Restore the pending version if the previous run was killed while waiting to restart with `text`.
 
         Return whether there was such a version. Performs blocking disk I/O.
         """
-        pending = awaited(self._context.state_dir, text)
+        pending = read_pending_restart(self._context.state_dir, text)
         if pending is None or text == self._context.config.text:
             return False
-        self._book.expected = pending
+        self._history.pending = pending
         return True
 
     async def run(self) -> None:
@@ -127,19 +138,21 @@ class RollingRestart:
         quiet_since = self._context.clock.monotonic()
         reported: Rejection | None = None
         while True:
-            if self.next is None:
-                await self._begun.wait()
+            if self.pending_config is None:
+                await self._scheduled.wait()
                 quiet_since, reported = self._context.clock.monotonic(), None
-            self._begun.clear()
-            await asyncio.sleep(LOOK_S)
-            if (config := self.next) is None or self._company.follows is not None:
+            self._scheduled.clear()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if (config := self.pending_config) is None or self._joint_restart.follows is not None:
                 continue
-            if not (blocker := self._check_turn(config) or await self._company.stop()):
-                self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=config.digest))
+            if not (blocker := self._check_turn(config) or await self._joint_restart.stop()):
+                self._context.emit(
+                    Kind.CONFIG_LOADED, Severity.INFO, message("restarts", digest=config.digest)
+                )
                 return
-            if blocker != reported and self._context.clock.monotonic() - quiet_since > TELL_AFTER_S:
+            if blocker != reported and self._context.clock.monotonic() - quiet_since > WARN_AFTER_S:
                 quiet_since, reported = self._context.clock.monotonic(), blocker
-                text = say("restart-waits", digest=config.digest, why=blocker.message)
+                text = message("restart-waits", digest=config.digest, why=blocker.message)
                 self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def finish(self) -> None:
@@ -147,25 +160,31 @@ class RollingRestart:
 
         The previous configuration stays active if the change is no longer safe or cannot be saved.
         """
-        if (config := self.next) is None:
+        if (config := self.pending_config) is None:
             return
         node = self._node
-        voters_blocker = node.parts.authority.why_no_change(config.cluster, node.state.stepped_at)
-        if blocker := rejection_of(voters_blocker) or self._check_harm(config):
-            if self._company.follows is None:  # An agent that only joined a restart gets its own turn later.
+        voters_blocker = node.context.authority.membership_change_rejection(
+            config.cluster, node.state.stepped_at
+        )
+        if blocker := rejection_of(voters_blocker) or self._check_disruption(config):
+            if (
+                self._joint_restart.follows is None
+            ):  # An agent that only joined a restart gets its own turn later.
                 _log.warning("The agent restarts with its previous configuration: %s", blocker)
-            if self._company.has_failed:  # Each attempt endangers an owner, so only an operator may retry.
+            if (
+                self._joint_restart.has_failed
+            ):  # Each attempt endangers an owner, so only an operator may retry.
                 with suppress(OSError):
-                    forget_restart(self._context.state_dir)
+                    clear_pending_restart(self._context.state_dir)
             return
         now = self._context.clock.time()
         try:
-            keep(self._context.state_dir, config, now)
-            if self._book.versions.loaded and (pending := self._book.expected) is not None:
+            save_config(self._context.state_dir, config, now)
+            if self._history.versions.loaded and (pending := self._history.pending) is not None:
                 version = msgspec.structs.replace(pending.version, digest=config.digest, time=now)
-                self._book.versions.add(version)
-                self._book.versions.save()
-                forget_restart(self._context.state_dir)
+                self._history.versions.add(version)
+                self._history.versions.save()
+                clear_pending_restart(self._context.state_dir)
         except OSError as error:
             _log.warning(
                 "Cannot save configuration %s (%s: %s). Apply it again if it is not active after restart.",
@@ -178,19 +197,19 @@ class RollingRestart:
         """Return the reason why this agent must still wait before it restarts, or None if it is its turn."""
         context, node = self._context, self._node
         peer_info, now = context.cluster.peer_info(), context.clock.boottime_ms()
-        settle_ms = REST_GRANTS * context.config.cluster.heartbeat.dead_after_ms
-        for name in self._others:
+        settle_ms = SETTLE_FACTOR * context.config.cluster.heartbeat.dead_after_ms
+        for name in self._participants:
             peer = node.state.peers[name]
             if peer.standing is not PeerStanding.ALIVE or now < later(peer.since, settle_ms):
-                return Rejection(say("not-back-yet", node=name))
+                return Rejection(message("not-back-yet", node=name))
             if (
                 self._rank(node, name) < self._rank(node, context.me)
                 and peer_info[name].config_digest != config.digest
             ):
-                return Rejection(say("restarts-first", node=name))
-        return self._check_voters(config, node.state.stepped_at) or self._check_harm(config)
+                return Rejection(message("restarts-first", node=name))
+        return self._check_voters(config, node.state.stepped_at) or self._check_disruption(config)
 
-    def _check_harm(self, config: Config) -> Rejection | None:
+    def _check_disruption(self, config: Config) -> Rejection | None:
         """Return a rejection if restarting with `config` would disrupt a hierarchy that is in service.
 
         The check covers this node and the peers that still have the same configuration. It also covers a
@@ -203,7 +222,7 @@ class RollingRestart:
             name
             for name, info in peer_info.items()
             if info.config_digest in {active.digest, active.text_digest}
-            and (name in self._others or node.parts.standing_of(name) is PeerStanding.ALIVE)
+            and (name in self._participants or node.context.peer_status(name) is PeerStanding.ALIVE)
         }
         running = {
             name: service
@@ -211,8 +230,8 @@ class RollingRestart:
             if service.node in {me, *same_config}
             or (service.node not in peer_info and _was_left_running(node, name))
         }
-        harm = list(harm_of_a_restart(active, config, running, {me}))
-        return rejection_of(*harm, say("restart-way-out")) if harm else None
+        harm = list(restart_disruptions(active, config, running, {me}))
+        return rejection_of(*harm, message("restart-way-out")) if harm else None
 
     @staticmethod
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:
@@ -223,6 +242,10 @@ class RollingRestart:
 
 def _was_left_running(node: Node, name: HierarchyId) -> bool:
     """Return whether a hierarchy may still run unattended on an owner that is not confirmed to be off."""
-    register = node.parts.authority.register(name)
+    register = node.context.authority.register(name)
     is_off = register.owner in node.state.quorum.confirmed_off
-    return register.unattended and not is_off and preconditions.may_still_run(node.parts, name) is not None
+    return (
+        register.unattended
+        and not is_off
+        and preconditions.possibly_running_owner(node.context, name) is not None
+    )

@@ -20,8 +20,8 @@ from pathlib import Path
 from agent.comm import keys
 from agent.comm.codec import HeartbeatFrame
 from agent.comm.keys import Keyring
-from agent.comm.passive_probe import heard_by, overhear
-from agent.comm.sockets import is_local, try_port
+from agent.comm.passive_probe import collect_heartbeats, peers_by_path_set
+from agent.comm.sockets import check_port, is_local
 from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError, Problem
 from agent.config.load import load, parse
@@ -29,23 +29,28 @@ from agent.config.model import Config
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
-from agent.fencing.secretfiles import exposed_by
-from agent.reconfig.active import KEYS, KeptDamaged, forget, read_kept
-from agent.reconfig.history import awaited
-from agent.storage.state import Loaded, Store
+from agent.fencing.secretfiles import newly_exposed_secrets
+from agent.reconfig.active import (
+    SAVED_KEYS_FILE,
+    SavedConfigDamagedError,
+    delete_saved_config,
+    read_saved_config,
+)
+from agent.reconfig.history import read_pending_restart
+from agent.storage.state import LoadedState, Store
 from recovery_kits.registry import kits
 
 # The number of heartbeat intervals to listen for peers. It is small because the node of a crashed agent
 # cannot wait long for the restart.
-OVERHEAR_INTERVALS = 3
+LISTEN_INTERVALS = 3
 
-# Converts a configuration to one node's view of it. See `agent.config.resolve.workers.seen_by`.
-Seen = Callable[[Config], Config]
+# Converts a configuration to one node's view of it. See `agent.config.resolve.workers.config_for_node`.
+Localizer = Callable[[Config], Config]
 
 _log = logging.getLogger(__name__)
 
 
-class Contradiction(Exception):
+class MissingHierarchyError(Exception):
     """The configuration file lacks a hierarchy that is in service, and no saved configuration is usable."""
 
 
@@ -54,12 +59,12 @@ class StartupConfig:
     """The configuration that an agent starts with, and the reason if the file on disk was rejected."""
 
     config: Config
-    refused: str = ""  # the reason why the configuration file was rejected at startup, or ""
-    refused_digest: str = ""  # the digest of the rejected file, or "" if it could not be parsed
+    rejection_reason: str = ""  # the reason why the configuration file was rejected at startup, or ""
+    rejected_digest: str = ""  # the digest of the rejected file, or "" if it could not be parsed
 
 
-def begin_with(
-    path: Path, state_dir: Path, version: str, seen: Seen = lambda config: config
+def select_startup_config(
+    path: Path, state_dir: Path, version: str, localize: Localizer = lambda config: config
 ) -> StartupConfig:
     """Choose between the saved configuration and the configuration file for a starting agent.
 
@@ -68,43 +73,46 @@ def begin_with(
 
     Raise ConfigError, MissingHierarchyError, StoreError or OSError if the agent cannot start.
     """
-    stored = _known(state_dir, version)
+    stored = _load_stored_state(state_dir, version)
     # The first release always used the file, so a configuration saved before it ran is out of date.
-    if stored.by_the_first_release:
-        forget(state_dir)
-    before = _accepted(path, state_dir, stored, seen)
+    if stored.is_from_first_release:
+        delete_saved_config(state_dir)
+    before = _load_saved_config(path, state_dir, stored, localize)
     if before is None:
-        return StartupConfig(_first(path, stored, seen))
+        return StartupConfig(_load_initial_config(path, stored, localize))
     try:
-        new = seen(load(path, kits(), before.borne))
+        new = localize(load(path, kits(), before.borne))
     except ConfigError as error:
         return StartupConfig(before, str(error))
     if new.digest == before.digest:
         return StartupConfig(new)
     idle_plan = plan(before, new, {})
-    if not (idle_plan.restarts or idle_plan.stops) or awaited(state_dir, new.text):
+    if not (idle_plan.restarts or idle_plan.stops) or read_pending_restart(state_dir, new.text):
         return StartupConfig(before)  # The running agent reloads the file, or restarts for it in its turn.
-    running = _owned(stored.durable.registers, before)
-    reasons = [*harm_of_a_restart(before, new, running, _here(before)), *_voted_out(before, new, state_dir)]
+    running = _owned_hierarchies(stored.durable.registers, before)
+    reasons = [
+        *restart_disruptions(before, new, running, _local_nodes(before)),
+        *_voter_conflicts(before, new, state_dir),
+    ]
     if running:
-        reasons = [*idle_plan.stops, *reasons, *_unheard(before, new, state_dir)]
-    errors = [*cut_off_by(before, new), *exposed_by(new, before)]
+        reasons = [*idle_plan.stops, *reasons, *_comm_path_errors(before, new, state_dir)]
+    errors = [*connectivity_errors(before, new), *newly_exposed_secrets(new, before)]
     owners = {service.node for service in running.values()}
-    if reasons and owners and not errors and _go_by(owners, new, state_dir):
+    if reasons and owners and not errors and _owners_use_config(owners, new, state_dir):
         reasons.clear()
     if reasons := [*reasons, *errors]:
         return StartupConfig(before, "\n".join(reasons), new.digest)
     return StartupConfig(new)
 
 
-def begin_with_keys(config: Config, state_dir: Path) -> Keyring:
+def select_startup_keys(config: Config, state_dir: Path) -> Keyring:
     """Return the keys that a starting agent uses, which are normally those in the key file.
 
     Fall back to the saved keys if the key file is unusable, or if it shares no key with them while peers
     still use them. Raise KeyFileError if neither source is usable.
     """
     try:
-        saved = keys.load(state_dir / KEYS)
+        saved = keys.load(state_dir / SAVED_KEYS_FILE)
     except keys.KeyFileError:
         return keys.load(config.key_file)
     try:
@@ -112,10 +120,12 @@ def begin_with_keys(config: Config, state_dir: Path) -> Keyring:
     except keys.KeyFileError as error:
         _log.warning("Cannot use the key file; starting with the last accepted keys: %s", error)
         return saved
-    return saved if set(from_file.ids).isdisjoint(saved.ids) and _overhear(config, saved) else from_file
+    return (
+        saved if set(from_file.ids).isdisjoint(saved.ids) and _listen_for_peers(config, saved) else from_file
+    )
 
 
-def _voted_out(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
+def _voter_conflicts(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
     """Yield an error message if `new` changes the set of voters while a running peer does not use `new`.
 
     Nodes with the old and the new set of voters could form two separate majorities. The check applies even if
@@ -126,7 +136,7 @@ def _voted_out(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
         return
     digests = {new.digest, new.text_digest}
     try:
-        heartbeats = _overhear(before, begin_with_keys(before, state_dir))
+        heartbeats = _listen_for_peers(before, select_startup_keys(before, state_dir))
     except keys.KeyFileError:  # The agent cannot start without keys anyway.
         return
     if others := ", ".join(
@@ -139,36 +149,38 @@ def _voted_out(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
         )
 
 
-def _go_by(owners: set[NodeId], config: Config, state_dir: Path) -> bool:
+def _owners_use_config(owners: set[NodeId], config: Config, state_dir: Path) -> bool:
     """Return whether all `owners` are other nodes whose heartbeats show that they use `config`."""
-    if owners & _here(config):
+    if owners & _local_nodes(config):
         return False
     try:
-        heartbeats = _overhear(config, begin_with_keys(config, state_dir))
+        heartbeats = _listen_for_peers(config, select_startup_keys(config, state_dir))
     except keys.KeyFileError:
         return False
     digests = {config.digest, config.text_digest}
     return all(owner in heartbeats and heartbeats[owner].config_digest in digests for owner in owners)
 
 
-def _overhear(config: Config, keyring: Keyring) -> Mapping[NodeId, HeartbeatFrame]:
+def _listen_for_peers(config: Config, keyring: Keyring) -> Mapping[NodeId, HeartbeatFrame]:
     """Listen passively on the comm paths of `config`, and return a heartbeat of each peer that sends one."""
-    me = _here(config)
+    me = _local_nodes(config)
     if len(me) != 1:
         return {}
-    return overhear(me.pop(), config.paths, keyring, _long_enough_s(config))
+    return collect_heartbeats(me.pop(), config.paths, keyring, _listen_duration_s(config))
 
 
-def _long_enough_s(config: Config) -> float:
-    return OVERHEAR_INTERVALS * config.cluster.heartbeat.interval_ms / 1_000
+def _listen_duration_s(config: Config) -> float:
+    return LISTEN_INTERVALS * config.cluster.heartbeat.interval_ms / 1_000
 
 
-def _here(config: Config) -> set[NodeId]:
+def _local_nodes(config: Config) -> set[NodeId]:
     """Return the configured nodes that have a comm path address on this host."""
     return {node for path in config.paths for node, address in path.addresses.items() if is_local(address)}
 
 
-def _accepted(path: Path, state_dir: Path, known: Loaded, seen: Seen) -> Config | None:
+def _load_saved_config(
+    path: Path, state_dir: Path, stored: LoadedState, localize: Localizer
+) -> Config | None:
     """Return the saved configuration, or None if it is missing, unusable or out of date.
 
     It is out of date if a hierarchy has an owner but was never part of a saved configuration, which means
@@ -176,11 +188,13 @@ def _accepted(path: Path, state_dir: Path, known: Loaded, seen: Seen) -> Config 
     such evidence, because its register may still name an owner after it was stopped and deleted.
     """
     try:
-        if (saved := read_kept(state_dir)) is not None:
-            config = seen(parse(saved.text, path, kits(), None))
-            if all(register.hierarchy in saved.hierarchies for register in _lacking(config, known)):
+        if (saved := read_saved_config(state_dir)) is not None:
+            config = localize(parse(saved.text, path, kits(), None))
+            if all(
+                register.hierarchy in saved.hierarchies for register in _orphaned_registers(config, stored)
+            ):
                 return config
-    except KeptDamaged as error:
+    except SavedConfigDamagedError as error:
         _log.warning("Cannot read the last accepted configuration: %s. Starting with %s.", error, path)
     except ConfigError as error:  # It may need an agent version or a kit that is no longer installed.
         _log.warning(
@@ -191,33 +205,35 @@ def _accepted(path: Path, state_dir: Path, known: Loaded, seen: Seen) -> Config 
     return None
 
 
-def _first(path: Path, known: Loaded, seen: Seen) -> Config:
+def _load_initial_config(path: Path, stored: LoadedState, localize: Localizer) -> Config:
     """Load the configuration file on a node that has no usable saved configuration.
 
     Raise MissingHierarchyError if the file lacks a hierarchy that has an owner. Raise ConfigError if it is
     invalid or, on a new node, if other users can read a fencing secret.
     """
-    is_new = not known.boot_id
+    is_new = not stored.boot_id
     # On a node that has run before, existing violations are grandfathered.
-    config = seen(load(path, kits(), () if is_new else None))
-    if orphaned := _lacking(config, known):
-        raise Contradiction("\n".join(_missing(path, register) for register in orphaned))
-    if is_new and (exposed := exposed_by(config, None)):
+    config = localize(load(path, kits(), () if is_new else None))
+    if orphaned := _orphaned_registers(config, stored):
+        raise MissingHierarchyError(
+            "\n".join(_missing_hierarchy_message(path, register) for register in orphaned)
+        )
+    if is_new and (exposed := newly_exposed_secrets(config, None)):
         raise ConfigError(path, [Problem(0, "fencing", problem) for problem in exposed])
     return config
 
 
-def _lacking(config: Config, known: Loaded) -> list[Register]:
+def _orphaned_registers(config: Config, stored: LoadedState) -> list[Register]:
     """Return the registers (ownership records) of hierarchies that have an owner but are not in `config`."""
     names = {hierarchy.name for hierarchy in config.cluster.hierarchies}
     return [
         register
-        for register in known.durable.registers
+        for register in stored.durable.registers
         if register.owner is not None and register.hierarchy not in names
     ]
 
 
-def _missing(path: Path, register: Register) -> str:
+def _missing_hierarchy_message(path: Path, register: Register) -> str:
     name, owner = register.hierarchy, register.owner
     return (
         f"{path}: hierarchy {name} is missing, but was last known to be in service on {owner}. "
@@ -226,10 +242,10 @@ def _missing(path: Path, register: Register) -> str:
     )
 
 
-def _known(state_dir: Path, version: str) -> Loaded:
+def _load_stored_state(state_dir: Path, version: str) -> LoadedState:
     """Load the durable state that the agent's previous run left in `state.db`."""
 
-    async def read() -> Loaded:
+    async def read() -> LoadedState:
         store = Store(state_dir / "state.db", version)
         try:
             return await store.load()
@@ -239,7 +255,7 @@ def _known(state_dir: Path, version: str) -> Loaded:
     return asyncio.run(read())
 
 
-def _owned(registers: tuple[Register, ...], config: Config) -> dict[HierarchyId, InService]:
+def _owned_hierarchies(registers: tuple[Register, ...], config: Config) -> dict[HierarchyId, InService]:
     """Return the hierarchies that have an owner, assuming that all of their resources are in service."""
     owners = {register.hierarchy: register.owner for register in registers}
     return {
@@ -249,15 +265,15 @@ def _owned(registers: tuple[Register, ...], config: Config) -> dict[HierarchyId,
     }
 
 
-def harm_of_a_restart(
-    before: Config, new: Config, running: Mapping[HierarchyId, InService], here: Collection[NodeId]
+def restart_disruptions(
+    before: Config, new: Config, running: Mapping[HierarchyId, InService], local_nodes: Collection[NodeId]
 ) -> Iterator[str]:
     """Yield the reasons why restarting this host's agent with `new` would disrupt the `running` hierarchies.
 
     `local_nodes` contains the node name of this host.
     """
     yield from plan(before, new, running).refusals
-    local = {name: service for name, service in running.items() if service.node in here}
+    local = {name: service for name, service in running.items() if service.node in local_nodes}
     local_plan, old = plan(before, new, local), before.resources
     added = [
         resource.tag
@@ -272,7 +288,7 @@ def harm_of_a_restart(
         )
 
 
-def _unheard(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
+def _comm_path_errors(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
     """Yield an error message if the comm paths of `new` would disconnect this node from its peers.
 
     Nodes that share no comm path could both run the same hierarchy (split-brain), so a working path must
@@ -283,7 +299,7 @@ def _unheard(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
     unchanged = [path for path in new.paths if (path.port, path.addresses) in old]
     if len(unchanged) == len(new.paths) == len(old):
         return
-    reachable_before, reachable_after = _audible(before, new, state_dir)
+    reachable_before, reachable_after = _reachable_peers(before, new, state_dir)
     if lost := ", ".join(sorted(reachable_before - reachable_after)):
         yield (
             f"the comm paths changed, and {lost} would be unreachable on all of them. Correct the addresses, "
@@ -297,20 +313,20 @@ def _unheard(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
         )
 
 
-def _audible(before: Config, new: Config, state_dir: Path) -> list[set[NodeId]]:
+def _reachable_peers(before: Config, new: Config, state_dir: Path) -> list[set[NodeId]]:
     """Return two sets of peers: those whose heartbeats arrive on the old comm paths, and on the new ones."""
-    me, path_sets = _here(before), (before.paths, new.paths)
+    me, path_sets = _local_nodes(before), (before.paths, new.paths)
     if len(me) != 1:
         return [set(), set()]
     try:
-        keyring = begin_with_keys(before, state_dir)
-        return heard_by(me.pop(), path_sets, keyring, _long_enough_s(before))
+        keyring = select_startup_keys(before, state_dir)
+        return peers_by_path_set(me.pop(), path_sets, keyring, _listen_duration_s(before))
     except (keys.KeyFileError, OSError) as error:
         _log.warning("Cannot determine which comm paths work: %s", error)
         return [set(), set()]
 
 
-def cut_off_by(before: Config, new: Config) -> Iterator[str]:
+def connectivity_errors(before: Config, new: Config) -> Iterator[str]:
     """Yield an error message for each change in `new` that would stop this host from reaching its peers.
 
     These are an unusable new key file, a new address that this host does not have, and a new port that cannot
@@ -330,7 +346,7 @@ def cut_off_by(before: Config, new: Config) -> Iterator[str]:
                 yield f"comm_path.{path.name}.{node}: this host has the address {old}, not {address}"
             elif (path.port, address) not in known and is_local(address):
                 try:
-                    try_port(address, path.port)
+                    check_port(address, path.port)
                 except OSError as error:
                     reason = f"{error.strerror}. Choose another port."
                     yield f"comm_path.{path.name}: cannot use port {path.port} on {address}: {reason}"

@@ -46,45 +46,45 @@ from agent.core.events import ConfigLoaded, Event, Stopping, Tick
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
-from agent.core.phrases import Words, say
+from agent.core.phrases import Text, message
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
-from agent.executor.replicas import Agreements
+from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
-from agent.executor.usage import Consumption
-from agent.fencing.self_fence import fence_myself
+from agent.executor.usage import UsageMeter
+from agent.fencing.self_fence import fence_self
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
-from agent.runtime.driver import AGREE_LIMIT_S, CoreDriver, Requests
-from agent.runtime.external import Outside
-from agent.runtime.gauges import figures
+from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S, CoreDriver, PendingCommands
+from agent.runtime.external import ExternalRequests
+from agent.runtime.gauges import node_metrics
 from agent.runtime.machine_identity import machine_id, watch_addresses
-from agent.runtime.notice_replication import History
+from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
 from agent.storage.journal import Journal
 from agent.storage.notice_log import NoticeLog
-from agent.storage.state import Loaded, StateWriter, Store, StoreError
-from agent.system.clock import Clock, boot_id, boottime_ms, tell_time
+from agent.storage.state import LoadedState, StateWriter, Store, StoreError
+from agent.system.clock import Clock, boot_id, boottime_ms, watch_wall_clock
 from recovery_kits.contract import Kit
 
-LEAVE_LIMIT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
+ACTION_DRAIN_TIMEOUT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
 OVERDUE_INTERVALS = 10  # The agent counts as hung after this many heartbeat intervals without a step.
 
 _log = logging.getLogger(__name__)
 
 
-class _Stored(NamedTuple):
+class _StoredState(NamedTuple):
     """The state that the previous run left on disk."""
 
     store: Store
-    loaded: Loaded
+    loaded: LoadedState
     notices: NoticeLog
-    ran_until: float | None  # the Unix time at which the previous run ended, or None if it is unknown
+    previous_run_end: float | None  # the Unix time at which the previous run ended, or None if it is unknown
 
 
 class Agent:
@@ -101,12 +101,12 @@ class Agent:
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
         await notices.load()
-        stored = _Stored(store, loaded, notices, await downtime.ran_until(state_dir / "journal"))
+        stored = _StoredState(store, loaded, notices, await downtime.previous_run_end(state_dir / "journal"))
         agent = cls(
             me, config, keyring, stored, state_dir=state_dir, runtime_dir=runtime_dir, version=version
         )
         # Rewrite the first release's state file, so that the next start trusts the saved configuration.
-        if loaded.by_the_first_release:
+        if loaded.is_from_first_release:
             with suppress(StoreError):
                 await store.save(loaded.durable, loaded.boot_id)
         return agent
@@ -116,7 +116,7 @@ class Agent:
         me: NodeId,
         config: Config,
         keyring: Keyring,
-        stored: _Stored,
+        stored: _StoredState,
         *,
         state_dir: Path,
         runtime_dir: Path,
@@ -125,35 +125,40 @@ class Agent:
         self.me, self.config, self.version = me, config, version
         self.keyring = keyring
         self.state_dir = state_dir
-        self._store, self.notices, self._ran_until = stored.store, stored.notices, stored.ran_until
+        self._store, self.notices, self._previous_run_end = (
+            stored.store,
+            stored.notices,
+            stored.previous_run_end,
+        )
         self.comm = self._make_comm()
-        self.supervisor = Supervisor(self.tell)
-        self.colleagues = PeerRpc(self.comm, self.supervisor.report)
-        self.history = History(
+        self.supervisor = Supervisor(self.emit)
+        self.rpc = PeerRpc(self.comm, self.supervisor.report)
+        self.history = NoticeReplicator(
             me,
             [node for node in config.cluster.nodes if node != me],
             self.notices,
-            colleagues=self.colleagues,
+            rpc=self.rpc,
             path=state_dir / "events-of-others.jsonl",
         )
         self._notifier: Notifier | None = None  # set while the notifier task runs
-        self.notices.on_add = self._noticed
-        self.pretences = FaultInjector()
-        self._agreements = Agreements(self.feed, boottime_ms)
+        self.notices.on_add = self._on_notice
+        self.fault_injector = FaultInjector()
+        self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
-        self.outside = Outside(me, config, boottime_ms, self.feed)
-        self.lifeline = SelfFenceTimers(config, runtime_dir, boottime_ms, self.tell)
+        self.external = ExternalRequests(me, config, boottime_ms, self.feed)
+        self.self_fence_timers = SelfFenceTimers(config, runtime_dir, boottime_ms, self.emit)
         self._may_act_until: dict[HierarchyId, Instant] = {}
         self._journal = Journal(state_dir / "journal", version)
-        self._steps = CoreDriver(self._journal, self._stepped, self.stop)
+        self._driver = CoreDriver(self._journal, self._after_step, self.stop)
         self._boot_id = boot_id()
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._keeper = StateWriter(self._store, self._boot_id, boottime_ms, self.feed)
-        self._requests = Requests(f"{me}-{self.comm.incarnation:x}", self.feed)
-        self._work: KitExecutor | None = None  # set by `run`
-        self.consumption = Consumption(
-            lambda: self._kits.made, lambda: self._work.actions.checked_ms if self._work is not None else {}
+        self._state_writer = StateWriter(self._store, self._boot_id, boottime_ms, self.feed)
+        self._pending_commands = PendingCommands(f"{me}-{self.comm.incarnation:x}", self.feed)
+        self._executor: KitExecutor | None = None  # set by `run`
+        self.consumption = UsageMeter(
+            lambda: self._kits.kits,
+            lambda: self._executor.actions.check_durations_ms if self._executor is not None else {},
         )
         self._tasks: asyncio.TaskGroup | None = None
         self._fencing: asyncio.Task[None] | None = None
@@ -176,9 +181,9 @@ class Agent:
             me=self.me,
             state_dir=self.state_dir,
             clock=Clock(),
-            rpc=self.colleagues,
+            rpc=self.rpc,
             cluster=ClusterView(self.node, self.comm.peer_info),
-            emit=self.tell,
+            emit=self.emit,
             submit=self.command,
             get_config=lambda: self.config,
         )
@@ -195,7 +200,7 @@ class Agent:
             clock_ms=boottime_ms,
             on_event=self.feed,
             runs_ms=config.cluster.runs_ms,
-            guests=config.guests,
+            rpc_only_peers=config.guests,
         )
         comm.text_digest = config.text_digest
         return comm
@@ -207,20 +212,20 @@ class Agent:
             runtime_dir,
             log_line=self.log_line,
             time_left_ms=self._time_left_ms,
-            replicas_of=self._agreements.of,
+            replicas_of=self._agreements.for_resource,
             state_dir=self.state_dir,
             secrets=self.keyring.secrets,
-            tell=self.tell,
-            progress=self._progressed,
+            emit=self.emit,
+            progress=self._record_progress,
         )
 
     def _make_readiness(self) -> Readiness:
         return Readiness(
             self.node,
-            lambda: self._kits.made,
+            lambda: self._kits.kits,
             lambda name: self.config.compare.get(name, ()),
             run=self._kits.run,
-            colleagues=self.colleagues,
+            rpc=self.rpc,
             state_dir=self.state_dir,
             emit=self.notices.add,
         )
@@ -231,36 +236,36 @@ class Agent:
         Raise an ExceptionGroup that contains an OSError if the port of a comm path is in use.
         """
         try:
-            self.feed(await self.lifeline.start())
+            self.feed(await self.self_fence_timers.start())
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
-                warn = partial(self._warn_of, Kind.DUTY_BROKE)
-                self._work = executor = KitExecutor(
-                    group, self.feed, warn, self._standbys, pretences=self.pretences
+                warn = partial(self._emit_kit_warning, Kind.DUTY_BROKE)
+                self._executor = executor = KitExecutor(
+                    group, self.feed, warn, self._standbys, fault_injector=self.fault_injector
                 )
-                executor.use(self._kits.made)
-                executor.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
-                self._steps.begin(self.node)
+                executor.use(self._kits.kits)
+                executor.background_tasks.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
+                self._driver.attach(self.node)
                 tasks = self.supervisor.start(group, *self._jobs())
                 await asyncio.sleep(0)  # Let the comm task bind its ports or fail.
                 if not tasks[0].done():
-                    self.notices.add(downtime.started(self.version, self._ran_until))
+                    self.notices.add(downtime.startup_notice(self.version, self._previous_run_end))
                     self.running.set()
                 self.feed(Tick(boottime_ms()))
                 await self._stop.wait()
-                if self._steps.defect is not None:
-                    raise self._steps.defect
-                await self._leave()
+                if self._driver.defect is not None:
+                    raise self._driver.defect
+                await self._shut_down()
                 executor.abandon()
                 for task in (*tasks, self._fencing):
                     if task is not None:
                         task.cancel()
         finally:
-            self._steps.close()
-            if self._work is not None:
-                self._work.close()
-            await self.lifeline.close(disarm=self.node.state.said_goodbye)
-            await self.outside.close()
+            self._driver.close()
+            if self._executor is not None:
+                self._executor.close()
+            await self.self_fence_timers.close(disarm=self.node.state.said_goodbye)
+            await self.external.close()
             await self._store.close()
             self._journal.close()
             self._kits.close()
@@ -270,16 +275,16 @@ class Agent:
         return (
             critical("comm", self.comm.run),
             critical("addresses", partial(watch_addresses, self.me, self.config, self.feed)),
-            critical("clock", partial(tell_time, self.feed)),
-            critical("store", self._keeper.run),
-            critical("rpc", self.colleagues.run),  # A failing handler affects only its own request.
-            critical("self-fence timers", self.lifeline.run),
+            critical("clock", partial(watch_wall_clock, self.feed)),
+            critical("store", self._state_writer.run),
+            critical("rpc", self.rpc.run),  # A failing handler affects only its own request.
+            critical("self-fence timers", self.self_fence_timers.run),
             restartable("notices", self.notices.run),
             restartable("notify", self._notify),
             restartable("history", self.history.run),
             restartable("readiness", self.readiness.run),
             restartable("aws", self._kits.keep_warm),
-            restartable("arbiter", self.outside.warm_up),
+            restartable("arbiter", self.external.warm_up),
         )
 
     async def _notify(self) -> None:
@@ -292,8 +297,8 @@ class Agent:
             self.config,
             self.notices,
             directory=self.state_dir / "notify",
-            figures=lambda: figures(self.node),
-            tell=self.tell,
+            get_metrics=lambda: node_metrics(self.node),
+            emit=self.emit,
         )
         try:
             await self._notifier.run()
@@ -306,7 +311,7 @@ class Agent:
 
     def abort(self, defect: Exception) -> None:
         """Terminate the agent as after a failed core step: `run` raises `defect` without notifying peers."""
-        self._steps.abort(defect)
+        self._driver.abort(defect)
 
     def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
         """Request a clean shutdown, but keep voting until `before_goodbye` returns.
@@ -318,7 +323,7 @@ class Agent:
         self.stop()
 
     @property
-    def works(self) -> bool:
+    def is_responsive(self) -> bool:
         """Return whether the core was stepped recently. If not, systemd's watchdog should kill the agent."""
         overdue_ms = OVERDUE_INTERVALS * self.config.cluster.heartbeat.interval_ms
         return boottime_ms() < self.node.state.stepped_at + overdue_ms
@@ -330,20 +335,20 @@ class Agent:
 
         An event that is fed during another step is queued and processed right after that step.
         """
-        self._steps.feed(event)
+        self._driver.feed(event)
 
     async def command(self, command: Command, user: str = "") -> Answer:
         """Submit `command` to the core on behalf of `user`, and wait for the response.
 
         The core responds to every command within its own timeout.
         """
-        return await self._requests.ask(command, user)
+        return await self._pending_commands.submit(command, user)
 
-    def try_on(self, config: Config) -> Mapping[Tag, Kit[Any]]:
+    def build_kits(self, config: Config) -> Mapping[Tag, Kit[Any]]:
         """Instantiate the recovery kits of `config` without activating them. Raise KitBroken on failure."""
         return self._kits.build(config)
 
-    def adopt(
+    def activate_config(
         self,
         config: Config,
         kits: Mapping[Tag, Kit[Any]] | None = None,
@@ -358,20 +363,20 @@ class Agent:
         `grown` and `altered`. If `kits` from `build_kits` are not given, they are built first. That may raise
         KitBroken, in which case the previous configuration stays active.
         """
-        self._kits.use(kits if kits is not None else self.try_on(config))
-        if self._work is not None:
-            self._work.use(self._kits.made)
+        self._kits.use(kits if kits is not None else self.build_kits(config))
+        if self._executor is not None:
+            self._executor.use(self._kits.kits)
         self.config = config
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
-        self.outside.use(config)
+        self.external.update_config(config)
         self.feed(ConfigLoaded(boottime_ms(), config.cluster, changed, grown, altered))
         if self._notifier is not None:
             try:
-                self._notifier.use(config)
+                self._notifier.reconfigure(config)
             except Exception as error:  # noqa: BLE001 (a defect in notifications must not fail the change)
                 self.supervisor.report("notify", error)
 
-    def reword(self, config: Config) -> None:
+    def update_config_text(self, config: Config) -> None:
         """Replace the active configuration's text with one that differs only in comments or layout."""
         self.config = replace(
             self.config, text=config.text, text_digest=config.text_digest, notes=config.notes
@@ -385,54 +390,54 @@ class Agent:
         """
         return await self._kits.run(*argv, env=env)
 
-    def tell(self, kind: Kind, severity: Severity, says: Words, tag: Tag | None = None) -> None:
+    def emit(self, kind: Kind, severity: Severity, text: Text, tag: Tag | None = None) -> None:
         """Add a notice that originates outside the core to this node's event log."""
-        self.notices.add(notify(boottime_ms(), kind, severity, says, tag=tag).notice)
+        self.notices.add(notify(boottime_ms(), kind, severity, text, tag=tag).notice)
 
     def fence_this_node(self, reason: str) -> None:
         """Start to self-fence this node immediately. This cannot be cancelled."""
         if self._fencing is None and self._tasks is not None:
-            fence = fence_myself(reason, self.config.self_fence)
+            fence = fence_self(reason, self.config.self_fence)
             self._fencing = self._tasks.create_task(fence, name="self-fence")
 
-    def _noticed(self) -> None:
+    def _on_notice(self) -> None:
         if self._notifier is not None:
             self._notifier.wake()
-        self.history.noticed()
+        self.history.on_local_notice()
 
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""
         _log.info("%s: %s", tag, line)
 
-    def _stepped(self, parts: NodeContext, effects: list[Effect]) -> None:
+    def _after_step(self, node_context: NodeContext, effects: list[Effect]) -> None:
         """Pass the core's new state and deadlines to the components, then execute the step's effects."""
-        assert self._work is not None
-        self._say_how_long(parts)
-        self._work.see(parts)
-        self._agreements.stepped(parts)
+        assert self._executor is not None
+        self._update_deadlines(node_context)
+        self._executor.after_step(node_context)
+        self._agreements.after_step(node_context)
         for effect in effects:
             self._perform(effect)
 
-    def _say_how_long(self, parts: NodeContext) -> None:
+    def _update_deadlines(self, node_context: NodeContext) -> None:
         """Update the self-fence deadline, and the time until which each hierarchy's kits may act.
 
         This must happen before any effect of the step is executed.
         """
-        self.lifeline.follow(parts)
-        for name in parts.machines:
-            self._may_act_until[name] = parts.may_act_until(name, parts.state.stepped_at)
+        self.self_fence_timers.update(node_context)
+        for name in node_context.machines:
+            self._may_act_until[name] = node_context.may_act_until(name, node_context.state.stepped_at)
 
-    def _warn_of(self, kind: Kind, tag: Tag, text: str) -> None:
+    def _emit_kit_warning(self, kind: Kind, tag: Tag, text: str) -> None:
         """Emit a warning that a resource's kit raised between two quick checks."""
-        self.tell(kind, Severity.WARNING, text, tag)
+        self.emit(kind, Severity.WARNING, text, tag)
 
-    def _progressed(self, tag: Tag, text: str) -> None:
-        if self._work is not None:
-            self._work.actions.progressed(tag, text)
+    def _record_progress(self, tag: Tag, text: str) -> None:
+        if self._executor is not None:
+            self._executor.actions.record_progress(tag, text)
 
     def progress_of(self, tag: Tag) -> str:
         """Return the progress that a resource's kit last reported for its current action, or "" if none."""
-        return self._work.actions.progress_of(tag) if self._work is not None else ""
+        return self._executor.actions.progress_of(tag) if self._executor is not None else ""
 
     def _time_left_ms(self, hierarchy: HierarchyId) -> int:
         return self._may_act_until.get(hierarchy, NEVER) - boottime_ms()
@@ -440,61 +445,61 @@ class Agent:
     # Execution of the core's effects
 
     def _perform(self, effect: Effect) -> None:  # noqa: C901, PLR0912 (one line for each kind of effect)
-        assert self._work is not None
+        assert self._executor is not None
         match effect:
             case Persist():
-                self._keeper.keep(effect)
+                self._state_writer.enqueue(effect)
             case Publish(report):
                 self.comm.publish(report)
             case Send(to, message):
                 self.comm.send(to, message)
             case AskArbiter():
-                self.outside.ask_arbiter(effect)
+                self.external.call_arbiter(effect)
             case ProbeOutside():
-                self.outside.probe()
+                self.external.probe()
             case Fence(node):
-                self.outside.fence(node)
+                self.external.fence(node)
             case SayGoodbye():
                 self._goodbye.set()  # `_shut_down` sends the goodbye.
             case StartAction():
-                self._work.actions.start(effect)
+                self._executor.actions.start(effect)
             case CancelAction(action):
-                self._work.actions.cancel(action)
+                self._executor.actions.cancel(action)
             case ControlKit():
-                self._work.controls.start(effect)
+                self._executor.controls.start(effect)
             case FenceMyself(reason):
                 self.fence_this_node(reason)
             case Answer():
-                self._requests.answered(effect)
+                self._pending_commands.resolve(effect)
             case Notify(notice):
                 self.notices.add(notice)
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         """Announce the shutdown to peers, wait briefly for running kit actions, and flush the event logs.
 
         The next run of the agent repeats any action that is interrupted.
         """
-        assert self._work is not None
+        assert self._executor is not None
         self.feed(Stopping(boottime_ms()))
         try:
-            async with asyncio.timeout(AGREE_LIMIT_S):
+            async with asyncio.timeout(SHUTDOWN_CONSENT_TIMEOUT_S):
                 await self._goodbye.wait()
         except TimeoutError:
-            self.tell(Kind.UNGUARDED, Severity.ALARM, say("stops-unagreed"))
+            self.emit(Kind.UNGUARDED, Severity.ALARM, message("stops-unagreed"))
         else:
             if self._before_goodbye is not None:
                 await self._before_goodbye()
-                self._steps.end()
+                self._driver.detach()
             # The reboot of a self-fence also stops the agent. Peers must see that as a failure.
             if self._fencing is None:
                 await self.comm.goodbye()
         try:
-            async with asyncio.timeout(LEAVE_LIMIT_S):
-                await self._work.actions.idle()
+            async with asyncio.timeout(ACTION_DRAIN_TIMEOUT_S):
+                await self._executor.actions.wait_until_idle()
         except TimeoutError:
             _log.warning(
                 "Some resource actions are still running after %g s; stopping the agent anyway.",
-                LEAVE_LIMIT_S,
+                ACTION_DRAIN_TIMEOUT_S,
             )
         await self.notices.flush()
         await self.history.flush()

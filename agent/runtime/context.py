@@ -16,11 +16,11 @@ from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
-from agent.core.phrases import Words
+from agent.core.phrases import Text
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 
-Emit = Callable[[Kind, Severity, Words], None]
+Emit = Callable[[Kind, Severity, Text], None]
 
 
 class Submit(Protocol):

@@ -23,7 +23,7 @@ from agent.storage.journal import Journal
 from agent.system.clock import boottime_ms
 
 # The time that a stopping agent waits for a majority to record the hierarchies that it leaves running.
-AGREE_LIMIT_S = 2.0
+SHUTDOWN_CONSENT_TIMEOUT_S = 2.0
 
 
 class CoreDriver:
@@ -33,17 +33,17 @@ class CoreDriver:
         self,
         journal: Journal,
         perform: Callable[[NodeContext, list[Effect]], None],
-        broken: Callable[[], None],
+        on_abort: Callable[[], None],
     ) -> None:
-        self._journal, self._perform, self._broken = journal, perform, broken
+        self._journal, self._perform, self._on_abort = journal, perform, on_abort
         self._node: Node | None = None
         self._queue: deque[Event] = deque()
         self._feeding = False
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = NEVER
+        self._timer_due_at = NEVER
         self.defect: Exception | None = None
 
-    def begin(self, node: Node) -> None:
+    def attach(self, node: Node) -> None:
         """Attach the core. Events that were queued earlier are processed with the next call of `feed`."""
         self._node = node
 
@@ -69,10 +69,10 @@ class CoreDriver:
     def abort(self, defect: Exception) -> None:
         """Stop stepping the core, and make the agent raise the first `defect` that was reported."""
         self.defect = self.defect or defect
-        self.end()
-        self._broken()
+        self.detach()
+        self._on_abort()
 
-    def end(self) -> None:
+    def detach(self) -> None:
         """Detach the core, so that no more events are processed while the agent shuts down."""
         self._node = None
 
@@ -84,12 +84,12 @@ class CoreDriver:
     def _step(self, node: Node, event: Event) -> None:
         if event.at < node.state.stepped_at:  # Time must not go backwards for the core.
             event = replace(event, at=node.state.stepped_at)
-        if isinstance(event, ActionFinished) and event.more and event.at >= node.parts.deadlines.next_at:
+        if isinstance(event, ActionFinished) and event.more and event.at >= node.context.deadlines.next_at:
             event = replace(event, more=False)  # Do not defer an expired deadline to the end of the batch.
-        self._journal.before(node.state)
+        self._journal.before_step(node.state)
         effects = node.step(event)
-        self._journal.after(event, effects)
-        self._perform(node.parts, effects)
+        self._journal.after_step(event, effects)
+        self._perform(node.context, effects)
 
     def _set_timer(self, node: Node) -> None:
         """Schedule a tick no later than the core's next deadline.
@@ -98,19 +98,19 @@ class CoreDriver:
         because the next heartbeat will then reschedule it first.
         """
         due, now = node.next_deadline(), boottime_ms()
-        if later(now, node.state.cluster.heartbeat.interval_ms) < self._rings_at <= due:
+        if later(now, node.state.cluster.heartbeat.interval_ms) < self._timer_due_at <= due:
             return
         self.close()
-        self._rings_at = due
+        self._timer_due_at = due
         wait_s = max((due - now) / 1_000, 0.001)
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._tick)
 
     def _tick(self) -> None:
-        self._rings_at = NEVER
+        self._timer_due_at = NEVER
         self.feed(Tick(boottime_ms()))
 
 
-class Requests:
+class PendingCommands:
     """Tracks the operator commands that await a response from the core, which always responds."""
 
     def __init__(self, prefix: str, feed: Callable[[CommandGiven], None]) -> None:
@@ -121,7 +121,7 @@ class Requests:
         """Return the number of commands that await a response."""
         return len(self._waiting)
 
-    async def ask(self, command: Command, user: str) -> Answer:
+    async def submit(self, command: Command, user: str) -> Answer:
         """Submit `command` to the core on behalf of `user`, and wait for the response."""
         request = RequestId(f"{self._prefix}-{next(self._numbers)}")
         response: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
@@ -132,7 +132,7 @@ class Requests:
         finally:
             del self._waiting[request]
 
-    def answered(self, answer: Answer) -> None:
+    def resolve(self, answer: Answer) -> None:
         """Deliver the core's response to the waiting caller, or drop it if the caller has stopped waiting."""
         waiting = self._waiting.get(answer.request)
         if waiting is not None and not waiting.done():

@@ -15,28 +15,35 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from agent.arbiters.contract import Arbiter, ArbiterRefused, ArbiterUnanswered, Conflict, Record, Version
+from agent.arbiters.contract import (
+    Arbiter,
+    ArbiterRefusedError,
+    ArbiterUnavailableError,
+    Record,
+    Version,
+    WriteConflictError,
+)
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
-from agent.core.authority.joint_arbiter import Held, joined, parted
+from agent.core.authority.joint_arbiter import VersionedRecord, merge_records, split_version
 from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
 from agent.core.events import ArbiterAnswered, Event, FencingEnded, OutsideProbed
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord
 from agent.fencing.factory import open_levels
-from agent.fencing.levels import NotFenced
-from agent.system.realtime import precede
+from agent.fencing.levels import NotFencedError
+from agent.system.realtime import raise_thread_priority
 
-PROBE_LIMIT_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 
 _log = logging.getLogger(__name__)
 
 
-class Outside:
+class ExternalRequests:
     """Runs the core's arbiter, fencing and probe requests in the background, and feeds back their results.
 
     Construct it in the event loop's thread.
@@ -49,11 +56,11 @@ class Outside:
         self._arbiters = _open_arbiters(config, config.cluster.heartbeat.dead_after_ms)
         # The holder of an extended lease has time for slow responses, so it uses clients with a longer
         # timeout. With the normal timeout, it could never renew the lease at a slow arbiter.
-        self._patient = _open_arbiters(config, config.cluster.alone_ms)
-        self._held_long = set[HierarchyId]()
+        self._extended_lease_arbiters = _open_arbiters(config, config.cluster.alone_ms)
+        self._extended_leases = set[HierarchyId]()
         self._aws = AwsSession(config.aws.region)  # A separate session keeps fencing from waiting for kits.
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
-        self.warm = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
+        self.warmed_up = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
         self._tasks = set[asyncio.Task[None]]()
 
     @property
@@ -66,76 +73,80 @@ class Outside:
         try:
             for arbiter in self._arbiters:
                 await arbiter.warm_up()
-        except (ArbiterUnanswered, ArbiterRefused, AwsError) as error:
+        except (ArbiterUnavailableError, ArbiterRefusedError, AwsError) as error:
             _log.warning("The arbiter is not available yet: %s", error)
         finally:
-            self.warm.set()
+            self.warmed_up.set()
 
-    def use(self, config: Config) -> None:
+    def update_config(self, config: Config) -> None:
         """Use the isolation check addresses of a reloaded configuration. Other settings require a restart."""
         self._config = config
 
-    def ask_arbiter(self, question: AskArbiter) -> None:
+    def call_arbiter(self, request: AskArbiter) -> None:
         """Start an arbiter read or write. The core receives the result as an `ArbiterAnswered` event."""
-        is_long = question.write is not None and question.write.long
-        arbiters = self._patient if is_long and question.hierarchy in self._held_long else self._arbiters
-        assert arbiters, question
-        self._begin(self._ask(arbiters, question), f"arbiter {question.request}")
+        is_long = request.write is not None and request.write.long
+        arbiters = (
+            self._extended_lease_arbiters
+            if is_long and request.hierarchy in self._extended_leases
+            else self._arbiters
+        )
+        assert arbiters, request
+        self._start_task(self._call_arbiters(arbiters, request), f"arbiter {request.request}")
 
     def probe(self) -> None:
         """Start to probe the isolation check addresses. The core receives an `OutsideProbed` event."""
-        self._begin(self._probe(self._config.isolation_check), "isolation check")
+        self._start_task(self._probe(self._config.isolation_check), "isolation check")
 
     def fence(self, node: NodeId) -> None:
         """Start to fence `node`. The core receives the result as a `FencingEnded` event."""
-        self._begin(self._fence(node), f"fence {node}")
+        self._start_task(self._fence(node), f"fence {node}")
 
     async def close(self) -> None:
         """Cancel all running requests, and release the threads and connections of the clients."""
         for task in self._tasks:
             task.cancel()
-        for arbiter in (*self._arbiters, *self._patient):
+        for arbiter in (*self._arbiters, *self._extended_lease_arbiters):
             arbiter.close()
         self._aws.close()
 
-    def _begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # This is a bug in the agent. The event loop's exception handler logs it.
 
-    async def _ask(self, arbiters: Sequence[Arbiter], question: AskArbiter) -> None:
-        await self.warm.wait()
-        outcome, record, version, reason = await _answer_of_all(arbiters, question, self._me)
+    async def _call_arbiters(self, arbiters: Sequence[Arbiter], request: AskArbiter) -> None:
+        await self.warmed_up.wait()
+        outcome, record, version, reason = await _request_all(arbiters, request, self._me)
         if outcome in {ArbiterOutcome.OK, ArbiterOutcome.CONFLICT}:
             holds = record is not None and record.long and record.candidate == self._me
-            (self._held_long.add if holds else self._held_long.discard)(question.hierarchy)
+            (self._extended_leases.add if holds else self._extended_leases.discard)(request.hierarchy)
         self._feed(
             ArbiterAnswered(
-                self._clock_ms(), question.request, outcome, record=record, version=version, why=reason
+                self._clock_ms(), request.request, outcome, record=record, version=version, why=reason
             )
         )
 
     async def _probe(self, addresses: tuple[HostPort, ...]) -> None:
-        results = await asyncio.gather(*(reaches(address) for address in addresses))
+        results = await asyncio.gather(*(is_reachable(address) for address in addresses))
         self._feed(OutsideProbed(self._clock_ms(), sum(results), len(results)))
 
     async def _fence(self, node: NodeId) -> None:
         try:
             fenced, text = True, str(await self._levels.fence(node))
-        except NotFenced as error:
+        except NotFencedError as error:
             fenced, text = False, str(error)
         self._feed(FencingEnded(self._clock_ms(), node, fenced, text))
 
 
-async def reaches(address: HostPort) -> bool:
+async def is_reachable(address: HostPort) -> bool:
     """Return whether a TCP connection to `address` succeeds within `PROBE_TIMEOUT_S`."""
     try:
-        async with asyncio.timeout(PROBE_LIMIT_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
     except OSError:  # This includes TimeoutError.
         return False
@@ -143,61 +154,61 @@ async def reaches(address: HostPort) -> bool:
     return True
 
 
-class _Answer(NamedTuple):
+class _ArbiterResult(NamedTuple):
     """The result of an arbiter request, in the core's types."""
 
     outcome: ArbiterOutcome
     record: ArbiterRecord | None = None
     version: str | None = None
-    why: str = ""
+    reason: str = ""
 
 
-async def _answer_of_all(arbiters: Sequence[Arbiter], question: AskArbiter, me: NodeId) -> _Answer:
+async def _request_all(arbiters: Sequence[Arbiter], request: AskArbiter, me: NodeId) -> _ArbiterResult:
     """Send a request to each arbiter in turn, and merge the results as if there were a single arbiter.
 
     There are two arbiters during an arbiter migration. After a compare-and-swap conflict at one, the
     remaining arbiters are only read. If any arbiter fails, its failure is the result.
     """
-    records, conflict = list[Held](), _Answer(ArbiterOutcome.OK)
-    for arbiter, expected in zip(arbiters, parted(question.expected, len(arbiters)), strict=True):
-        write = question.write if conflict.outcome is ArbiterOutcome.OK else None
-        result = await _answer(arbiter, replace(question, write=write, expected=expected))
+    records, conflict = list[VersionedRecord](), _ArbiterResult(ArbiterOutcome.OK)
+    for arbiter, expected in zip(arbiters, split_version(request.expected, len(arbiters)), strict=True):
+        write = request.write if conflict.outcome is ArbiterOutcome.OK else None
+        result = await _request_one(arbiter, replace(request, write=write, expected=expected))
         if result.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
             return result
         if result.outcome is ArbiterOutcome.CONFLICT:
             conflict = result
         records.append((result.record, result.version))
-    return _Answer(conflict.outcome, *joined(records, me), conflict.why)
+    return _ArbiterResult(conflict.outcome, *merge_records(records, me), conflict.reason)
 
 
-async def _answer(arbiter: Arbiter, question: AskArbiter) -> _Answer:
+async def _request_one(arbiter: Arbiter, request: AskArbiter) -> _ArbiterResult:
     """Perform a read or a compare-and-swap write at one arbiter, and convert its errors into outcomes."""
     try:
-        if question.write is None:
-            stored = await arbiter.read(question.hierarchy)
-            return _Answer(
+        if request.write is None:
+            stored = await arbiter.read(request.hierarchy)
+            return _ArbiterResult(
                 ArbiterOutcome.OK, *((_core_record(stored[0]), stored[1]) if stored else (None, None))
             )
         record = Record(
-            register=question.write.register,
-            voted_for=question.write.candidate,
-            term=question.write.term,
+            register=request.write.register,
+            voted_for=request.write.candidate,
+            term=request.write.term,
             nonce=secrets.token_hex(8),
-            runs_ms=question.write.runs_ms,
-            long=question.write.long,
-            maintenance=question.write.maintenance,
-            voter_list=question.write.voter_list,
+            runs_ms=request.write.runs_ms,
+            long=request.write.long,
+            maintenance=request.write.maintenance,
+            voter_list=request.write.voter_list,
         )
-        expected = Version(question.expected) if question.expected is not None else None
-        version = await arbiter.write(question.hierarchy, record, expected)
-        return _Answer(ArbiterOutcome.OK, _core_record(record), version)
-    except Conflict as conflict:
+        expected = Version(request.expected) if request.expected is not None else None
+        version = await arbiter.write(request.hierarchy, record, expected)
+        return _ArbiterResult(ArbiterOutcome.OK, _core_record(record), version)
+    except WriteConflictError as conflict:
         current = None if conflict.record is None else _core_record(conflict.record)
-        return _Answer(ArbiterOutcome.CONFLICT, current, conflict.version, str(conflict))
-    except ArbiterUnanswered as error:
-        return _Answer(ArbiterOutcome.UNANSWERED, why=str(error))
-    except ArbiterRefused as error:
-        return _Answer(ArbiterOutcome.REFUSED, why=str(error))
+        return _ArbiterResult(ArbiterOutcome.CONFLICT, current, conflict.version, str(conflict))
+    except ArbiterUnavailableError as error:
+        return _ArbiterResult(ArbiterOutcome.UNANSWERED, reason=str(error))
+    except ArbiterRefusedError as error:
+        return _ArbiterResult(ArbiterOutcome.REFUSED, reason=str(error))
 
 
 def _core_record(record: Record) -> ArbiterRecord:
@@ -212,7 +223,7 @@ def _core_record(record: Record) -> ArbiterRecord:
     )
 
 
-def _open_arbiters(config: Config, lasts_ms: int) -> tuple[Arbiter, ...]:
+def _open_arbiters(config: Config, lease_ms: int) -> tuple[Arbiter, ...]:
     """Open a client for each configured arbiter, with timeouts derived from the lease duration `lease_ms`.
 
     The arbiters are called in sequence, so the duration is divided among them.
@@ -222,8 +233,8 @@ def _open_arbiters(config: Config, lasts_ms: int) -> tuple[Arbiter, ...]:
             parameters,
             config.cluster.name,
             region=config.aws.region,
-            dead_after_ms=lasts_ms // len(config.arbiters),
-            precede=precede,
+            dead_after_ms=lease_ms // len(config.arbiters),
+            thread_setup=raise_thread_priority,
         )
         for parameters in config.arbiters
     )

@@ -16,49 +16,55 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Run, Same
 
 ABSENT = "absent"
 KINDS = ("file", "program", "user", "group")
-LARGEST_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
-_LARGEST_PEM = 1024 * 1024
-_LIMIT_S = 3.0
+MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
+_MAX_PEM_BYTES = 1024 * 1024
+_TIMEOUT_S = 3.0
 
 
 class HostFacts:
     """Computes the fingerprints of files, programs, users and groups on this host."""
 
     def __init__(self, run: Run) -> None:
-        self._run, self._blocking = run, Blocking("the disk", limit_s=_LIMIT_S)
+        self._run, self._blocking = run, BlockingRunner("the disk", timeout_s=_TIMEOUT_S)
 
-    async def of(self, things: Iterable[Same]) -> Mapping[Same, str]:
+    async def fingerprints(self, items: Iterable[Same]) -> Mapping[Same, str]:
         """Return the fingerprint of each item on this host, omitting items that cannot be read."""
         values = dict[Same, str]()
-        for item in dict.fromkeys(things):
+        for item in dict.fromkeys(items):
             try:
-                values[item] = await (self._program(item.name) if item.kind == "program" else self._ask(item))
+                values[item] = await (
+                    self._program_fingerprint(item.name)
+                    if item.kind == "program"
+                    else self._fingerprint(item)
+                )
             except OSError:
                 continue
         return values
 
-    async def stays(self, thing: Same) -> bool:
+    async def is_host_local(self, item: Same) -> bool:
         """Return whether an item certainly belongs to this host, not to a disk that moves on failover."""
-        if thing.kind in {"user", "group"}:
+        if item.kind in {"user", "group"}:
             return True
         try:
-            return await self._blocking.do(lambda: _on_system_disk(thing.name))
+            return await self._blocking.run(lambda: _on_system_disk(item.name))
         except OSError:
             return False
 
-    async def _ask(self, thing: Same) -> str:
-        compute = {"file": _contents, "user": _user, "group": _group}[thing.kind]
-        return await self._blocking.do(lambda: compute(thing.name))
+    async def _fingerprint(self, item: Same) -> str:
+        compute = {"file": _file_fingerprint, "user": _user_fingerprint, "group": _group_fingerprint}[
+            item.kind
+        ]
+        return await self._blocking.run(lambda: compute(item.name))
 
-    async def _program(self, path: str) -> str:
+    async def _program_fingerprint(self, path: str) -> str:
         """Return the package name and version of a program, or its file fingerprint if no package owns it."""
-        if (contents := await self._blocking.do(lambda: _contents(path))) == ABSENT:
+        if (contents := await self._blocking.run(lambda: _file_fingerprint(path))) == ABSENT:
             return ABSENT
         try:
             if find_program("dpkg-query"):
@@ -75,14 +81,14 @@ def _on_system_disk(path: str) -> bool:
     return Path(path).stat().st_dev in {Path(directory).stat().st_dev for directory in ("/", "/usr", "/etc")}
 
 
-def _contents(path: str) -> str:
+def _file_fingerprint(path: str) -> str:
     """Return a file's fingerprint: normally a digest, but a large file's size or a certificate's expiry."""
     file = Path(path)
     if not file.is_file():
         return ABSENT
-    if (size := file.stat().st_size) > LARGEST_BYTES:
+    if (size := file.stat().st_size) > MAX_HASHED_BYTES:
         return f"{size} bytes"
-    if (expiry := _certificate_end(file)) is not None:  # Each node may have its own certificate.
+    if (expiry := _certificate_expiry(file)) is not None:  # Each node may have its own certificate.
         return f"valid until {expiry:%Y-%m-%d}"
     with file.open("rb") as opened:
         return f"contents {hashlib.file_digest(opened, 'sha256').hexdigest()[:12]}"
@@ -91,16 +97,16 @@ def _contents(path: str) -> str:
 def days_left(path: Path) -> int | None:
     """Return the days until the certificate in `path` expires, or None without a readable certificate."""
     try:
-        expiry = _certificate_end(path)
+        expiry = _certificate_expiry(path)
     except OSError:
         return None
     return None if expiry is None else (expiry - datetime.now(UTC)).days
 
 
-def _certificate_end(path: Path) -> datetime | None:
+def _certificate_expiry(path: Path) -> datetime | None:
     """Return the earliest expiry of the certificates in a PEM file, or None if none can be parsed."""
     with path.open("rb") as opened:
-        text = opened.read(_LARGEST_PEM)
+        text = opened.read(_MAX_PEM_BYTES)
     if b"-----BEGIN CERTIFICATE-----" not in text:
         return None
     from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
@@ -111,7 +117,7 @@ def _certificate_end(path: Path) -> datetime | None:
         return None
 
 
-def _user(name: str) -> str:
+def _user_fingerprint(name: str) -> str:
     try:
         entry = pwd.getpwnam(name)
     except KeyError:
@@ -119,7 +125,7 @@ def _user(name: str) -> str:
     return f"uid {entry.pw_uid}"
 
 
-def _group(name: str) -> str:
+def _group_fingerprint(name: str) -> str:
     try:
         return f"gid {grp.getgrnam(name).gr_gid}"
     except KeyError:

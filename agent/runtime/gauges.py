@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from agent.core.enums import PeerStanding, Phase
 from agent.core.node import Node
-from agent.notify.cloudwatch import NodeFigures
+from agent.notify.cloudwatch import NodeMetrics
 
 
-def figures(node: Node) -> NodeFigures:
+def node_metrics(node: Node) -> NodeMetrics:
     """Return the number of live nodes, and whether each hierarchy is in service on this node."""
     alive = sum(peer.standing is PeerStanding.ALIVE for peer in node.state.peers.values())
-    running = {name: machine.phase is Phase.RUNNING for name, machine in node.parts.machines.items()}
-    return NodeFigures(
+    running = {name: machine.phase is Phase.RUNNING for name, machine in node.context.machines.items()}
+    return NodeMetrics(
         nodes_alive=1 + alive, in_service={str(name): is_running for name, is_running in running.items()}
     )

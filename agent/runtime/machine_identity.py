@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.comm.sockets import is_local
 from agent.config.model import Config
-from agent.core.events import Addressed
+from agent.core.events import AddressChecked
 from agent.core.ids import NodeId
 from agent.core.initial_state import UNKNOWN_MACHINE
 from agent.system.clock import boottime_ms
@@ -30,7 +30,7 @@ def machine_id() -> str:
     return tag if tag.startswith("i-") else uuid or UNKNOWN_MACHINE
 
 
-async def watch_addresses(me: NodeId, config: Config, feed: Callable[[Addressed], None]) -> None:
+async def watch_addresses(me: NodeId, config: Config, feed: Callable[[AddressChecked], None]) -> None:
     """Notify the core whenever this host loses all of the node's comm path addresses, or regains one.
 
     A host without any of these addresses may be a clone of the node. Runs until cancelled.
@@ -41,7 +41,7 @@ async def watch_addresses(me: NodeId, config: Config, feed: Callable[[Addressed]
         with suppress(OSError):  # If the check fails, assume that nothing has changed.
             has_address = any(map(is_local, addresses))
         if has_address is not had_address:
-            feed(Addressed(boottime_ms(), has_address))
+            feed(AddressChecked(boottime_ms(), has_address))
         had_address = has_address
         await asyncio.sleep(config.cluster.heartbeat.dead_after_ms / 2_000)
 

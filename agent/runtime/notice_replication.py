@@ -26,22 +26,22 @@ from agent.comm.rpc import DECODE_ERRORS, Method, PeerRpc, PeerUnavailableError,
 from agent.core.ids import NodeId
 from agent.storage.notice_log import LoggedNotice, NoticeLog, decode_notice, encode_notice
 
-FRESH_WITHIN_S = 1.0  # the total time for fetching the latest notices from all peers
-MOST_BYTES = 12_000  # the size of the notices in one response, which then takes a single round trip
-WAIT_S = 10.0  # the time that a peer waits for a new notice before it sends an empty response
-GATHER_S = 0.1  # Notices that are emitted within this time are batched into one response.
+REFRESH_TIMEOUT_S = 1.0  # the total time for fetching the latest notices from all peers
+MAX_BATCH_BYTES = 12_000  # the size of the notices in one response, which then takes a single round trip
+LONG_POLL_TIMEOUT_S = 10.0  # the time that a peer waits for a new notice before it sends an empty response
+BATCH_DELAY_S = 0.1  # Notices that are emitted within this time are batched into one response.
 PAUSE_S = 0.05  # the pause between two requests to the same peer
 RETRY_S = 2.0  # the delay after a peer failed to respond
 
 
-class _AskedEvents(msgspec.Struct, frozen=True):
+class _NoticesRequest(msgspec.Struct, frozen=True):
     """An RPC request for the notices that follow the given notice id of each node."""
 
     after: dict[str, int]
     wait_ms: int = 0  # the long-poll timeout, which applies if there are no such notices yet
 
 
-class _News(msgspec.Struct, frozen=True):
+class _NoticesResponse(msgspec.Struct, frozen=True):
     """An RPC response with the next batch of the requested notices, in order for each node."""
 
     time: float  # the responder's wall-clock time
@@ -49,7 +49,9 @@ class _News(msgspec.Struct, frozen=True):
     more: bool = False
 
 
-EVENTS = Method("events", json_of(_AskedEvents), json_of(_News), WAIT_S + FRESH_WITHIN_S)
+EVENTS = Method(
+    "events", json_of(_NoticesRequest), json_of(_NoticesResponse), LONG_POLL_TIMEOUT_S + REFRESH_TIMEOUT_S
+)
 
 
 @dataclass(frozen=True)
@@ -57,48 +59,50 @@ class NodeSource:
     """The replication status of one node's notices, and the offset of that node's clock."""
 
     node: NodeId
-    trouble: str = ""  # the reason why newer notices may be missing, or ""
+    error: str = ""  # the reason why newer notices may be missing, or ""
     ahead_s: float | None = None  # the lead of that node's clock over this node's; None if not measured
 
 
-class History:
+class NoticeReplicator:
     """The cluster-wide event history: this node's own notices, and replicas of its peers' notices."""
 
     def __init__(
-        self, me: NodeId, peers: Iterable[NodeId], own: NoticeLog, *, colleagues: PeerRpc, path: Path
+        self, me: NodeId, peers: Iterable[NodeId], own: NoticeLog, *, rpc: PeerRpc, path: Path
     ) -> None:
-        self._me, self._peers, self._own, self._colleagues = me, tuple(peers), own, colleagues
-        self._copies = NoticeLog(path, me)
+        self._me, self._peers, self._own, self._rpc = me, tuple(peers), own, rpc
+        self._replicas = NoticeLog(path, me)
         self._is_loaded = False
         # The latest known notice id of each node. For this node, only previous runs count.
-        self._last = dict.fromkeys((me, *self._peers), 0)
-        self._unasked = set(self._peers)  # peers that may have more notices from this node's previous runs
-        self._told = asyncio.Event()  # set and replaced whenever this node emits a notice
-        colleagues.register(EVENTS, self._tell)
+        self._last_ids = dict.fromkeys((me, *self._peers), 0)
+        self._recovery_peers = set(
+            self._peers
+        )  # peers that may have more notices from this node's previous runs
+        self._new_notice = asyncio.Event()  # set and replaced whenever this node emits a notice
+        rpc.register(EVENTS, self._handle_request)
 
-    def noticed(self) -> None:
+    def on_local_notice(self) -> None:
         """Wake the peers' long-poll requests, because this node has emitted a notice."""
-        self._told.set()
-        self._told = asyncio.Event()
+        self._new_notice.set()
+        self._new_notice = asyncio.Event()
 
     async def run(self) -> None:
         """Load the replicated notices from disk, then fetch new notices from all peers until cancelled."""
         if not self._is_loaded:  # `run` is called again after a failure.
-            await self._copies.load()
-            self._last[self._me], self._is_loaded = self._own.loaded_id, True
-        for notice in self._copies.all():
-            if notice.node in self._last:
-                self._last[notice.node] = max(self._last[notice.node], notice.id)
+            await self._replicas.load()
+            self._last_ids[self._me], self._is_loaded = self._own.loaded_id, True
+        for notice in self._replicas.all():
+            if notice.node in self._last_ids:
+                self._last_ids[notice.node] = max(self._last_ids[notice.node], notice.id)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._copies.run())
+            group.create_task(self._replicas.run())
             for peer in self._peers:
                 group.create_task(self._follow(peer))
 
-    def known(self) -> Mapping[str, Sequence[LoggedNotice]]:
+    def notices_by_node(self) -> Mapping[str, Sequence[LoggedNotice]]:
         """Return all known notices, grouped by the node that emitted them and sorted oldest first."""
         by_node = defaultdict[str, dict[int, LoggedNotice]](dict)
-        for notice in self._copies.all():
-            if notice.node in self._last:
+        for notice in self._replicas.all():
+            if notice.node in self._last_ids:
                 by_node[notice.node][notice.id] = notice
         for notice in self._own.all():
             by_node[self._me][notice.id] = notice
@@ -114,42 +118,48 @@ class History:
 
     async def flush(self) -> None:
         """Write the replicated notices to disk."""
-        await self._copies.flush()
+        await self._replicas.flush()
 
     async def _follow(self, peer: NodeId) -> None:
         while True:
             try:
-                await self._fetch(peer, wait_s=WAIT_S, within_s=WAIT_S + FRESH_WITHIN_S)
+                await self._fetch(
+                    peer, wait_s=LONG_POLL_TIMEOUT_S, timeout_s=LONG_POLL_TIMEOUT_S + REFRESH_TIMEOUT_S
+                )
             except PeerUnavailableError:
                 await asyncio.sleep(RETRY_S)
             else:
                 await asyncio.sleep(PAUSE_S)
 
     async def _catch_up(self, peer: NodeId) -> NodeSource:
-        ahead_s, deadline = None, time.monotonic() + FRESH_WITHIN_S
+        ahead_s, deadline = None, time.monotonic() + REFRESH_TIMEOUT_S
         try:
             while True:
-                response, ahead_s = await self._fetch(peer, wait_s=0, within_s=deadline - time.monotonic())
+                response, ahead_s = await self._fetch(peer, wait_s=0, timeout_s=deadline - time.monotonic())
                 if not response.more:
                     return NodeSource(peer, ahead_s=ahead_s)
         except PeerUnavailableError as error:
             return NodeSource(
                 peer,
-                trouble=str(error) if ahead_s is None else "some of its events have not been received yet",
+                error=str(error) if ahead_s is None else "some of its events have not been received yet",
             )
 
-    async def _fetch(self, peer: NodeId, *, wait_s: float, within_s: float) -> tuple[_News, float]:
+    async def _fetch(
+        self, peer: NodeId, *, wait_s: float, timeout_s: float
+    ) -> tuple[_NoticesResponse, float]:
         """Fetch and store one batch of notices from `peer`.
 
         Return the response, and the number of seconds by which the peer's clock is ahead of this node's. The
         offset is accurate to half a round trip.
         """
-        nodes = [node for node in self._peers if node == peer or self._colleagues.why_silent(node)]
-        if peer in self._unasked:
+        nodes = [node for node in self._peers if node == peer or self._rpc.unavailable_reason(node)]
+        if peer in self._recovery_peers:
             nodes.append(self._me)
-        request = _AskedEvents({node: self._last[node] for node in nodes}, wait_ms=round(wait_s * 1_000))
+        request = _NoticesRequest(
+            {node: self._last_ids[node] for node in nodes}, wait_ms=round(wait_s * 1_000)
+        )
         sent = time.time()
-        response = await self._colleagues.call(peer, EVENTS, request, timeout_s=within_s)
+        response = await self._rpc.call(peer, EVENTS, request, timeout_s=timeout_s)
         midpoint = (sent + time.time()) / 2
         try:
             notices = [decode_notice(raw) for raw in response.notices]
@@ -159,39 +169,41 @@ class History:
         for notice in notices:
             if notice.node == self._me and notice.id >= self._own.first_id:
                 own_history_complete = True
-            elif notice.id > self._last.get(notice.node, notice.id):  # Skip duplicates and unknown nodes.
-                self._last[notice.node] = notice.id
-                self._copies.take(notice)
+            elif notice.id > self._last_ids.get(notice.node, notice.id):  # Skip duplicates and unknown nodes.
+                self._last_ids[notice.node] = notice.id
+                self._replicas.add_replicated(notice)
         if own_history_complete:
-            self._unasked.discard(peer)
+            self._recovery_peers.discard(peer)
         return response, response.time - midpoint
 
-    async def _tell(self, asked: _AskedEvents) -> _News:
+    async def _handle_request(self, request: _NoticesRequest) -> _NoticesResponse:
         """Handle a peer's request for notices, waiting up to its long-poll timeout if there are none yet."""
-        if asked.wait_ms > 0 and not self._after(asked):
+        if request.wait_ms > 0 and not self._notices_after(request):
             try:
-                async with asyncio.timeout(min(asked.wait_ms / 1_000, WAIT_S)):
-                    await self._told.wait()
-                await asyncio.sleep(GATHER_S)
+                async with asyncio.timeout(min(request.wait_ms / 1_000, LONG_POLL_TIMEOUT_S)):
+                    await self._new_notice.wait()
+                await asyncio.sleep(BATCH_DELAY_S)
             except TimeoutError:
                 pass
-        lines, bytes_left = list[msgspec.Raw](), MOST_BYTES
-        for notice in (pending := self._after(asked)):
+        lines, bytes_left = list[msgspec.Raw](), MAX_BATCH_BYTES
+        for notice in (pending := self._notices_after(request)):
             line = encode_notice(notice)
             bytes_left -= len(line)
             if bytes_left < 0 and lines:
                 break
             lines.append(msgspec.Raw(line))
-        return _News(time.time(), lines, more=len(lines) < len(pending))
+        return _NoticesResponse(time.time(), lines, more=len(lines) < len(pending))
 
-    def _after(self, asked: _AskedEvents) -> list[LoggedNotice]:
+    def _notices_after(self, request: _NoticesRequest) -> list[LoggedNotice]:
         """Return the local and replicated notices that follow the ids in `request`."""
         notices = [
-            notice for notice in self._own.all() if notice.id > asked.after.get(notice.node, notice.id)
+            notice for notice in self._own.all() if notice.id > request.after.get(notice.node, notice.id)
         ]
-        if asked.after.keys() != {self._me}:
+        if request.after.keys() != {self._me}:
             replicated = (
-                notice for notice in self._copies.all() if notice.id > asked.after.get(notice.node, notice.id)
+                notice
+                for notice in self._replicas.all()
+                if notice.id > request.after.get(notice.node, notice.id)
             )
             notices += sorted(replicated, key=lambda notice: (notice.node, notice.id))
         return notices

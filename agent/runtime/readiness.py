@@ -26,23 +26,23 @@ from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy import reachability
-from agent.core.reporting import arbiter_troubles
-from agent.executor.preflight import absent, findings
+from agent.core.reporting import arbiter_errors
+from agent.executor.preflight import blocking_findings, unavailable_parts
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
 
-EVERY_S = 300.0
-FIRST_S = 60.0  # the delay between the agent's start and the first check
-FRESH_S = 5.0  # A request within this time of the last check gets the cached result.
-CERTIFICATE_DAYS = 14  # A certificate that expires within this many days is reported.
-OWNER_WITHIN_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
-KIT_WITHIN_S = 2.0
-ANSWER_WITHIN_S = 9.0  # the time for a peer to run its checks at an operator's request
-LEAST_FREE = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
-ENOUGH_BYTES = 1 << 30
+CHECK_INTERVAL_S = 300.0
+INITIAL_DELAY_S = 60.0  # the delay between the agent's start and the first check
+CACHE_TTL_S = 5.0  # A request within this time of the last check gets the cached result.
+CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
+OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
+KIT_TIMEOUT_S = 2.0
+PEER_CHECK_TIMEOUT_S = 9.0  # the time for a peer to run its checks at an operator's request
+MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
+SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
 
 _log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ NO_ARBITER = Shortfall(
 )
 
 
-class StandbyLook(msgspec.Struct, frozen=True):
+class StandbyCheck(msgspec.Struct, frozen=True):
     """The result of a standby's readiness check for one hierarchy."""
 
     hierarchy: str
@@ -75,7 +75,7 @@ class StandbyLook(msgspec.Struct, frozen=True):
     why_not: str = ""  # the reason why no comparison was possible
 
 
-class _Fact(msgspec.Struct, frozen=True):
+class _Fingerprint(msgspec.Struct, frozen=True):
     """The fingerprint of a file, program, user or group on the owner of a hierarchy."""
 
     about: str  # the tag of the resource that relies on the item, or the configuration key that lists it
@@ -84,14 +84,14 @@ class _Fact(msgspec.Struct, frozen=True):
     value: str
     stays: bool = False  # whether the item belongs to the host, rather than to a disk that moves on failover
 
-    def same(self) -> Same:
+    def item(self) -> Same:
         """Return the item that this fingerprint describes, so that the standby can compute its own."""
         return msgspec.convert({"kind": self.kind, "name": self.name}, Same)
 
 
 # The request is the name of a hierarchy.
-RELIED_ON = Method("relied-on", json_of(str), json_of(list[_Fact]), OWNER_WITHIN_S)
-LOOKED = Method("readiness", EMPTY, json_of(list[StandbyLook]), ANSWER_WITHIN_S)
+GET_FINGERPRINTS = Method("relied-on", json_of(str), json_of(list[_Fingerprint]), OWNER_TIMEOUT_S)
+CHECK_READINESS = Method("readiness", EMPTY, json_of(list[StandbyCheck]), PEER_CHECK_TIMEOUT_S)
 
 
 class Readiness:
@@ -104,71 +104,73 @@ class Readiness:
         files: Callable[[HierarchyId], Sequence[Path]],  # returns the configured files to compare
         *,
         run: Run,
-        colleagues: PeerRpc,
+        rpc: PeerRpc,
         state_dir: Path,
         emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._kits, self._files = node, kits, files
-        self._colleagues, self._state_dir = colleagues, state_dir
-        self._facts, self._one_at_a_time = HostFacts(run), asyncio.Lock()
-        self._looks, self._looked_at = dict[HierarchyId, StandbyLook](), float("-inf")
-        self._told = dict[HierarchyId, frozenset[str]]()
+        self._rpc, self._state_dir = rpc, state_dir
+        self._facts, self._lock = HostFacts(run), asyncio.Lock()
+        self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
+        self._reported = dict[HierarchyId, frozenset[str]]()
         self._emit = emit
-        colleagues.register(RELIED_ON, self._relied_on)
-        colleagues.register(LOOKED, self._answer)
+        rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
+        rpc.register(CHECK_READINESS, self._handle_check_request)
 
     async def run(self) -> None:
         """Run the readiness checks every `CHECK_INTERVAL_S` until cancelled."""
-        await asyncio.sleep(FIRST_S)
+        await asyncio.sleep(INITIAL_DELAY_S)
         while True:
-            await self.look()
-            await asyncio.sleep(EVERY_S)
+            await self.check()
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def look(self) -> list[StandbyLook]:
+    async def check(self) -> list[StandbyCheck]:
         """Check and return this node's readiness for each hierarchy of which it is a standby.
 
         Results are cached for `CACHE_TTL_S`. A notice is emitted when the problems of a hierarchy change.
         """
-        async with self._one_at_a_time:
+        async with self._lock:
             node = self._node
-            if time.monotonic() - self._looked_at > FRESH_S:
+            if time.monotonic() - self._checked_at > CACHE_TTL_S:
                 owners = [(spec, self._owner(node, spec)) for spec in node.state.cluster.hierarchies]
                 standby = [
                     (spec, owner)
                     for spec, owner in owners
                     if node.state.me in spec.nodes and owner != node.state.me
                 ]
-                results = await asyncio.gather(*(self._look(node, *pair) for pair in standby))
-                self._looks = {spec.name: result for (spec, _), result in zip(standby, results, strict=True)}
-                self._looked_at = time.monotonic()
-                for name, result in self._looks.items():
-                    self._tell_change(name, result)
-            return list(self._looks.values())
+                results = await asyncio.gather(*(self._check_hierarchy(node, *pair) for pair in standby))
+                self._results = {
+                    spec.name: result for (spec, _), result in zip(standby, results, strict=True)
+                }
+                self._checked_at = time.monotonic()
+                for name, result in self._results.items():
+                    self._report_change(name, result)
+            return list(self._results.values())
 
-    async def ask(self, node: NodeId) -> list[StandbyLook]:
+    async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
-        return await self._colleagues.call(node, LOOKED, None)
+        return await self._rpc.call(node, CHECK_READINESS, None)
 
-    async def _look(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyLook:
+    async def _check_hierarchy(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyCheck:
         """Check this node's readiness for one hierarchy, and compare its dependencies with those on `owner`.
 
         The caller passes `owner` in, because this node may itself become the owner during the check.
         """
         cluster, kits, files = node.state.cluster, self._kits(), self._files(spec.name)
         tags = [resource.tag for resource in spec.resources if resource.tag in kits]
-        active = {tag for tag in kits if node.parts.resource_is_active(tag)}
-        found = await findings(cluster, kits, tags, active)
+        active = {tag for tag in kits if node.context.resource_is_active(tag)}
+        found = await blocking_findings(cluster, kits, tags, active)
         shortfalls = [Shortfall(tag, finding.problem, finding.remedy) for tag, finding in found]
         shortfalls += await asyncio.to_thread(
-            lambda: [*_full(Path("/var"), self._state_dir), *_ending(files)]
+            lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
         )
-        if cluster.needs_arbiter and spec.name in arbiter_troubles(node.state):
+        if cluster.needs_arbiter and spec.name in arbiter_errors(node.state):
             shortfalls.append(NO_ARBITER)
         if owner is None:
             reason = "the hierarchy has no owner to compare this standby with"
-            return StandbyLook(spec.name, time.time(), shortfalls, why_not=reason)
-        if reachability.lead(node.parts, spec.name, owner) > 0:
-            difference = reachability.difference(node.parts, spec.name, owner)
+            return StandbyCheck(spec.name, time.time(), shortfalls, why_not=reason)
+        if reachability.lead(node.context, spec.name, owner) > 0:
+            difference = reachability.describe_difference(node.context, spec.name, owner)
             shortfalls.append(
                 Shortfall(
                     "network", difference, "repair the connection from the standby to the unreachable targets"
@@ -177,32 +179,32 @@ class Readiness:
 
         def elsewhere(about: str) -> bool:
             """Return whether a resource's files may be missing because their disk is mounted on the owner."""
-            return about in tags and "files" in absent(cluster, kits, Tag(about), active)
+            return about in tags and "files" in unavailable_parts(cluster, kits, Tag(about), active)
 
         try:
             shortfalls += await self._compare(owner, spec.name, elsewhere)
         except PeerUnavailableError as error:
             reason = f"cannot compare this standby with {owner}: {error}"
-            return StandbyLook(spec.name, time.time(), shortfalls, why_not=reason)
-        return StandbyLook(spec.name, time.time(), shortfalls, compared_with=owner)
+            return StandbyCheck(spec.name, time.time(), shortfalls, why_not=reason)
+        return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner)
 
     async def _compare(
-        self, owner: NodeId, name: HierarchyId, elsewhere: Callable[[str], bool]
+        self, owner: NodeId, name: HierarchyId, is_on_owner_disk: Callable[[str], bool]
     ) -> list[Shortfall]:
-        owner_facts = await self._ask_owner(owner, name)
-        local_values = await self._facts.of(fact.same() for fact in owner_facts)
+        owner_facts = await self._fetch_fingerprints(owner, name)
+        local_values = await self._facts.fingerprints(fact.item() for fact in owner_facts)
         return [
-            _differs(fact, value, owner)
+            _mismatch(fact, value, owner)
             for fact in owner_facts
-            if (value := local_values.get(fact.same(), fact.value)) != fact.value
-            and not (value == ABSENT and elsewhere(fact.about) and not fact.stays)
+            if (value := local_values.get(fact.item(), fact.value)) != fact.value
+            and not (value == ABSENT and is_on_owner_disk(fact.about) and not fact.stays)
         ]
 
-    async def _ask_owner(self, owner: NodeId, name: HierarchyId) -> list[_Fact]:
-        facts = await self._colleagues.call(owner, RELIED_ON, name)
+    async def _fetch_fingerprints(self, owner: NodeId, name: HierarchyId) -> list[_Fingerprint]:
+        facts = await self._rpc.call(owner, GET_FINGERPRINTS, name)
         return [fact for fact in facts if fact.kind in KINDS]  # A newer agent may send unknown kinds.
 
-    async def _relied_on(self, name: str) -> list[_Fact]:
+    async def _handle_fingerprints_request(self, name: str) -> list[_Fingerprint]:
         """Handle a standby's request for fingerprints of the items that the hierarchy `name` relies on."""
         node, kits = self._node, self._kits()
         hierarchies = node.state.cluster.hierarchies
@@ -215,51 +217,51 @@ class Readiness:
         ]
         items = [(COMPARE, Same("file", str(path))) for path in self._files(HierarchyId(name))]
         for tag, kit_items in zip(
-            tags, await asyncio.gather(*(_things(kits[tag]) for tag in tags)), strict=True
+            tags, await asyncio.gather(*(_kit_dependencies(kits[tag]) for tag in tags)), strict=True
         ):
             items += [(tag, item) for item in kit_items]
-        values = await self._facts.of(item for _, item in items)
+        values = await self._facts.fingerprints(item for _, item in items)
         return [
-            _Fact(tag, item.kind, item.name, values[item], await self._facts.stays(item))
+            _Fingerprint(tag, item.kind, item.name, values[item], await self._facts.is_host_local(item))
             for tag, item in items
             if item in values
         ]
 
-    async def _answer(self, _request: None) -> list[StandbyLook]:
+    async def _handle_check_request(self, _request: None) -> list[StandbyCheck]:
         """Handle a peer's request to run the readiness checks, which it makes on behalf of an operator."""
-        return await self.look()
+        return await self.check()
 
-    def _tell_change(self, name: HierarchyId, look: StandbyLook) -> None:
+    def _report_change(self, name: HierarchyId, result: StandbyCheck) -> None:
         """Emit a notice if the readiness problems of a hierarchy have changed since the last notice.
 
         A check that could not compare with the owner is no evidence that a problem has been fixed.
         """
         # An unavailable arbiter has an alarm of its own.
-        shortfalls = [shortfall for shortfall in look.shortfalls if shortfall != NO_ARBITER]
+        shortfalls = [shortfall for shortfall in result.shortfalls if shortfall != NO_ARBITER]
         previous, current = (
-            self._told.get(name, frozenset()),
+            self._reported.get(name, frozenset()),
             frozenset(shortfall.problem for shortfall in shortfalls),
         )
-        if current == previous or (not look.compared_with and current <= previous):
+        if current == previous or (not result.compared_with and current <= previous):
             return
-        self._told[name] = current
-        kind, severity, text = Kind.STANDBY_READY, Severity.INFO, say("ready")
+        self._reported[name] = current
+        kind, severity, text = Kind.STANDBY_READY, Severity.INFO, message("ready")
         if current:
             kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
             first, *others = shortfalls
-            text = say("about", what=first.about, why=first.problem)
-            text = say("not-ready", first=text, more=len(others), hierarchy=name) if others else text
+            text = message("about", what=first.about, why=first.problem)
+            text = message("not-ready", first=text, more=len(others), hierarchy=name) if others else text
         self._emit(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)
 
     @staticmethod
     def _owner(node: Node, spec: Hierarchy) -> NodeId | None:
-        return node.parts.authority.register(spec.name).owner
+        return node.context.authority.register(spec.name).owner
 
 
-async def _things(kit: Kit[Any]) -> Iterable[Same]:
+async def _kit_dependencies(kit: Kit[Any]) -> Iterable[Same]:
     """Return the files, programs, users and groups that a kit relies on, or nothing if the kit fails."""
     try:
-        async with asyncio.timeout(KIT_WITHIN_S):
+        async with asyncio.timeout(KIT_TIMEOUT_S):
             return await kit.relies_on()
     except (KitError, CommandFailed, TimeoutError) as error:
         _log.info("Cannot list the host dependencies of %s: %s", kit.tools.tag, str(error) or "timed out")
@@ -270,15 +272,17 @@ async def _things(kit: Kit[Any]) -> Iterable[Same]:
     return ()
 
 
-def _differs(fact: _Fact, here: str, owner: NodeId) -> Shortfall:
-    if here == ABSENT:
+def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Shortfall:
+    if local_value == ABSENT:
         problem = f"the {fact.kind} {fact.name} is missing on this standby ({owner} has {fact.value})"
     else:
-        problem = f"the {fact.kind} {fact.name} differs: {here} on this standby, {fact.value} on {owner}"
-    return Shortfall(fact.about, problem, _remedy(fact, here, owner))
+        problem = (
+            f"the {fact.kind} {fact.name} differs: {local_value} on this standby, {fact.value} on {owner}"
+        )
+    return Shortfall(fact.about, problem, _remedy(fact, local_value, owner))
 
 
-def _remedy(fact: _Fact, here: str, owner: NodeId) -> str:
+def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
     number = fact.value.rpartition(" ")[2]
     match fact.kind:
         case "file":
@@ -286,13 +290,13 @@ def _remedy(fact: _Fact, here: str, owner: NodeId) -> str:
         case "program":
             return f"install the same version on both nodes: {fact.value}"
         case "user" | "group":
-            suffix, option = ("add", "--") if here == ABSENT else ("mod", "--")
+            suffix, option = ("add", "--") if local_value == ABSENT else ("mod", "--")
             return f"{fact.kind}{suffix} {option}{fact.kind[0]}id {number} {fact.name}"
         case _:
             return "make it the same on both nodes"
 
 
-def _full(*paths: Path) -> Iterator[Shortfall]:
+def _full_disks(*paths: Path) -> Iterator[Shortfall]:
     """Yield a problem for each filesystem of `paths` with too little space to start an application."""
     seen = set[int]()
     for path in sorted(paths):
@@ -300,17 +304,17 @@ def _full(*paths: Path) -> Iterator[Shortfall]:
             device, usage = path.stat().st_dev, shutil.disk_usage(path)
         except OSError:
             continue
-        if device not in seen and usage.free < min(ENOUGH_BYTES, LEAST_FREE * usage.total):
+        if device not in seen and usage.free < min(SUFFICIENT_FREE_BYTES, MIN_FREE_FRACTION * usage.total):
             yield Shortfall(
                 "disk", f"{path} is nearly full", f"check df -h {path}, then delete or move unneeded files"
             )
         seen.add(device)
 
 
-def _ending(files: Iterable[Path]) -> Iterator[Shortfall]:
+def _expiring_certificates(files: Iterable[Path]) -> Iterator[Shortfall]:
     """Yield a problem for each certificate in `files` that has expired or expires soon."""
     for path in files:
-        if (days := days_left(path)) is not None and days < CERTIFICATE_DAYS:
+        if (days := days_left(path)) is not None and days < CERTIFICATE_WARNING_DAYS:
             expiry = f"expires in {days} days" if days > 0 else "has expired, or expires today"
             yield Shortfall(
                 COMPARE, f"the certificate {path} {expiry}", "renew the certificate on every node"

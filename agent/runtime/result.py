@@ -13,7 +13,7 @@ from enum import Enum
 import msgspec
 
 from agent.comm.rpc import Codec
-from agent.core.phrases import Words, say
+from agent.core.phrases import Text, message
 from agent.i18n import in_english
 
 
@@ -21,7 +21,7 @@ from agent.i18n import in_english
 class Rejection:
     """The reason why a precondition does not hold. Checks return None instead if it holds."""
 
-    message: Words
+    message: Text
 
     def __str__(self) -> str:
         """Return the reason for the rejection in English."""
@@ -41,16 +41,16 @@ class Result:
     """The outcome of a request, with a message for the operator."""
 
     status: Status
-    message: Words = ""
+    message: Text = ""
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def done(cls, message: Words = "", warnings: tuple[str, ...] = ()) -> Result:
+    def done(cls, message: Text = "", warnings: tuple[str, ...] = ()) -> Result:
         """Return the result of a completed request."""
         return cls(Status.DONE, message, warnings)
 
     @classmethod
-    def rejected(cls, reason: Words | Rejection) -> Result:
+    def rejected(cls, reason: Text | Rejection) -> Result:
         """Return the result of a rejected request."""
         return cls(Status.REJECTED, reason.message if isinstance(reason, Rejection) else reason)
 
@@ -75,16 +75,16 @@ class Result:
         return "\n".join([self.text, *(f"warning: {warning}" for warning in self.warnings)])
 
 
-def join_lines(*messages: Words) -> Words:
+def join_lines(*messages: Text) -> Text:
     """Return one message that shows each non-empty message on its own line."""
     present = [message for message in messages if message]
     if len(present) <= 1:
         return present[0] if present else ""
     middle = len(present) // 2  # Splitting in half keeps the nesting of phrases shallow.
-    return say("lines", first=join_lines(*present[:middle]), rest=join_lines(*present[middle:]))
+    return message("lines", first=join_lines(*present[:middle]), rest=join_lines(*present[middle:]))
 
 
-def rejection_of(*reasons: Words) -> Rejection | None:
+def rejection_of(*reasons: Text) -> Rejection | None:
     """Return a rejection that lists the non-empty `reasons`, or None if there is none."""
     message = join_lines(*reasons)
     return Rejection(message) if message else None

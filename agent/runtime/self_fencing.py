@@ -21,21 +21,21 @@ from pathlib import Path
 import msgspec
 
 from agent.config.model import Config
-from agent.config.schema.watchdog import SHORTEST_MS, SLACK_MS, timeouts_for
+from agent.config.schema.watchdog import MIN_TIMEOUT_MS, SLACK_MS, timeouts_for
 from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
-from agent.core.events import LifelineReady
+from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import FOREVER, Instant, later
 from agent.core.messages import Register
-from agent.core.phrases import Words, say
-from agent.core.policy.shutdown import left_running
+from agent.core.phrases import Text, message
+from agent.core.policy.shutdown import unattended_registers
 from agent.fencing import reset_scope
-from agent.fencing.guardian_supervisor import Guard, GuardFailed
+from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
-from agent.fencing.watchdog import Watchdog, WatchdogFailed
+from agent.fencing.watchdog import Watchdog, WatchdogError
 
-AGAIN_S = 5.0
+RETRY_INTERVAL_S = 5.0
 
 _log = logging.getLogger(__name__)
 
@@ -51,61 +51,65 @@ class SelfFenceTimers:
         config: Config,
         directory: Path,
         clock_ms: Callable[[], Instant],
-        tell: Callable[[Kind, Severity, Words], None],
+        emit: Callable[[Kind, Severity, Text], None],
     ) -> None:
-        self._config, self._clock_ms, self._tell = config, clock_ms, tell
-        self._guard: Guard | None = None
+        self._config, self._clock_ms, self._emit = config, clock_ms, emit
+        self._guardian: GuardianSupervisor | None = None
         self._watchdog: Watchdog | None = None
-        self._harmless_by: Instant = FOREVER
-        self._feeding: asyncio.TimerHandle | None = None
-        self._troubles: dict[str, str] = {}
+        self._deadline: Instant = FOREVER
+        self._feed_timer: asyncio.TimerHandle | None = None
+        self._problems: dict[str, str] = {}
         self._is_idle = False
-        self._left = LeftRunning(directory / "left-running.json")
+        self._left_running = LeftRunningFile(directory / "left-running.json")
         if config.cluster.quorum is Quorum.MAJORITY:
-            self._guard = Guard(directory / "guard", config.self_fence, config.cluster.takeover_margin_ms)
+            self._guardian = GuardianSupervisor(
+                directory / "guard", config.self_fence, config.cluster.takeover_margin_ms
+            )
 
     @property
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Return a description of each self-fencing mechanism that should protect this node but does not."""
-        return list(self._troubles.values())
+        return list(self._problems.values())
 
-    async def start(self) -> LifelineReady:
+    async def start(self) -> SelfFenceTimersReady:
         """Start the guardian, open the watchdog, and return an event that reports their state.
 
         Call this before any resource is restored. A mechanism that is unavailable raises an alarm, but does
         not prevent the start.
         """
-        self._look_at_reach()
-        await self._start_guard()
+        self._check_reset_scope()
+        await self._start_guardian()
         await self._open_watchdog()
         has_watchdog = self._config.watchdog is not None and timeouts_for(self._config.cluster) is not None
-        is_counting = has_watchdog or self._guard is None or not self._guard.is_disarmed
+        is_counting = has_watchdog or self._guardian is None or not self._guardian.is_disarmed
         watchdog_ms = self._last_feed_ms if has_watchdog else 0
-        return LifelineReady(self._clock_ms(), is_counting, self._left.read(), watchdog_ms)
+        return SelfFenceTimersReady(self._clock_ms(), is_counting, self._left_running.read(), watchdog_ms)
 
     async def run(self) -> None:
         """Restart the guardian and reopen the watchdog whenever they fail, until cancelled."""
         while True:
-            if self._guard is not None and self._guard.alive:
+            if self._guardian is not None and self._guardian.alive:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(AGAIN_S):
-                        await self._guard.died()
+                    async with asyncio.timeout(RETRY_INTERVAL_S):
+                        await self._guardian.wait_for_exit()
                     self._report("guardian", "the guardian process has exited")
             else:
-                await asyncio.sleep(AGAIN_S)
-            await self._start_guard()
-            if self._watchdog is None or self._watchdog.trouble:
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            await self._start_guardian()
+            if self._watchdog is None or self._watchdog.feed_error:
                 await self._open_watchdog()
 
-    def follow(self, parts: NodeContext) -> None:
+    def update(self, node_context: NodeContext) -> None:
         """Update both timers and the record of unattended hierarchies from the core's state.
 
         Call this after each step of the core, before its effects are executed.
         """
-        self.set(parts.harmless_by(), remembers=parts.state.quorum.learning is None)
-        self._left.note(left_running(parts) if self._guard is not None else ())
+        self.set_deadline(
+            node_context.self_fence_deadline(), state_known=node_context.state.quorum.learning is None
+        )
+        self._left_running.write(unattended_registers(node_context) if self._guardian is not None else ())
 
-    def set(self, harmless_by: Instant, *, remembers: bool = True) -> None:
+    def set_deadline(self, deadline: Instant, *, state_known: bool = True) -> None:
         """Set the self-fence deadline on the guardian and the watchdog, without blocking.
 
         FOREVER means that there is no deadline. A deadline in the past is not passed on, so the timers expire
@@ -114,18 +118,18 @@ class SelfFenceTimers:
         `state_known` is False if this node has lost its state, and so cannot know what its previous run left
         in service. A guardian deadline from that run is then not cancelled.
         """
-        self._harmless_by, self._is_idle = harmless_by, harmless_by >= FOREVER and remembers
+        self._deadline, self._is_idle = deadline, deadline >= FOREVER and state_known
         self._stop_feeding()
-        if harmless_by <= self._clock_ms():
+        if deadline <= self._clock_ms():
             return
-        expires_at = None if harmless_by >= FOREVER else harmless_by
-        if self._guard is not None and (remembers or expires_at is not None):
+        expires_at = None if deadline >= FOREVER else deadline
+        if self._guardian is not None and (state_known or expires_at is not None):
             # The guardian needs time to act, so it fires early, in the second half of the takeover margin.
             early_ms = self._config.cluster.takeover_margin_ms // 4
-            self._guard.set(expires_at if expires_at is None else later(expires_at, -early_ms))
+            self._guardian.set_deadline(expires_at if expires_at is None else later(expires_at, -early_ms))
         self._feed(expires_at)
 
-    def _feed(self, by: Instant | None) -> None:
+    def _feed(self, deadline: Instant | None) -> None:
         """Feed the watchdog now, and schedule further feeds so that it fires just before `deadline`.
 
         Feeds repeat within the watchdog's shortest timeout, because the core's steps may be further apart
@@ -134,19 +138,21 @@ class SelfFenceTimers:
         """
         if self._watchdog is None:
             return
-        self._watchdog.feed(by)
-        last_in_ms = (by or FOREVER) - self._clock_ms() - self._last_feed_ms
-        if (wait_ms := min(last_in_ms, SHORTEST_MS // 2)) > 0:
-            self._feeding = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._feed, by)
+        self._watchdog.feed(deadline)
+        last_in_ms = (deadline or FOREVER) - self._clock_ms() - self._last_feed_ms
+        if (wait_ms := min(last_in_ms, MIN_TIMEOUT_MS // 2)) > 0:
+            self._feed_timer = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._feed, deadline)
 
     @property
     def _last_feed_ms(self) -> int:
         """Return how long before a deadline the last feed must happen for the watchdog to fire in time."""
-        return (self._watchdog.shortest_ms if self._watchdog is not None else SHORTEST_MS) + SLACK_MS // 2
+        return (
+            self._watchdog.min_timeout_ms if self._watchdog is not None else MIN_TIMEOUT_MS
+        ) + SLACK_MS // 2
 
     def _stop_feeding(self) -> None:
-        if self._feeding is not None:
-            self._feeding.cancel()
+        if self._feed_timer is not None:
+            self._feed_timer.cancel()
 
     async def close(self, *, disarm: bool) -> None:
         """Release the guardian and the watchdog.
@@ -156,32 +162,32 @@ class SelfFenceTimers:
         """
         disarm = disarm or self._is_idle
         try:
-            if self._guard is not None:
-                await self._guard.close(disarm=disarm)
-        except GuardFailed as error:
+            if self._guardian is not None:
+                await self._guardian.close(disarm=disarm)
+        except GuardianError as error:
             _log.warning("%s", error)
         self._stop_feeding()
         try:
             if self._watchdog is not None:
                 await self._watchdog.close(disarm=disarm)
-        except WatchdogFailed as error:
+        except WatchdogError as error:
             _log.critical("%s", error)
 
-    def _look_at_reach(self) -> None:
+    def _check_reset_scope(self) -> None:
         """Check what a self-fence would reset on this host, and report if that is inadequate or unknown."""
-        scope = reset_scope.look(self._config.self_fence)
-        if scope.wrong:
-            self._troubles["reach"] = scope.value
-            self._tell(Kind.UNGUARDED, Severity.ALARM, scope.value)
+        scope = reset_scope.detect(self._config.self_fence)
+        if scope.is_unsafe:
+            self._problems["reach"] = scope.value
+            self._emit(Kind.UNGUARDED, Severity.ALARM, scope.value)
         elif scope is ResetScope.UNKNOWN:
             _log.warning("%s", scope.value)
 
-    async def _start_guard(self) -> None:
-        if self._guard is None or self._guard.alive:
+    async def _start_guardian(self) -> None:
+        if self._guardian is None or self._guardian.alive:
             return
         try:
-            started = await self._guard.start()
-        except GuardFailed as error:
+            started = await self._guardian.start()
+        except GuardianError as error:
             self._report("guardian", str(error))
         else:
             _log.info("The guardian is running: %s", started)
@@ -193,42 +199,42 @@ class SelfFenceTimers:
             return
         if (timeouts := timeouts_for(cluster)) is None:  # A configuration warning already reports this.
             return
-        deadline = None if self._harmless_by >= FOREVER else self._harmless_by
+        deadline = None if self._deadline >= FOREVER else self._deadline
         watchdog, previous = Watchdog(setup.device, timeouts, self._clock_ms), self._watchdog
         try:
             if previous is not None:
                 self._watchdog = None
                 await previous.close(disarm=deadline is None)
             _log.info("Opened the watchdog: %s", await watchdog.open(deadline))
-        except WatchdogFailed as error:
+        except WatchdogError as error:
             self._report("watchdog", str(error))
         else:
             self._watchdog = watchdog
             self._report("watchdog", "")
 
-    def _report(self, what: str, trouble: str) -> None:
+    def _report(self, mechanism: str, problem: str) -> None:
         """Record the state of the guardian or the watchdog, where an empty `problem` means that it works.
 
         Raise an alarm when the mechanism first fails, and emit a notice when it recovers.
         """
-        previous = self._troubles.pop(what, "")
-        if trouble:
-            self._troubles[what] = f"{what}: {trouble}"
-        if trouble and not previous:
-            self._tell(Kind.UNGUARDED, Severity.ALARM, say("unguarded", what=what, why=trouble))
-        elif previous and not trouble:
-            self._tell(Kind.UNGUARDED, Severity.INFO, say("guarded", what=what))
+        previous = self._problems.pop(mechanism, "")
+        if problem:
+            self._problems[mechanism] = f"{mechanism}: {problem}"
+        if problem and not previous:
+            self._emit(Kind.UNGUARDED, Severity.ALARM, message("unguarded", what=mechanism, why=problem))
+        elif previous and not problem:
+            self._emit(Kind.UNGUARDED, Severity.INFO, message("guarded", what=mechanism))
 
 
 _log = logging.getLogger(__name__)
 
 
-class LeftRunning:
+class LeftRunningFile:
     """The file that tells the agent's next run which hierarchies were left running without a lease."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._noted: tuple[Register, ...] | None = None  # the registers that this run last wrote
+        self._written: tuple[Register, ...] | None = None  # the registers that this run last wrote
 
     def read(self) -> tuple[Register, ...]:
         """Return the registers of the hierarchies left running, or () if the file is missing or damaged."""
@@ -237,14 +243,14 @@ class LeftRunning:
         except (OSError, ValueError, msgspec.DecodeError):
             return ()
 
-    def note(self, registers: tuple[Register, ...]) -> None:
+    def write(self, registers: tuple[Register, ...]) -> None:
         """Record the registers of the hierarchies left running, if they have changed.
 
         The old file is deleted first, so no stale record survives even if the filesystem is full.
         """
-        if registers == self._noted:
+        if registers == self._written:
             return
-        self._noted = registers
+        self._written = registers
         try:
             self._path.unlink(missing_ok=True)
             if registers:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from agent.core.effects import Kind, Severity
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.runtime.context import Emit
 
 BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the delays before successive restarts; the last one repeats
@@ -93,7 +93,7 @@ class Supervisor:
         cause = _describe(error)
         _log.error("The task %s failed: %s", name, cause, exc_info=None if earlier else error)
         if not earlier:
-            self._emit(Kind.DUTY_BROKE, Severity.ALARM, say("task-failed", task=name, why=cause))
+            self._emit(Kind.DUTY_BROKE, Severity.ALARM, message("task-failed", task=name, why=cause))
         return earlier
 
     def failing(self) -> dict[str, str]:

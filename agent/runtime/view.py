@@ -20,9 +20,9 @@ from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy import maintenance, preconditions
-from agent.core.policy.eligibility import next_node
-from agent.core.policy.explanation import NodeAnswer, explain
-from agent.core.policy.reconcile import why_no_restart
+from agent.core.policy.eligibility import best_successor
+from agent.core.policy.explanation import NodeExplanation, explain
+from agent.core.policy.reconcile import restart_rejection
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,16 +47,18 @@ class ClusterView:
         self._node, self._peer_info = node, peer_info
 
     @property
-    def _parts(self) -> NodeContext:
-        return self._node.parts
+    def _node_context(self) -> NodeContext:
+        return self._node.context
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:
         """Return the liveness status of the peer `node`, or None if `node` is this node."""
-        return self._parts.standing_of(node)
+        return self._node_context.peer_status(node)
 
     def alive_peers(self) -> list[NodeId]:
         """Return the peers from which this node currently receives heartbeats."""
-        return [peer for peer in self._parts.state.peers if self.peer_status(peer) is PeerStanding.ALIVE]
+        return [
+            peer for peer in self._node_context.state.peers if self.peer_status(peer) is PeerStanding.ALIVE
+        ]
 
     def peer_info(self) -> Mapping[NodeId, PeerInfo]:
         """Return the agent version and configuration digest of each peer that has sent a heartbeat."""
@@ -64,15 +66,15 @@ class ClusterView:
 
     def protocol_version(self, peer: NodeId) -> int:
         """Return the last known protocol version of `peer`, even if the peer is down."""
-        return self._parts.state.peers[peer].vocabulary
+        return self._node_context.state.peers[peer].vocabulary
 
     def has_majority(self, at: Instant) -> bool:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
-        return self._parts.has_majority(at)
+        return self._node_context.has_majority(at)
 
     def register(self, name: HierarchyId) -> Register | None:
         """Return the ownership record of a hierarchy, or None if the hierarchy is not configured."""
-        return self._parts.authority.register(name) if name in self._parts.machines else None
+        return self._node_context.authority.register(name) if name in self._node_context.machines else None
 
     def owner_of(self, name: HierarchyId) -> NodeId | None:
         """Return the node that owns a hierarchy, or None if it has no owner or is not configured."""
@@ -83,16 +85,16 @@ class ClusterView:
         """Return the phase of a hierarchy on `node`, or None if that node is not alive or reports none."""
         status = self.peer_status(node)
         if status is None:
-            return self._parts.machines[name].phase
-        report = self._parts.reported(node, name) if status is PeerStanding.ALIVE else None
+            return self._node_context.machines[name].phase
+        report = self._node_context.peer_report(node, name) if status is PeerStanding.ALIVE else None
         return None if report is None else report.phase
 
     def running_hierarchies(self) -> frozenset[HierarchyId]:
         """Return the hierarchies that are in service on this node or on a live peer."""
-        nodes = [self._parts.state.me, *self.alive_peers()]
+        nodes = [self._node_context.state.me, *self.alive_peers()]
         return frozenset(
             name
-            for name in self._parts.machines
+            for name in self._node_context.machines
             if any(self.phase_on(node, name) is Phase.RUNNING for node in nodes)
         )
 
@@ -102,47 +104,47 @@ class ClusterView:
             name: LocalHierarchy(
                 spec=machine.spec,
                 phase=machine.phase,
-                held=self._parts.authority.register(name).held,
-                since=machine.life.goal_since,
-                in_service=machine.life.arrived and machine.some_active,
+                held=self._node_context.authority.register(name).held,
+                since=machine.state.goal_since,
+                in_service=machine.state.arrived and machine.some_active,
                 all_active=machine.all_active,
-                has_stopped_resource=any(resource.stopped for resource in machine.life.resources.values()),
-                is_leaving=machine.life.leaving is not None,
-                failure="" if (failure := machine.life.trouble) is None else f"{failure.tag}: {failure.why}",
+                has_stopped_resource=any(resource.stopped for resource in machine.state.resources.values()),
+                is_leaving=machine.state.leaving is not None,
+                failure="" if (failure := machine.state.trouble) is None else f"{failure.tag}: {failure.why}",
             )
-            for name, machine in self._parts.machines.items()
+            for name, machine in self._node_context.machines.items()
         }
 
     def node_maintenance(self, node: NodeId) -> Maintenance | None:
         """Return the maintenance record of a node, or None if the node is not in maintenance."""
-        return maintenance.of_node(self._parts.state, node)
+        return maintenance.node_record(self._node_context.state, node)
 
     def hierarchy_maintenance(self, name: HierarchyId) -> Maintenance | None:
         """Return the maintenance record of a hierarchy, or None if the hierarchy is not in maintenance."""
-        return maintenance.of_hierarchy(self._parts.state, name)
+        return maintenance.hierarchy_record(self._node_context.state, name)
 
-    def pending_confirmations(self) -> dict[HierarchyId, preconditions.OpenConfirmation]:
+    def pending_confirmations(self) -> dict[HierarchyId, preconditions.FailoverConfirmation]:
         """Return the takeovers by this node that wait for an operator's confirmation."""
         return {
-            name: confirmation._replace(asked=copy(confirmation.asked))
-            for name, machine in self._parts.machines.items()
-            if machine.life.candidacy.waits_for is Reason.CONFIRMING
-            and (confirmation := preconditions.question(self._parts, name)) is not None
-            and confirmation.asked.answer is None
+            name: confirmation._replace(request=copy(confirmation.request))
+            for name, machine in self._node_context.machines.items()
+            if machine.state.candidacy.waits_for is Reason.CONFIRMING
+            and (confirmation := preconditions.latest_confirmation(self._node_context, name)) is not None
+            and confirmation.request.answer is None
         }
 
-    def explain(self, name: HierarchyId, at: Instant) -> NodeAnswer | None:
+    def explain(self, name: HierarchyId, at: Instant) -> NodeExplanation | None:
         """Return why this node does or does not run a hierarchy, or None if it is not configured."""
-        return explain(self._parts, name, at) if name in self._parts.machines else None
+        return explain(self._node_context, name, at) if name in self._node_context.machines else None
 
     def restart_blocker(self, name: HierarchyId, at: Instant) -> str | None:
         """Return the reason why a hierarchy cannot be restarted on this node now, or None if it can."""
-        return why_no_restart(self._parts, name, at) or None
+        return restart_rejection(self._node_context, name, at) or None
 
     def switchover_target(self, name: HierarchyId, at: Instant) -> NodeId | None:
         """Return the node that would take a hierarchy over from this node, or None if no node is eligible."""
-        return next_node(self._parts, name, at)
+        return best_successor(self._node_context, name, at)
 
     def encoded_state(self) -> msgspec.Raw:
         """Return the core's complete state as JSON."""
-        return msgspec.Raw(msgspec.json.encode(self._parts.state))
+        return msgspec.Raw(msgspec.json.encode(self._node_context.state))

@@ -19,18 +19,18 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.events import Departing
 from agent.core.ids import Instant, NodeId, PathId, Tag, later
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import REJECTION, Rejection, Result, Status
 
-WITHIN_S = 2.0
-FIRST_S = 0.1  # The delay before self-fencing, so that the RPC response can be sent first.
+RPC_TIMEOUT_S = 2.0
+FENCE_DELAY_S = 0.1  # The delay before self-fencing, so that the RPC response can be sent first.
 # How long a comm path is ignored, in multiples of `dead_after`. It counts as down for the last two.
-PATH_FOR = 3
+PATH_OUTAGE_FACTOR = 3
 # How long an injected failure lasts beyond two check intervals, to allow for a busy host.
-FOUND_WITHIN_MS = 60_000
-LEFT_WITHIN_S, LOOK_EVERY_S = 300.0, 0.25
+DETECTION_MARGIN_MS = 60_000
+LEAVE_TIMEOUT_S, POLL_INTERVAL_S = 300.0, 0.25
 
 
 class _DrillRequest(msgspec.Struct, frozen=True):
@@ -42,14 +42,16 @@ class _DrillRequest(msgspec.Struct, frozen=True):
     user: str = ""
 
     @property
-    def whence(self) -> Phrase:
+    def origin(self) -> Phrase:
         """Return a message that names the user and the node that requested the drill."""
         return (
-            say("asked-by-at", user=self.user, node=self.by) if self.user else say("asked-at", node=self.by)
+            message("asked-by-at", user=self.user, node=self.by)
+            if self.user
+            else message("asked-at", node=self.by)
         )
 
 
-DRILL = Method("drill", json_of(_DrillRequest), REJECTION, WITHIN_S)
+DRILL = Method("drill", json_of(_DrillRequest), REJECTION, RPC_TIMEOUT_S)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,23 +65,23 @@ class Faults:
     depart: Callable[[Departing], None]
 
 
-class Drilling:
+class DrillRunner:
     """Sends drill requests to the affected nodes, and injects the faults that are requested of this node."""
 
     def __init__(self, context: ServiceContext, faults: Faults) -> None:
         self._context, self._faults = context, faults
-        context.rpc.register(DRILL, self._begin)
+        context.rpc.register(DRILL, self._inject_fault)
 
-    async def begin(self, event: str, name: str, user: str) -> Result:
+    async def start(self, event: str, name: str, user: str) -> Result:
         """Start a drill for `user` on all affected nodes. The result is rejected if any node refuses."""
         request = _DrillRequest(self._context.me, event, name, user)
-        nodes = self._concerned(event, name)
-        outcomes = await asyncio.gather(*(self._ask(node, request) for node in nodes))
+        nodes = self._affected_nodes(event, name)
+        outcomes = await asyncio.gather(*(self._start_on(node, request) for node in nodes))
         if reasons := [rejection.message for rejection in outcomes if rejection]:
-            return Result.rejected(say("clauses", clauses=reasons))
-        return Result(Status.PENDING, say("drill-accepted", event=event, name=name))
+            return Result.rejected(message("clauses", clauses=reasons))
+        return Result(Status.PENDING, message("drill-accepted", event=event, name=name))
 
-    def _concerned(self, event: str, name: str) -> Sequence[NodeId]:
+    def _affected_nodes(self, event: str, name: str) -> Sequence[NodeId]:
         """Return the nodes that must inject the fault for a drill."""
         cluster = self._context.cluster
         if event == "path-lost":
@@ -93,57 +95,57 @@ class Drilling:
             return () if owner is None else (owner,)
         return (NodeId(name),)
 
-    async def _ask(self, node: NodeId, asked: _DrillRequest) -> Rejection | None:
+    async def _start_on(self, node: NodeId, request: _DrillRequest) -> Rejection | None:
         if node == self._context.me:
-            return await self._begin(asked)
+            return await self._inject_fault(request)
         try:
-            return await self._context.rpc.call(node, DRILL, asked)
+            return await self._context.rpc.call(node, DRILL, request)
         except PeerUnavailableError as error:
-            return Rejection(say("drill-node-unavailable", node=node, why=str(error)))
+            return Rejection(message("drill-node-unavailable", node=node, why=str(error)))
 
-    async def _begin(self, asked: _DrillRequest) -> Rejection | None:
+    async def _inject_fault(self, request: _DrillRequest) -> Rejection | None:
         """Inject a drill's fault on this node. Return a rejection if that fails, and otherwise None."""
         context = self._context
-        drill = say("drill", whence=asked.whence)
+        drill = message("drill", whence=request.origin)
         reason = in_english(drill)
         loop = asyncio.get_running_loop()
-        match asked.event:
+        match request.event:
             case "node-lost":
                 context.emit(Kind.FENCING_MYSELF, Severity.ALARM, drill)
-                loop.call_later(FIRST_S, self._faults.fence_this_node, reason)
+                loop.call_later(FENCE_DELAY_S, self._faults.fence_this_node, reason)
             case "path-lost":
                 self._faults.drop_path(
-                    PathId(asked.name), PATH_FOR * context.config.cluster.heartbeat.dead_after_ms
+                    PathId(request.name), PATH_OUTAGE_FACTOR * context.config.cluster.heartbeat.dead_after_ms
                 )
             case "resource-failed":
-                if rejection := self._fail(Tag(asked.name), reason):
+                if rejection := self._fail_resource(Tag(request.name), reason):
                     return rejection
             case "leave":
                 self._faults.depart(Departing(self._context.clock.boottime_ms()))
-                self._restart_once_left(loop.time() + LEFT_WITHIN_S)
+                self._restart_after_leaving(loop.time() + LEAVE_TIMEOUT_S)
             case _:
-                return Rejection(say("drill-unknown", node=context.me, event=asked.event))
+                return Rejection(message("drill-unknown", node=context.me, event=request.event))
         context.emit(
             Kind.DRILL,
             Severity.INFO,
-            say("drill-begun", event=asked.event, name=asked.name, whence=asked.whence),
+            message("drill-begun", event=request.event, name=request.name, whence=request.origin),
         )
         return None
 
-    def _fail(self, tag: Tag, why: str) -> Rejection | None:
+    def _fail_resource(self, tag: Tag, reason: str) -> Rejection | None:
         """Make a resource's checks fail temporarily. Return a rejection if it has no periodic check."""
         resources = (
             resource for spec in self._context.config.cluster.hierarchies for resource in spec.resources
         )
         interval_ms = next((resource.check_interval_ms for resource in resources if resource.tag == tag), 0)
         if not interval_ms:
-            return Rejection(say("drill-unchecked", tag=tag))
+            return Rejection(message("drill-unchecked", tag=tag))
         self._faults.fail_resource(
-            tag, later(self._context.clock.boottime_ms(), 2 * interval_ms + FOUND_WITHIN_MS), why
+            tag, later(self._context.clock.boottime_ms(), 2 * interval_ms + DETECTION_MARGIN_MS), reason
         )
         return None
 
-    def _restart_once_left(self, until_s: float) -> None:
+    def _restart_after_leaving(self, deadline_s: float) -> None:
         """Terminate the agent once all hierarchies have left this node, or at the deadline.
 
         A node that has announced its shutdown rejoins the cluster only after its agent restarts. systemd
@@ -154,7 +156,7 @@ class Drilling:
         all_stopped = all(
             hierarchy.phase is Phase.STOPPED and not hierarchy.is_leaving for hierarchy in hierarchies
         )
-        if all_stopped or loop.time() >= until_s:
+        if all_stopped or loop.time() >= deadline_s:
             signal.raise_signal(signal.SIGTERM)  # This is the signal that `systemctl restart` sends.
         else:
-            loop.call_later(LOOK_EVERY_S, self._restart_once_left, until_s)
+            loop.call_later(POLL_INTERVAL_S, self._restart_after_leaving, deadline_s)

@@ -13,7 +13,7 @@ from agent.comm.rpc import TEXT, Method, PeerUnavailableError, json_of
 from agent.core.ids import FOREVER, HierarchyId, NodeId
 from agent.runtime.context import ServiceContext
 
-WITHIN_S = 2.0
+RPC_TIMEOUT_S = 2.0
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,33 +26,33 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     left_ms: int | None = None  # The time until this reason expires, if nothing else changes.
 
 
-EXPLAIN = Method("explain", TEXT, json_of(Explanation), WITHIN_S)  # The request is a hierarchy's name.
+EXPLAIN = Method("explain", TEXT, json_of(Explanation), RPC_TIMEOUT_S)  # The request is a hierarchy's name.
 
 
-class Explaining:
+class Explainer:
     """Queries all nodes for why they do or do not run a hierarchy, and answers such queries from peers."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        context.rpc.register(EXPLAIN, self._tell)
+        context.rpc.register(EXPLAIN, self._handle_explain)
 
-    async def all(self, name: HierarchyId) -> list[Explanation]:
+    async def collect(self, name: HierarchyId) -> list[Explanation]:
         """Return an explanation from every node that may run the hierarchy, in priority order."""
         nodes = self._context.config.cluster.hierarchy(name).nodes
-        return list(await asyncio.gather(*(self._of(node, name) for node in nodes)))
+        return list(await asyncio.gather(*(self._query_node(node, name) for node in nodes)))
 
-    async def _of(self, node: NodeId, name: HierarchyId) -> Explanation:
+    async def _query_node(self, node: NodeId, name: HierarchyId) -> Explanation:
         if node == self._context.me:
-            return self._here(name)
+            return self._explain_locally(name)
         try:
             return await self._context.rpc.call(node, EXPLAIN, name)
         except PeerUnavailableError as error:
             return Explanation(node=node, why=str(error))
 
-    async def _tell(self, name: str) -> Explanation:
-        return self._here(HierarchyId(name))
+    async def _handle_explain(self, name: str) -> Explanation:
+        return self._explain_locally(HierarchyId(name))
 
-    def _here(self, name: HierarchyId) -> Explanation:
+    def _explain_locally(self, name: HierarchyId) -> Explanation:
         me, at = self._context.me, self._context.clock.boottime_ms()
         if (result := self._context.cluster.explain(name, at)) is None:
             return Explanation(node=me, why=f"{name} is not in the configuration of {me}")

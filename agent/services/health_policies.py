@@ -22,30 +22,30 @@ from typing import NamedTuple
 
 from agent.config.schema.health import HealthSetup
 from agent.core.effects import Kind, Severity
-from agent.core.events import BeginningAnew
+from agent.core.events import RestartRequested
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
-from agent.core.phrases import Phrase, Words, say
-from agent.executor.usage import Consumption
+from agent.core.phrases import Phrase, Text, message
+from agent.executor.usage import UsageMeter
 from agent.i18n import in_english
 from agent.pools.health import (
-    Figures,
+    HealthMetrics,
     HealthRecord,
     Policy,
     PolicyMode,
     Reaction,
-    breach,
-    is_due,
-    is_hopeless,
-    restarted,
-    seen,
+    find_violation,
+    is_restart_limit_reached,
+    may_restart,
+    record_metrics,
+    record_restart,
 )
-from agent.pools.reports import PolicyShown
+from agent.pools.reports import PolicyStatus
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result
-from agent.services.approvals import Open, Task, number_of
+from agent.services.approvals import PendingTask, Task, task_number
 
-LOOK_S = 10.0
+POLL_INTERVAL_S = 10.0
 
 
 class PolicySubject(NamedTuple):
@@ -57,62 +57,70 @@ class PolicySubject(NamedTuple):
 
 Restart = Callable[[Policy, PolicySubject], Awaitable[Rejection | None]]
 # Returns whether a subject is currently exempt from restarts.
-Spares = Callable[[Policy, PolicySubject], bool]
+IsExempt = Callable[[Policy, PolicySubject], bool]
 # Returns the problem that an operator must resolve before a restart, if any.
-Hinders = Callable[[PolicySubject], Rejection | None]
+FindBlocker = Callable[[PolicySubject], Rejection | None]
 
 
-class HealthWatch:
+class HealthMonitor:
     """Evaluates metrics against the configured health policies, reports violations and starts restarts."""
 
     def __init__(
         self,
         context: ServiceContext,
         restart: Restart,
-        spares: Spares,
+        is_exempt: IsExempt,
         *,
-        hinders: Hinders = lambda _subject: None,
+        find_blocker: FindBlocker = lambda _subject: None,
     ) -> None:
-        self._context, self._restart, self._spares, self._hinders = context, restart, spares, hinders
+        self._context, self._restart, self._is_exempt, self._find_blocker = (
+            context,
+            restart,
+            is_exempt,
+            find_blocker,
+        )
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
         # The most recently reported violation and follow-up text, by policy name and subject.
-        self._told: dict[tuple[str, PolicySubject], tuple[Words, Phrase | None]] = {}
-        self._asked: dict[int, tuple[HealthSetup, PolicySubject, Words]] = {}
+        self._reported: dict[tuple[str, PolicySubject], tuple[Text, Phrase | None]] = {}
+        self._pending: dict[int, tuple[HealthSetup, PolicySubject, Text]] = {}
         self._breached: dict[tuple[str, PolicySubject], bool] = {}  # The results of the latest evaluation.
         self._restarts = Counter[tuple[str, PolicySubject]]()
 
-    async def look(self, figures: Mapping[PolicySubject, Figures]) -> None:
+    async def evaluate(self, metrics: Mapping[PolicySubject, HealthMetrics]) -> None:
         """Evaluate every policy against the current `metrics`, and report, propose or start restarts."""
         pending, breached = (
-            dict[int, tuple[HealthSetup, PolicySubject, Words]](),
+            dict[int, tuple[HealthSetup, PolicySubject, Text]](),
             dict[tuple[str, PolicySubject], bool](),
         )
         for setup in self._context.config.health:
-            subjects = [candidate for candidate in figures if candidate.name in setup.policy.of]
-            self._see(setup.policy, subjects, figures)
+            subjects = [candidate for candidate in metrics if candidate.name in setup.policy.of]
+            self._update_records(setup.policy, subjects, metrics)
             for subject in subjects:
                 record = self._records[setup.policy.name, subject]
                 violation = (
-                    breach(setup.policy, record, figures[subject], self._context.clock.time_ms()) or ""
+                    find_violation(setup.policy, record, metrics[subject], self._context.clock.time_ms())
+                    or ""
                 )
                 breached[setup.policy.name, subject] = bool(violation)
-                mode = setup.policy.mode if violation and self._may_begin_anew(setup, subject) else None
-                number = number_of("health", setup.policy.name, subject)
+                mode = setup.policy.mode if violation and self._may_restart(setup, subject) else None
+                number = task_number("health", setup.policy.name, subject)
                 if mode is PolicyMode.SUPERVISED:
                     pending[number] = setup, subject, violation
-                self._tell(setup.policy, subject, violation, number if number in pending else None)
+                self._report_violation(
+                    setup.policy, subject, violation, number if number in pending else None
+                )
                 if mode is PolicyMode.AUTOMATIC:
-                    await self._begin_anew(setup, subject, violation)
-        self._asked, self._breached = pending, breached
+                    await self._restart_subject(setup, subject, violation)
+        self._pending, self._breached = pending, breached
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the pending restart approvals, because another node has taken over the monitoring."""
-        self._asked.clear()
+        self._pending.clear()
 
-    def views(self) -> list[PolicyShown]:
+    def views(self) -> list[PolicyStatus]:
         """Return the status of every policy for each of its subjects, as of the latest evaluation."""
         return [
-            PolicyShown(
+            PolicyStatus(
                 policy=policy,
                 name=subject.name,
                 node=subject.node,
@@ -122,10 +130,10 @@ class HealthWatch:
             for (policy, subject), breached in self._breached.items()
         ]
 
-    def open(self) -> Iterator[Open]:
+    def pending_tasks(self) -> Iterator[PendingTask]:
         """Yield an approval task for each restart that waits for an operator's decision."""
-        for number, (setup, subject, violation) in self._asked.items():
-            description = say(
+        for number, (setup, subject, violation) in self._pending.items():
+            description = message(
                 "unwell",
                 name=subject.name,
                 node=subject.node,
@@ -136,85 +144,103 @@ class HealthWatch:
             task = Task(
                 number=number, node=self._context.me, question=f"{in_english(description)}. Restart it?"
             )
-            yield Open(task, partial(self._answer, number))
+            yield PendingTask(task, partial(self._apply_decision, number))
 
-    def _see(
-        self, policy: Policy, things: Iterable[PolicySubject], figures: Mapping[PolicySubject, Figures]
+    def _update_records(
+        self,
+        policy: Policy,
+        subjects: Iterable[PolicySubject],
+        metrics: Mapping[PolicySubject, HealthMetrics],
     ) -> None:
         """Update a policy's health records with the current metrics.
 
         A subject that has a record but is no longer running is updated with unknown metrics.
         """
         known = [subject for name, subject in self._records if name == policy.name]
-        for subject in {*things, *known}:
+        for subject in {*subjects, *known}:
             record = self._records.get((policy.name, subject), HealthRecord())
-            updated = seen(policy, record, figures.get(subject, Figures()), self._context.clock.time_ms())
+            updated = record_metrics(
+                policy, record, metrics.get(subject, HealthMetrics()), self._context.clock.time_ms()
+            )
             self._records[policy.name, subject] = updated
 
-    def _tell(self, policy: Policy, thing: PolicySubject, why: Words, number: int | None) -> None:
+    def _report_violation(
+        self, policy: Policy, subject: PolicySubject, violation: Text, number: int | None
+    ) -> None:
         """Emit a notice about a violation and the operator's options, unless it has already been reported.
 
         `number` identifies the approval task for the restart, if there is one.
         """
-        key, follow_up = (policy.name, thing), None
+        key, follow_up = (policy.name, subject), None
         record = self._records[key]
         gives_up = (
-            bool(why)
-            and is_hopeless(policy, record)
-            and is_due(policy, record, self._context.clock.time_ms())
+            bool(violation)
+            and is_restart_limit_reached(policy, record)
+            and may_restart(policy, record, self._context.clock.time_ms())
         )
         if gives_up:
-            follow_up = say("unwell-hopeless", restarts=record.in_a_row)
-        elif why and policy.mode is not PolicyMode.MONITOR and (blocker := self._hinders(thing)):
-            follow_up = say("unwell-hindered", why=blocker.message)
+            follow_up = message("unwell-hopeless", restarts=record.consecutive_restarts)
+        elif violation and policy.mode is not PolicyMode.MONITOR and (blocker := self._find_blocker(subject)):
+            follow_up = message("unwell-hindered", why=blocker.message)
         elif number is not None:
-            follow_up = say("unwell-question", number=number)
-        last_violation, last_follow_up = self._told.get(key, ("", None))
-        self._told[key] = why, follow_up
-        if why and (why != last_violation or follow_up not in (None, last_follow_up)):
-            text = say(
-                "unwell", name=thing.name, node=thing.node, why=why, policy=policy.name, then=follow_up or ""
+            follow_up = message("unwell-question", number=number)
+        last_violation, last_follow_up = self._reported.get(key, ("", None))
+        self._reported[key] = violation, follow_up
+        if violation and (violation != last_violation or follow_up not in (None, last_follow_up)):
+            text = message(
+                "unwell",
+                name=subject.name,
+                node=subject.node,
+                why=violation,
+                policy=policy.name,
+                then=follow_up or "",
             )
             self._context.emit(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
-    def _may_begin_anew(self, setup: HealthSetup, thing: PolicySubject) -> bool:
+    def _may_restart(self, setup: HealthSetup, subject: PolicySubject) -> bool:
         """Return whether exemptions, blockers and the policy's limits allow a subject to restart now."""
-        policy, record = setup.policy, self._records[setup.policy.name, thing]
+        policy, record = setup.policy, self._records[setup.policy.name, subject]
         now = datetime.fromtimestamp(self._context.clock.time(), UTC)
-        if any(window.include(now) for window in setup.spared) or self._spares(policy, thing):
+        if any(window.include(now) for window in setup.spared) or self._is_exempt(policy, subject):
             return False
         return (
-            is_due(policy, record, self._context.clock.time_ms())
-            and not is_hopeless(policy, record)
-            and not self._hinders(thing)
+            may_restart(policy, record, self._context.clock.time_ms())
+            and not is_restart_limit_reached(policy, record)
+            and not self._find_blocker(subject)
         )
 
-    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> Rejection | None:
+    async def _restart_subject(
+        self, setup: HealthSetup, subject: PolicySubject, violation: Text
+    ) -> Rejection | None:
         """Restart a subject that violates a policy and record the restart, or return the rejection."""
-        if rejection := await self._restart(setup.policy, thing):
+        if rejection := await self._restart(setup.policy, subject):
             return rejection
-        key = setup.policy.name, thing
-        self._records[key] = restarted(self._records.get(key, HealthRecord()), self._context.clock.time_ms())
+        key = setup.policy.name, subject
+        self._records[key] = record_restart(
+            self._records.get(key, HealthRecord()), self._context.clock.time_ms()
+        )
         self._restarts[key] += 1
-        text = say("restarted", name=thing.name, node=thing.node, why=why)
+        text = message("restarted", name=subject.name, node=subject.node, why=violation)
         self._context.emit(Kind.UNWELL, Severity.INFO, text)
         return None
 
-    async def _answer(self, number: int, accept: bool) -> Result:
+    async def _apply_decision(self, number: int, accept: bool) -> Result:
         """Apply an operator's decision on a proposed restart."""
-        pending = self._asked.pop(number, None)
+        pending = self._pending.pop(number, None)
         if pending is None:
-            return Result.rejected(say("task-answered", number=number))
+            return Result.rejected(message("task-answered", number=number))
         setup, subject, violation = pending
         if not accept:
             key = setup.policy.name, subject
             now_ms = self._context.clock.time_ms()
             # Treat the denial like a restart, so that the next proposal waits for `min_restart_interval`.
             self._records[key] = replace(self._records[key], restarted_ms=now_ms)
-            return Result.done(say("keeps-running"))
-        rejection = await self._begin_anew(setup, subject, violation)
+            return Result.done(message("keeps-running"))
+        rejection = await self._restart_subject(setup, subject, violation)
         return (
-            Result.rejected(rejection) if rejection else Result.done(say("is-restarted", name=subject.name))
+            Result.rejected(rejection)
+            if rejection
+            else Result.done(message("is-restarted", name=subject.name))
         )
 
 
@@ -222,27 +248,30 @@ class HierarchyHealth:
     """Applies the health policies to the hierarchies that are in service on this node."""
 
     def __init__(
-        self, context: ServiceContext, consumption: Consumption, restart: Callable[[BeginningAnew], None]
+        self, context: ServiceContext, usage_meter: UsageMeter, restart: Callable[[RestartRequested], None]
     ) -> None:
-        self._consumption, self._restart = consumption, restart
-        self._context, self._watch = context, HealthWatch(context, self._begin_anew, self._spares)
-        self.open, self.views = self._watch.open, self._watch.views
+        self._usage_meter, self._restart = usage_meter, restart
+        self._context, self._monitor = (
+            context,
+            HealthMonitor(context, self._restart_hierarchy, self._is_exempt),
+        )
+        self.pending_tasks, self.views = self._monitor.pending_tasks, self._monitor.views
 
     async def run(self) -> None:
         """Evaluate the health policies every `POLL_INTERVAL_S`, until cancelled."""
         while True:
-            await self.look()
-            await asyncio.sleep(LOOK_S)
+            await self.evaluate()
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def evaluate(self) -> None:
         """Evaluate the health policies once for the hierarchies that are in service on this node."""
         hierarchies = {spec.name for spec in self._context.config.cluster.hierarchies}
         if self._context.config.health:
-            local = figures_here(self._context, self._consumption)
+            local = local_metrics(self._context, self._usage_meter)
             by_subject = {subject: metrics for subject, metrics in local if subject.name in hierarchies}
-            await self._watch.look(by_subject)
+            await self._monitor.evaluate(by_subject)
 
-    def _spares(self, policy: Policy, thing: PolicySubject) -> bool:
+    def _is_exempt(self, policy: Policy, subject: PolicySubject) -> bool:
         """Return whether a hierarchy is currently exempt from health policy restarts.
 
         It is exempt during maintenance, while an operator has stopped one of its resources, and for
@@ -250,7 +279,7 @@ class HierarchyHealth:
         may have just moved it to this node, and only the previous owner has a record of that.
         """
         cluster = self._context.cluster
-        hierarchy = cluster.local_hierarchies().get(thing.name)
+        hierarchy = cluster.local_hierarchies().get(subject.name)
         if (
             hierarchy is None
             or hierarchy.has_stopped_resource
@@ -258,34 +287,34 @@ class HierarchyHealth:
         ):
             return True
         is_new = self._context.clock.boottime_ms() - hierarchy.since < policy.restart_every_ms
-        return is_new or cluster.hierarchy_maintenance(thing.name) is not None
+        return is_new or cluster.hierarchy_maintenance(subject.name) is not None
 
-    async def _begin_anew(self, policy: Policy, thing: PolicySubject) -> Rejection | None:
+    async def _restart_hierarchy(self, policy: Policy, subject: PolicySubject) -> Rejection | None:
         if policy.reaction is Reaction.SWITCH_OVER:
-            return await self._switch_over(thing)
+            return await self._switch_over(subject)
         at = self._context.clock.boottime_ms()
-        if blocker := self._context.cluster.restart_blocker(thing.name, at):
+        if blocker := self._context.cluster.restart_blocker(subject.name, at):
             return Rejection(blocker)
-        self._restart(BeginningAnew(at, thing.name, f"requested by the health policy {policy.name}"))
+        self._restart(RestartRequested(at, subject.name, f"requested by the health policy {policy.name}"))
         return None
 
-    async def _switch_over(self, thing: PolicySubject) -> Rejection | None:
-        target = self._context.cluster.switchover_target(thing.name, self._context.clock.boottime_ms())
+    async def _switch_over(self, subject: PolicySubject) -> Rejection | None:
+        target = self._context.cluster.switchover_target(subject.name, self._context.clock.boottime_ms())
         if target is None:
-            return Rejection(say("no-switchover-target", name=thing.name))
-        response = await self._context.submit(BringInService(hierarchy=thing.name, node=target))
+            return Rejection(message("no-switchover-target", name=subject.name))
+        response = await self._context.submit(BringInService(hierarchy=subject.name, node=target))
         return None if response.accepted else Rejection(response.text)
 
 
-def figures_here(
-    context: ServiceContext, consumption: Consumption
-) -> Iterable[tuple[PolicySubject, Figures]]:
+def local_metrics(
+    context: ServiceContext, usage_meter: UsageMeter
+) -> Iterable[tuple[PolicySubject, HealthMetrics]]:
     """Yield the health metrics of each hierarchy or pool instance that is in service on this node."""
     for name, hierarchy in context.cluster.local_hierarchies().items():
         if hierarchy.in_service:
-            metrics = Figures(
+            metrics = HealthMetrics(
                 age_ms=context.clock.boottime_ms() - hierarchy.since,
-                memory=consumption.memory_percent(hierarchy.spec),
-                answer_ms=consumption.check_ms(hierarchy.spec),
+                memory=usage_meter.memory_percent(hierarchy.spec),
+                response_ms=usage_meter.check_ms(hierarchy.spec),
             )
             yield PolicySubject(name, context.me), metrics

@@ -11,20 +11,20 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from agent.arbiters.cluster_identity import Namesake, mark_of, namesake
-from agent.arbiters.contract import Arbiter, ArbiterRefused, ArbiterUnanswered, Version
+from agent.arbiters.cluster_identity import NameCollision, cluster_fingerprint, find_name_collision
+from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavailableError, Version
 from agent.core.effects import Kind, Severity
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.runtime.context import ServiceContext
 
-FIRST_S = 30.0  # The delay before the first poll, because votes are more urgent at startup.
-EVERY_S = 60.0
-SETTLED = 4  # After this many polls without a change, another running cluster would have written too.
+INITIAL_DELAY_S = 30.0  # The delay before the first poll, because votes are more urgent at startup.
+POLL_INTERVAL_S = 60.0
+SETTLED_POLLS = 4  # After this many polls without a change, another running cluster would have written too.
 
 _log = logging.getLogger(__name__)
 
 
-class OnlyCluster:
+class NameCollisionDetector:
     """Polls the cluster fingerprints in the arbiter, and raises an alarm on a cluster name collision."""
 
     def __init__(
@@ -40,47 +40,49 @@ class OnlyCluster:
         keys.
         """
         self._context, self._arbiter, self._warm, self._key_ids = context, arbiter, warm, key_ids
-        self.namesake: Namesake | None = None  # The other cluster, while it is known to be running.
+        self.collision: NameCollision | None = None  # The other cluster, while it is known to be running.
         self._version: Version | None = None
         self._unchanged = 0  # The number of consecutive polls without a change.
-        self._trouble = ""
+        self._last_error = ""
 
     async def run(self) -> None:
         """Poll the arbiter for a name collision until cancelled. Return at once without an arbiter."""
         if self._arbiter is None:
             return
         await self._warm.wait()
-        await asyncio.sleep(FIRST_S)
+        await asyncio.sleep(INITIAL_DELAY_S)
         while True:
             try:
-                await self.look(self._arbiter)
-                self._trouble = ""
-            except (ArbiterUnanswered, ArbiterRefused) as error:
-                if not self._trouble:  # Only log this, because the voting code reports arbiter outages.
+                await self.poll(self._arbiter)
+                self._last_error = ""
+            except (ArbiterUnavailableError, ArbiterRefusedError) as error:
+                if not self._last_error:  # Only log this, because the voting code reports arbiter outages.
                     _log.info("Cannot check the arbiter for other clusters with the same name: %s", error)
-                self._trouble = str(error)
-            await asyncio.sleep(EVERY_S)
+                self._last_error = str(error)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def look(self, arbiter: Arbiter) -> None:
+    async def poll(self, arbiter: Arbiter) -> None:
         """Read the fingerprints from the arbiter, report a collision, and write this cluster's own if needed.
 
-        Raise `ArbiterUnanswered` or `ArbiterRefused` if the arbiter cannot be used.
+        Raise `ArbiterUnavailableError` or `ArbiterRefusedError` if the arbiter cannot be used.
         """
         config = self._context.config
-        own = mark_of(config, self._key_ids())
-        fingerprints, version = await arbiter.marks()
+        own = cluster_fingerprint(config, self._key_ids())
+        fingerprints, version = await arbiter.read_fingerprints()
         self._unchanged = self._unchanged + 1 if version == self._version else 0
         self._version = version
-        collision = namesake(config.cluster.name, own, fingerprints)
-        self._tell(collision if collision is not None and collision.runs else None)
-        updated = fingerprints.after_look_of(own, settled=self._unchanged >= SETTLED)
+        collision = find_name_collision(config.cluster.name, own, fingerprints)
+        self._report(collision if collision is not None and collision.is_running else None)
+        updated = fingerprints.after_poll(own, settled=self._unchanged >= SETTLED_POLLS)
         if updated != fingerprints:
-            await arbiter.leave(updated, version)
+            await arbiter.write_fingerprints(updated, version)
 
-    def _tell(self, found: Namesake | None) -> None:
+    def _report(self, collision: NameCollision | None) -> None:
         """Raise an alarm when a name collision is first detected, and emit a notice when it is resolved."""
-        if found is not None and self.namesake is None:
-            self._context.emit(Kind.UNGUARDED, Severity.ALARM, found.warning)
-        elif found is None and self.namesake is not None:
-            self._context.emit(Kind.UNGUARDED, Severity.INFO, say("only-cluster", name=self.namesake.name))
-        self.namesake = found
+        if collision is not None and self.collision is None:
+            self._context.emit(Kind.UNGUARDED, Severity.ALARM, collision.warning)
+        elif collision is None and self.collision is not None:
+            self._context.emit(
+                Kind.UNGUARDED, Severity.INFO, message("only-cluster", name=self.collision.name)
+            )
+        self.collision = collision

@@ -22,20 +22,20 @@ from agent.aws.errors import AwsError
 from agent.aws.scheduled_events import Announcement, read_announcements
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
-from agent.services.approvals import Open, Task, number_of
+from agent.services.approvals import PendingTask, Task, task_number
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking, Disk
+from agent.system.blocking import BlockingRunner, DiskRunner
 
-LOOK_EVERY_S = 30.0
-ASK_LIMIT_S, DISK_LIMIT_S = 5.0, 5.0
-BEFORE_S = 900.0  # Services move this long before the event starts.
+POLL_INTERVAL_S = 30.0
+METADATA_TIMEOUT_S, DISK_TIMEOUT_S = 5.0, 5.0
+LEAD_TIME_S = 900.0  # Services move this long before the event starts.
 # Maintenance lasts this long after the event ends, unless AWS reports its completion earlier.
-AFTER_S = 3_600.0
-DOES = {  # Maps an AWS event code to the suffix of its message ID `aws-…` in agent/i18n.
+GRACE_PERIOD_S = 3_600.0
+MESSAGE_SUFFIXES = {  # Maps an AWS event code to the suffix of its message ID `aws-…` in agent/i18n.
     "instance-reboot": "reboots",
     "system-reboot": "reboots-host",
     "system-maintenance": "works-on-host",
@@ -49,7 +49,7 @@ DOES = {  # Maps an AWS event code to the suffix of its message ID `aws-…` in 
 _log = logging.getLogger(__name__)
 
 
-class Announcements:
+class ScheduledEventMonitor:
     """Polls instance metadata for EC2 scheduled events, and starts node maintenance before them."""
 
     def __init__(
@@ -59,94 +59,94 @@ class Announcements:
     ) -> None:
         self._context, self._read = context, read
         self._metadata, self._disk = (
-            Blocking("the metadata service", limit_s=ASK_LIMIT_S, most=1),
-            Disk(DISK_LIMIT_S),
+            BlockingRunner("the metadata service", timeout_s=METADATA_TIMEOUT_S, max_pending=1),
+            DiskRunner(DISK_TIMEOUT_S),
         )
         self._file = context.state_dir / "announcements.json"
-        self._known: tuple[Announcement, ...] = ()
+        self._events: tuple[Announcement, ...] = ()
         # The decision for each event ID. None means that the event was reported and awaits a decision.
-        self._answers: dict[str, bool | None] = {}
+        self._decisions: dict[str, bool | None] = {}
         # Events for which maintenance was started. It is not started again if an operator ends it.
-        self._begun = set[str]()
-        self._trouble = ""
+        self._maintenance_started = set[str]()
+        self._last_error = ""
 
     async def run(self) -> None:
         """Poll for scheduled events until cancelled. Return immediately if `aws.announcements` is not set."""
         if self._context.config.aws.announcements is None:
             return
-        await self.remember()
+        await self.load_decisions()
         while True:
-            await self.look(self._context.clock.time())
-            await asyncio.sleep(LOOK_EVERY_S)
+            await self.poll(self._context.clock.time())
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def remember(self) -> None:
+    async def load_decisions(self) -> None:
         """Load the decisions on scheduled events that a previous run of the agent saved."""
         try:
-            content = await self._disk.do(self._file.read_bytes)
-            self._answers = msgspec.json.decode(content, type=dict[str, bool | None])
+            content = await self._disk.run(self._file.read_bytes)
+            self._decisions = msgspec.json.decode(content, type=dict[str, bool | None])
         except (OSError, msgspec.MsgspecError):
-            self._answers = {}  # Approval is requested again.
+            self._decisions = {}  # Approval is requested again.
 
-    async def look(self, now: float) -> None:
+    async def poll(self, now: float) -> None:
         """Fetch the scheduled events once, report new ones, and start or end node maintenance as needed."""
         try:
-            self._known = await self._metadata.do(self._read)
+            self._events = await self._metadata.run(self._read)
         except (AwsError, TimeoutError) as error:
-            if not self._trouble:
+            if not self._last_error:
                 _log.warning("Cannot read this instance's scheduled events from AWS: %s", error)
-            self._trouble = str(error) or "no response"
+            self._last_error = str(error) or "no response"
             return
-        self._trouble = ""
-        for event in self._known:
-            if event.id not in self._answers:
-                await self._tell(event)
-        await self._move(now)
+        self._last_error = ""
+        for event in self._events:
+            if event.id not in self._decisions:
+                await self._report(event)
+        await self._update_maintenance(now)
 
-    def open(self) -> Iterator[Open]:
+    def pending_tasks(self) -> Iterator[PendingTask]:
         """Yield an approval task for each scheduled event on which no operator has decided yet."""
-        for event in self._known:
-            if self._answers.get(event.id, False) is None:
+        for event in self._events:
+            if self._decisions.get(event.id, False) is None:
                 me = self._context.me
                 question = (
-                    f"{in_english(self._what(event))}. "
+                    f"{in_english(self._describe(event))}. "
                     "Move its services to other nodes 15 minutes before that?"
                 )
-                yield Open(
-                    Task(number=number_of(me, event.id), node=me, question=question),
-                    partial(self._answer, event),
+                yield PendingTask(
+                    Task(number=task_number(me, event.id), node=me, question=question),
+                    partial(self._apply_decision, event),
                 )
 
-    async def _tell(self, each: Announcement) -> None:
+    async def _report(self, event: Announcement) -> None:
         """Emit a notice about a new scheduled event, and record it as approved or as awaiting a decision."""
         needs_approval = self._context.config.aws.announcements == "ask"
-        number = number_of(self._context.me, each.id)
-        description = self._what(each)
+        number = task_number(self._context.me, event.id)
+        description = self._describe(event)
         text = (
-            say("announced-ask", what=description, number=number)
+            message("announced-ask", what=description, number=number)
             if needs_approval
-            else say("announced-move", what=description)
+            else message("announced-move", what=description)
         )
         severity = Severity.ALARM if needs_approval else Severity.WARNING
         self._context.emit(Kind.ANNOUNCED, severity, text)
-        await self._keep(each, None if needs_approval else True)
+        await self._save_decision(event, None if needs_approval else True)
 
-    async def _answer(self, each: Announcement, accept: bool) -> Result:
-        await self._keep(each, accept)
+    async def _apply_decision(self, event: Announcement, accept: bool) -> Result:
+        await self._save_decision(event, accept)
         if not accept:
-            return Result.done(say("keeps-services", node=self._context.me))
-        await self._move(self._context.clock.time())
-        text = say("moves-services", node=self._context.me, when=_clock(each.begins - BEFORE_S))
+            return Result.done(message("keeps-services", node=self._context.me))
+        await self._update_maintenance(self._context.clock.time())
+        text = message("moves-services", node=self._context.me, when=_format_time(event.begins - LEAD_TIME_S))
         return Result.done(text)
 
-    async def _keep(self, each: Announcement, answer: bool | None) -> None:
+    async def _save_decision(self, event: Announcement, decision: bool | None) -> None:
         """Save the decision on a scheduled event, and drop the decisions on events that no longer exist."""
-        known = {other.id for other in self._known}
-        self._answers = {id_: saved for id_, saved in self._answers.items() if id_ in known} | {
-            each.id: answer
+        known = {other.id for other in self._events}
+        self._decisions = {id_: saved for id_, saved in self._decisions.items() if id_ in known} | {
+            event.id: decision
         }
-        content = msgspec.json.encode(self._answers)
+        content = msgspec.json.encode(self._decisions)
         try:
-            await self._disk.do(lambda: replace_file(self._file, content))
+            await self._disk.run(lambda: replace_file(self._file, content))
         except OSError as error:
             _log.warning(
                 "Cannot write %s, so AWS scheduled events may need approval again after a restart: %s",
@@ -154,17 +154,19 @@ class Announcements:
                 error.strerror,
             )
 
-    async def _move(self, now: float) -> None:
+    async def _update_maintenance(self, now: float) -> None:
         """Start node maintenance when an approved event is due, and end it once AWS drops the event."""
         me = self._context.me
         due = [
-            event for event in self._known if self._answers.get(event.id) and now >= event.begins - BEFORE_S
+            event
+            for event in self._events
+            if self._decisions.get(event.id) and now >= event.begins - LEAD_TIME_S
         ]
         current = self._context.cluster.node_maintenance(me)
         now_ms = round(now * 1_000)
-        if current is None and not self._begun.issuperset(event.id for event in due):
-            self._begun.update(event.id for event in due)
-            until_ms = round((max(event.ends for event in due) + AFTER_S) * 1_000)
+        if current is None and not self._maintenance_started.issuperset(event.id for event in due):
+            self._maintenance_started.update(event.id for event in due)
+            until_ms = round((max(event.ends for event in due) + GRACE_PERIOD_S) * 1_000)
             maintenance = Maintenance(
                 node=me,
                 since_ms=now_ms,
@@ -177,12 +179,12 @@ class Announcements:
         elif not due and current is not None and current.announced:
             await self._context.submit(Maintain(word=Maintenance(node=me, since_ms=now_ms, until_ms=0)))
 
-    def _what(self, each: Announcement) -> Phrase:
-        node, when = self._context.me, _clock(each.begins)
-        if each.code in DOES:
-            return say(f"aws-{DOES[each.code]}", node=node, when=when)
-        return say("aws-announces", code=each.code, node=node, when=when)
+    def _describe(self, event: Announcement) -> Phrase:
+        node, when = self._context.me, _format_time(event.begins)
+        if event.code in MESSAGE_SUFFIXES:
+            return message(f"aws-{MESSAGE_SUFFIXES[event.code]}", node=node, when=when)
+        return message("aws-announces", code=event.code, node=node, when=when)
 
 
-def _clock(at: float) -> str:
+def _format_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at))

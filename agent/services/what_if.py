@@ -16,19 +16,19 @@ import msgspec
 from agent.comm.rpc import DECODE_ERRORS, EMPTY, Method, compressed, json_of
 from agent.core.ids import Instant, NodeId
 from agent.core.state import NodeState
-from agent.plan.durations import Lengths
+from agent.plan.durations import DurationEstimator
 from agent.plan.incidents import Incident
-from agent.plan.outcome import Course, follow
-from agent.plan.simulation import Rehearsal, Snapshot
+from agent.plan.outcome import HierarchyOutcome, simulate_incident
+from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
 from agent.storage.notice_log import LoggedNotice
-from agent.system.timeslice import in_slices
+from agent.system.timeslice import run_in_slices
 
-WITHIN_S = 2.0
-MOST_BYTES = 16 << 20  # The maximum decompressed size of one node's state.
+RPC_TIMEOUT_S = 2.0
+MAX_STATE_BYTES = 16 << 20  # The maximum decompressed size of one node's state.
 
 
-class _NodeTold(msgspec.Struct, frozen=True):
+class _StateResponse(msgspec.Struct, frozen=True):
     """The RPC response that carries a snapshot of one node's core state."""
 
     at: Instant
@@ -37,18 +37,18 @@ class _NodeTold(msgspec.Struct, frozen=True):
 
 
 # The state of 1,000 resources is 700 kB, or 20 kB compressed, which is too small to delay a vote.
-STATE = Method("state", EMPTY, compressed(json_of(_NodeTold), MOST_BYTES), WITHIN_S)
+STATE = Method("state", EMPTY, compressed(json_of(_StateResponse), MAX_STATE_BYTES), RPC_TIMEOUT_S)
 
 
-class Rehearsed(NamedTuple):
+class SimulationResult(NamedTuple):
     """The result of simulating an incident, with the simulation and the action durations that it assumed."""
 
-    rehearsal: Rehearsal
-    courses: list[Course]
-    lengths: Lengths
+    simulation: ClusterSimulation
+    courses: list[HierarchyOutcome]
+    durations: DurationEstimator
 
 
-class Planning:
+class IncidentSimulator:
     """Simulates incidents for `kage plan`, and serves this node's state to peers that run a simulation."""
 
     def __init__(
@@ -62,35 +62,37 @@ class Planning:
         `notices` returns each node's notices, from which the durations of actions are estimated.
         """
         self._context, self._notices, self._incarnation = context, notices, incarnation
-        self._at_work = asyncio.Lock()  # Only one simulation runs at a time.
-        context.rpc.register(STATE, self._tell)
+        self._lock = asyncio.Lock()  # Only one simulation runs at a time.
+        context.rpc.register(STATE, self._handle_state)
 
-    async def foresee(self, incident: Incident) -> Rehearsed:
+    async def simulate(self, incident: Incident) -> SimulationResult:
         """Simulate `incident` on snapshots of all live nodes. Raise LookupError if one is unavailable."""
-        async with self._at_work:
+        async with self._lock:
             logs = self._notices().values()
-            durations = Lengths((logged.node, logged.notice) for notices in logs for logged in notices)
-            simulation = Rehearsal(await self._snapshots(), durations)
-            courses = await in_slices(follow(simulation, incident, self._context.me))
-            return Rehearsed(simulation, courses, durations)
+            durations = DurationEstimator(
+                (logged.node, logged.notice) for notices in logs for logged in notices
+            )
+            simulation = ClusterSimulation(await self._snapshots(), durations)
+            courses = await run_in_slices(simulate_incident(simulation, incident, self._context.me))
+            return SimulationResult(simulation, courses, durations)
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()
         replies, failures = await self._context.rpc.call_all(peers, STATE, None)
         for peer, failure in failures.items():
             raise LookupError(f"cannot fetch the state of {peer}: {failure}")
-        states = {self._context.me: await self._tell(None), **replies}
-        return {node: _read(node, response) for node, response in states.items()}
+        states = {self._context.me: await self._handle_state(None), **replies}
+        return {node: _decode_snapshot(node, response) for node, response in states.items()}
 
-    async def _tell(self, _request: None) -> _NodeTold:
+    async def _handle_state(self, _request: None) -> _StateResponse:
         context = self._context
-        return _NodeTold(context.clock.boottime_ms(), self._incarnation, context.cluster.encoded_state())
+        return _StateResponse(context.clock.boottime_ms(), self._incarnation, context.cluster.encoded_state())
 
 
-def _read(node: NodeId, told: _NodeTold) -> Snapshot:
+def _decode_snapshot(node: NodeId, response: _StateResponse) -> Snapshot:
     """Decode a node's state into an independent snapshot. Raise LookupError if it cannot be decoded."""
     try:
-        state = msgspec.json.decode(told.state, type=NodeState)
+        state = msgspec.json.decode(response.state, type=NodeState)
     except DECODE_ERRORS:
         raise LookupError(f"cannot decode the state of {node}: it runs a different agent version") from None
-    return Snapshot(state=state, at=told.at, incarnation=told.incarnation)
+    return Snapshot(state=state, at=response.at, incarnation=response.incarnation)

@@ -25,10 +25,10 @@ from agent.core.state import NodeState
 from agent.storage.journal_codec import encode_entry, encode_header
 
 FILE_BYTES = 8 * 1024 * 1024
-KEPT = 4
-WRITE_EVERY_S = 1.0
+MAX_FILES = 4
+FLUSH_INTERVAL_S = 1.0
 RETRY_S = 60.0  # The delay after a write error before a new file is started.
-_WAITING = 10_000  # The maximum number of lines that wait for the writer thread.
+_MAX_QUEUED_LINES = 10_000  # The maximum number of lines that wait for the writer thread.
 _NEW_FILE = b"\n"  # The prefix that marks a queued line as a header. No JSON line starts with it.
 
 _log = logging.getLogger(__name__)
@@ -56,79 +56,83 @@ class Journal:
         self._file_bytes, self._retry_s = file_bytes, retry_s
         self._lines = deque[bytes]()  # Only the event loop appends, and only the writer thread removes.
         # The number of bytes queued since the last header, and whether a new file must be started.
-        self._written, self._fresh = 0, True
-        self._fresh_from = 0.0  # The earliest monotonic time at which that file may be started.
+        self._written, self._needs_new_file = 0, True
+        self._new_file_at = 0.0  # The earliest monotonic time at which that file may be started.
         self._dropped = 0
-        self._complaint = ""
-        self._ending = threading.Event()
-        self._writer = threading.Thread(target=self._write, name="journal", daemon=True)
+        self._last_error = ""
+        self._closing = threading.Event()
+        self._writer = threading.Thread(target=self._run_writer, name="journal", daemon=True)
         self._writer.start()
 
-    def before(self, state: NodeState) -> None:
+    def before_step(self, state: NodeState) -> None:
         """Start a new journal file with a snapshot of `state` if due. Call this before each core step."""
-        due = time.monotonic() >= self._fresh_from if self._fresh else self._written > self._file_bytes
+        due = (
+            time.monotonic() >= self._new_file_at
+            if self._needs_new_file
+            else self._written > self._file_bytes
+        )
         if due:
-            self._fresh, self._written = False, 0
-            self._put(_NEW_FILE + encode_header(self._version, state))
+            self._needs_new_file, self._written = False, 0
+            self._enqueue(_NEW_FILE + encode_header(self._version, state))
 
-    def after(self, event: Event, effects: Sequence[Effect]) -> None:
+    def after_step(self, event: Event, effects: Sequence[Effect]) -> None:
         """Record an event and the checksum of its effects. Call this after each step of the core."""
-        if self._fresh:  # Drop the event, because a file cannot be replayed past a gap.
+        if self._needs_new_file:  # Drop the event, because a file cannot be replayed past a gap.
             self._dropped += 1
         else:
-            self._put(encode_entry(event, effects))
+            self._enqueue(encode_entry(event, effects))
 
     def close(self) -> None:
         """Stop the writer thread, waiting up to one second for it to write the queued lines."""
-        self._ending.set()
+        self._closing.set()
         self._writer.join(1.0)
 
-    def _put(self, line: bytes) -> None:
+    def _enqueue(self, line: bytes) -> None:
         self._written += len(line) + 1
-        if len(self._lines) < _WAITING:
+        if len(self._lines) < _MAX_QUEUED_LINES:
             self._lines.append(line)
         else:
             self._dropped += 1
-            self._fresh = True
+            self._needs_new_file = True
 
-    def _write(self) -> None:
+    def _run_writer(self) -> None:
         file: BufferedWriter | None = None
         closing = False
         while not closing:
-            closing = self._ending.wait(WRITE_EVERY_S)
+            closing = self._closing.wait(FLUSH_INTERVAL_S)
             try:
-                file = self._write_what_waits(file)
+                file = self._write_queued(file)
             except OSError as error:
-                self._complain(error)
-                self._fresh_from, self._fresh = time.monotonic() + self._retry_s, True
+                self._log_error(error)
+                self._new_file_at, self._needs_new_file = time.monotonic() + self._retry_s, True
                 _close(file)
                 file = None
         _close(file)
 
-    def _write_what_waits(self, file: BufferedWriter | None) -> BufferedWriter | None:
+    def _write_queued(self, file: BufferedWriter | None) -> BufferedWriter | None:
         for _ in range(len(self._lines)):
             line = self._lines.popleft()
             if line.startswith(_NEW_FILE):
                 _close(file)
-                file = self._begin(line.removeprefix(_NEW_FILE))
+                file = self._start_file(line.removeprefix(_NEW_FILE))
             elif file is not None:
                 file.write(line + b"\n")
         if file is not None:
             file.flush()
         return file
 
-    def _begin(self, header: bytes) -> BufferedWriter:
+    def _start_file(self, header: bytes) -> BufferedWriter:
         """Create the next journal file with `header`, rotate the older files, and return the open file.
 
         The rotation happens only after the header is written, so a full disk does not delete any history.
         """
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = self._directory / "journal.new"
-        file = open(temporary, "wb", opener=_private)  # noqa: SIM115 (stays open; Path.open takes no opener)
+        file = open(temporary, "wb", opener=_open_private)  # noqa: SIM115 (stays open; Path.open takes no opener)
         try:
             file.write(header + b"\n")
             file.flush()
-            for number in reversed(range(KEPT - 1)):
+            for number in reversed(range(MAX_FILES - 1)):
                 path = self._directory / f"journal-{number}.jsonl"
                 if path.exists():
                     path.replace(self._directory / f"journal-{number + 1}.jsonl")
@@ -138,18 +142,18 @@ class Journal:
             raise
         if self._dropped:
             _log.warning("The event journal has resumed after dropping %d events.", self._dropped)
-        self._dropped, self._complaint = 0, ""
+        self._dropped, self._last_error = 0, ""
         return file
 
-    def _complain(self, error: OSError) -> None:
-        if str(error) != self._complaint:
-            self._complaint = str(error)
+    def _log_error(self, error: OSError) -> None:
+        if str(error) != self._last_error:
+            self._last_error = str(error)
             _log.warning(
                 "Cannot write the event journal, so `kage replay` will not cover this period: %s", error
             )
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 

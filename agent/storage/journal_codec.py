@@ -40,8 +40,8 @@ _CLASSES: dict[str, type[Any]] = {
     "PersistFailed": events.PersistFailed,
     "CommandGiven": events.CommandGiven,
     "ArbiterAnswered": events.ArbiterAnswered,
-    "Addressed": events.Addressed,
-    "LifelineReady": events.LifelineReady,
+    "Addressed": events.AddressChecked,
+    "LifelineReady": events.SelfFenceTimersReady,
     "OutsideProbed": events.OutsideProbed,
     "FencingEnded": events.FencingEnded,
     "KitAnswered": events.KitAnswered,
@@ -50,9 +50,9 @@ _CLASSES: dict[str, type[Any]] = {
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
     "Retiring": events.Retiring,
-    "BeginningAnew": events.BeginningAnew,
+    "BeginningAnew": events.RestartRequested,
     "ConfigLoaded": events.ConfigLoaded,
-    "PeerApart": events.PeerApart,
+    "PeerApart": events.PeerConfigDiverged,
     "ClockRead": events.ClockRead,
     "Tick": events.Tick,
     "Departing": events.Departing,
@@ -83,7 +83,7 @@ _LINE_PREFIXES = {  # Precomputed line prefixes for the events that have no nest
 _encode = msgspec.json.Encoder().encode
 
 
-class BadRecord(ValueError):
+class BadRecordError(ValueError):
     """A journal line that cannot be decoded."""
 
 
@@ -103,7 +103,7 @@ class Header(msgspec.Struct, frozen=True):
     checksum_version: int = 1
 
 
-class _Writer(msgspec.Struct, frozen=True):
+class _VersionHeader(msgspec.Struct, frozen=True):
     kagemusha: str
 
 
@@ -130,9 +130,9 @@ def decode_entry(line: bytes) -> tuple[Event, int]:
         entry = msgspec.json.decode(line, type=Entry)
         event: Event = _untagged(entry.event)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadRecord(str(error)) from error
+        raise BadRecordError(str(error)) from error
     except (KeyError, TypeError) as error:
-        raise BadRecord(f"the line does not contain a valid event: {error}") from error
+        raise BadRecordError(f"the line does not contain a valid event: {error}") from error
     return event, entry.decided
 
 
@@ -147,14 +147,14 @@ def decode_header(line: bytes) -> Header:
         content = msgspec.json.decode(line)
         match content:
             case {"format": int(number)} if number > FORMAT:
-                raise BadRecord(
+                raise BadRecordError(
                     f"the journal has format {number}, and this version reads formats 1 to {FORMAT}"
                 )
             case {"state": _}:
                 _upgrade_format_1(content)
         return msgspec.convert(content, Header)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadRecord(str(error)) from error
+        raise BadRecordError(str(error)) from error
 
 
 def _upgrade_format_1(header: Any) -> None:
@@ -177,10 +177,10 @@ def _upgrade_format_1(header: Any) -> None:
                     election["ended"], election["gave_up"] = election.get("gave_up"), election.pop("let_go")
 
 
-def written_by(line: bytes) -> str:
+def read_agent_version(line: bytes) -> str:
     """Return the agent version in a journal header, ignoring all other fields, or "" if it has none."""
     try:
-        return msgspec.json.decode(line, type=_Writer).kagemusha
+        return msgspec.json.decode(line, type=_VersionHeader).kagemusha
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return ""
 

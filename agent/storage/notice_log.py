@@ -27,12 +27,12 @@ from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
 from agent.i18n import texts
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 
-KEPT = 5_000  # The number of notices that are kept in memory.
-WRITE_EVERY_S = 0.5
+MAX_NOTICES = 5_000  # The number of notices that are kept in memory.
+FLUSH_INTERVAL_S = 0.5
 RETRY_S = 10.0  # The delay before a failed write is retried.
-DISK_LIMIT_S = 2.0
+DISK_TIMEOUT_S = 2.0
 # The minimum jump in IDs at a restart, which matters if the clock was set back. It exceeds the number of
 # unwritten notices that a crash can lose.
 ID_GAP = 1_000
@@ -40,7 +40,7 @@ ID_GAP = 1_000
 _log = logging.getLogger(__name__)
 _LEVELS = {Severity.INFO: logging.INFO, Severity.WARNING: logging.WARNING, Severity.ALARM: logging.ERROR}
 # The enum fields of a notice, each with the fallback for a value that only a later version knows.
-_WORDS: dict[str, tuple[type[Enum], Enum | None]] = {
+_ENUM_FIELDS: dict[str, tuple[type[Enum], Enum | None]] = {
     "kind": (Kind, Kind.OTHER),
     "severity": (Severity, Severity.WARNING),
     "action": (Action, None),
@@ -73,13 +73,13 @@ class _Line(msgspec.Struct):
     notice: dict[str, Any]
 
 
-class _Found(NamedTuple):
+class _FileContents(NamedTuple):
     """The result of reading the notice log file."""
 
     notices: Collection[LoggedNotice]  # The most recent notices, oldest first.
     newest_id: int
     lines: int
-    cut_off: bool  # Whether the last line is incomplete.
+    truncated: bool  # Whether the last line is incomplete.
 
 
 class NoticeLog:
@@ -87,16 +87,16 @@ class NoticeLog:
 
     def __init__(self, path: Path, node: NodeId) -> None:
         self._path, self._node = path, node
-        self._kept: deque[LoggedNotice] = deque(maxlen=KEPT)
+        self._notices: deque[LoggedNotice] = deque(maxlen=MAX_NOTICES)
         self._next_id = 1
         self.loaded_id = 0  # The highest ID that a previous run of the agent wrote to the file.
         self.first_id = 1  # The first ID of this run of the agent.
-        self._unwritten: deque[LoggedNotice] = deque(maxlen=KEPT)
+        self._unwritten: deque[LoggedNotice] = deque(maxlen=MAX_NOTICES)
         self._added = asyncio.Event()  # Set while there are unwritten notices.
         self._lines_in_file = 0
-        self._complaint = ""  # If not empty, the reason why the file is incomplete and must be rewritten.
-        self._disk = Disk(DISK_LIMIT_S)
-        self._one_at_a_time = asyncio.Lock()
+        self._file_error = ""  # If not empty, the reason why the file is incomplete and must be rewritten.
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._flush_lock = asyncio.Lock()
         self.on_add: Callable[[], None] = lambda: None
 
     @property
@@ -110,10 +110,10 @@ class NoticeLog:
         The notice is stored with its English text, so that agent versions that lack its message ID can show
         it.
         """
-        notice = replace(notice, text=texts().event(notice.phrase, notice.text))
+        notice = replace(notice, text=texts().render_event(notice.phrase, notice.text))
         logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
         self._next_id += 1
-        self._kept.append(logged)
+        self._notices.append(logged)
         self._unwritten.append(logged)
         self._added.set()
         subject = " ".join(str(part) for part in (notice.hierarchy, notice.tag, notice.peer) if part)
@@ -122,10 +122,10 @@ class NoticeLog:
         )
         self.on_add()
 
-    def take(self, told: LoggedNotice) -> None:
+    def add_replicated(self, logged: LoggedNotice) -> None:
         """Append a notice that was replicated from another node, keeping its ID and time."""
-        self._kept.append(told)
-        self._unwritten.append(told)
+        self._notices.append(logged)
+        self._unwritten.append(logged)
         self._added.set()
 
     def newest(self, limit: int, after: int = 0) -> list[LoggedNotice]:
@@ -134,24 +134,26 @@ class NoticeLog:
         If `after` is not 0, return the first `limit` notices with a higher ID instead.
         """
         if after:
-            return [logged for logged in self._kept if logged.id > after][:limit]
-        return list(self._kept)[-limit:]
+            return [logged for logged in self._notices if logged.id > after][:limit]
+        return list(self._notices)[-limit:]
 
     def all(self) -> Iterator[LoggedNotice]:
         """Return an iterator over a snapshot of all notices in memory, oldest first."""
-        return iter(tuple(self._kept))
+        return iter(tuple(self._notices))
 
     async def load(self) -> None:
         """Load the notices of the agent's previous runs from the file, and choose the next ID."""
         try:
-            contents = await self._disk.do(self._read)
+            contents = await self._disk.run(self._read)
         except OSError as error:
             _log.warning("Cannot read %s, so earlier events are not shown: %s", self._path, error.strerror)
             self._next_id = self.first_id = _unused_id()
             return
-        if contents.cut_off:  # Force a rewrite, because an appended notice would merge with the broken line.
-            self._complaint = "the last line is truncated"
-        self._kept.extend(contents.notices)
+        if (
+            contents.truncated
+        ):  # Force a rewrite, because an appended notice would merge with the broken line.
+            self._file_error = "the last line is truncated"
+        self._notices.extend(contents.notices)
         self._lines_in_file = contents.lines
         self.loaded_id = contents.newest_id
         self._next_id = self.first_id = max(
@@ -161,48 +163,48 @@ class NoticeLog:
     async def run(self) -> None:
         """Write new notices to the file in batches, and retry failed writes, until cancelled."""
         while True:
-            if not self._complaint:
+            if not self._file_error:
                 await self._added.wait()
-            await asyncio.sleep(RETRY_S if self._complaint else WRITE_EVERY_S)
+            await asyncio.sleep(RETRY_S if self._file_error else FLUSH_INTERVAL_S)
             await self.flush()
 
     async def flush(self) -> None:
         """Write all pending notices to the file. A write error is logged, and the write is retried later."""
-        async with self._one_at_a_time:
-            if self._unwritten or self._complaint:
+        async with self._flush_lock:
+            if self._unwritten or self._file_error:
                 await self._flush()
 
     async def _flush(self) -> None:
         batch = list(self._unwritten)
         self._unwritten.clear()
         self._added.clear()
-        rewrite = bool(self._complaint) or self._lines_in_file + len(batch) > 2 * KEPT
-        notices = list(self._kept) if rewrite else batch
+        rewrite = bool(self._file_error) or self._lines_in_file + len(batch) > 2 * MAX_NOTICES
+        notices = list(self._notices) if rewrite else batch
         try:
-            await self._disk.do(lambda: self._write(notices, anew=rewrite))
+            await self._disk.run(lambda: self._write(notices, rewrite=rewrite))
         except OSError as error:
-            if (reason := str(error.strerror)) != self._complaint:
+            if (reason := str(error.strerror)) != self._file_error:
                 _log.warning("Cannot write %s, so events are kept only in memory: %s", self._path, reason)
-            self._complaint = reason
+            self._file_error = reason
             return
-        self._complaint = ""
+        self._file_error = ""
         self._lines_in_file = len(notices) + (0 if rewrite else self._lines_in_file)
 
-    def _read(self) -> _Found:
+    def _read(self) -> _FileContents:
         content = self._path.read_bytes() if self._path.exists() else b""
-        newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=KEPT)
+        newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=MAX_NOTICES)
         for line in lines:
             try:
                 decoded = msgspec.json.decode(line, type=_Line)
                 newest = max(newest, decoded.id)
-                notices.append(_understood(decoded))
+                notices.append(_to_notice(decoded))
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 continue  # Skip a line that a crash truncated.
-        return _Found(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
+        return _FileContents(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
 
-    def _write(self, notices: list[LoggedNotice], *, anew: bool) -> None:
+    def _write(self, notices: list[LoggedNotice], *, rewrite: bool) -> None:
         content = b"".join(encode_notice(logged) + b"\n" for logged in notices)
-        if anew:
+        if rewrite:
             replace_file(self._path, content)
             return
         handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -219,7 +221,7 @@ def _unused_id() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _understood(line: _Line) -> LoggedNotice:
+def _to_notice(line: _Line) -> LoggedNotice:
     """Convert a line from any agent version to a notice, replacing unknown enum values with fallbacks.
 
     Raise msgspec.ValidationError if the line is malformed.
@@ -228,7 +230,7 @@ def _understood(line: _Line) -> LoggedNotice:
     if fields.get("kind") == Kind.ACTION_FINISHED.value and not fields.get("outcome"):
         # Early versions recorded the outcome only in the text: "restore: failed: no such device".
         fields["outcome"] = str(fields.get("text")).partition(": ")[2].partition(": ")[0]
-    for name, (enum_type, fallback) in _WORDS.items():
+    for name, (enum_type, fallback) in _ENUM_FIELDS.items():
         value = fields.get(name)
         if isinstance(value, str) and all(value != member.value for member in enum_type):
             fields[name] = fallback and fallback.value
@@ -241,7 +243,7 @@ def decode_notice(line: bytes | msgspec.Raw) -> LoggedNotice:
 
     Raise msgspec.MsgspecError or UnicodeDecodeError if the line is malformed.
     """
-    return _understood(msgspec.json.decode(line, type=_Line))
+    return _to_notice(msgspec.json.decode(line, type=_Line))
 
 
 def encode_notice(logged: LoggedNotice) -> bytes:

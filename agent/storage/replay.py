@@ -12,13 +12,13 @@ from agent.core.node import Node
 from agent.i18n import texts
 from agent.storage.journal_codec import (
     CHECKSUM_VERSION,
-    BadRecord,
+    BadRecordError,
     Header,
     checksum,
     decode_entry,
     decode_header,
+    read_agent_version,
     tag_of,
-    written_by,
 )
 
 DIFFERENT = "!! this version decides differently from the agent"
@@ -43,7 +43,7 @@ def replay(path: Path) -> Iterator[str]:
     try:
         with path.open("rb") as file:
             header = decode_header(first := file.readline())
-            start_ms, node = header.state.stepped_at, _node(header)
+            start_ms, node = header.state.stepped_at, _restore_node(header)
             yield (
                 f"Journal of node {header.state.me}, agent version {header.kagemusha}, "
                 f"starting {start_ms} ms after boot"
@@ -55,11 +55,11 @@ def replay(path: Path) -> Iterator[str]:
                 if not line.endswith(b"\n"):
                     yield f"(Line {number} is truncated because the agent exited while writing it.)"
                     return
-                yield from _step(node, line, compare=comparable)
-    except BadRecord as error:
+                yield from _replay_step(node, line, compare=comparable)
+    except BadRecordError as error:
         problem, writer, current = (
             "the file is damaged or is not an agent journal",
-            written_by(first),
+            read_agent_version(first),
             version(),
         )
         if writer not in {"", current}:
@@ -72,24 +72,26 @@ def replay(path: Path) -> Iterator[str]:
         raise ReplayError(f"{path}: {error.strerror}") from error
 
 
-def _node(header: Header) -> Node:
+def _restore_node(header: Header) -> Node:
     try:
         return Node(header.state)
     except (LookupError, AssertionError) as error:
-        raise BadRecord(f"the recorded initial state is inconsistent: {error!r}") from error
+        raise BadRecordError(f"the recorded initial state is inconsistent: {error!r}") from error
 
 
-def _step(node: Node, line: bytes, *, compare: bool) -> Iterator[str]:
+def _replay_step(node: Node, line: bytes, *, compare: bool) -> Iterator[str]:
     event, recorded_checksum = decode_entry(line)
     try:
         effects = node.step(event)
     except Exception as error:  # A valid event never raises, but a damaged one may raise any exception.
-        raise BadRecord(f"the event {tag_of(event)} is not valid in the replayed state: {error!r}") from error
-    decisions = [text for effect in effects if (text := _text(effect))]
+        raise BadRecordError(
+            f"the event {tag_of(event)} is not valid in the replayed state: {error!r}"
+        ) from error
+    decisions = [text for effect in effects if (text := _describe_effect(effect))]
     if compare and checksum(effects) != recorded_checksum:
         decisions.append(DIFFERENT)
     if decisions and not _is_routine(event):
-        yield f"{event.at:>12}  <- {_brief(event)}"
+        yield f"{event.at:>12}  <- {_describe_event(event)}"
     for text in decisions:
         yield f"{event.at:>12}     {text}"
 
@@ -98,16 +100,16 @@ def _is_routine(event: Event) -> bool:
     return isinstance(event, (HeartbeatHeard, Tick))
 
 
-def _brief(event: Event) -> str:
+def _describe_event(event: Event) -> str:
     text = tag_of(event) + repr(event).removeprefix(type(event).__qualname__)
     return text if len(text) <= 200 else text[:197] + "..."
 
 
-def _text(effect: Effect) -> str:
+def _describe_effect(effect: Effect) -> str:
     match effect:
         case Notify(notice):
             subject = " ".join(str(part) for part in (notice.hierarchy, notice.tag, notice.peer) if part)
-            text = texts().event(notice.phrase, notice.text)
+            text = texts().render_event(notice.phrase, notice.text)
             return f"{notice.severity.value}: {notice.kind.value} {subject}: {text}"
         case StartAction(id, _, tag, action):
             return f"start {action.value} of {tag} (action {id})"

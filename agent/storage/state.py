@@ -1,6 +1,6 @@
 """The state that must survive a restart, in one SQLite file, and its single writer.
 
-Other releases also read the database. docs/versions.md describes how its contents may be extended.
+Other releases also read the database. docs/development/formats.md describes how its contents may be extended.
 
 Invariants:
 - When `save` returns, the state is on disk (one transaction, synchronous=FULL). A failed save leaves the
@@ -24,15 +24,15 @@ from typing import TypeVar
 
 import msgspec
 
-from agent.core.effects import Durable, Persist
+from agent.core.effects import DurableState, Persist
 from agent.core.events import Event, Persisted, PersistFailed
 from agent.core.ids import Instant
-from agent.system.blocking import Disk
-from agent.system.realtime import precede
+from agent.system.blocking import DiskRunner
+from agent.system.realtime import raise_thread_priority
 
 T = TypeVar("T")
 FORMAT = 1  # The format of the stored row. This version must not read a row in any other format.
-SAVE_LIMIT_S = 5.0
+SAVE_TIMEOUT_S = 5.0
 
 
 class StoreError(Exception):
@@ -40,16 +40,16 @@ class StoreError(Exception):
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedState:
     """The state that the agent last saved, with the host's boot ID at the time of the save."""
 
-    durable: Durable
+    durable: DurableState
     boot_id: str
     # The version of the agent that saved the state. It is "" for the first release, or if nothing was saved.
     version: str = field(default="", compare=False)
 
     @property
-    def by_the_first_release(self) -> bool:
+    def is_from_first_release(self) -> bool:
         """Return whether the first release saved this state.
 
         That release stored no copy of its active configuration and always ran the configuration file.
@@ -63,45 +63,47 @@ class Store:
     `version` is the agent's version, which is saved with the state.
     """
 
-    def __init__(self, path: Path, version: str, *, limit_s: float = SAVE_LIMIT_S) -> None:
+    def __init__(self, path: Path, version: str, *, timeout_s: float = SAVE_TIMEOUT_S) -> None:
         self._path, self._version = path, version
-        self._others = dict[str, msgspec.Raw]()  # Fields that only a later version knows; preserved on save.
+        self._unknown_fields = dict[
+            str, msgspec.Raw
+        ]()  # Fields that only a later version knows; preserved on save.
         # The disk thread has real-time priority, because votes wait for it.
-        self._disk = Disk(limit_s, precede)
+        self._disk = DiskRunner(timeout_s, raise_thread_priority)
         self._connection: sqlite3.Connection | None = None
 
-    async def load(self) -> Loaded:
+    async def load(self) -> LoadedState:
         """Open or create the database and return the saved state. Raise StoreError on failure."""
-        return await self._on_disk(self._load)
+        return await self._run_in_disk_thread(self._load)
 
-    async def save(self, durable: Durable, boot_id: str) -> None:
+    async def save(self, durable: DurableState, boot_id: str) -> None:
         """Save the state and return once it is on disk. Raise StoreError if the write fails or times out."""
         known = {member.name: getattr(durable, member.name) for member in fields(durable)}
-        content = msgspec.json.encode(self._others | known)
-        await self._on_disk(lambda: self._save(content, boot_id))
+        content = msgspec.json.encode(self._unknown_fields | known)
+        await self._run_in_disk_thread(lambda: self._save(content, boot_id))
 
     async def close(self) -> None:
         """Close the database. A write that hangs is abandoned."""
         with suppress(OSError, sqlite3.Error):  # All saved state is already on disk.
-            await self._disk.do(self._close)
+            await self._disk.run(self._close)
 
-    async def _on_disk(self, work: Callable[[], T]) -> T:
+    async def _run_in_disk_thread(self, work: Callable[[], T]) -> T:
         try:
-            return await self._disk.do(work)
+            return await self._disk.run(work)
         # The disk is full or read-only, the file is locked, or I/O failed.
         except sqlite3.OperationalError as error:
             raise StoreError(f"{self._path}: {error}") from error
         except (sqlite3.DatabaseError, msgspec.MsgspecError) as error:
-            raise StoreError(_damaged(self._path, str(error))) from error
+            raise StoreError(_damaged_message(self._path, str(error))) from error
         except OSError as error:
             raise StoreError(f"{self._path}: {error.strerror}") from error
 
-    def _load(self) -> Loaded:
+    def _load(self) -> LoadedState:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         connection = self._open()
         row = connection.execute("SELECT format, boot_id, content, version FROM durable").fetchone()
         if row is None:
-            return Loaded(Durable(), "")
+            return LoadedState(DurableState(), "")
         row_format, boot_id, content, version = row
         if row_format != FORMAT:
             writer = version or "another version"
@@ -110,11 +112,11 @@ class Store:
                 f"({self._version}) reads only format {FORMAT}. The file was not modified. "
                 f"Reinstall {writer}."
             )
-        durable = msgspec.json.decode(content, type=Durable)
-        known = {member.name for member in fields(Durable)}
+        durable = msgspec.json.decode(content, type=DurableState)
+        known = {member.name for member in fields(DurableState)}
         raw_fields = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
-        self._others = {name: value for name, value in raw_fields.items() if name not in known}
-        return Loaded(durable, boot_id, version or "")
+        self._unknown_fields = {name: value for name, value in raw_fields.items() if name not in known}
+        return LoadedState(durable, boot_id, version or "")
 
     def _open(self) -> sqlite3.Connection:
         if self._connection is None:
@@ -150,9 +152,9 @@ class Store:
             self._connection.close()
 
 
-def _damaged(path: Path, why: str) -> str:
+def _damaged_message(path: Path, reason: str) -> str:
     return (
-        f"{path} is damaged ({why}). The file was not modified. If the other nodes are running, they have "
+        f"{path} is damaged ({reason}). The file was not modified. If the other nodes are running, they have "
         f"the ownership records, so move the file away (mv {path} {path}.damaged) and start the agent again."
     )
 
@@ -164,22 +166,22 @@ class StateWriter:
         self, store: Store, boot_id: str, clock_ms: Callable[[], Instant], feed: Callable[[Event], None]
     ) -> None:
         self._store, self._boot_id, self._clock_ms, self._feed = store, boot_id, clock_ms, feed
-        self._newest: deque[Persist] = deque(maxlen=1)  # A newer record supersedes an unwritten one.
-        self._wanted = asyncio.Event()
+        self._pending: deque[Persist] = deque(maxlen=1)  # A newer record supersedes an unwritten one.
+        self._has_pending = asyncio.Event()
 
-    def keep(self, persist: Persist) -> None:
+    def enqueue(self, persist: Persist) -> None:
         """Queue a state record for writing, replacing any queued record whose write has not started."""
-        self._newest.append(persist)
-        self._wanted.set()
+        self._pending.append(persist)
+        self._has_pending.set()
 
     async def run(self) -> None:
         """Write queued state records and report `Persisted` or `PersistFailed` for each, until cancelled."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
-            if not self._newest:
+            await self._has_pending.wait()
+            self._has_pending.clear()
+            if not self._pending:
                 continue
-            persist = self._newest.popleft()
+            persist = self._pending.popleft()
             try:
                 await self._store.save(persist.durable, self._boot_id)
             except StoreError as error:

@@ -23,12 +23,12 @@ def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     new = Path(name)
     try:
-        _fill(descriptor, content, mode)
+        _write_and_sync(descriptor, content, mode)
         new.replace(path)
     except OSError:
         new.unlink(missing_ok=True)
         raise
-    _sync_folder(path.parent)
+    _sync_directory(path.parent)
 
 
 def create_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
@@ -38,14 +38,14 @@ def create_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        _fill(descriptor, content, mode)
-        _sync_folder(path.parent)
+        _write_and_sync(descriptor, content, mode)
+        _sync_directory(path.parent)
     except OSError:
         path.unlink(missing_ok=True)
         raise
 
 
-def _fill(descriptor: int, content: bytes, mode: int) -> None:
+def _write_and_sync(descriptor: int, content: bytes, mode: int) -> None:
     with open(descriptor, "wb") as file:
         file.write(content)
         file.flush()
@@ -53,9 +53,9 @@ def _fill(descriptor: int, content: bytes, mode: int) -> None:
         os.fsync(descriptor)
 
 
-def _sync_folder(folder: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     """Flush a directory to disk, so that a created or renamed file in it survives a power loss."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:

@@ -17,25 +17,25 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Disk:
+class DiskRunner:
     """Runs blocking disk operations in worker threads, one at a time and in FIFO order, each with a
     timeout.
     """
 
-    def __init__(self, limit_s: float, precede: Callable[[], None] | None = None) -> None:
+    def __init__(self, timeout_s: float, thread_setup: Callable[[], None] | None = None) -> None:
         """Create the runner. `thread_setup` runs in each worker thread first, for example to raise its
         priority.
         """
-        self._precede = precede
-        self._turn = asyncio.Lock()
-        self._accesses = Blocking("the disk", limit_s=limit_s, most=1)
+        self._thread_setup = thread_setup
+        self._lock = asyncio.Lock()
+        self._runner = BlockingRunner("the disk", timeout_s=timeout_s, max_pending=1)
 
     @property
-    def under_way(self) -> int:
+    def pending_count(self) -> int:
         """Return the number of unfinished disk operations, which is 0 or 1."""
-        return self._accesses.under_way
+        return self._runner.pending_count
 
-    async def do(self, work: Callable[[], T]) -> T:
+    async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread after all earlier operations, and return its result or raise its exception.
 
         Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if an earlier
@@ -43,54 +43,54 @@ class Disk:
         caller is cancelled, the operation keeps its turn until it completes or times out, so the next
         operation, such as a close, waits for it.
         """
-        await self._turn.acquire()
-        access = asyncio.ensure_future(self._accesses.do(lambda: self._begin(work)))
-        access.add_done_callback(lambda _: self._turn.release())
+        await self._lock.acquire()
+        access = asyncio.ensure_future(self._runner.run(lambda: self._run_in_thread(work)))
+        access.add_done_callback(lambda _: self._lock.release())
         return await asyncio.shield(access)
 
-    def _begin(self, work: Callable[[], T]) -> T:
-        if self._precede is not None:
-            self._precede()
+    def _run_in_thread(self, work: Callable[[], T]) -> T:
+        if self._thread_setup is not None:
+            self._thread_setup()
         return work()
 
 
-class Blocking:
+class BlockingRunner:
     """Runs blocking calls to one device or service in worker threads, with a timeout and a concurrency limit.
 
     `name`, such as "the disk", identifies the device or service in error messages.
     """
 
-    def __init__(self, name: str, *, limit_s: float, most: int = 4) -> None:
-        self._name, self._limit_s, self._most = name, limit_s, most
-        self._hanging: set[Future[Any]] = set()
+    def __init__(self, name: str, *, timeout_s: float, max_pending: int = 4) -> None:
+        self._name, self._timeout_s, self._max_pending = name, timeout_s, max_pending
+        self._pending: set[Future[Any]] = set()
 
     @property
-    def under_way(self) -> int:
+    def pending_count(self) -> int:
         """Return the number of unfinished calls, including those that timed out or were cancelled."""
-        self._hanging = {future for future in self._hanging if not future.done()}
-        return len(self._hanging)
+        self._pending = {future for future in self._pending if not future.done()}
+        return len(self._pending)
 
-    async def do(self, work: Callable[[], T]) -> T:
+    async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread, and return its result or raise its exception.
 
         Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if
         `max_pending` calls are unfinished. A call that timed out may still complete later.
         """
-        if self.under_way >= self._most:
+        if self.pending_count >= self._max_pending:
             raise TimeoutError(errno.ETIMEDOUT, f"{self._name} has not responded to earlier requests yet")
-        future = self._begin(work)
-        self._hanging.add(future)
-        timeout = asyncio.timeout(self._limit_s)
+        future = self._start_thread(work)
+        self._pending.add(future)
+        timeout = asyncio.timeout(self._timeout_s)
         try:
             async with timeout:
                 return await asyncio.wrap_future(future)
         except TimeoutError as error:
             if not timeout.expired():
                 raise
-            reason = f"{self._name} did not respond within {self._limit_s:g} s"
+            reason = f"{self._name} did not respond within {self._timeout_s:g} s"
             raise TimeoutError(errno.ETIMEDOUT, reason) from error
 
-    def _begin(self, work: Callable[[], T]) -> Future[T]:
+    def _start_thread(self, work: Callable[[], T]) -> Future[T]:
         """Start `work` in a daemon thread, which, unlike a thread pool's thread, does not delay process
         exit.
         """

@@ -31,28 +31,28 @@ class Child:
         loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[None] = loop.create_future()
         self._pidfd = os.pidfd_open(self.pid)
-        loop.add_reader(self._pidfd, self._has_exited, loop)
+        loop.add_reader(self._pidfd, self._on_exit, loop)
 
     def reap(self) -> int:
         """Reap the exited process and return its exit code, which is negative if a signal killed it."""
         return self._process.wait()
 
-    def leave_behind(self) -> None:
+    def abandon(self) -> None:
         """Stop waiting for the process, and reap it in the background whenever it exits."""
         self.exited.add_done_callback(lambda _: self.reap())
 
-    def _has_exited(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _on_exit(self, loop: asyncio.AbstractEventLoop) -> None:
         loop.remove_reader(self._pidfd)
         os.close(self._pidfd)
         self.exited.set_result(None)
 
 
-async def to_its_end(ending: Coroutine[None, None, None]) -> None:
+async def run_shielded(cleanup: Coroutine[None, None, None]) -> None:
     """Run `cleanup` to completion even if the caller is cancelled, and then re-raise any cancellation.
 
     `cleanup`, such as killing a process, must finish in a bounded time.
     """
-    task, cancelled = asyncio.ensure_future(ending), None
+    task, cancelled = asyncio.ensure_future(cleanup), None
     while not task.done():
         try:
             await asyncio.wait([task])

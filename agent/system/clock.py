@@ -12,7 +12,7 @@ from agent.core.ids import Instant
 
 # A shift of the wall clock by a second or more counts as a step. Slow polling is sufficient, because the
 # durations that depend on the wall clock are measured in hours.
-SET_MS, LOOK_S = 1_000, 10.0
+STEP_THRESHOLD_MS, POLL_INTERVAL_S = 1_000, 10.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -46,12 +46,12 @@ def boot_id() -> str:
     return _BOOT_ID.read_text().strip()
 
 
-async def tell_time(feed: Callable[[ClockRead], None]) -> None:
+async def watch_wall_clock(feed: Callable[[ClockRead], None]) -> None:
     """Send the wall-clock time to the core at startup and whenever the clock is stepped, until cancelled."""
     offset_ms: int | None = None
     while True:
         at, unix_ms = boottime_ms(), time.time_ns() // 1_000_000
-        if offset_ms is None or abs(unix_ms - at - offset_ms) >= SET_MS:
+        if offset_ms is None or abs(unix_ms - at - offset_ms) >= STEP_THRESHOLD_MS:
             offset_ms = unix_ms - at
             feed(ClockRead(at, unix_ms))
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -22,17 +22,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from agent.system.child import ENVIRONMENT, Child, to_its_end
+from agent.system.child import ENVIRONMENT, Child, run_shielded
 
-OUTPUT_BYTES = 65_536  # Only the last this many bytes of stdout and stderr combined are kept.
-KILL_S = 2.0
+MAX_OUTPUT_BYTES = 65_536  # Only the last this many bytes of stdout and stderr combined are kept.
+KILL_TIMEOUT_S = 2.0
 _LAUNCHER = ("nice", "-n", "0", "--")
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     """The exit code and captured output of an external command."""
 
     code: int | None  # Negative if a signal killed the command, and None if it timed out.
@@ -44,19 +44,19 @@ class Ended:
         return self.code == 127 and self.output.startswith(f"{_LAUNCHER[0]}: ")
 
 
-async def run(argv: Sequence[str], stdin: str, limit_s: float) -> Ended:
+async def run(argv: Sequence[str], stdin: str, timeout_s: float) -> CommandResult:
     """Run `argv` without a shell, in its own session, and return its exit code and output.
 
     The command is killed after `timeout_s`. Raise OSError if it cannot be started.
     """
     command = _Command(argv, stdin)
     try:
-        await asyncio.wait([command.child.exited], timeout=limit_s)
-        return Ended(command.code, command.output())
+        await asyncio.wait([command.child.exited], timeout=timeout_s)
+        return CommandResult(command.code, command.output())
     finally:  # Kill the command if it timed out or if the caller was cancelled.
         try:
             if command.code is None:
-                await to_its_end(command.kill(argv[0]))
+                await run_shielded(command.kill(argv[0]))
         finally:
             command.close()
 
@@ -66,7 +66,7 @@ class _Command:
 
     def __init__(self, argv: Sequence[str], stdin: str) -> None:
         self._loop = asyncio.get_running_loop()
-        self._kept = b""
+        self._output = b""
         self._reader, writer = os.pipe2(os.O_CLOEXEC)
         input_file = os.memfd_create("stdin", os.MFD_CLOEXEC)
         try:
@@ -96,16 +96,16 @@ class _Command:
         """
         with suppress(ProcessLookupError):
             os.killpg(self.child.pid, signal.SIGKILL)
-        await asyncio.wait([self.child.exited], timeout=KILL_S)
+        await asyncio.wait([self.child.exited], timeout=KILL_TIMEOUT_S)
         if self.code is None:
             _log.warning("%s: cannot kill process %d, so it is left running", name, self.child.pid)
-            self.child.leave_behind()
+            self.child.abandon()
 
     def output(self) -> str:
         """Return the output so far. If it was truncated, omit the incomplete first line."""
         self._read()
-        truncated = len(self._kept) > OUTPUT_BYTES
-        tail = self._kept[-OUTPUT_BYTES:].partition(b"\n")[2] if truncated else self._kept
+        truncated = len(self._output) > MAX_OUTPUT_BYTES
+        tail = self._output[-MAX_OUTPUT_BYTES:].partition(b"\n")[2] if truncated else self._output
         return tail.decode(errors="replace")
 
     def close(self) -> None:
@@ -118,8 +118,8 @@ class _Command:
     def _read(self) -> None:
         """Read the output that is available, up to the capacity of a pipe, without blocking."""
         with suppress(BlockingIOError):
-            printed = os.read(self._reader, OUTPUT_BYTES)
+            printed = os.read(self._reader, MAX_OUTPUT_BYTES)
             # The extra byte shows that the output was truncated.
-            self._kept = (self._kept + printed)[-OUTPUT_BYTES - 1 :]
+            self._output = (self._output + printed)[-MAX_OUTPUT_BYTES - 1 :]
             if not printed:  # All writers have closed the pipe.
                 self._loop.remove_reader(self._reader)

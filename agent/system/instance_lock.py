@@ -13,15 +13,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-_RESTARTS, RESTARTS_WITHIN_S = "restarts", 20.0
+_RESTART_MARKER, RESTART_MARKER_TTL_S = "restarts", 20.0
 
 
-class AlreadyInUse(Exception):
+class DirectoryInUseError(Exception):
     """Another agent has locked the state or runtime directory. The message includes the remedy."""
 
 
 @contextmanager
-def only_agent(directories: Iterable[Path]) -> Iterator[None]:
+def lock_directories(directories: Iterable[Path]) -> Iterator[None]:
     """Create the directories and lock them exclusively for the duration of the context.
 
     Raise `DirectoryInUseError` if another agent holds a lock, or OSError if a directory cannot be created.
@@ -35,22 +35,22 @@ def only_agent(directories: Iterable[Path]) -> Iterator[None]:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                raise AlreadyInUse(
+                raise DirectoryInUseError(
                     f"{directory} is in use by another agent. Stop that agent first, or choose other "
                     "directories with --state-dir and --runtime-dir"
                 ) from error
         yield
 
 
-def say_back_soon(directory: Path) -> None:
+def mark_restarting(directory: Path) -> None:
     """Leave a marker file in `directory` to show that the agent is exiting and will restart immediately."""
     with suppress(OSError):  # Without the marker, clients merely cannot tell that the agent is restarting.
-        (directory / _RESTARTS).touch()
+        (directory / _RESTART_MARKER).touch()
 
 
-def is_back_soon(directory: Path) -> bool:
+def is_restarting(directory: Path) -> bool:
     """Return whether an agent announced a restart in `directory` within the last `RESTART_MARKER_TTL_S`."""
     try:
-        return time.time() - (directory / _RESTARTS).stat().st_mtime < RESTARTS_WITHIN_S
+        return time.time() - (directory / _RESTART_MARKER).stat().st_mtime < RESTART_MARKER_TTL_S
     except OSError:
         return False

@@ -16,31 +16,31 @@ import threading
 from contextlib import suppress
 
 from agent.system import sd_notify
-from agent.system.realtime import precede
-from agent.system.text import one_entry
+from agent.system.realtime import raise_thread_priority
+from agent.system.text import log_entry
 
-MOST_WAITING = 1_000
-LAST_WORDS_S = 1.0  # How long the process waits at exit for queued records to be written.
+MAX_QUEUED_RECORDS = 1_000
+FLUSH_TIMEOUT_S = 1.0  # How long the process waits at exit for queued records to be written.
 
 
-def begin() -> None:
+def configure() -> None:
     """Configure logging: to the systemd journal, with priorities, if it is available, and otherwise to
     stderr.
     """
     root_logger = logging.getLogger()
     root_logger.setLevel(logging.INFO)
-    root_logger.addHandler(Beside(_handler()))
+    root_logger.addHandler(BackgroundHandler(_handler()))
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
 
 
-class Beside(logging.handlers.QueueHandler):
+class BackgroundHandler(logging.handlers.QueueHandler):
     """A logging handler that queues records and passes them to another handler in a background thread."""
 
     queue: queue.Queue[logging.LogRecord]
 
-    def __init__(self, handler: logging.Handler, most: int = MOST_WAITING) -> None:
-        super().__init__(queue.Queue(most))
-        self._handler, self._lost = handler, 0
+    def __init__(self, handler: logging.Handler, max_queued: int = MAX_QUEUED_RECORDS) -> None:
+        super().__init__(queue.Queue(max_queued))
+        self._handler, self._dropped = handler, 0
         threading.Thread(target=self._write, name="log", daemon=True).start()
 
     def enqueue(self, record: logging.LogRecord) -> None:
@@ -48,25 +48,28 @@ class Beside(logging.handlers.QueueHandler):
         try:
             self.queue.put_nowait(record)
         except queue.Full:
-            self._lost += 1
+            self._dropped += 1
 
     def flush(self) -> None:
         """Wait up to `FLUSH_TIMEOUT_S` for all queued records to be written. `logging` calls this at exit."""
         with self.queue.all_tasks_done:
-            self.queue.all_tasks_done.wait_for(lambda: not self.queue.unfinished_tasks, LAST_WORDS_S)
+            self.queue.all_tasks_done.wait_for(lambda: not self.queue.unfinished_tasks, FLUSH_TIMEOUT_S)
 
     def _write(self) -> None:
         while True:
             record = self.queue.get()
-            precede()  # This thread must not be starved of CPU time while it holds the GIL.
-            if self._lost:
-                text, self._lost = f"Dropped {self._lost} log lines because writing the log was blocked.", 0
+            raise_thread_priority()  # This thread must not be starved of CPU time while it holds the GIL.
+            if self._dropped:
+                text, self._dropped = (
+                    f"Dropped {self._dropped} log lines because writing the log was blocked.",
+                    0,
+                )
                 self._handler.emit(logging.LogRecord("log", logging.WARNING, "", 0, text, (), None))
             self._handler.emit(record)  # Bypass the handler's lock, which process exit would wait for.
             self.queue.task_done()
 
 
-class Stderr(logging.Handler):
+class StderrHandler(logging.Handler):
     """A logging handler that writes directly to file descriptor 2.
 
     It bypasses `sys.stderr`, whose lock could block the process from exiting.
@@ -77,7 +80,7 @@ class Stderr(logging.Handler):
 
         Continuation lines are indented, so that a script's output cannot be mistaken for another log entry.
         """
-        remaining = memoryview(f"{one_entry(self.format(record))}\n".encode())
+        remaining = memoryview(f"{log_entry(self.format(record))}\n".encode())
         with suppress(OSError):  # The reader of stderr may be gone.
             while remaining:
                 remaining = remaining[os.write(2, remaining) :]
@@ -91,7 +94,7 @@ def _handler() -> logging.Handler:
     if JournalHandler is not None and sd_notify.under_systemd():
         journal: logging.Handler = JournalHandler(SYSLOG_IDENTIFIER="kagemusha")
         return journal
-    handler = Stderr()
+    handler = StderrHandler()
     line = "%(asctime)s.%(msecs)03d %(levelname)s %(message)s"
     handler.setFormatter(logging.Formatter(line, "%H:%M:%S"))
     return handler

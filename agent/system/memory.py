@@ -9,12 +9,12 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From malloc.h.
 _LARGE_BYTES = 272 * 1024  # Above the 256 KiB that asyncio allocates and frees for each socket read.
 
 
-def keep_from_dumps() -> None:
+def disable_core_dumps() -> None:
     """Disable core dumps of this process. Programs that it executes are not affected."""
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0)
 
 
-def give_back_large_blocks() -> None:
+def tune_malloc() -> None:
     """Configure malloc to return each large block to the operating system as soon as it is freed.
 
     By default, glibc raises its mmap threshold to the largest block that was ever freed, and retains smaller

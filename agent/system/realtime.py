@@ -18,7 +18,7 @@ _RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start
 _log = logging.getLogger(__name__)
 
 
-def take_precedence() -> list[str]:
+def enable_realtime() -> list[str]:
     """Lock the process's memory and switch to real-time scheduling. Return the settings that were not
     permitted.
     """
@@ -33,7 +33,7 @@ def take_precedence() -> list[str]:
     return refused
 
 
-def precede() -> None:
+def raise_thread_priority() -> None:
     """Give the calling thread real-time priority permanently, if the event loop's thread has it.
 
     Use this in threads whose work affects failover decisions. It prevents priority inversion: a normal thread

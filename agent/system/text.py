@@ -10,17 +10,17 @@ from __future__ import annotations
 import codecs
 
 UNREADABLE = "\N{REPLACEMENT CHARACTER}"  # Replaces undecodable bytes and control characters.
-_BREAKS = (0x2028, 0x2029)  # The Unicode line and paragraph separators.
+_LINE_SEPARATORS = (0x2028, 0x2029)  # The Unicode line and paragraph separators.
 # The control characters for bidirectional text.
-_TURNS = (0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A))
-_UNPRINTABLE = (*range(32), *range(127, 160), *_BREAKS, *_TURNS)
+_BIDI_CONTROLS = (0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A))
+_UNPRINTABLE = (*range(32), *range(127, 160), *_LINE_SEPARATORS, *_BIDI_CONTROLS)
 _PLAIN = dict.fromkeys(_UNPRINTABLE, UNREADABLE) | {ord("\n"): "\n", ord("\t"): "\t", ord("\r"): ""}
-_ONE_LINE = _PLAIN | dict.fromkeys((ord("\n"), ord("\t"), *_BREAKS), " ")
+_ONE_LINE = _PLAIN | dict.fromkeys((ord("\n"), ord("\t"), *_LINE_SEPARATORS), " ")
 # JSON encoders already escape the codes below 32.
 _IN_JSON = {code: f"\\u{code:04x}" for code in _UNPRINTABLE if code >= 127}
 
 
-def decoded(content: bytes, errors: str = "replace") -> str:
+def decode_text(content: bytes, errors: str = "replace") -> str:
     """Decode the contents of a text file, and remove any byte order mark.
 
     The encoding is UTF-8, or UTF-16 as saved by Windows. UTF-16 is recognized by its byte order mark, or by
@@ -35,10 +35,10 @@ def decoded(content: bytes, errors: str = "replace") -> str:
 
 def first_line(content: bytes) -> str:
     """Decode the contents of a text file, and return the first line without its line ending."""
-    return decoded(content).partition("\n")[0].partition("\r")[0]
+    return decode_text(content).partition("\n")[0].partition("\r")[0]
 
 
-def plain(text: str) -> str:
+def sanitize(text: str) -> str:
     """Return `text` with control characters replaced so that it is safe to print. Newlines and tabs are
     kept.
     """
@@ -50,13 +50,13 @@ def one_line(text: str) -> str:
     return text.translate(_ONE_LINE).encode(errors="replace").decode()
 
 
-def one_entry(text: str) -> str:
+def log_entry(text: str) -> str:
     """Sanitize `text` for a log, and indent its continuation lines so that they do not look like new
     entries.
     """
     return "\n    ".join(map(one_line, text.splitlines()))
 
 
-def escaped(json: str) -> str:
+def escape_json(json: str) -> str:
     """Return equivalent JSON in which the characters that could control a terminal are escaped."""
     return json.translate(_IN_JSON)

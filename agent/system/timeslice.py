@@ -16,7 +16,7 @@ SLICE_S, PAUSE_S = 0.001, 0.002
 T = TypeVar("T")
 
 
-async def in_slices(work: Generator[None, None, T]) -> T:
+async def run_in_slices(work: Generator[None, None, T]) -> T:
     """Run the generator `work` in short time slices with pauses in between, and return its return value.
 
     The generator should yield as often as possible, because a slice can end only at a yield.

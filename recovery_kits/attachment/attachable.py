@@ -8,20 +8,20 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
-from recovery_kits.attachment.move import Attachment, CannotMove, look_at
+from recovery_kits.attachment.move import Attachment, CannotMoveError, describe_holder
 from recovery_kits.contract import ALWAYS, Finding, Tools
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seen:
+class Description:
     """A snapshot of a volume or network interface, parsed from an EC2 Describe response."""
 
     zone: str
     attachment: Attachment | None
-    never: tuple[str, str] | None  # The problem and remedy if the kit cannot attach it to any node.
-    detach: str  # The AWS CLI command that detaches it from its current instance.
+    blocker: tuple[str, str] | None  # The problem and remedy if the kit cannot attach it to any node.
+    detach_command: str  # The AWS CLI command that detaches it from its current instance.
     # The AWS CLI command that turns off DeleteOnTermination, or "" if that flag is already off.
-    outlive: str
+    retain_command: str
 
 
 class Attachable(ABC):
@@ -32,65 +32,69 @@ class Attachable(ABC):
     result of the most recent Describe call.
     """
 
-    noun: ClassVar[str]  # The type as it appears in EC2 operation names, such as "network_interface".
-    key: ClassVar[str]  # The kit parameter that contains the object's ID.
-    place_key: ClassVar[str]  # The kit parameter that selects the slot: a device name or device index.
-    elsewhere: ClassVar[str]  # The remedy to suggest if the nodes are in different availability zones.
+    resource_type: ClassVar[
+        str
+    ]  # The type as it appears in EC2 operation names, such as "network_interface".
+    id_key: ClassVar[str]  # The kit parameter that contains the object's ID.
+    slot_key: ClassVar[str]  # The kit parameter that selects the slot: a device name or device index.
+    multi_zone_remedy: ClassVar[
+        str
+    ]  # The remedy to suggest if the nodes are in different availability zones.
 
-    def __init__(self, name: str, place: str | int, tools: Tools) -> None:
-        self.id, self._place, self._tools = name, place, tools
-        self._name = self.noun.title().replace("_", "")
-        self.seen: Seen | None = None
+    def __init__(self, object_id: str, slot: str | int, tools: Tools) -> None:
+        self.id, self._slot, self._tools = object_id, slot, tools
+        self._api_name = self.resource_type.title().replace("_", "")
+        self.last_description: Description | None = None
 
     @abstractmethod
-    def read(self, told: Mapping[str, Any]) -> Seen:
+    def parse(self, entry: Mapping[str, Any]) -> Description:
         """Parse one entry of the EC2 Describe response for this type of object."""
 
     @abstractmethod
-    def places(self, instance: Mapping[str, Any]) -> dict[str | int, str]:
+    def occupied_slots(self, instance: Mapping[str, Any]) -> dict[str | int, str]:
         """Map each device name or index in use on a described instance to the attached object's ID."""
 
     @abstractmethod
-    def attaching(self) -> dict[str, Any]:
+    def attach_arguments(self) -> dict[str, Any]:
         """Return the arguments that the EC2 Attach call needs in addition to the object and instance IDs."""
 
     @abstractmethod
-    def detaching(self, attachment: Attachment) -> dict[str, Any]:
+    def detach_arguments(self, attachment: Attachment) -> dict[str, Any]:
         """Return the arguments of an EC2 Detach call that affects only `attachment`."""
 
-    async def describe(self) -> Seen:
+    async def describe(self) -> Description:
         """Fetch the object's description from EC2 and cache it. Raises AwsError if the call fails."""
-        arguments: dict[str, Any] = {f"{self._name}Ids": [self.id]}
-        response = await self._tools.aws.ec2(f"describe_{self.noun}s", **arguments)
+        arguments: dict[str, Any] = {f"{self._api_name}Ids": [self.id]}
+        response = await self._tools.aws.ec2(f"describe_{self.resource_type}s", **arguments)
         # An empty list does not prove that the object was deleted, so it is reported as a server error.
-        if not (entries := response[f"{self._name}s"]):
+        if not (entries := response[f"{self._api_name}s"]):
             reason = f"the response does not contain the requested ID {self.id}"
-            raise AwsError(AwsFault.SERVER, f"Describe{self._name}s", "EmptyAnswer", text=reason)
-        self.seen = self.read(entries[0])
-        return self.seen
+            raise AwsError(AwsFault.SERVER, f"Describe{self._api_name}s", "EmptyAnswer", text=reason)
+        self.last_description = self.parse(entries[0])
+        return self.last_description
 
-    async def look(self) -> Attachment | None:
+    async def get_attachment(self) -> Attachment | None:
         """Return the current attachment according to EC2, or None if the object is detached.
 
         Raises CannotMoveError if the object can never be attached to this node, and AwsError if a call fails.
         """
         zone = (await self._tools.aws.identity()).availability_zone
         description = await self.describe()
-        if blocker := self._objection(description, zone):
-            raise CannotMove("; ".join(blocker))
+        if blocker := self._find_blocker(description, zone):
+            raise CannotMoveError("; ".join(blocker))
         return description.attachment
 
     async def attach(self, instance: str) -> None:
         """Send the EC2 request that attaches the object to `instance`. Raises AwsError if the call fails."""
         await self._tools.aws.ec2(
-            f"attach_{self.noun}", authority=self._tools.authority, **self._attaching_to(instance)
+            f"attach_{self.resource_type}", authority=self._tools.authority, **self._attach_request(instance)
         )
 
     async def detach(self, attachment: Attachment, *, force: bool = False) -> None:
         """Send the EC2 request that removes exactly this attachment. Raises AwsError if the call fails."""
-        arguments = self.detaching(attachment)
+        arguments = self.detach_arguments(attachment)
         await self._tools.aws.ec2(
-            f"detach_{self.noun}", authority=self._tools.authority, Force=force, **arguments
+            f"detach_{self.resource_type}", authority=self._tools.authority, Force=force, **arguments
         )
 
     async def findings(self) -> list[Finding]:
@@ -104,16 +108,16 @@ class Attachable(ABC):
         except AwsError as error:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
-            command = f"aws ec2 describe-{self.noun}s".replace("_", "-")
+            command = f"aws ec2 describe-{self.resource_type}s".replace("_", "-")
             problem = f"{self.id} does not exist in this region"
-            return [Finding(problem, f"correct {self.key}; `{command}` lists the existing IDs")]
-        if blocker := self._objection(description, identity.availability_zone):
+            return [Finding(problem, f"correct {self.id_key}; `{command}` lists the existing IDs")]
+        if blocker := self._find_blocker(description, identity.availability_zone):
             return [Finding(*blocker)]
-        detach_request = self.detaching(description.attachment or Attachment(identity.instance_id, ""))
+        detach_request = self.detach_arguments(description.attachment or Attachment(identity.instance_id, ""))
         return [
-            *await self._place_findings(identity.instance_id),
+            *await self._slot_findings(identity.instance_id),
             *await self._holder_findings(description, identity.instance_id),
-            *await self._permission_findings("attach", self._attaching_to(identity.instance_id)),
+            *await self._permission_findings("attach", self._attach_request(identity.instance_id)),
             # A detached network interface has no attachment ID, so detaching it cannot be dry-run.
             *(
                 await self._permission_findings("detach", detach_request)
@@ -122,43 +126,44 @@ class Attachable(ABC):
             ),
         ]
 
-    def _attaching_to(self, instance: str) -> dict[str, Any]:
-        return {f"{self._name}Id": self.id, "InstanceId": instance, **self.attaching()}
+    def _attach_request(self, instance: str) -> dict[str, Any]:
+        return {f"{self._api_name}Id": self.id, "InstanceId": instance, **self.attach_arguments()}
 
-    def _objection(self, seen: Seen, zone: str) -> tuple[str, str] | None:
+    def _find_blocker(self, description: Description, zone: str) -> tuple[str, str] | None:
         """Return the problem and remedy if the object cannot be attached in `zone`, otherwise None."""
-        if seen.zone != zone:
+        if description.zone != zone:
             return (
-                f"{self.id} is in {seen.zone} and cannot be attached to this node, which is in {zone}",
-                self.elsewhere,
+                f"{self.id} is in {description.zone} and cannot be attached to this node, which is in {zone}",
+                self.multi_zone_remedy,
             )
-        return seen.never
+        return description.blocker
 
-    async def _place_findings(self, here: str) -> list[Finding]:
+    async def _slot_findings(self, own_instance: str) -> list[Finding]:
         """Report another object that occupies the configured device name or index on this instance."""
-        response = await self._tools.aws.ec2("describe_instances", InstanceIds=[here])
-        remedy = f"set {self.place_key} to a value that is not in use on this node"
+        response = await self._tools.aws.ec2("describe_instances", InstanceIds=[own_instance])
+        remedy = f"set {self.slot_key} to a value that is not in use on this node"
         return [
             Finding(
-                f"{other} already uses {self.place_key.replace('_', ' ')} {self._place} on {here}", remedy
+                f"{other} already uses {self.slot_key.replace('_', ' ')} {self._slot} on {own_instance}",
+                remedy,
             )
             for group in response["Reservations"]
             for instance in group["Instances"]
-            if (other := self.places(instance).get(self._place, self.id)) != self.id
+            if (other := self.occupied_slots(instance).get(self._slot, self.id)) != self.id
         ]
 
-    async def _holder_findings(self, seen: Seen, here: str) -> list[Finding]:
+    async def _holder_findings(self, description: Description, own_instance: str) -> list[Finding]:
         """Report an attachment to an instance outside the hierarchy, or with DeleteOnTermination set."""
-        attachment, findings = seen.attachment, list[Finding]()
+        attachment, findings = description.attachment, list[Finding]()
         if attachment is None:
             return []
-        if attachment.instance != here:
-            holder = await look_at(self._tools.aws.ec2, attachment.instance, here)
-            if reason := holder.objection(self._tools):
-                findings.append(Finding(f"{self.id} {reason}", seen.detach))
-        if seen.outlive:
+        if attachment.instance != own_instance:
+            holder = await describe_holder(self._tools.aws.ec2, attachment.instance, own_instance)
+            if reason := holder.detach_blocker(self._tools):
+                findings.append(Finding(f"{self.id} {reason}", description.detach_command))
+        if description.retain_command:
             problem = f"{self.id} will be deleted when {attachment.instance} is terminated"
-            findings.append(Finding(problem, seen.outlive))
+            findings.append(Finding(problem, description.retain_command))
         return findings
 
     async def _permission_findings(self, action: str, parameters: dict[str, Any]) -> list[Finding]:
@@ -167,7 +172,9 @@ class Attachable(ABC):
         Raises AwsError if EC2 gives no conclusive response.
         """
         try:
-            await self._tools.aws.ec2(f"{action}_{self.noun}", authority=ALWAYS, DryRun=True, **parameters)
+            await self._tools.aws.ec2(
+                f"{action}_{self.resource_type}", authority=ALWAYS, DryRun=True, **parameters
+            )
         except AwsError as error:
             if error.unanswered:
                 raise

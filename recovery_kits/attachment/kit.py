@@ -21,14 +21,14 @@ from msgspec import Meta
 from agent.aws import AwsError, AwsFault
 from agent.system.programs import find_program
 from recovery_kits.attachment.attachable import Attachable
-from recovery_kits.attachment.move import CannotMove, Move
+from recovery_kits.attachment.move import CannotMoveError, Move
 from recovery_kits.aws import errors
-from recovery_kits.aws.consistency import Settling
+from recovery_kits.aws.consistency import ChangeTracker
 from recovery_kits.contract import Check, Finding, Kit, Tools
 
 P = TypeVar("P")
 Device = TypeVar("Device")
-WaitMs = Annotated[
+AttachTimeoutMs = Annotated[
     int,
     Meta(
         description="The timeout for detaching it, attaching it and waiting for its device to appear.", ge=0
@@ -45,17 +45,17 @@ class AttachedKit(Kit[P], Generic[P, Device]):
     program: ClassVar[tuple[str, str]]  # The program that `remove` runs, and the package that provides it.
     where_else: ClassVar[str] = ""  # A hint appended to the error if the device does not appear.
 
-    def __init__(self, parameters: P, tools: Tools, thing: Attachable, wait_ms: int) -> None:
+    def __init__(self, parameters: P, tools: Tools, attachable: Attachable, timeout_ms: int) -> None:
         super().__init__(parameters, tools)
-        self._thing, self._wait_s = thing, wait_ms / 1_000
-        self._settling = Settling(self)
+        self._attachable, self._timeout_s = attachable, timeout_ms / 1_000
+        self._settling = ChangeTracker(self)
 
     @abstractmethod
-    def _device(self) -> Device | None:
+    def _find_device(self) -> Device | None:
         """Return the object's device on this node, or None if the device is absent."""
 
     @abstractmethod
-    def _trouble(self) -> str:
+    def _device_problem(self) -> str:
         """Describe the problem with the local device, or return "" if the device is usable."""
 
     async def restore(self) -> None:
@@ -77,26 +77,27 @@ class AttachedKit(Kit[P], Generic[P, Device]):
         """
         try:
             own_instance = (await self.tools.aws.identity()).instance_id
-            attachment = (await self._thing.describe()).attachment
+            attachment = (await self._attachable.describe()).attachment
         except AwsError as error:
             if error.kind is AwsFault.NOT_FOUND:
                 return Check.failed(str(error))
-            return Check.failed(problem) if (problem := self._trouble()) else Check.unknown(str(error))
-        problem = self._trouble()
+            return Check.failed(problem) if (problem := self._device_problem()) else Check.unknown(str(error))
+        problem = self._device_problem()
         if attachment is None or attachment.instance != own_instance:
             reason = (
-                f"{self._thing.id} is {attachment or 'detached'}, but should be attached to {own_instance}"
+                f"{self._attachable.id} is {attachment or 'detached'}, but "
+                f"should be attached to {own_instance}"
             )
             return Check.failed(reason) if problem else self._settling.check(reason)
         if problem:
             return Check.failed(problem)
         if attachment.state != "attached":
-            return Check.unknown(f"{self._thing.id} is {attachment}, but its device is still present")
+            return Check.unknown(f"{self._attachable.id} is {attachment}, but its device is still present")
         return Check.ok()
 
     def details(self) -> Mapping[str, Any]:
         """Return the instance, attachment state and availability zone from the most recent Describe call."""
-        description = self._thing.seen
+        description = self._attachable.last_description
         attachment = description.attachment if description else None
         return {
             "attached_to": attachment.instance if attachment else None,
@@ -114,22 +115,22 @@ class AttachedKit(Kit[P], Generic[P, Device]):
             [] if find_program(program) else [Finding(f"{program}(8) is not installed", f"install {package}")]
         )
         try:
-            return missing + await self._thing.findings()
+            return missing + await self._attachable.findings()
         except AwsError as error:
-            return [*missing, errors.finding(error, f"`{self._thing.key}`")]
+            return [*missing, errors.to_finding(error, f"`{self._attachable.id_key}`")]
 
     async def _attach(self) -> Device:
         """Move the object to this node and return its device. Raises the same errors as `restore`."""
-        deadline_s = asyncio.get_running_loop().time() + self._wait_s
+        deadline_s = asyncio.get_running_loop().time() + self._timeout_s
         try:
             own_instance = (await self.tools.aws.identity()).instance_id
-            device = await Move(self._thing, own_instance, self.tools, self._device).finish(deadline_s)
+            device = await Move(self._attachable, own_instance, self.tools, self._find_device).run(deadline_s)
         except AwsError as error:
-            raise errors.failure(self, "restore", error) from error
-        except CannotMove as error:
-            raise (self.unanswered if error.passing else self.error)("restore", str(error)) from error
-        self._settling.changed()
+            raise errors.to_kit_error(self, "restore", error) from error
+        except CannotMoveError as error:
+            raise (self.unanswered if error.transient else self.error)("restore", str(error)) from error
+        self._settling.record_change()
         if device is None:
-            reason = f"{self._thing.id} is attached, but {self._trouble()}"
+            reason = f"{self._attachable.id} is attached, but {self._device_problem()}"
             raise self.error("restore", "; ".join(filter(None, (reason, self.where_else))))
         return device

@@ -27,22 +27,22 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.aws import AwsError
-from agent.aws.stop_detection import SwitchedOff
-from recovery_kits.aws.retry import patiently
+from agent.aws.stop_detection import StopDetector
+from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import Ec2, Tools
 
 T = TypeVar("T")
-PAUSE_S = 0.5  # The time between Describe calls. Detaching and attaching each take several seconds.
+POLL_INTERVAL_S = 0.5  # The time between Describe calls. Detaching and attaching each take several seconds.
 # The minimum wait for the device after EC2 reports the attachment, even if this exceeds the timeout.
 DEVICE_GRACE_S = 5.0
-OLD_LOOKS = 3  # The number of Describe responses after a change that may still show the earlier state.
+MAX_STALE_READS = 3  # The number of Describe responses after a change that may still show the earlier state.
 # Attachment states after a detach request. "busy" means that the instance has not released the device.
-LEAVING = frozenset({"detaching", "detached", "busy"})
+DETACHING_STATES = frozenset({"detaching", "detached", "busy"})
 STOPPED = frozenset({"stopped", "terminated"})
 STOPPING = frozenset({"stopping", "shutting-down"})  # Instance states that will soon allow a forced detach.
-PLACE_TAKEN = "InvalidParameterValue"  # EC2's error code for a device index or device name that is in use.
+SLOT_IN_USE = "InvalidParameterValue"  # EC2's error code for a device index or device name that is in use.
 # Error codes that mean that the last Describe response was out of date, so polling continues.
-LOOK_AGAIN = frozenset(
+STALE_STATE_CODES = frozenset(
     {
         "IncorrectState",
         "InvalidAttachment.NotFound",
@@ -66,16 +66,16 @@ class Attachment:
         return f"in state {self.state} on {self.instance or 'a host that is not an instance of this account'}"
 
 
-class CannotMove(Exception):
+class CannotMoveError(Exception):
     """Raised if a volume or network interface cannot be attached to this node.
 
     `transient` is true if the move timed out because detaching was slow. Another node would have the same
     problem, so the caller reports an unknown outcome instead of a failure.
     """
 
-    def __init__(self, reason: str, *, passing: bool = False) -> None:
+    def __init__(self, reason: str, *, transient: bool = False) -> None:
         super().__init__(reason)
-        self.passing = passing
+        self.transient = transient
 
 
 class Movable(Protocol):
@@ -85,7 +85,7 @@ class Movable(Protocol):
     def id(self) -> str:
         """Return the object's EC2 ID, such as "vol-0123456789abcdef0"."""
 
-    async def look(self) -> Attachment | None:
+    async def get_attachment(self) -> Attachment | None:
         """Return the current attachment according to EC2, or None if the object is detached.
 
         Raises CannotMoveError if the object can never be attached to this node, and AwsError if a call fails.
@@ -106,7 +106,7 @@ class Holder:
     state: str
     addresses: frozenset[str]
 
-    def objection(self, tools: Tools) -> str:
+    def detach_blocker(self, tools: Tools) -> str:
         """Return the reason why the object must not be detached from this instance, or "" if it may be.
 
         Detaching is allowed if the instance is stopped, is terminated, or has the address of a node of the
@@ -128,12 +128,14 @@ class Move(Generic[T]):
     the device is absent.
     """
 
-    def __init__(self, thing: Movable, instance: str, tools: Tools, find: Callable[[], T | None]) -> None:
-        self._thing, self._instance, self._tools, self._find = thing, instance, tools, find
+    def __init__(
+        self, movable: Movable, instance: str, tools: Tools, find_device: Callable[[], T | None]
+    ) -> None:
+        self._movable, self._instance, self._tools, self._find_device = movable, instance, tools, find_device
         self._accepted = self._maybe_accepted = self._forced = self._was_elsewhere = False
-        self._machines: defaultdict[str, SwitchedOff] = defaultdict(SwitchedOff)
+        self._stop_detectors: defaultdict[str, StopDetector] = defaultdict(StopDetector)
 
-    async def finish(self, until_s: float) -> T | None:
+    async def run(self, deadline_s: float) -> T | None:
         """Detach and attach the object as needed, and return its local device as soon as the device appears.
 
         `deadline_s` is a time on the event loop's clock. Return None if EC2 reports the object as attached to
@@ -147,84 +149,91 @@ class Move(Generic[T]):
         pending_error: AwsError | None = None
         unchanged = 0
         while True:
-            current = await patiently(self._thing.look)
+            current = await with_retries(self._movable.get_attachment)
             attached_here = current is not None and (current.instance, current.state) == (
                 self._instance,
                 "attached",
             )
-            if (attached_here or self._accepted) and (device := self._find()) is not None:
+            if (attached_here or self._accepted) and (device := self._find_device()) is not None:
                 return device
             unchanged = unchanged + 1 if current == previous else 0
-            if pending_error and unchanged >= OLD_LOOKS:
+            if pending_error and unchanged >= MAX_STALE_READS:
                 raise pending_error  # The request got no response, and EC2 shows no effect of it.
             if attached_here and not unchanged:
-                until_s = max(until_s, clock() + DEVICE_GRACE_S)
-            if clock() >= until_s:
+                deadline_s = max(deadline_s, clock() + DEVICE_GRACE_S)
+            if clock() >= deadline_s:
                 if attached_here:
                     return None
-                raise self._too_late(current, clock() - started_s)
+                raise self._timeout_error(current, clock() - started_s)
             previous, pending_error = current, await self._step(current)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _step(self, now: Attachment | None) -> AwsError | None:
+    async def _step(self, current: Attachment | None) -> AwsError | None:
         """Send the Attach or Detach request that the current attachment calls for, if any.
 
         Return the request's error if it was transient, such as a timeout, and otherwise None.
         """
-        if now is None:
-            return await _ask(self._attach)
-        if now.instance == self._instance:  # The attachment is still changing, or the device is not up yet.
+        if current is None:
+            return await _send_change(self._attach)
+        if (
+            current.instance == self._instance
+        ):  # The attachment is still changing, or the device is not up yet.
             return None
-        return await self._take(now)
+        return await self._detach_from_holder(current)
 
     async def _attach(self) -> None:
         """Send the Attach request, and record whether EC2 has or may have accepted it."""
         try:
-            await self._thing.attach(self._instance)
+            await self._movable.attach(self._instance)
         except AwsError as error:
-            if self._maybe_accepted and error.code == PLACE_TAKEN:
+            if self._maybe_accepted and error.code == SLOT_IN_USE:
                 return  # An earlier attempt occupies the slot, although Describe does not show it yet.
             self._maybe_accepted |= error.maybe_applied
             raise
         self._accepted = self._maybe_accepted = True
 
-    async def _take(self, held: Attachment) -> AwsError | None:
+    async def _detach_from_holder(self, attachment: Attachment) -> AwsError | None:
         """Request detachment from another instance if that is safe, using force only if the instance is off.
 
         Return the request's error if it was transient. Raises CannotMoveError if the instance may be using
         the object.
         """
         self._was_elsewhere = True
-        holder = await look_at(self._tools.aws.ec2, held.instance, self._instance)
-        confirmed_stopped = self._machines[holder.id].settled(holder.state, asyncio.get_running_loop().time())
-        if reason := holder.objection(self._tools):
+        holder = await describe_holder(self._tools.aws.ec2, attachment.instance, self._instance)
+        confirmed_stopped = self._stop_detectors[holder.id].observe(
+            holder.state, asyncio.get_running_loop().time()
+        )
+        if reason := holder.detach_blocker(self._tools):
             if holder.state in STOPPING:
                 return None
-            raise CannotMove(f"{self._thing.id} {reason}. If it is not in use there, detach it and retry")
+            raise CannotMoveError(
+                f"{self._movable.id} {reason}. If it is not in use there, detach it and retry"
+            )
         force = confirmed_stopped or holder.state == "terminated"
-        if held.state in LEAVING and (self._forced or not force):
+        if attachment.state in DETACHING_STATES and (self._forced or not force):
             return None
-        error = await _ask(lambda: self._thing.detach(held, force=force))
+        error = await _send_change(lambda: self._movable.detach(attachment, force=force))
         self._forced = force and error is None
         return error
 
-    def _too_late(self, now: Attachment | None, took_s: float) -> CannotMove:
+    def _timeout_error(self, current: Attachment | None, elapsed_s: float) -> CannotMoveError:
         """Build the error for a move that timed out after `elapsed_s` seconds."""
-        if now is None:
+        if current is None:
             reason = (
-                f"{self._thing.id} is still detached after {took_s:.0f} s, although EC2 reported no error"
+                f"{self._movable.id} is still detached after {elapsed_s:.0f} "
+                "s, although EC2 reported no error"
             )
-            return CannotMove(reason, passing=self._was_elsewhere)
-        reason = f"{self._thing.id} is still {now} after {took_s:.0f} s"
-        detaching = now.state in LEAVING
-        if detaching and now.instance != self._instance:
+            return CannotMoveError(reason, transient=self._was_elsewhere)
+        reason = f"{self._movable.id} is still {current} after {elapsed_s:.0f} s"
+        detaching = current.state in DETACHING_STATES
+        if detaching and current.instance != self._instance:
             reason += (
-                f"; stop {now.instance}, or force the detachment if you are sure that the instance is off"
+                f"; stop {current.instance}, or force the detachment if you are sure that the instance is off"
             )
-        return CannotMove(reason, passing=detaching or self._was_elsewhere)
+        return CannotMoveError(reason, transient=detaching or self._was_elsewhere)
 
 
-async def look_at(ec2: Ec2, instance: str, here: str) -> Holder:
+async def describe_holder(ec2: Ec2, instance: str, own_instance: str) -> Holder:
     """Fetch the state and IP addresses of `instance` from EC2.
 
     The addresses are omitted if `instance` is not in the same VPC as `own_instance`, the local instance.
@@ -232,31 +241,31 @@ async def look_at(ec2: Ec2, instance: str, here: str) -> Holder:
     """
     if not instance:
         return Holder("", "not visible", frozenset())
-    response = await patiently(lambda: ec2("describe_instances", InstanceIds=[instance, here]))
+    response = await with_retries(lambda: ec2("describe_instances", InstanceIds=[instance, own_instance]))
     instances = {
         entry["InstanceId"]: entry for group in response["Reservations"] for entry in group["Instances"]
     }
     if instance not in instances:
         return Holder(instance, "not visible", frozenset())
     description = instances[instance]
-    same_vpc = description.get("VpcId") == instances.get(here, {}).get("VpcId")
+    same_vpc = description.get("VpcId") == instances.get(own_instance, {}).get("VpcId")
     return Holder(
         instance, description["State"]["Name"], _addresses(description) if same_vpc else frozenset()
     )
 
 
-async def _ask(change: Callable[[], Awaitable[None]]) -> AwsError | None:
+async def _send_change(change: Callable[[], Awaitable[None]]) -> AwsError | None:
     """Send an Attach or Detach request with retries. Return its error if it was transient, otherwise None.
 
     After a transient error, the next Describe call shows whether the request took effect. Errors caused by an
     out-of-date Describe response are ignored, and any other AwsError is raised.
     """
     try:
-        await patiently(change)
+        await with_retries(change)
     except AwsError as error:
         if error.passing:
             return error
-        if error.code not in LOOK_AGAIN:
+        if error.code not in STALE_STATE_CODES:
             raise
     return None
 

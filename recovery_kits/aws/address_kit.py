@@ -18,12 +18,12 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from agent.aws import AwsError, AwsFault
 from recovery_kits.aws import errors
-from recovery_kits.aws.consistency import Settling
-from recovery_kits.aws.eni_lookup import find_interface, place_findings
+from recovery_kits.aws.consistency import ChangeTracker
+from recovery_kits.aws.eni_lookup import attachment_findings, find_interface
 from recovery_kits.contract import Check, Finding, Kit, Tools
 
 
-class Led(Protocol):
+class EniParameters(Protocol):
     """Kit parameters that select the target ENI, either by network device name or by ENI ID."""
 
     @property
@@ -32,10 +32,10 @@ class Led(Protocol):
     def interface(self) -> str | None: ...
 
 
-P = TypeVar("P", bound=Led)
+P = TypeVar("P", bound=EniParameters)
 
 
-class MovedAddressKit(Kit[P]):
+class FloatingAddressKit(Kit[P]):
     """The base class for a kit that assigns one IP address to the ENI of the active node."""
 
     brings, looks_at = (), ("network devices",)
@@ -46,16 +46,16 @@ class MovedAddressKit(Kit[P]):
 
     def __init__(self, parameters: P, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._settling = Settling(self)
+        self._tracker = ChangeTracker(self)
 
     @abstractmethod
-    async def _lead_to(self, interface: str) -> object:
+    async def _assign_to(self, interface: str) -> object:
         """Assign the address to the ENI `interface`, taking it from any other ENI. Raise AwsError on
         failure.
         """
 
     @abstractmethod
-    async def _why_not(self, interface: str) -> str | None:
+    async def _describe_mismatch(self, interface: str) -> str | None:
         """Return None if the address is assigned to the ENI `interface`, and otherwise describe the mismatch.
 
         Raise AwsError if the state cannot be read.
@@ -78,9 +78,9 @@ class MovedAddressKit(Kit[P]):
         try:
             interface = await self._interface()
         except AwsError as error:
-            raise errors.failure(self, "restore", error) from error
-        await self._settling.settle(
-            "restore", lambda: self._lead_to(interface), lambda: self._why_not(interface)
+            raise errors.to_kit_error(self, "restore", error) from error
+        await self._tracker.apply_and_verify(
+            "restore", lambda: self._assign_to(interface), lambda: self._describe_mismatch(interface)
         )
 
     async def remove(self) -> None:
@@ -96,10 +96,10 @@ class MovedAddressKit(Kit[P]):
         The health is UNKNOWN if AWS does not respond.
         """
         try:
-            mismatch = await self._why_not(await self._interface())
+            mismatch = await self._describe_mismatch(await self._interface())
         except AwsError as error:
-            return errors.check(error)
-        return self._settling.check(mismatch)
+            return errors.to_check(error)
+        return self._tracker.check(mismatch)
 
     async def validate(self) -> list[Finding]:
         """Check that the ENI exists, is attached to this instance and can be assigned the address."""
@@ -115,9 +115,9 @@ class MovedAddressKit(Kit[P]):
                 problem = f"{interface} does not exist in this region"
                 return [Finding(problem, "correct `interface`, or use `device`")]
             eni = response["NetworkInterfaces"][0]
-            return [*await place_findings(self.tools.aws, eni), *await self._findings(eni)]
+            return [*await attachment_findings(self.tools.aws, eni), *await self._findings(eni)]
         except AwsError as error:
-            return [errors.finding(error, self.names)]
+            return [errors.to_finding(error, self.names)]
 
     async def _interface(self) -> str:
         return await find_interface(self.tools.aws, self.parameters.interface, self.parameters.device)

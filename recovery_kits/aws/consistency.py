@@ -20,47 +20,51 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from agent.aws import AwsError, AwsFault
-from recovery_kits.aws.retry import patiently
+from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import Check, Kit, KitError, NotShownYet, Unanswered, WorksInPart
 
-WAITS_S = (0.0, 0.3, 0.6)  # The delay before each read after a change. Most changes are visible at once.
-SHOWS_WITHIN_S = 300.0  # The EC2 developer guide advises retrying reads for this long.
+VERIFY_DELAYS_S = (
+    0.0,
+    0.3,
+    0.6,
+)  # The delay before each read after a change. Most changes are visible at once.
+CONSISTENCY_WINDOW_S = 300.0  # The EC2 developer guide advises retrying reads for this long.
 
 
-class Settling:
+class ChangeTracker:
     """Tracks a resource's latest AWS change, so that a stale read is not mistaken for a failure."""
 
     def __init__(self, kit: Kit[Any]) -> None:
         self._kit = kit
-        self._until_s = -math.inf
+        self._stale_until_s = -math.inf
 
     @property
-    def under_way(self) -> bool:
+    def may_be_stale(self) -> bool:
         """Return whether AWS may still return the state from before the latest change."""
-        return time.monotonic() < self._until_s
+        return time.monotonic() < self._stale_until_s
 
-    def changed(self) -> None:
+    def record_change(self) -> None:
         """Record that AWS has accepted a change or shows it, which starts a new consistency window."""
-        self._until_s = time.monotonic() + SHOWS_WITHIN_S
+        self._stale_until_s = time.monotonic() + CONSISTENCY_WINDOW_S
 
-    def check(self, why_not: str | None, *, everywhere: bool = False) -> Check:
+    def check(self, mismatch: str | None, *, everywhere: bool = False) -> Check:
         """Convert the result of reading the AWS state into a `Check`. `mismatch` is None if the state is as
         desired.
 
         A mismatch is inconclusive during the consistency window, unless `everywhere` says that it affects
         every node. Otherwise it is a failure.
         """
-        if why_not is None:
+        if mismatch is None:
             return Check.ok()
-        if self.under_way and not everywhere:
-            return Check.not_shown(f"AWS accepted the change but does not show it: {why_not}")
-        return Check.failed(why_not, everywhere=everywhere)
+        if self.may_be_stale and not everywhere:
+            return Check.not_shown(f"AWS accepted the change but does not show it: {mismatch}")
+        return Check.failed(mismatch, everywhere=everywhere)
 
-    async def settle(
+    async def apply_and_verify(
         self,
         action: str,
         change: Callable[[], Awaitable[object]],
-        why_not: Callable[[], Awaitable[str | None]],  # Returns None if the state is as desired.
+        find_mismatch: Callable[[], Awaitable[str | None]],  # Returns None if the state is as desired.
     ) -> None:
         """Apply `change` with retries, and verify it with `find_mismatch`, which reads the state from AWS.
 
@@ -68,34 +72,34 @@ class Settling:
         AWS rejected the change. Raise Unanswered if the result is unknown or this node's authority has
         expired. Raise NotShownYet if AWS accepted the change but does not show it yet.
         """
-        kit, failure = self._kit, await _error_of(change)
+        kit, failure = self._kit, await _try_change(change)
         if failure is None:
-            await self.see(action, why_not)
+            await self.verify(action, find_mismatch)
             return
-        visible = failure.kind is not AwsFault.NO_AUTHORITY and not await _look(
-            why_not, WAITS_S if failure.maybe_applied else WAITS_S[:1]
+        visible = failure.kind is not AwsFault.NO_AUTHORITY and not await _poll_for_mismatch(
+            find_mismatch, VERIFY_DELAYS_S if failure.maybe_applied else VERIFY_DELAYS_S[:1]
         )
         if not visible:
             raise (kit.unanswered if failure.unanswered else kit.error)(action, str(failure)) from failure
-        self.changed()
+        self.record_change()
 
-    async def see(self, action: str, why_not: Callable[[], Awaitable[str | None]]) -> None:
+    async def verify(self, action: str, find_mismatch: Callable[[], Awaitable[str | None]]) -> None:
         """Record a change that AWS has just accepted and poll briefly for it. Raise NotShownYet if it is not
         visible.
         """
-        self.changed()
-        if mismatch := await _look(why_not, WAITS_S):
-            raise not_shown(self._kit, action, mismatch)
+        self.record_change()
+        if mismatch := await _poll_for_mismatch(find_mismatch, VERIFY_DELAYS_S):
+            raise not_shown_error(self._kit, action, mismatch)
 
 
-def not_shown(kit: Kit[Any], action: str, why: str) -> NotShownYet:
+def not_shown_error(kit: Kit[Any], action: str, mismatch: str) -> NotShownYet:
     """Return the error that an action raises if AWS accepted all changes but a read still shows
     `mismatch`.
     """
-    return NotShownYet(kit.tools.tag, action, f"AWS accepted the change but does not show it yet: {why}")
+    return NotShownYet(kit.tools.tag, action, f"AWS accepted the change but does not show it yet: {mismatch}")
 
 
-def worst(kit: Kit[Any], action: str, failures: Sequence[KitError]) -> KitError:
+def combine_errors(kit: Kit[Any], action: str, failures: Sequence[KitError]) -> KitError:
     """Combine the errors of an action's steps into one error of the most severe type.
 
     A definite failure (KitError) outranks an unknown result (Unanswered), which outranks a partial success
@@ -110,20 +114,22 @@ def worst(kit: Kit[Any], action: str, failures: Sequence[KitError]) -> KitError:
     return (kit.unanswered if inconclusive else kit.error)(action, reasons)
 
 
-async def _error_of(change: Callable[[], Awaitable[object]]) -> AwsError | None:
+async def _try_change(change: Callable[[], Awaitable[object]]) -> AwsError | None:
     try:
-        await patiently(change)
+        await with_retries(change)
     except AwsError as error:
         return error
     return None
 
 
-async def _look(why_not: Callable[[], Awaitable[str | None]], waits_s: Sequence[float]) -> str | None:
+async def _poll_for_mismatch(
+    find_mismatch: Callable[[], Awaitable[str | None]], delays_s: Sequence[float]
+) -> str | None:
     mismatch: str | None = None
-    for wait_s in waits_s:
+    for wait_s in delays_s:
         await asyncio.sleep(wait_s)
         try:
-            mismatch = await patiently(why_not)
+            mismatch = await with_retries(find_mismatch)
         except AwsError as error:
             return f"cannot read the state back from AWS: {error}"
         if mismatch is None:

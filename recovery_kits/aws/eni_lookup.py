@@ -14,10 +14,10 @@ from agent.aws import AwsError
 from recovery_kits.contract import Aws, Finding
 
 InterfaceId = Annotated[str, Meta(pattern=r"^eni-[0-9a-f]{8,17}\Z", examples=["eni-0123456789abcdef0"])]
-OfDevice = Annotated[
+DeviceParameter = Annotated[
     str, Meta(description="The network device whose ENI receives the traffic.", min_length=1)
 ]
-Itself = Annotated[
+InterfaceParameter = Annotated[
     InterfaceId | None, Meta(description="The ID of the ENI to use instead of the ENI of `device`.")
 ]
 
@@ -37,7 +37,7 @@ async def find_interface(aws: Aws, interface: str | None, device: str) -> str:
     return (await aws.refresh_identity()).interface(device)
 
 
-async def place_findings(aws: Aws, eni: Mapping[str, Any]) -> list[Finding]:
+async def attachment_findings(aws: Aws, eni: Mapping[str, Any]) -> list[Finding]:
     """Return a finding if the ENI, given as EC2 describes it, is not attached to this instance.
 
     If one ENI is configured for all nodes, traffic goes to the same instance after every failover, although

@@ -10,14 +10,14 @@ from agent.core.enums import Health
 from recovery_kits.contract import Check, Finding, Kit, KitError
 
 
-def failure(kit: Kit[Any], action: str, error: AwsError) -> KitError:
+def to_kit_error(kit: Kit[Any], action: str, error: AwsError) -> KitError:
     """Return the error for an action to raise: Unanswered if the AWS error is inconclusive, and otherwise
     KitError.
     """
     return (kit.unanswered if error.unanswered else kit.error)(action, str(error))
 
 
-def check(error: AwsError) -> Check:
+def to_check(error: AwsError) -> Check:
     """Return the `quick_check` result for an AWS error: FAILED if the object does not exist, and otherwise
     UNKNOWN.
 
@@ -26,7 +26,7 @@ def check(error: AwsError) -> Check:
     return (Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown)(str(error))
 
 
-def worst(checks: Iterable[Check]) -> Check:
+def combine_checks(checks: Iterable[Check]) -> Check:
     """Combine several check results into one: FAILED if any is FAILED, otherwise UNKNOWN if any is, otherwise
     OK.
     """
@@ -38,7 +38,7 @@ def worst(checks: Iterable[Check]) -> Check:
     return Check(decisive[0].health, "; ".join(result.why for result in decisive), say_again=reassert)
 
 
-def finding(error: AwsError, keys: str) -> Finding:
+def to_finding(error: AwsError, keys: str) -> Finding:
     """Return the `validate` finding for an AWS error. `keys` names the configuration keys that the request
     used.
     """

@@ -10,25 +10,25 @@ from typing import TypeVar
 from agent.aws import AwsError
 
 T = TypeVar("T")
-TRIES = 3  # If all attempts fail with transient errors, the result is unknown.
+MAX_ATTEMPTS = 3  # If all attempts fail with transient errors, the result is unknown.
 BACKOFF_S = 0.2  # the upper bound of the first random delay, which doubles with each attempt
 
 
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(call: Callable[[], Awaitable[T]]) -> T:
     """Await `call`, making up to `MAX_ATTEMPTS` attempts while it fails with a transient AwsError.
 
     Raise the last AwsError if no attempt succeeds.
     """
-    for attempt in range(TRIES - 1):
+    for attempt in range(MAX_ATTEMPTS - 1):
         try:
             return await call()
         except AwsError as error:
             if not error.passing:
                 raise
-        await pause(attempt)
+        await back_off(attempt)
     return await call()
 
 
-async def pause(attempt: int) -> None:
+async def back_off(attempt: int) -> None:
     """Sleep for a random backoff delay after the failed attempt number `attempt`, counted from 0."""
     await asyncio.sleep(random.uniform(0, BACKOFF_S * 2**attempt))  # noqa: S311 (jitter)

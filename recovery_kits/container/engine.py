@@ -12,7 +12,9 @@ import msgspec
 
 from recovery_kits.contract import CommandFailed, Run
 
-NO_ANSWER = 125  # The exit code for a failure of the engine itself, rather than of the container's command.
+ENGINE_ERROR_CODE = (
+    125  # The exit code for a failure of the engine itself, rather than of the container's command.
+)
 _PROC = Path("/proc")
 
 
@@ -22,7 +24,7 @@ class ContainerHealth(msgspec.Struct, frozen=True):
     status: str = msgspec.field(name="Status", default="")
 
 
-class State(msgspec.Struct, frozen=True):
+class ContainerState(msgspec.Struct, frozen=True):
     """A container's state, as reported by `podman container inspect` or its Docker equivalent."""
 
     status: str = msgspec.field(name="Status", default="")
@@ -34,7 +36,7 @@ class State(msgspec.Struct, frozen=True):
     health: ContainerHealth | None = msgspec.field(name="Health", default=None)
 
     @property
-    def trouble(self) -> str:
+    def failure_reason(self) -> str:
         """Return why the container is not working according to the engine, or "" if it is healthy."""
         if self.paused:
             return "the container is paused"
@@ -44,14 +46,16 @@ class State(msgspec.Struct, frozen=True):
             return (
                 f"the container exited with code {self.code}{', out of memory' if self.out_of_memory else ''}"
             )
-        if not _lives(self.pid):  # Podman relies on its monitor process, conmon, which may have died as well.
+        if not _is_alive(
+            self.pid
+        ):  # Podman relies on its monitor process, conmon, which may have died as well.
             return "the engine reports the container as running, but its process no longer exists"
         return (
             "the image's health check is failing" if self.health and self.health.status == "unhealthy" else ""
         )
 
 
-async def look(run: Run, engine: str, name: str) -> State | None:
+async def inspect_container(run: Run, engine: str, name: str) -> ContainerState | None:
     """Return the state of the named container, or None if it does not exist.
 
     Raise CommandFailed or OSError if the engine cannot be queried, and ValueError if its output is invalid.
@@ -64,10 +68,10 @@ async def look(run: Run, engine: str, name: str) -> State | None:
         if not (await run(engine, "ps", "--all", "--quiet", "--filter", f"name=^{pattern}$")).strip():
             return None
         raise
-    return msgspec.json.decode(output, type=State)
+    return msgspec.json.decode(output, type=ContainerState)
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         return (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:

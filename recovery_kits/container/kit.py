@@ -19,15 +19,15 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from agent.system.programs import find_program
-from recovery_kits.container.engine import NO_ANSWER, State, look
+from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 # The `run` options that this kit controls.
-OURS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")
+RESERVED_OPTIONS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")
 # After a power failure, Podman's storage may still reserve the name of a container that Podman does not list.
-_BESIDES = {"podman": ("--replace",), "docker": ()}
-_LAST_LINES = "3"
+_ENGINE_OPTIONS = {"podman": ("--replace",), "docker": ()}
+_LOG_TAIL_LINES = "3"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +84,7 @@ class ContainerParameters:
     def __post_init__(self) -> None:
         """Raise BadParameter if `options` contains an option that this kit controls."""
         for option in self.options:
-            if (flag := option.partition("=")[0]) in OURS:
+            if (flag := option.partition("=")[0]) in RESERVED_OPTIONS:
                 raise BadParameter(
                     "options", f"remove {flag}: Kagemusha controls how and where the container is started"
                 )
@@ -97,7 +97,7 @@ class ContainerKit(Kit[ContainerParameters]):
     brings, looks_at = (), ()
     by_limits = True
     summary = "a Podman or Docker container"
-    _main = 0  # The PID of the container's main process at the last inspection, or 0.
+    _main_pid = 0  # The PID of the container's main process at the last inspection, or 0.
     Parameters = ContainerParameters
 
     @classmethod
@@ -122,8 +122,8 @@ class ContainerKit(Kit[ContainerParameters]):
 
     async def restore(self) -> None:
         """Create and start the container unless it is already running, and wait until its check passes."""
-        parameters, state = self.parameters, await self._look("restore")
-        if state is None or state.trouble:
+        parameters, state = self.parameters, await self._inspect_or_raise("restore")
+        if state is None or state.failure_reason:
             if state is not None:
                 await self._delete("restore")
             fixed_options = (
@@ -131,43 +131,43 @@ class ContainerKit(Kit[ContainerParameters]):
                 "--restart=no",
                 "--pull=never",
                 f"--name={parameters.name}",
-                *_BESIDES[parameters.engine],
+                *_ENGINE_OPTIONS[parameters.engine],
             )
-            await self._engine(
+            await self._run_engine(
                 "restore", "run", *parameters.options, *fixed_options, parameters.image, *parameters.command
             )
         last_reason = ""
-        while reason := await self._not_working("restore"):
+        while reason := await self._not_ready_reason("restore"):
             if reason != last_reason:
                 self.tools.log(last_reason := reason)
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def remove(self) -> None:
         """Stop the container gracefully, and delete it."""
-        if await self._look("remove") is not None:
+        if await self._inspect_or_raise("remove") is not None:
             timeout_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) // 1_000
-            await self._try("remove", "stop", "-t", str(timeout_s), self.parameters.name)
+            await self._try_engine("remove", "stop", "-t", str(timeout_s), self.parameters.name)
             await self._delete("remove")
 
     async def force_remove(self) -> None:
         """Kill the container, and delete it."""
-        if await self._look("force-remove") is not None:
-            await self._try("force-remove", "kill", self.parameters.name)
+        if await self._inspect_or_raise("force-remove") is not None:
+            await self._try_engine("force-remove", "kill", self.parameters.name)
             await self._delete("force-remove")
 
     async def quick_check(self) -> Check:
         """Check that the container is running, and run the configured `check` command inside it."""
-        parameters, state_check = self.parameters, await self._runs()
+        parameters, state_check = self.parameters, await self._check_state()
         if state_check.why or not parameters.check:
             return state_check
         try:
             await self.tools.run(parameters.engine, "exec", parameters.name, *parameters.check)
         except CommandFailed as error:
             reason = f"{' '.join(parameters.check)} exited with {error.code}: {error.output.strip()}"
-            if error.code == NO_ANSWER:
+            if error.code == ENGINE_ERROR_CODE:
                 return Check.unknown(reason)
             # Docker also exits with 1 if its daemon has stopped in the meantime, so inspect the state again.
-            state_check = await self._runs()
+            state_check = await self._check_state()
             return state_check if state_check.why else Check.failed(reason)
         except OSError as error:
             return Check.unknown(f"cannot run {parameters.engine}: {error}")
@@ -175,7 +175,7 @@ class ContainerKit(Kit[ContainerParameters]):
 
     def processes(self) -> Collection[int]:
         """Return the PID of the container's main process, if it was running at the last inspection."""
-        return (self._main,) if self._main else ()
+        return (self._main_pid,) if self._main_pid else ()
 
     async def validate(self) -> list[Finding]:
         """Check that the container engine is installed and responds, and that the image is on this node."""
@@ -197,74 +197,76 @@ class ContainerKit(Kit[ContainerParameters]):
             return [Finding(f"the image {image} is not present on this node", f"{engine} pull {image}")]
         return []
 
-    async def _runs(self) -> Check:
+    async def _check_state(self) -> Check:
         """Check the container's state as the engine reports it, without running the `check` command."""
         parameters = self.parameters
         try:
-            state = await self._state()
+            state = await self._inspect()
         except (CommandFailed, OSError, ValueError) as error:
             return Check.unknown(f"{parameters.engine} is not responding: {error}")
         if state is None:
             return Check.failed(f"the container {parameters.name} does not exist")
-        return Check.failed(f"{parameters.name}: {state.trouble}") if state.trouble else Check.ok()
+        return (
+            Check.failed(f"{parameters.name}: {state.failure_reason}") if state.failure_reason else Check.ok()
+        )
 
-    async def _not_working(self, action: str) -> str:
+    async def _not_ready_reason(self, action: str) -> str:
         """Return why the starting container does not pass its check yet, or "" if it passes.
 
         Raise KitError, with the container's last log lines, if the container has failed or disappeared.
         """
-        state = await self._look(action)
-        if state is None or state.trouble:
-            reason = state.trouble if state else "the container was deleted while it was starting"
-            raise self.error(action, "; ".join([reason, *await self._last_words()]))
+        state = await self._inspect_or_raise(action)
+        if state is None or state.failure_reason:
+            reason = state.failure_reason if state else "the container was deleted while it was starting"
+            raise self.error(action, "; ".join([reason, *await self._log_tail()]))
         return (await self.quick_check()).why
 
     async def _delete(self, action: str) -> None:
         delete = ("rm", "--force", self.parameters.name)
         # Retry once, because Podman may notice only during the first attempt that the process is gone.
-        if not await self._try(action, *delete):
-            await self._engine(action, *delete)
-        if (state := await self._look(action)) is not None:
+        if not await self._try_engine(action, *delete):
+            await self._run_engine(action, *delete)
+        if (state := await self._inspect_or_raise(action)) is not None:
             raise self.error(
                 action,
                 f"the container {self.parameters.name} still exists after deletion (state: {state.status})",
             )
 
-    async def _last_words(self) -> list[str]:
+    async def _log_tail(self) -> list[str]:
         lines = list[str]()
         name, engine = self.parameters.name, self.parameters.engine
         try:
-            await self.tools.run(engine, "logs", "--tail", _LAST_LINES, name, log=lines.append)
+            await self.tools.run(engine, "logs", "--tail", _LOG_TAIL_LINES, name, log=lines.append)
         except (CommandFailed, OSError):
             return []
         return lines
 
-    async def _look(self, action: str) -> State | None:
+    async def _inspect_or_raise(self, action: str) -> ContainerState | None:
         try:
-            return await self._state()
+            return await self._inspect()
         except (CommandFailed, OSError, ValueError) as error:
             raise self.error(action, f"{self.parameters.engine} is not responding: {error}") from error
 
-    async def _state(self) -> State | None:
+    async def _inspect(self) -> ContainerState | None:
         """Inspect the container and record the PID of its main process. Errors from the engine propagate."""
-        state = await look(self.tools.run, self.parameters.engine, self.parameters.name)
-        self._main = state.pid if state is not None and state.running else 0
+        state = await inspect_container(self.tools.run, self.parameters.engine, self.parameters.name)
+        self._main_pid = state.pid if state is not None and state.running else 0
         return state
 
-    async def _try(self, action: str, *words: str) -> bool:
+    async def _try_engine(self, action: str, *arguments: str) -> bool:
         """Run an engine command and return whether it succeeded. A failure is only logged.
 
         Use this where the container may already have exited, and a later step verifies the result.
         """
         try:
-            await self._engine(action, *words)
+            await self._run_engine(action, *arguments)
         except KitError as error:
             self.tools.log(str(error))
             return False
         return True
 
-    async def _engine(self, action: str, *words: str) -> None:
+    async def _run_engine(self, action: str, *arguments: str) -> None:
         try:
-            await self.tools.run(self.parameters.engine, *words, log=self.tools.log)
+            await self.tools.run(self.parameters.engine, *arguments, log=self.tools.log)
         except (CommandFailed, OSError) as error:
             raise self.error(action, str(error)) from error

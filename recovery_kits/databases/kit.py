@@ -23,8 +23,8 @@ from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same, Tools, WorksInPart
 from recovery_kits.databases.server import DatabaseServer, as_user
 
-UNSEEN_S = 1.0  # How long a starting server may have no process before it counts as exited.
-AGAIN_S = 0.5  # The delay between attempts of the check query.
+START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
+RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
 UNITS = Path("/etc/systemd/system")  # The directory in which `systemctl enable` creates its links.
 
 
@@ -75,7 +75,7 @@ class DatabaseParameters:
     ] = 20_000
 
 
-class Missing(Exception):
+class MissingPrerequisiteError(Exception):
     """An error for a missing prerequisite of the database server on this node, with a suggested fix."""
 
     def __init__(self, problem: str, remedy: str) -> None:
@@ -95,7 +95,7 @@ class Installation:
         """Return the environment variables for the database server and its client commands."""
         return {"HOME": self.home}
 
-    def needs(self) -> list[Same]:
+    def requirements(self) -> list[Same]:
         """Return the items that must match on another node for it to run the same database server."""
         return [Same("user", self.user)]
 
@@ -122,7 +122,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         )
 
     @abstractmethod
-    def _find(self) -> Installed:
+    def _find_installation(self) -> Installed:
         """Locate the server's executables, configuration and user on this node.
 
         Blocks for a few milliseconds. Raise `MissingPrerequisiteError` if any of them is missing.
@@ -133,32 +133,32 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         """Start the database server in the background. Raise CommandFailed or OSError on failure."""
 
     @abstractmethod
-    async def _refusal(self, installed: Installed, query: str) -> str | None:
+    async def _run_query(self, installed: Installed, query: str) -> str | None:
         """Run `query` on the server, and return the error message, or "" if the query succeeds.
 
         Return None if the server is not accepting connections at all.
         """
 
     @abstractmethod
-    async def _progress(self) -> str:
+    async def _recovery_progress(self) -> str:
         """Describe the server's crash recovery, or return "" if it has not advanced since the last call."""
 
     @abstractmethod
-    async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:
+    async def _stop_signals(self) -> Sequence[tuple[signal.Signals, float]]:
         """Return the signals that stop the server, in order, each with a timeout in seconds.
 
         The server is killed if it is still running after the last timeout.
         """
 
     @abstractmethod
-    async def _findings(self, installed: Installed) -> list[Finding]:
+    async def _config_findings(self, installed: Installed) -> list[Finding]:
         """Return findings for settings that could lose committed transactions or break a failover.
 
         May raise CommandFailed or OSError.
         """
 
     @abstractmethod
-    def _units(self) -> Sequence[str]:
+    def _unit_patterns(self) -> Sequence[str]:
         """Return glob patterns for the systemd units with which distributions start this kind of server.
 
         May block for a few milliseconds.
@@ -172,11 +172,11 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     async def restore(self) -> None:
         """Start the server unless it is running, and wait until it answers the check query."""
         try:
-            installed = await asyncio.to_thread(self._find)
-            if not await self.server.runs():
+            installed = await asyncio.to_thread(self._find_installation)
+            if not await self.server.is_running():
                 await self._start(installed)
-            await self._until_ready(installed)
-        except Missing as missing:
+            await self._wait_until_ready(installed)
+        except MissingPrerequisiteError as missing:
             raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
         except (CommandFailed, OSError) as error:
             raise self.error("restore", str(error)) from error
@@ -185,11 +185,11 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         """Shut the database server down cleanly, and kill it if the shutdown times out."""
         if not await self.server.processes():
             return
-        for stop_signal, timeout_s in await self._ways_to_stop():
-            if not await self.server.runs():
+        for stop_signal, timeout_s in await self._stop_signals():
+            if not await self.server.is_running():
                 break
-            await self.server.send(stop_signal)
-            if await self.server.gone_within(timeout_s):
+            await self.server.send_signal(stop_signal)
+            if await self.server.wait_for_exit(timeout_s):
                 return
             self.tools.log(f"{self.program} did not exit within {timeout_s:g} s of {stop_signal.name}")
         await self._kill("remove")
@@ -206,14 +206,16 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         """
         while await self.server.processes():
             try:
-                query_error = await self._refusal(await asyncio.to_thread(self._find), self.parameters.query)
-            except (Missing, CommandFailed, OSError) as error:
+                query_error = await self._run_query(
+                    await asyncio.to_thread(self._find_installation), self.parameters.query
+                )
+            except (MissingPrerequisiteError, CommandFailed, OSError) as error:
                 return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
             if query_error is not None:
-                return Check.unknown(_in_part(query_error)) if query_error else Check.ok()
-            if progress := await self._progress():
+                return Check.unknown(_describe_rejection(query_error)) if query_error else Check.ok()
+            if progress := await self._recovery_progress():
                 return Check.unknown(f"{self.program} is not ready yet: {progress}")
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
         return Check.failed(f"{self.program} is not running")
 
     async def validate(self) -> list[Finding]:
@@ -223,8 +225,8 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     async def relies_on(self) -> list[Same]:
         """Return the executable, user and configuration files outside `data` that all nodes must share."""
         try:
-            needed = await asyncio.to_thread(lambda: self._find().needs())
-        except (Missing, OSError) as error:
+            needed = await asyncio.to_thread(lambda: self._find_installation().requirements())
+        except (MissingPrerequisiteError, OSError) as error:
             raise self.error("relies-on", str(error)) from error
         return [item for item in needed if not Path(item.name).is_relative_to(self.parameters.data)]
 
@@ -233,7 +235,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
 
         These are only notes, because the unit may belong to a different server on the same host.
         """
-        units = {link.name for pattern in self._units() for link in UNITS.glob(f"*.wants/{pattern}")}
+        units = {link.name for pattern in self._unit_patterns() for link in UNITS.glob(f"*.wants/{pattern}")}
         return [
             Finding(
                 f"{unit} starts a database server at boot that may use this resource's data, port or socket",
@@ -247,8 +249,8 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         if not await asyncio.to_thread(self.parameters.data.exists):
             return []  # The data is present only on the node where its filesystem is mounted.
         try:
-            return await self._findings(await asyncio.to_thread(self._find))
-        except Missing as missing:
+            return await self._config_findings(await asyncio.to_thread(self._find_installation))
+        except MissingPrerequisiteError as missing:
             return [Finding(missing.problem, missing.remedy)]
         except (CommandFailed, OSError) as error:
             return [
@@ -257,10 +259,10 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
                 )
             ]
 
-    def _clean_stop_s(self) -> float:
+    def _shutdown_timeout_s(self) -> float:
         return min(self.parameters.fast_within_ms, self.tools.limits.remove_ms // 2) / 1_000
 
-    async def _ask(self, installed: Installed, *client: str) -> str:
+    async def _run_client(self, installed: Installed, *client: str) -> str:
         """Run a client command as the server's user, and return its error output, or "" if it succeeds."""
         try:
             await self.tools.run(*as_user(installed.user), *client, env=installed.environment)
@@ -274,7 +276,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         except OSError as error:
             raise self.error(action, str(error)) from error
 
-    async def _until_ready(self, installed: Installed) -> None:
+    async def _wait_until_ready(self, installed: Installed) -> None:
         """Wait until the server answers the check query, and report crash recovery progress in the meantime.
 
         Raise KitError if the server exits, and `WorksInPart` if it accepts connections but rejects the query.
@@ -283,19 +285,19 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         while True:
             if await self.server.processes():
                 last_seen_s = time.monotonic()
-            elif time.monotonic() - last_seen_s > UNSEEN_S:
-                raise self.error("restore", await self.server.last_words())
-            query_error = await self._refusal(installed, self.parameters.query)
+            elif time.monotonic() - last_seen_s > START_GRACE_S:
+                raise self.error("restore", await self.server.log_tail())
+            query_error = await self._run_query(installed, self.parameters.query)
             if query_error == "":
                 return
             if query_error:
-                raise WorksInPart(self.tools.tag, "restore", _in_part(query_error))
-            if progress := await self._progress():
+                raise WorksInPart(self.tools.tag, "restore", _describe_rejection(query_error))
+            if progress := await self._recovery_progress():
                 self.tools.progress(progress)
             await self.server.pause()
 
 
-def owner(data: Path, user: str | None) -> pwd.struct_passwd:
+def server_user(data: Path, user: str | None) -> pwd.struct_passwd:
     """Return the passwd entry of `user`, or of the data directory's owner if `user` is None.
 
     Raise `MissingPrerequisiteError` if the user does not exist, and OSError if the directory cannot be read.
@@ -304,10 +306,10 @@ def owner(data: Path, user: str | None) -> pwd.struct_passwd:
         return pwd.getpwnam(user) if user else pwd.getpwuid(data.stat().st_uid)
     except KeyError as error:
         description = user or f"with the UID that owns {data}"
-        raise Missing(
+        raise MissingPrerequisiteError(
             f"this node has no user {description}", "create the user with the same UID as on the other nodes"
         ) from error
 
 
-def _in_part(refusal: str) -> str:
-    return f"the database server accepts connections but rejected the health check: {refusal}"
+def _describe_rejection(query_error: str) -> str:
+    return f"the database server accepts connections but rejected the health check: {query_error}"

@@ -26,9 +26,9 @@ from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process
 
-KILL_LIMIT_S = 10.0  # How long to wait for killed processes to exit.
-POLL_S = 0.1
-LOOKING_SHARE = 0.2  # The maximum share of one CPU for polling. Crash recovery needs the rest.
+KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
+POLL_INTERVAL_S = 0.1
+MAX_SCAN_CPU_SHARE = 0.2  # The maximum share of one CPU for polling. Crash recovery needs the rest.
 _PROC = Path("/proc")
 _LAUNCHER = "setsid"
 # A process started with `&` would ignore SIGINT, so the shell uses `setsid --fork` instead.
@@ -48,38 +48,40 @@ class DatabaseServer:
     log: Path
     user: str | None = None  # The user that runs the server, or None for the owner of `data`.
     title: str = ""  # The prefix of the child processes' titles, which the main process does not have.
-    seen: list[Process] = field(default_factory=list)  # The result of the last process scan.
-    begin: int = 0  # The size of the log file when this object last started the server.
-    _look_s = 0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
+    last_scan: list[Process] = field(default_factory=list)  # The result of the last process scan.
+    log_offset: int = 0  # The size of the log file when this object last started the server.
+    _scan_cpu_s = (
+        0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
+    )
 
     async def start(self, run: Run, user: str, argv: Sequence[str], env: Mapping[str, str]) -> None:
         """Start the server in the background, with its output in `log`.
 
         May raise CommandFailed or OSError.
         """
-        self.begin = await asyncio.to_thread(_size, self.log)
+        self.log_offset = await asyncio.to_thread(_size, self.log)
         await run(*as_user(user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env)
 
     async def processes(self) -> list[Process]:
         """Scan for the server's processes and return them. The result is also stored in `last_scan`."""
-        self.seen, self._look_s = await asyncio.to_thread(self._look)
-        return self.seen
+        self.last_scan, self._scan_cpu_s = await asyncio.to_thread(self._timed_scan)
+        return self.last_scan
 
     async def pause(self) -> None:
         """Sleep between two process scans, long enough to keep their CPU usage below `MAX_SCAN_CPU_SHARE`."""
-        await asyncio.sleep(max(POLL_S, self._look_s / LOOKING_SHARE))
+        await asyncio.sleep(max(POLL_INTERVAL_S, self._scan_cpu_s / MAX_SCAN_CPU_SHARE))
 
-    async def runs(self) -> bool:
+    async def is_running(self) -> bool:
         """Return whether the server's main process is running. Orphaned child processes do not count."""
-        return any(map(self._is_first, await self.processes()))
+        return any(map(self._is_main, await self.processes()))
 
-    async def send(self, number: signal.Signals) -> None:
+    async def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the server's main process, which is responsible for stopping its children."""
         await asyncio.to_thread(self._send, number)
 
-    async def gone_within(self, limit_s: float) -> bool:
+    async def wait_for_exit(self, timeout_s: float) -> bool:
         """Wait until all server processes have exited. Return False if any remains after the timeout."""
-        deadline = time.monotonic() + limit_s
+        deadline = time.monotonic() + timeout_s
         while await self.processes():
             if time.monotonic() >= deadline:
                 return False
@@ -93,19 +95,19 @@ class DatabaseServer:
         """
         await asyncio.to_thread(self._kill)
 
-    async def last_words(self) -> str:
+    async def log_tail(self) -> str:
         """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
         return (
-            await asyncio.to_thread(last_lines, self.log, self.begin)
+            await asyncio.to_thread(last_lines, self.log, self.log_offset)
             or f"the database server exited without output; see {self.log}"
         )
 
-    def _look(self) -> tuple[list[Process], float]:
+    def _timed_scan(self) -> tuple[list[Process], float]:
         started_s = time.thread_time()
-        return [process for _, process in self._found()], time.thread_time() - started_s
+        return [process for _, process in self._scan()], time.thread_time() - started_s
 
-    def _found(self) -> list[tuple[str, Process]]:
-        return processes.running_as((_LAUNCHER, *self.names), self._is_ours, self._users())
+    def _scan(self) -> list[tuple[str, Process]]:
+        return processes.running_as((_LAUNCHER, *self.names), self._is_server_process, self._users())
 
     def _users(self) -> list[int]:
         users = list[int]()
@@ -116,21 +118,21 @@ class DatabaseServer:
         return users
 
     def _send(self, number: signal.Signals) -> None:
-        for name, process in self._found():
-            if self._is_first(process):
-                processes.send(process, name, number)
+        for name, process in self._scan():
+            if self._is_main(process):
+                processes.send_signal(process, name, number)
 
     def _kill(self) -> None:
-        while found := self._found():  # Repeat, because a process may have changed its name with exec.
+        while found := self._scan():  # Repeat, because a process may have changed its name with exec.
             for name, process in found:  # Kill all of them first, so that none can fork replacements.
-                processes.send(process, name, signal.SIGKILL)
+                processes.send_signal(process, name, signal.SIGKILL)
             for name in sorted({name for name, _ in found}):
-                processes.end(name, self._is_ours, KILL_LIMIT_S, self._users())
+                processes.kill_all(name, self._is_server_process, KILL_TIMEOUT_S, self._users())
 
-    def _is_first(self, process: Process) -> bool:
+    def _is_main(self, process: Process) -> bool:
         return not (self.title and process.argv and process.argv[0].startswith(self.title))
 
-    def _is_ours(self, process: Process) -> bool:
+    def _is_server_process(self, process: Process) -> bool:
         """Return whether a process runs in this server's data directory, or is about to change to it.
 
         Directories are compared by inode, because a server in a container may use the same path for other
@@ -146,13 +148,13 @@ class DatabaseServer:
         return False
 
 
-def work_done(found: Collection[Process], unit_ms: int) -> int:
+def work_done(server_processes: Collection[Process], unit_ms: int) -> int:
     """Return a counter that increases while the given processes are doing work.
 
     It is the sum of their CPU time, in units of `unit_ms`, and the bytes that they have read and written.
     """
     done = 0
-    for process in found:
+    for process in server_processes:
         with suppress(OSError):
             # This is the clock ID of clock_getcpuclockid(3). proc(5) has a resolution of only 10 ms.
             clock = ~process.pid << 3 | 2
@@ -188,7 +190,7 @@ def as_user(name: str) -> tuple[str, ...]:
     return ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", "--")
 
 
-def make_folder(path: Path, user: str) -> None:
+def make_directory(path: Path, user: str) -> None:
     """Create a directory owned by `user` if it is missing, for example on a tmpfs after a reboot."""
     if path.is_dir():
         return
@@ -198,14 +200,14 @@ def make_folder(path: Path, user: str) -> None:
         os.chown(path, account.pw_uid, account.pw_gid)
 
 
-def last_lines(log: Path, begin: int = 0) -> str:
+def last_lines(log: Path, offset: int = 0) -> str:
     """Return the last three lines of a log after the byte `offset`, without timestamps and joined by "; ".
 
     Return "" if the log is empty or cannot be read.
     """
     try:
         with log.open("rb") as file:
-            file.seek(max(begin, _size(log) - _LAST_BYTES))
+            file.seek(max(offset, _size(log) - _LAST_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return ""

@@ -17,15 +17,15 @@ from msgspec import Meta
 from agent.aws import AwsError
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
-from recovery_kits.attachment.kit import AttachedKit, WaitMs
+from recovery_kits.attachment.kit import AttachedKit, AttachTimeoutMs
 from recovery_kits.attachment.move import Attachment
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.ebs.volume import Volume
-from recovery_kits.filesystem.unmount import still_claimed
+from recovery_kits.filesystem.unmount import device_busy_reason
 
 BY_ID = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"  # The NVMe serial completes udev's link.
 CLAIM_GRACE_S = 2.0  # How long to wait for exclusive access, because udev may briefly open the device.
-LET_GO_LIMIT_S = 5.0  # The maximum time that `detach_on_remove` adds to `remove`.
+DETACH_TIMEOUT_S = 5.0  # The maximum time that `detach_on_remove` adds to `remove`.
 VolumeId = Annotated[str, Meta(pattern=r"^vol-[0-9a-f]{8,17}\Z", examples=["vol-0123456789abcdef0"])]
 
 
@@ -55,7 +55,7 @@ class EbsParameters:
         bool,
         Meta(description="Ask EC2 to detach the volume after `remove`, which speeds up the next restore."),
     ] = False
-    wait_ms: WaitMs = 120_000
+    wait_ms: AttachTimeoutMs = 120_000
 
     def __post_init__(self) -> None:
         """Reject a `device_link` outside /dev, because accessing such a path could block on a hung disk."""
@@ -108,10 +108,10 @@ class EbsKit(AttachedKit[EbsParameters, Path]):
 
         The volume stays attached unless `detach_on_remove` is set.
         """
-        if self._device():
+        if self._find_device():
             await self._flush(str(self._path))
         if self.parameters.detach_on_remove:
-            await self._let_go()
+            await self._try_detach()
 
     def details(self) -> Mapping[str, Any]:
         """Return the volume ID, the device path and the last known attachment."""
@@ -119,29 +119,31 @@ class EbsKit(AttachedKit[EbsParameters, Path]):
         return {"volume": parameters.volume, "device": str(parameters.device), **super().details()}
 
     async def _flush(self, device: str) -> None:
-        if reason := await still_claimed(device, self.tools, grace_s=CLAIM_GRACE_S):
+        if reason := await device_busy_reason(device, self.tools, grace_s=CLAIM_GRACE_S):
             raise self.error("remove", f"{device} is still in use on this node: {reason}")
         try:
             await self.tools.run("blockdev", "--flushbufs", device)
         except (CommandFailed, OSError) as problem:
-            if self._device():  # The error is irrelevant if the volume has been detached in the meantime.
+            if (
+                self._find_device()
+            ):  # The error is irrelevant if the volume has been detached in the meantime.
                 raise self.error("remove", str(problem)) from problem
 
-    async def _let_go(self) -> None:
+    async def _try_detach(self) -> None:
         """Ask EC2 to detach the volume from this node.
 
         A failure is only logged, because the next owner detaches the volume anyway.
         """
         try:
-            async with asyncio.timeout(LET_GO_LIMIT_S):
+            async with asyncio.timeout(DETACH_TIMEOUT_S):
                 own_instance = (await self.tools.aws.identity()).instance_id
-                await self._thing.detach(Attachment(own_instance, "attached"))
+                await self._attachable.detach(Attachment(own_instance, "attached"))
         except (AwsError, TimeoutError) as error:
-            reason = str(error) or f"no response within {LET_GO_LIMIT_S:g} s"
+            reason = str(error) or f"no response within {DETACH_TIMEOUT_S:g} s"
             self.tools.log(f"cannot detach {self.parameters.volume}, so it stays attached for now: {reason}")
 
-    def _device(self) -> Path | None:
+    def _find_device(self) -> Path | None:
         return self._path if self._path.exists() else None
 
-    def _trouble(self) -> str:
-        return "" if self._device() else f"the device {self._path} does not exist"
+    def _device_problem(self) -> str:
+        return "" if self._find_device() else f"the device {self._path} does not exist"

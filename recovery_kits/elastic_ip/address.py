@@ -18,7 +18,7 @@ class Address:
     interface: str  # The ID of the associated ENI, or "" if the address is not associated.
     private: str  # The private address of that ENI to which AWS translates the Elastic IP.
 
-    def why_not(self, interface: str, private: IPv4Address | None) -> str | None:
+    def describe_mismatch(self, interface: str, private: IPv4Address | None) -> str | None:
         """Describe how the association differs from the expected one, or return None if it matches.
 
         The Elastic IP must be associated with the ENI `interface` and, if `private` is given, with that
@@ -33,7 +33,7 @@ class Address:
         return None
 
 
-def read_address(described: Mapping[str, Any]) -> Address:
+def parse_address(described: Mapping[str, Any]) -> Address:
     """Parse one address of a DescribeAddresses response."""
     return Address(
         public=described["PublicIp"],

@@ -15,11 +15,11 @@ from msgspec import Meta
 from agent.aws import AwsError, AwsFault
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
-from recovery_kits.aws.address_kit import MovedAddressKit
-from recovery_kits.aws.eni_lookup import Itself, OfDevice
+from recovery_kits.aws.address_kit import FloatingAddressKit
+from recovery_kits.aws.eni_lookup import DeviceParameter, InterfaceParameter
 from recovery_kits.contract import ALWAYS, Finding, Permission
-from recovery_kits.elastic_ip.address import Address, read_address
-from recovery_kits.elastic_ip.validation import address_findings, gateway_findings, private_findings
+from recovery_kits.elastic_ip.address import Address, parse_address
+from recovery_kits.elastic_ip.validation import address_findings, gateway_findings, private_address_findings
 
 AllocationId = Annotated[
     str, Meta(pattern=r"^eipalloc-[0-9a-f]{8,17}\Z", examples=["eipalloc-0123456789abcdef0"])
@@ -38,8 +38,8 @@ class ElasticIpParameters:
         IPv4Address | None,
         Meta(description="The public address of the Elastic IP, as an alternative to `allocation_id`."),
     ] = None
-    device: OfDevice = "eth0"
-    interface: Itself = None
+    device: DeviceParameter = "eth0"
+    interface: InterfaceParameter = None
     private_address: Annotated[
         IPv4Address | None,
         Meta(
@@ -58,7 +58,7 @@ class ElasticIpParameters:
             )
 
 
-class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
+class ElasticIpKit(FloatingAddressKit[ElasticIpParameters]):
     """Recovery kit that associates one Elastic IP with a network interface (ENI) of the active node."""
 
     kind = "elastic-ip"
@@ -78,7 +78,7 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
         `public_ip`.
         """
         try:
-            address = await self._look()
+            address = await self._describe_address()
         except AwsError as error:
             raise self.error("validate", str(error)) from error
         return (Thing(f"Elastic IP {address.public}"),)
@@ -119,37 +119,37 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
             ),
         )
 
-    async def _lead_to(self, interface: str) -> None:
-        allocation = self.parameters.allocation_id or (await self._look()).allocation
+    async def _assign_to(self, interface: str) -> None:
+        allocation = self.parameters.allocation_id or (await self._describe_address()).allocation
         await self._associate(allocation, interface, authority=self.tools.authority)
 
-    async def _why_not(self, interface: str) -> str | None:
-        return (await self._look()).why_not(interface, self.parameters.private_address)
+    async def _describe_mismatch(self, interface: str) -> str | None:
+        return (await self._describe_address()).describe_mismatch(interface, self.parameters.private_address)
 
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
         """Check that the Elastic IP can be associated with `eni`, and that this node's IAM role may do so."""
-        address = await self._look()
+        address = await self._describe_address()
         findings = [
             *address_findings(address),
-            *private_findings(eni, address, self.parameters.private_address),
+            *private_address_findings(eni, address, self.parameters.private_address),
             *await gateway_findings(self.tools.aws.ec2, eni["VpcId"]),
         ]
         if not findings:  # If there are findings, the dry run could fail for the same reasons.
-            await self._try_dry(address.allocation, eni["NetworkInterfaceId"])
+            await self._dry_run_association(address.allocation, eni["NetworkInterfaceId"])
         return findings
 
-    async def _associate(self, allocation: str, interface: str, **more: Any) -> None:
+    async def _associate(self, allocation: str, interface: str, **arguments: Any) -> None:
         if private := self.parameters.private_address:
-            more["PrivateIpAddress"] = str(private)
+            arguments["PrivateIpAddress"] = str(private)
         await self.tools.aws.ec2(
             "associate_address",
             AllocationId=allocation,
             NetworkInterfaceId=interface,
             AllowReassociation=True,
-            **more,
+            **arguments,
         )
 
-    async def _try_dry(self, allocation: str, interface: str) -> None:
+    async def _dry_run_association(self, allocation: str, interface: str) -> None:
         """Dry-run the association, and raise AwsError if EC2 would reject it.
 
         A dry run changes nothing, so it needs no authority over the hierarchy and can run on a standby.
@@ -160,7 +160,7 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
             if error.code != "DryRunOperation":  # This code means that the request would have succeeded.
                 raise
 
-    async def _look(self) -> Address:
+    async def _describe_address(self) -> Address:
         """Fetch the Elastic IP's current state from EC2.
 
         Raises AwsError if the call fails, with the kind NOT_FOUND if the address does not exist.
@@ -177,4 +177,4 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
                 text=f"{value} is not an Elastic IP of this account in this region",
                 step="`aws ec2 describe-addresses` lists the existing addresses",
             )
-        return read_address(response["Addresses"][0])
+        return parse_address(response["Addresses"][0])

@@ -21,7 +21,9 @@ def address_findings(address: Address) -> list[Finding]:
     return [Finding(problem, "aws ec2 allocate-address --domain vpc")]
 
 
-def private_findings(eni: Mapping[str, Any], address: Address, private: IPv4Address | None) -> list[Finding]:
+def private_address_findings(
+    eni: Mapping[str, Any], address: Address, private: IPv4Address | None
+) -> list[Finding]:
     """Check that the ENI has the target private address, and that no other Elastic IP uses it."""
     interface, wanted = eni["NetworkInterfaceId"], str(private or eni["PrivateIpAddress"])
     assigned = {entry["PrivateIpAddress"]: entry for entry in eni["PrivateIpAddresses"]}

@@ -17,7 +17,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta
 
 from agent.core.model import Thing
-from recovery_kits.attachment.kit import AttachedKit, WaitMs
+from recovery_kits.attachment.kit import AttachedKit, AttachTimeoutMs
 from recovery_kits.aws.eni_lookup import InterfaceId
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.eni.interface import EniInterface
@@ -47,7 +47,7 @@ class EniParameters:
             le=63,
         ),
     ] = 1
-    wait_ms: WaitMs = 120_000
+    wait_ms: AttachTimeoutMs = 120_000
 
 
 class EniKit(AttachedKit[EniParameters, EniDevice]):
@@ -87,39 +87,40 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
 
     async def restore(self) -> None:
         """Attach the interface to this node as `AttachedKit.restore` does, then set its link up."""
-        await self._set("restore", await self._attach(), up=True)
+        await self._set_link_state("restore", await self._attach(), up=True)
 
     async def remove(self) -> None:
         """Set the link down if the interface is present on this node. The interface stays attached."""
-        if link := self._device():
-            await self._set("remove", link, up=False)
+        if link := self._find_device():
+            await self._set_link_state("remove", link, up=False)
 
     def details(self) -> Mapping[str, Any]:
         """Return the interface ID, the local device name and the last known attachment."""
-        link = self._device()
+        link = self._find_device()
         device = link.name if link else None
         return {"interface": self.parameters.interface, "device": device, **super().details()}
 
-    async def _set(self, action: str, link: EniDevice, *, up: bool) -> None:
+    async def _set_link_state(self, action: str, link: EniDevice, *, up: bool) -> None:
         """Set the link up or down and verify the result. A device that has disappeared counts as down."""
         if link.up is up:
             return
         try:
             await self.tools.run("ip", "link", "set", "dev", link.name, "up" if up else "down")
         except (CommandFailed, OSError) as problem:
-            if up or self._device():
+            if up or self._find_device():
                 raise self.error(action, str(problem)) from problem
-        current = self._device()
+        current = self._find_device()
         if (current is not None and current.up is not up) or (current is None and up):
             raise self.error(
-                action, f"`ip link set` reported success, but {self._trouble() or 'the link is still up'}"
+                action,
+                f"`ip link set` reported success, but {self._device_problem() or 'the link is still up'}",
             )
 
-    def _device(self) -> EniDevice | None:
+    def _find_device(self) -> EniDevice | None:
         return find_link(self._root, self.parameters.mac)
 
-    def _trouble(self) -> str:
-        link = self._device()
+    def _device_problem(self) -> str:
+        link = self._find_device()
         if link is None:
             return f"no network device has the MAC address {self.parameters.mac}"
         return "" if link.up else f"{link.name} is down"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.linux.exhaustion import entries, is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
 
 IFF_UP = 1  # See netdevice(7).
 
@@ -28,13 +28,13 @@ def find_link(root: Path, mac: str) -> EniDevice | None:
     Bridges and VLANs that inherit the address are ignored. Raises OSError if the host is out of memory or
     file descriptors.
     """
-    for folder in entries(root / "sys/class/net", "*"):
+    for folder in list_matching(root / "sys/class/net", "*"):
         try:
             if (folder / "address").read_text().strip() != mac or not (folder / "device").exists():
                 continue
             return EniDevice(folder.name, bool(int((folder / "flags").read_text(), 16) & IFF_UP))
         # The device has disappeared, or the entry is not a device (bonding_masters).
         except OSError as error:
-            if is_shortage(error):
+            if is_resource_exhaustion(error):
                 raise
     return None

@@ -128,14 +128,14 @@ class Device:
         except CommandFailed:
             return cls(parameters, parameters.device, found=False)
 
-    def among(self, mounts: Sequence[Mount]) -> list[Mount]:
+    def filter_mounts(self, mounts: Sequence[Mount]) -> list[Mount]:
         """Return the entries of `mounts` that are mounts of this device."""
         if self._parameters.is_bind:
             origin = self._bind_origin(mounts)
             return [mount for mount in mounts if (mount.device_number, mount.root) == origin]
-        return [mount for mount in mounts if self._is(mount)]
+        return [mount for mount in mounts if self._matches(mount)]
 
-    def _is(self, mount: Mount) -> bool:
+    def _matches(self, mount: Mount) -> bool:
         if self._parameters.is_image:
             return mount.source.startswith("/dev/loop") and _backing_file(mount.source) == self.path
         if self._parameters.is_block_device:

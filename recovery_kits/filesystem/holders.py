@@ -20,24 +20,24 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from recovery_kits.filesystem.mounts import Mount, is_below, on_top, read_mounts
+from recovery_kits.filesystem.mounts import Mount, is_below, read_mounts, top_mount
 
 
 def main(arguments: list[str]) -> None:
     """Print and signal every process that uses the mount. See the module docstring for the arguments."""
     number, mount_point, *spared = arguments
-    mount = on_top(read_mounts(), mount_point)
+    mount = top_mount(read_mounts(), mount_point)
     if mount is None:
         return
     protected = {1, os.getpid(), *map(int, spared)}
     for pid in sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()):
         with suppress(OSError, ValueError):  # Skip a process that has exited or is a zombie.
-            _end_holder(
+            _signal_if_holder(
                 pid, mount, signal.Signals(int(number)) if int(number) else None, spare=pid in protected
             )
 
 
-def _end_holder(pid: int, mount: Mount, number: signal.Signals | None, *, spare: bool) -> None:
+def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, spare: bool) -> None:
     """Print and signal the process if it uses `mount`.
 
     No signal is sent if `spare` is set or `number` is None.

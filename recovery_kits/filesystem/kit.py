@@ -29,28 +29,28 @@ from recovery_kits.contract import (
     device_on_node,
 )
 from recovery_kits.filesystem.device import Device, FilesystemParameters
-from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, on_top, read_mounts
-from recovery_kits.filesystem.unmount import Busy, detach, still_claimed, unmount
+from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, top_mount
+from recovery_kits.filesystem.unmount import MountBusyError, device_busy_reason, lazy_unmount, unmount
 from recovery_kits.filesystem.validation import findings
-from recovery_kits.linux.disks import Remembered, is_unsteady, note
+from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 
-_PROBE = ".kagemusha-check"
+_PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
 # an application that owns the directory cannot make root follow a symbolic link. It deletes the file
 # afterwards, so that every check has to allocate new blocks. It writes the second block as the user `nobody`,
 # because ext4 reserves space for root that an application cannot use.
-_WRITE = (
+_WRITE_SCRIPT = (
     'rm -f -- "$1" || exit; set -C; exec 3>"$1" || exit; '
     'write="dd if=/dev/zero bs=4096 count=1 conv=fsync status=none"; $write >&3; code=$?; '
     "why=$(setpriv --reuid=65534 --regid=65534 --clear-groups $write 2>&1 >&3); "
     'rm -f -- "$1" || exit; [ $code = 0 ] || exit $code; '
     'case $why in *"$FULL"*) echo "$why"; exit 1 ;; esac'
 )
-_OWNERS = 'find "$1" -maxdepth 1 -printf "u %u\\ng %g\\n" | head -n 2000 | sort -u'
-_NO_ROOM = ("No space left on device", "Disk quota exceeded")
+_LIST_OWNERS_SCRIPT = 'find "$1" -maxdepth 1 -printf "u %u\\ng %g\\n" | head -n 2000 | sort -u'
+_DISK_FULL_ERRORS = ("No space left on device", "Disk quota exceeded")
 # Error texts which show that the host ran out of memory, processes or file descriptors during the check. They
 # say nothing about the health of the disk.
-_LACKING = (
+_EXHAUSTION_ERRORS = (
     "Cannot fork",
     *(os.strerror(code) for code in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)),
 )
@@ -85,12 +85,12 @@ class FilesystemKit(Kit[FilesystemParameters]):
 
     def __init__(self, parameters: FilesystemParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
+        self._disk_identity = DiskIdentityRecord(tools.site.state_dir / "disks" / tools.tag, tools.log)
 
     @classmethod
     def notes(cls, parameters: FilesystemParameters) -> tuple[str, ...]:
         """Warn if `device` is a name like /dev/nvme1n1, which may denote another disk after a reboot."""
-        return (note(parameters.device),) if is_unsteady(parameters.device) else ()
+        return (unstable_name_warning(parameters.device),) if is_unstable_name(parameters.device) else ()
 
     @classmethod
     def touches(cls, parameters: FilesystemParameters) -> tuple[Thing, ...]:
@@ -112,31 +112,31 @@ class FilesystemKit(Kit[FilesystemParameters]):
 
     async def restore(self) -> None:
         """Run fsck if configured and mount the filesystem, unless it is already mounted correctly."""
-        state = await self._standing("restore")
+        state = await self._require_state("restore")
         if not state.found:
             raise self.error("restore", f"no block device matches {self.parameters.device}")
-        if state.top is not None and (problem := self._trouble(state)):
+        if state.top is not None and (problem := self._mount_problem(state)):
             raise self.error("restore", problem)
         if state.in_place:
             return
         if state.elsewhere:
-            raise self.error("restore", self._elsewhere_text(state))
-        if reason := await self._disk.why_not(self.parameters.device):
+            raise self.error("restore", self._other_mounts_message(state))
+        if reason := await self._disk_identity.describe_mismatch(self.parameters.device):
             raise self.error("restore", reason)
         await self._fsck()
         await self._mount("restore", self.parameters.options)
-        if problem := self._trouble(await self._standing("restore")):
+        if problem := self._mount_problem(await self._require_state("restore")):
             raise self.error("restore", f"mount reported success, but {problem}")
-        await self._disk.keep(self.parameters.device)
+        await self._disk_identity.save(self.parameters.device)
 
     async def remove(self) -> None:
         """Unmount the filesystem. Send SIGTERM, then SIGKILL, to processes that keep it busy."""
-        state = await self._standing("remove")
+        state = await self._require_state("remove")
         await self._thaw(state)
         for mount in state.inside:
             await self._unmount("remove", mount.mount_point, _TERM_THEN_KILL)
         if state.elsewhere:
-            raise self.error("remove", self._elsewhere_text(state))
+            raise self.error("remove", self._other_mounts_message(state))
         await self._require_free("remove")
 
     async def force_remove(self) -> None:
@@ -145,7 +145,7 @@ class FilesystemKit(Kit[FilesystemParameters]):
         As a last resort, a block device is unmounted lazily. The action succeeds only if an exclusive open
         then shows that the device is free.
         """
-        state = await self._standing("force-remove")
+        state = await self._require_state("force-remove")
         await self._thaw(state)
         for mount in deepest_first(state.elsewhere) + state.inside:
             try:
@@ -154,7 +154,7 @@ class FilesystemKit(Kit[FilesystemParameters]):
                 # Without a block device, nothing could prove that a lazy unmount has completed.
                 if not self.parameters.is_block_device:
                     raise
-                await self._detach(mount.mount_point)
+                await self._lazy_unmount(mount.mount_point)
         await self._require_free("force-remove")
 
     async def quick_check(self) -> Check:
@@ -163,10 +163,10 @@ class FilesystemKit(Kit[FilesystemParameters]):
         A filesystem that is configured as read-only is checked with `stat --file-system` instead of a write.
         """
         try:
-            state = await self._look()
+            state = await self._read_state()
         except (OSError, ValueError) as problem:
             return Check.unknown(f"cannot determine what is mounted: {problem}")
-        if reason := self._trouble(state):
+        if reason := self._mount_problem(state):
             return Check.failed(reason)
         return await self._probe()
 
@@ -175,7 +175,7 @@ class FilesystemKit(Kit[FilesystemParameters]):
 
         The filesystem is never unmounted, because that would kill the applications that use it.
         """
-        state = await self._standing("recover")
+        state = await self._require_state("recover")
         await self._thaw(state)
         if state.in_place and state.top is not None and state.top.read_only:
             await self._mount("recover", "remount,rw")
@@ -194,16 +194,16 @@ class FilesystemKit(Kit[FilesystemParameters]):
 
         The filesystem stores owners by numeric ID, so these must have the same IDs on every node.
         """
-        output = await self.tools.run("sh", "-c", _OWNERS, "sh", str(self.parameters.mount_point))
+        output = await self.tools.run("sh", "-c", _LIST_OWNERS_SCRIPT, "sh", str(self.parameters.mount_point))
         owners = (line.partition(" ")[::2] for line in output.splitlines())
         return [Same("user" if kind == "u" else "group", name) for kind, name in owners if not name.isdigit()]
 
-    def _trouble(self, standing: MountState) -> str:
+    def _mount_problem(self, state: MountState) -> str:
         """Describe why the filesystem is not mounted as configured, or return "" if it is."""
-        point, top = self.parameters.mount_point, standing.top
+        point, top = self.parameters.mount_point, state.top
         if top is None:
             return f"nothing is mounted on {point}"
-        if not standing.in_place:
+        if not state.in_place:
             return f"{top.source} ({top.type}) is mounted on {point} instead of {self.parameters.device}"
         if top.read_only and "ro" not in self.parameters.flags:
             return f"{point} has become read-only"
@@ -216,12 +216,14 @@ class FilesystemKit(Kit[FilesystemParameters]):
             if "ro" in self.parameters.flags:
                 await self.tools.run("stat", "--file-system", "--", str(point))
             else:
-                probe = str(point / _PROBE)
-                await self.tools.run("sh", "-c", _WRITE, "sh", probe, env={"FULL": _NO_ROOM[0]})
+                probe = str(point / _PROBE_FILE)
+                await self.tools.run(
+                    "sh", "-c", _WRITE_SCRIPT, "sh", probe, env={"FULL": _DISK_FULL_ERRORS[0]}
+                )
         except CommandFailed as problem:
-            if any(text in problem.output for text in _NO_ROOM) and self.parameters.full == "warn":
+            if any(text in problem.output for text in _DISK_FULL_ERRORS) and self.parameters.full == "warn":
                 return Check.unknown(f"{point} is full")
-            if any(text in problem.output for text in _LACKING):
+            if any(text in problem.output for text in _EXHAUSTION_ERRORS):
                 return Check.unknown(f"cannot check {point}: {problem.output.strip()}")
             return Check.failed(f"cannot write to {point}: {problem.output.strip() or problem.code}")
         except OSError as problem:
@@ -257,13 +259,13 @@ class FilesystemKit(Kit[FilesystemParameters]):
         except (CommandFailed, OSError) as problem:
             raise self.error(action, str(problem)) from problem
 
-    async def _thaw(self, standing: MountState) -> None:
+    async def _thaw(self, state: MountState) -> None:
         """Unfreeze the filesystem if it was frozen with fsfreeze.
 
         A frozen filesystem keeps holding its device after it is unmounted, and processes that are blocked
         writing to it cannot be killed.
         """
-        if not self.parameters.is_block_device or not standing.in_place:
+        if not self.parameters.is_block_device or not state.in_place:
             return
         try:
             await self.tools.run("fsfreeze", "--unfreeze", str(self.parameters.mount_point))
@@ -275,13 +277,13 @@ class FilesystemKit(Kit[FilesystemParameters]):
         grace_s = self.parameters.holders_grace_ms / 1000
         try:
             await unmount(mount_point, self.tools, signals=signals, grace_s=grace_s)
-        except (Busy, OSError, ValueError) as problem:
+        except (MountBusyError, OSError, ValueError) as problem:
             raise self.error(action, str(problem)) from problem
 
-    async def _detach(self, mount_point: str) -> None:
+    async def _lazy_unmount(self, mount_point: str) -> None:
         try:
-            await detach(mount_point, self.tools)
-        except Busy as problem:
+            await lazy_unmount(mount_point, self.tools)
+        except MountBusyError as problem:
             raise self.error("force-remove", str(problem)) from problem
 
     async def _require_free(self, action: str) -> None:
@@ -295,23 +297,23 @@ class FilesystemKit(Kit[FilesystemParameters]):
         if not device.found:
             return
         grace_s = self.parameters.holders_grace_ms / 1000
-        if reason := await still_claimed(device.path, self.tools, grace_s=grace_s):
+        if reason := await device_busy_reason(device.path, self.tools, grace_s=grace_s):
             raise self.error(
                 action, f"{device.path} was unmounted, but is still in use on this node: {reason}"
             )
 
-    def _elsewhere_text(self, standing: MountState) -> str:
-        points = ", ".join(mount.mount_point for mount in standing.elsewhere)
+    def _other_mounts_message(self, state: MountState) -> str:
+        points = ", ".join(mount.mount_point for mount in state.elsewhere)
         return f"{self.parameters.device} is also mounted on {points}, which this resource does not manage"
 
-    async def _standing(self, action: str) -> MountState:
+    async def _require_state(self, action: str) -> MountState:
         """Return the current mount state, or raise KitError for `action` if the state cannot be read."""
         try:
-            return await self._look()
+            return await self._read_state()
         except (OSError, ValueError) as problem:
             raise self.error(action, f"cannot determine what is mounted: {problem}") from problem
 
-    async def _look(self) -> MountState:
+    async def _read_state(self) -> MountState:
         """Resolve the configured device and find its mounts in the kernel's mount table.
 
         Raises OSError if findfs(8) cannot be run or the table cannot be read, and ValueError if the table is
@@ -319,14 +321,14 @@ class FilesystemKit(Kit[FilesystemParameters]):
         """
         device = await Device.find(self.parameters, self.tools.run)
         mounts, point = read_mounts(), str(self.parameters.mount_point)
-        device_mounts = device.among(mounts)
+        device_mounts = device.filter_mounts(mounts)
         on_point = [mount for mount in mounts if mount.mount_point == point]
         ours = [mount for mount in on_point if mount in device_mounts] if device.found else on_point
         later = mounts[mounts.index(ours[0]) :] if ours else []
         return MountState(
             found=device.found,
             ours=ours[-1] if ours else None,
-            top=on_top(mounts, point),
+            top=top_mount(mounts, point),
             inside=deepest_first(mount for mount in later if is_below(mount.mount_point, point)),
             elsewhere=[mount for mount in device_mounts if not is_below(mount.mount_point, point)]
             if self.parameters.is_block_device

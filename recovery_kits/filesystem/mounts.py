@@ -45,7 +45,7 @@ def read_mounts(process: str = "self") -> list[Mount]:
     return parse_mountinfo(raw.decode(errors="surrogateescape"))
 
 
-def on_top(mounts: Iterable[Mount], mount_point: str) -> Mount | None:
+def top_mount(mounts: Iterable[Mount], mount_point: str) -> Mount | None:
     """Return the topmost (most recent) mount on `mount_point`, or None if nothing is mounted there."""
     return next((mount for mount in reversed(list(mounts)) if mount.mount_point == mount_point), None)
 
@@ -63,14 +63,14 @@ def _parse(line: str) -> Mount:
         raise ValueError(f"malformed line in mountinfo: {line!r}")
     return Mount(
         device_number=fields[2],
-        root=plain(fields[3]),
-        mount_point=plain(fields[4]),
+        root=unescape(fields[3]),
+        mount_point=unescape(fields[4]),
         read_only="ro" in fields[5].split(",") or "ro" in rest[-1].split(","),
         type=rest[0],
-        source=plain(rest[1]),
+        source=unescape(rest[1]),
     )
 
 
-def plain(text: str) -> str:
+def unescape(text: str) -> str:
     """Decode the octal escapes in a field of mountinfo or fstab(5)."""
     return _OCTAL.sub(lambda found: chr(int(found[1], 8)), text)

@@ -13,11 +13,11 @@ import time
 from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Tools
-from recovery_kits.filesystem.mounts import on_top, read_mounts
+from recovery_kits.filesystem.mounts import read_mounts, top_mount
 
-_RETRY_S = 0.1
+_RETRY_INTERVAL_S = 0.1
 _IMPORT_ROOT = str(Path(__file__).parents[2])  # Lets the subprocess import this package from a source tree.
-_CLAIM = """
+_EXCLUSIVE_OPEN_SCRIPT = """
 import os, sys
 try:
     os.close(os.open(sys.argv[1], os.O_RDONLY | os.O_EXCL))
@@ -28,7 +28,7 @@ except OSError as problem:
 """
 
 
-class Busy(Exception):
+class MountBusyError(Exception):
     """Raised if a filesystem cannot be unmounted. The message includes the error of the last attempt."""
 
 
@@ -40,25 +40,25 @@ async def unmount(
     Each of `signals` is sent in turn, followed by retries for `grace_s` seconds. Raises MountBusyError if the
     filesystem is still mounted after that.
     """
-    problem = await _try(mount_point, tools, force=False)
+    problem = await _try_unmount(mount_point, tools, force=False)
     for number in signals:
         if problem is None:
             return
         await _signal_holders(number, mount_point, tools)
         deadline = time.monotonic() + grace_s
-        while (problem := await _try(mount_point, tools, force=number == signal.SIGKILL)) is not None:
+        while (problem := await _try_unmount(mount_point, tools, force=number == signal.SIGKILL)) is not None:
             if time.monotonic() > deadline:
                 break
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
     if problem is not None:
         holders = await _signal_holders(None, mount_point, tools)
         held_by = (
             ", ".join(holders) or "no process; check for a swap file, a loop device or an NFS export on it"
         )
-        raise Busy(f"{mount_point} is busy ({problem}); held by {held_by}")
+        raise MountBusyError(f"{mount_point} is busy ({problem}); held by {held_by}")
 
 
-async def detach(mount_point: str, tools: Tools) -> None:
+async def lazy_unmount(mount_point: str, tools: Tools) -> None:
     """Detach a busy mount with `umount --lazy`. Raises MountBusyError if the command fails.
 
     Processes can still write to the filesystem afterwards, so the caller must verify with
@@ -67,10 +67,10 @@ async def detach(mount_point: str, tools: Tools) -> None:
     try:
         await tools.run("umount", "--lazy", "--", mount_point, log=tools.log)
     except (CommandFailed, OSError) as problem:
-        raise Busy(str(problem)) from problem
+        raise MountBusyError(str(problem)) from problem
 
 
-async def still_claimed(device: str, tools: Tools, *, grace_s: float) -> str:
+async def device_busy_reason(device: str, tools: Tools, *, grace_s: float) -> str:
     """Wait up to `grace_s` seconds for a block device to be free. Return "" if it is, otherwise the error.
 
     The test is an exclusive open, which fails while the device is mounted in any mount namespace; see O_EXCL
@@ -79,27 +79,27 @@ async def still_claimed(device: str, tools: Tools, *, grace_s: float) -> str:
     deadline = time.monotonic() + grace_s
     while True:
         try:
-            await tools.run(sys.executable, "-I", "-S", "-c", _CLAIM, device)
+            await tools.run(sys.executable, "-I", "-S", "-c", _EXCLUSIVE_OPEN_SCRIPT, device)
         except (CommandFailed, OSError) as problem:
-            reason = _said(problem)
+            reason = _error_text(problem)
             if time.monotonic() > deadline:
                 return reason
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
         else:
             return ""
 
 
-async def _try(mount_point: str, tools: Tools, *, force: bool) -> str | None:
+async def _try_unmount(mount_point: str, tools: Tools, *, force: bool) -> str | None:
     """Run umount(8) once. Return None if the topmost mount is gone afterwards, otherwise the error text."""
-    top = on_top(read_mounts(), mount_point)
+    top = top_mount(read_mounts(), mount_point)
     if top is None:
         return None
     try:
         await tools.run("umount", *(["--force"] if force else []), "--", mount_point)
     except (CommandFailed, OSError) as problem:
-        if on_top(read_mounts(), mount_point) != top:
+        if top_mount(read_mounts(), mount_point) != top:
             return None  # Another process unmounted the filesystem first.
-        return _said(problem)
+        return _error_text(problem)
     return None
 
 
@@ -129,6 +129,6 @@ async def _signal_holders(number: signal.Signals | None, mount_point: str, tools
     return holders
 
 
-def _said(problem: CommandFailed | OSError) -> str:
+def _error_text(problem: CommandFailed | OSError) -> str:
     """Return the output of a failed command, or the exception's text if there is no output."""
     return (problem.output.strip() if isinstance(problem, CommandFailed) else "") or str(problem)

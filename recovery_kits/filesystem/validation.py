@@ -7,15 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 from posixpath import normpath
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
-from recovery_kits.filesystem.mounts import on_top, plain, read_mounts
+from recovery_kits.filesystem.mounts import read_mounts, top_mount, unescape
 
 _FSTAB = Path("/etc/fstab")
-LIMIT_S = 2.0  # The timeout for checking that a bind mount's source directory or an image file exists.
-_LIST = "`lsblk --fs` lists the available devices"
+DISK_TIMEOUT_S = 2.0  # The timeout for checking that a bind mount's source directory or an image file exists.
+_LSBLK_HINT = "`lsblk --fs` lists the available devices"
 
 
 async def findings(parameters: FilesystemParameters, run: Run, fstab: Path = _FSTAB) -> list[Finding]:
@@ -40,9 +40,9 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         return []
     device = await Device.find(parameters, run)
     if not device.found:
-        return [Finding(f"no block device matches {parameters.device}", f"correct `device`; {_LIST}")]
+        return [Finding(f"no block device matches {parameters.device}", f"correct `device`; {_LSBLK_HINT}")]
     if not _is_block_device(device.path):
-        remedy = f"correct `device`; {_LIST}; to mount a directory, add bind to `options`"
+        remedy = f"correct `device`; {_LSBLK_HINT}; to mount a directory, add bind to `options`"
         return [Finding(f"{device.path} is not a block device on this node", remedy)]
     if parameters.type == "auto":
         return []
@@ -67,7 +67,7 @@ async def _path_findings(parameters: FilesystemParameters) -> list[Finding]:
         return []
     path = Path(parameters.device)
     exists, kind = (path.is_dir, "directory") if parameters.is_bind else (path.is_file, "file")
-    if await Blocking(f"the disk of {path}", limit_s=LIMIT_S).do(exists):
+    if await BlockingRunner(f"the disk of {path}", timeout_s=DISK_TIMEOUT_S).run(exists):
         return []
     hint = "if it is on a filesystem of the hierarchy, run the check on the node that has it mounted"
     return [Finding(f"{path} is not a {kind} on this node", f"create it, or correct `device`; {hint}")]
@@ -82,7 +82,7 @@ def _mount_point_findings(point: Path) -> list[Finding]:
 
     The directory is not inspected while a filesystem is mounted on it, because that disk could hang.
     """
-    top = on_top(read_mounts(), str(point))
+    top = top_mount(read_mounts(), str(point))
     if top is not None and top.type == "autofs":
         problem = f"{point} is mounted automatically on access by {top.source} (autofs)"
         remedy = "disable the automount; see `systemctl list-units --type=automount` or /etc/auto.*"
@@ -109,7 +109,9 @@ def _fstab_findings(parameters: FilesystemParameters, fstab: Path) -> list[Findi
         fields = line.split()
         if len(fields) < 4 or fields[0].startswith("#"):
             continue
-        matches = parameters.device == fields[0] or str(parameters.mount_point) == normpath(plain(fields[1]))
+        matches = parameters.device == fields[0] or str(parameters.mount_point) == normpath(
+            unescape(fields[1])
+        )
         options = fields[3].split(",")
         if matches and "x-systemd.automount" in options:  # This option takes effect even with noauto.
             problem = f"{fstab} makes systemd mount {fields[1]} on access"

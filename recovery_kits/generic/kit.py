@@ -114,15 +114,15 @@ class GenericKit(Kit[GenericParameters]):
 
     async def restore(self) -> None:
         """Start the application by running its `restore` script."""
-        await self._require(Action.RESTORE, self.parameters.restore)
+        await self._run_or_raise(Action.RESTORE, self.parameters.restore)
 
     async def remove(self) -> None:
         """Stop the application by running its `remove` script."""
-        await self._require(Action.REMOVE, self.parameters.remove)
+        await self._run_or_raise(Action.REMOVE, self.parameters.remove)
 
     async def force_remove(self) -> None:
         """Run the `force_remove` script, or run the `remove` script again if there is none."""
-        await self._require(Action.FORCE_REMOVE, self.parameters.force_remove or self.parameters.remove)
+        await self._run_or_raise(Action.FORCE_REMOVE, self.parameters.force_remove or self.parameters.remove)
 
     async def recover(self) -> None:
         """Repair the application on this node by running its `recover` script."""
@@ -131,7 +131,7 @@ class GenericKit(Kit[GenericParameters]):
                 Action.RECOVER.value,
                 "local recovery is not possible, because no recover script is configured",
             )
-        await self._require(Action.RECOVER, self.parameters.recover)
+        await self._run_or_raise(Action.RECOVER, self.parameters.recover)
 
     async def quick_check(self) -> Check:
         """Run the `quick_check` script, and report FAILED if it is missing or exits with a nonzero code.
@@ -147,7 +147,7 @@ class GenericKit(Kit[GenericParameters]):
             return Check.failed(str(error))
         except OSError as error:
             if error.filename == str(script):  # The script or its interpreter is missing.
-                return Check.failed(await _explained(error, script))
+                return Check.failed(await _describe_failure(error, script))
             return Check.unknown(f"cannot run {script}: {error}")
         return Check.ok()
 
@@ -160,19 +160,19 @@ class GenericKit(Kit[GenericParameters]):
         per_script = [
             await asyncio.to_thread(script_findings, script, key) for script, key in scripts.items()
         ]
-        check_findings = await asyncio.to_thread(_stopping_check, self.parameters)
+        check_findings = await asyncio.to_thread(_check_script_findings, self.parameters)
         return [*(finding for findings in per_script for finding in findings), *check_findings]
 
     async def relies_on(self) -> list[Same]:
         """Return the configured scripts, which must be identical on every node."""
         return [Same("file", str(script)) for script in self.parameters.scripts()]
 
-    async def _require(self, action: Action, script: Path) -> None:
+    async def _run_or_raise(self, action: Action, script: Path) -> None:
         try:
             await self._run(action, script)
         except (CommandFailed, OSError) as error:
             not_runnable = isinstance(error, FileNotFoundError | PermissionError)
-            reason = await _explained(error, script)
+            reason = await _describe_failure(error, script)
             raise self.error(action.value, reason, missing=not_runnable) from error
 
     async def _run(self, action: Action, script: Path) -> None:
@@ -189,19 +189,19 @@ class GenericKit(Kit[GenericParameters]):
         await run(str(script), *arguments, env=environment, log=self.tools.log)
 
 
-async def _explained(problem: Exception, script: Path) -> str:
+async def _describe_failure(error: Exception, script: Path) -> str:
     """Describe why a script failed.
 
     The kernel reports a missing interpreter as a missing script, so inspect the `#!` line if the script
     exists.
     """
-    if not isinstance(problem, FileNotFoundError) or not await asyncio.to_thread(script.exists):
-        return str(problem)
+    if not isinstance(error, FileNotFoundError) or not await asyncio.to_thread(script.exists):
+        return str(error)
     findings = await asyncio.to_thread(interpreter_findings, script)
-    return f"{findings[0].problem} (fix: {findings[0].remedy})" if findings else str(problem)
+    return f"{findings[0].problem} (fix: {findings[0].remedy})" if findings else str(error)
 
 
-def _stopping_check(parameters: GenericParameters) -> list[Finding]:
+def _check_script_findings(parameters: GenericParameters) -> list[Finding]:
     """Report a `quick_check` script that is also a stop script and does not read KAGE_ACTION.
 
     Such a script cannot distinguish the two actions, so every check would stop the application.

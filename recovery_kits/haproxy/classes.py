@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from agent.config.schema.balancer_pools import Pool
 from agent.config.schema.request_classes import ClassTable
 from recovery_kits.contract import PoolEvent
-from recovery_kits.haproxy.requests import UNCLASSED
+from recovery_kits.haproxy.requests import UNCLASSIFIED
 
 WINDOW_S = 300.0  # The length of the sliding window over which goals are evaluated.
-_STEP_S = 10.0  # The minimum interval between stored samples of the counters.
+_SAMPLE_INTERVAL_S = 10.0  # The minimum interval between stored samples of the counters.
 _COUNTS = re.compile(r"key=(\S+) .*gpc0=(\d+) gpc1=(\d+) gpc2=(\d+)")
 
 
@@ -32,7 +32,7 @@ class RequestCounts:
 
 
 @dataclass(frozen=True)
-class SeenClass:
+class ClassStats:
     """The settings and statistics of one request class. The field names appear in the API's pool reports."""
 
     name: str  # Empty for the requests that match no class.
@@ -46,48 +46,52 @@ class SeenClass:
     is_late: bool = False  # Whether the class is missing its response time goal.
 
 
-def read(told: str) -> Mapping[str, RequestCounts]:
+def parse_counts(output: str) -> Mapping[str, RequestCounts]:
     """Parse the output of HAProxy's `show table` command into the counters of each request class."""
-    return {match[1]: RequestCounts(*map(int, match.groups()[1:])) for match in _COUNTS.finditer(told)}
+    return {match[1]: RequestCounts(*map(int, match.groups()[1:])) for match in _COUNTS.finditer(output)}
 
 
-class Fared:
+class ClassTracker:
     """Tracks the share of on-time requests of each request class over a sliding five-minute window."""
 
     def __init__(self) -> None:
-        self._before = deque[tuple[float, Mapping[str, RequestCounts]]]()
+        self._samples = deque[tuple[float, Mapping[str, RequestCounts]]]()
         self._late = frozenset[str]()
 
-    def see(self, pool: Pool, counts: Mapping[str, RequestCounts], at_s: float) -> Sequence[SeenClass]:
+    def update(self, pool: Pool, counts: Mapping[str, RequestCounts], now_s: float) -> Sequence[ClassStats]:
         """Record the current counters, and return each request class's statistics in configuration order.
 
         The last entry covers the requests that match no class. `now_s` must come from a monotonic clock.
         """
-        if self._before and _began_anew(self._before[-1][1], counts):
-            self._before.clear()
-        if not self._before or at_s - self._before[-1][0] >= _STEP_S:
-            self._before.append((at_s, counts))
-        while len(self._before) > 1 and at_s - self._before[1][0] >= WINDOW_S:
-            self._before.popleft()
-        _, oldest = self._before[0]
+        if self._samples and _were_reset(self._samples[-1][1], counts):
+            self._samples.clear()
+        if not self._samples or now_s - self._samples[-1][0] >= _SAMPLE_INTERVAL_S:
+            self._samples.append((now_s, counts))
+        while len(self._samples) > 1 and now_s - self._samples[1][0] >= WINDOW_S:
+            self._samples.popleft()
+        _, oldest = self._samples[0]
         settings = {request_class.name: request_class.settings for request_class in pool.classes}
         stats = [
-            _class(name, class_settings, counts.get(name, RequestCounts()), oldest.get(name, RequestCounts()))
-            for name, class_settings in {**settings, UNCLASSED: None}.items()
+            _class_stats(
+                name, class_settings, counts.get(name, RequestCounts()), oldest.get(name, RequestCounts())
+            )
+            for name, class_settings in {**settings, UNCLASSIFIED: None}.items()
         ]
         return (
-            [replace(class_stats, is_late=_misses(class_stats)) for class_stats in stats]
-            if self._knows(at_s)
+            [replace(class_stats, is_late=_misses_goal(class_stats)) for class_stats in stats]
+            if self._has_full_window(now_s)
             else stats
         )
 
-    def _knows(self, at_s: float) -> bool:
+    def _has_full_window(self, now_s: float) -> bool:
         """Return whether the stored samples cover the whole five-minute window."""
-        return at_s - self._before[0][0] >= WINDOW_S
+        return now_s - self._samples[0][0] >= WINDOW_S
 
-    def news(self, pool: str, classes: Sequence[SeenClass], at_s: float) -> Iterator[tuple[PoolEvent, str]]:
+    def events(
+        self, pool: str, classes: Sequence[ClassStats], now_s: float
+    ) -> Iterator[tuple[PoolEvent, str]]:
         """Yield an event for each request class that starts or stops missing its response time goal."""
-        if not self._knows(at_s):
+        if not self._has_full_window(now_s):
             return
         on_time_percent = {stats.name: stats.lately_percent for stats in classes}
         late = frozenset(stats.name for stats in classes if stats.is_late)
@@ -104,20 +108,22 @@ class Fared:
             yield "class-in-time", f"Request class {name} of {pool} is meeting its response time goal again."
 
 
-def _began_anew(before: Mapping[str, RequestCounts], now: Mapping[str, RequestCounts]) -> bool:
+def _were_reset(before: Mapping[str, RequestCounts], now: Mapping[str, RequestCounts]) -> bool:
     """Return whether a request counter has decreased, which means that HAProxy was restarted or reloaded."""
     return any(now.get(name, RequestCounts()).requests < counts.requests for name, counts in before.items())
 
 
-def _misses(seen: SeenClass) -> bool:
-    share = seen.lately_percent
-    return seen.goal_ms is not None and share is not None and share < seen.goal_percentile
+def _misses_goal(stats: ClassStats) -> bool:
+    share = stats.lately_percent
+    return stats.goal_ms is not None and share is not None and share < stats.goal_percentile
 
 
-def _class(name: str, settings: ClassTable | None, now: RequestCounts, before: RequestCounts) -> SeenClass:
+def _class_stats(
+    name: str, settings: ClassTable | None, now: RequestCounts, before: RequestCounts
+) -> ClassStats:
     recent_requests = now.requests - before.requests
-    return SeenClass(
-        name="" if name == UNCLASSED else name,
+    return ClassStats(
+        name="" if name == UNCLASSIFIED else name,
         importance=None if settings is None else settings.importance,
         goal_ms=None if settings is None else settings.goal_ms,
         goal_percentile=(settings or ClassTable).goal_percentile,

@@ -33,17 +33,21 @@ from recovery_kits.contract import (
     WorksInPart,
 )
 from recovery_kits.haproxy import scale_in
-from recovery_kits.haproxy.configuration import ProxyPlace, write
+from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
 from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
-from recovery_kits.haproxy.setup import ProxySetup, files_of, setup_of
-from recovery_kits.linux.exhaustion import is_shortage
+from recovery_kits.haproxy.setup import ProxySetup, build_setup, referenced_files
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
-LOOK_S = 1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
-ANSWERS_WITHIN_S = 2.0  # HAProxy is killed if it takes longer to respond while its ports are being switched.
+POLL_INTERVAL_S = (
+    1.0  # Interval between polls of the backends' states and of changed certificates or error pages.
+)
+RESPONSE_TIMEOUT_S = (
+    2.0  # HAProxy is killed if it takes longer to respond while its ports are being switched.
+)
 # The configuration is passed on stdin, so that the check does not depend on a disk that could hang.
-_TRY_OUT = f'printf %s "$1" | {PROGRAM} -c -L "$2" -f /dev/stdin'
+_CHECK_CONFIG_SCRIPT = f'printf %s "$1" | {PROGRAM} -c -L "$2" -f /dev/stdin'
 _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?: )?(.*)$", re.MULTILINE)
 
 
@@ -59,9 +63,11 @@ class HaproxyKit(Kit[HaproxyParameters]):
         super().__init__(parameters, tools)
         site = tools.site
         peers = {node: addresses[0] for node, addresses in site.nodes.items()}
-        self._place = ProxyPlace(site.runtime_dir / self.kind / tools.tag, tools.tag, site.cluster, peers)
-        self._proxy = Proxy(self._place, parameters.listen, tools)
-        self._pools = ServedPools(parameters.pool, self._place, self._proxy, tools)
+        self._instance = ProxyInstance(
+            site.runtime_dir / self.kind / tools.tag, tools.tag, site.cluster, peers
+        )
+        self._proxy = Proxy(self._instance, parameters.listen, tools)
+        self._pools = ServedPools(parameters.pool, self._instance, self._proxy, tools)
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
@@ -98,14 +104,14 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
         Raise `WorksInPart` if HAProxy serves clients but could not load the current configuration.
         """
-        await self._end_if_it_hangs()
+        await self._kill_if_hung()
         config_error = None
         try:
-            await self._bring_up_to_date("restore")
+            await self._start_or_reload("restore")
         except KitError as error:
             config_error = error  # HAProxy may still be running with its previous configuration.
         try:
-            opened = await self._proxy.open()
+            opened = await self._proxy.open_ports()
         except OSError as error:
             raise config_error or self.error("restore", f"cannot open HAProxy's ports: {error}") from error
         if not opened:
@@ -119,8 +125,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
         If the ports cannot be confirmed closed, kill HAProxy.
         """
-        if not await self._closes():
-            await self._end("remove")
+        if not await self._close_ports():
+            await self._kill("remove")
         try:
             await self._proxy.drop_clients()
         except (CommandFailed, OSError) as error:
@@ -129,7 +135,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     async def force_remove(self) -> None:
         """Kill all HAProxy processes of this resource."""
-        await self._end("force-remove")
+        await self._kill("force-remove")
 
     async def quick_check(self) -> Check:
         """Check that HAProxy responds on its admin socket and listens on all configured ports.
@@ -137,13 +143,13 @@ class HaproxyKit(Kit[HaproxyParameters]):
         This method has no timeout of its own. The agent detects a hung HAProxy through the check timeout.
         """
         try:
-            if await self._proxy.mark() is None:
+            if await self._proxy.running_fingerprint() is None:
                 return Check.failed("HAProxy is not running")
         except OSError as error:
-            health = Check.unknown if is_shortage(error) else Check.failed
+            health = Check.unknown if is_resource_exhaustion(error) else Check.failed
             return health(f"cannot query HAProxy on its admin socket: {error}")
         try:
-            missing = sorted(map(str, await self._proxy.missing()))
+            missing = sorted(map(str, await self._proxy.closed_ports()))
         except OSError as error:
             return Check.unknown(f"cannot determine whether HAProxy's ports are open: {error}")
         return Check.failed(f"HAProxy is not listening on {', '.join(missing)}") if missing else Check.ok()
@@ -155,7 +161,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         except WorksInPart:
             raise
         except KitError:
-            await self._end("recover")
+            await self._kill("recover")
             await self.restore()
 
     async def attend(self) -> None:
@@ -166,43 +172,44 @@ class HaproxyKit(Kit[HaproxyParameters]):
         """
         hooks = self._pools.hooks(self.parameters.lifecycle_hook)
         while True:
-            await self._find("attend")
-            desired, running = await self._compare("attend")
+            await self._discover_backends("attend")
+            desired, running = await self._desired_and_running("attend")
             if running is not None:  # If HAProxy has exited, the next quick check reports it.
-                with self._explained("attend"):
-                    await self._pools.look(tell=True)
-                    await self._pools.let_go(hooks)
+                with self._as_kit_error("attend"):
+                    await self._pools.poll(emit_events=True)
+                    await self._pools.complete_hooks(hooks)
                 # Reload last, so that the backends are still polled while HAProxy rejects the configuration.
-                if running != desired.mark:
+                if running != desired.fingerprint:
                     await self._reload("attend", desired)
                     continue  # Poll again immediately, because a reload loses the run-time settings.
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stand_by(self) -> None:
         """Keep HAProxy running and up to date on a standby node, with its ports closed, until cancelled."""
         may_be_open = True  # A previous call may have been cancelled before it closed the ports.
         while True:
-            await self._find("stand-by")
-            may_be_open |= await self._bring_up_to_date("stand-by")
-            if may_be_open and not await self._closes():
-                await self._end("stand-by")
+            await self._discover_backends("stand-by")
+            may_be_open |= await self._start_or_reload("stand-by")
+            if may_be_open and not await self._close_ports():
+                await self._kill("stand-by")
             else:
-                with self._explained("stand-by"):
-                    await self._pools.look(tell=False)
+                with self._as_kit_error("stand-by"):
+                    await self._pools.poll(emit_events=False)
             may_be_open = False
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def withdraw(self) -> None:
         """Kill the standby HAProxy after the resource has been removed from this node's configuration."""
-        await self._end("withdraw")
+        await self._kill("withdraw")
 
     async def validate(self) -> list[Finding]:
         """Check the HAProxy installation, the generated configuration and the lifecycle hook."""
         if find_program(PROGRAM) is None:
             return [Finding("HAProxy is not installed", "apt-get install haproxy")]
         try:
-            await self._try_out(
-                "validate", write(self.parameters, self._place, mark="none", with_files=False)
+            await self._check_config(
+                "validate",
+                render_config(self.parameters, self._instance, fingerprint="none", with_files=False),
             )
         except KitError as error:
             return [Finding(error.reason, "correct the setting in cluster.toml, or create the missing file")]
@@ -227,98 +234,98 @@ class HaproxyKit(Kit[HaproxyParameters]):
         """Start or end the draining of a backend, enable or disable a rule, or update a pool's placement."""
         if verb not in VERBS:
             return await super().control(verb, arguments)
-        with self._explained(verb):
+        with self._as_kit_error(verb):
             return await self._pools.control(verb, arguments)
 
     async def relies_on(self) -> Sequence[Same]:
         """Return the HAProxy executable, certificates and error pages, which must match on every node."""
         program = find_program(PROGRAM) or PROGRAM
-        files = await asyncio.to_thread(lambda: list(files_of(self.parameters)))
+        files = await asyncio.to_thread(lambda: list(referenced_files(self.parameters)))
         return (Same("program", program), *(Same("file", str(file)) for file in files))
 
-    async def _bring_up_to_date(self, action: str) -> bool:
+    async def _start_or_reload(self, action: str) -> bool:
         """Start or reload HAProxy unless it already runs with the current configuration.
 
         Return True if HAProxy was started or reloaded, either of which opens its ports.
         """
-        desired, running = await self._compare(action)
-        if running == desired.mark:
+        desired, running = await self._desired_and_running(action)
+        if running == desired.fingerprint:
             return False
         if running is not None:
             await self._reload(action, desired)
             return True
-        with self._explained(action):
+        with self._as_kit_error(action):
             await self._proxy.start(desired)
         return True
 
-    async def _find(self, action: str) -> None:
-        with self._explained(action):
-            await self._pools.find()
+    async def _discover_backends(self, action: str) -> None:
+        with self._as_kit_error(action):
+            await self._pools.discover_backends()
 
-    async def _compare(self, action: str) -> tuple[ProxySetup, str | None]:
+    async def _desired_and_running(self, action: str) -> tuple[ProxySetup, str | None]:
         """Return the desired HAProxy setup and the running one's fingerprint (None if HAProxy is down)."""
-        with self._explained(action):
+        with self._as_kit_error(action):
             secrets = self.tools.secrets(self.kind)
-            rules = await asyncio.to_thread(self._pools.rules)
+            rules = await asyncio.to_thread(self._pools.rule_states)
             # The resolved pool lists its backends instead of naming an Auto Scaling group, so it would fail
             # validation together with `lifecycle_hook`. HAProxy's configuration does not use the hook.
-            resolved_pool = await self._pools.listed()
+            resolved_pool = await self._pools.resolved_pool()
             parameters = replace(self.parameters, pool=resolved_pool, lifecycle_hook=None)
-            desired = await asyncio.to_thread(setup_of, parameters, self._place, secrets, rules)
-            return desired, await self._proxy.mark()
+            desired = await asyncio.to_thread(build_setup, parameters, self._instance, secrets, rules)
+            return desired, await self._proxy.running_fingerprint()
 
     async def _reload(self, action: str, setup: ProxySetup) -> None:
-        with self._explained(action):
-            await self._proxy.prepare(setup)
-        await self._try_out(action, setup.text)
-        with self._explained(action):
+        with self._as_kit_error(action):
+            await self._proxy.write_auxiliary_files(setup)
+        await self._check_config(action, setup.text)
+        with self._as_kit_error(action):
             await self._proxy.reload(setup)
 
-    async def _end_if_it_hangs(self) -> None:
+    async def _kill_if_hung(self) -> None:
         try:
-            async with asyncio.timeout(ANSWERS_WITHIN_S):
-                await self._proxy.mark()
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                await self._proxy.running_fingerprint()
         except TimeoutError:
-            await self._end("restore")
+            await self._kill("restore")
         except OSError:
             pass  # The next command to HAProxy reports this error.
 
-    async def _closes(self) -> bool:
+    async def _close_ports(self) -> bool:
         """Close HAProxy's ports, and return whether they are known to be closed and to stay closed.
 
         Return False if HAProxy does not respond in time, or if a pending reload may reopen the ports.
         """
         try:
-            async with asyncio.timeout(ANSWERS_WITHIN_S):
-                return await self._proxy.is_settled() and await self._proxy.close()
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                return await self._proxy.is_config_loaded() and await self._proxy.close_ports()
         except OSError:
             return False
 
-    async def _end(self, action: str) -> None:
-        with self._explained(action):
-            await self._proxy.end()
+    async def _kill(self, action: str) -> None:
+        with self._as_kit_error(action):
+            await self._proxy.kill()
 
-    async def _try_out(self, action: str, text: str) -> None:
+    async def _check_config(self, action: str, text: str) -> None:
         """Validate a configuration with `haproxy -c`.
 
         Raise KitError with HAProxy's message if it is invalid.
         """
-        with self._explained(action):
-            await self.tools.run("sh", "-c", _TRY_OUT, "sh", text, self.tools.node)
+        with self._as_kit_error(action):
+            await self.tools.run("sh", "-c", _CHECK_CONFIG_SCRIPT, "sh", text, self.tools.node)
 
     @contextmanager
-    def _explained(self, action: str) -> Iterator[None]:
+    def _as_kit_error(self, action: str) -> Iterator[None]:
         """Convert a failed command or an OSError in the block into a KitError for `action`."""
         try:
             yield
         except CommandFailed as error:
-            raise self.error(action, _refusal(error)) from error
+            raise self.error(action, _describe_failure(error)) from error
         except OSError as error:
             missing = error.filename == PROGRAM
             raise self.error(action, f"cannot run or control HAProxy: {error}", missing=missing) from error
 
 
-def _refusal(problem: CommandFailed) -> str:
+def _describe_failure(error: CommandFailed) -> str:
     """Describe a failed HAProxy command by the first alert in its output, without HAProxy's log prefixes."""
-    alert = _ALERT.search(problem.output)
-    return f"HAProxy rejected its configuration: {alert[1]}" if alert else str(problem)
+    alert = _ALERT.search(error.output)
+    return f"HAProxy rejected its configuration: {alert[1]}" if alert else str(error)

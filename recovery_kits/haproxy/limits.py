@@ -17,91 +17,121 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from agent.config.schema.balancer_pools import Pool
-from recovery_kits.haproxy.latency import Counted, since
-from recovery_kits.haproxy.members import SeenMember, SeenPool
+from recovery_kits.haproxy.latency import BackendCounters, window_start
+from recovery_kits.haproxy.members import BackendStats, PoolStats
 
-FIRST = 10
-_EVERY_S, _AT_FIRST_EVERY_S = 5.0, 1.0  # Time between adjustments, after and during slow start.
-_MOST = 10_000
-_SLOW = 1.5  # A backend is overloaded if its response time exceeds this multiple of the baseline.
-_LATELY_S = 600.0  # The baseline is measured again after this time.
-_TRIED = 0.5  # An overloaded backend is expected to respond faster at this fraction of its limit.
-_HELPED = 0.75  # A lower limit has helped if the response time fell to this fraction of its previous value.
+INITIAL_LIMIT = 10
+_ADJUST_INTERVAL_S, _SLOW_START_INTERVAL_S = (
+    5.0,
+    1.0,
+)  # Time between adjustments, after and during slow start.
+_MAX_LIMIT = 10_000
+_OVERLOAD_RATIO = 1.5  # A backend is overloaded if its response time exceeds this multiple of the baseline.
+_BASELINE_TTL_S = 600.0  # The baseline is measured again after this time.
+_PROBE_FRACTION = 0.5  # An overloaded backend is expected to respond faster at this fraction of its limit.
+_IMPROVEMENT_RATIO = (
+    0.75  # A lower limit has helped if the response time fell to this fraction of its previous value.
+)
 
 
 @dataclass(frozen=True)
-class Limit:
+class ConcurrencyLimit:
     """The concurrency limit of one backend, with the state of the algorithm that adapts it."""
 
-    at_once: int = FIRST
-    is_found: bool = False  # True once slow start has ended.
-    quickest_ms: float | None = None  # The shortest recent response time.
-    quickest_s: float = 0.0  # When the baseline was measured, in monotonic seconds.
-    fell_from: tuple[int, float] | None = None  # The limit and response time (ms) when the decrease began.
-    usually: int | None = None  # The limit to return to, while a lower one is used to measure the baseline.
+    max_concurrent: int = INITIAL_LIMIT
+    past_slow_start: bool = False  # True once slow start has ended.
+    baseline_ms: float | None = None  # The shortest recent response time.
+    baseline_at_s: float = 0.0  # When the baseline was measured, in monotonic seconds.
+    decrease_start: tuple[int, float] | None = (
+        None  # The limit and response time (ms) when the decrease began.
+    )
+    limit_before_probe: int | None = (
+        None  # The limit to return to, while a lower one is used to measure the baseline.
+    )
 
     @property
-    def holds_s(self) -> float:
+    def adjust_interval_s(self) -> float:
         """Return the minimum time until the next adjustment of the limit, in seconds."""
-        return _EVERY_S if self.is_found else _AT_FIRST_EVERY_S
+        return _ADJUST_INTERVAL_S if self.past_slow_start else _SLOW_START_INTERVAL_S
 
 
-def adapt(limit: Limit, took_ms: float, at_s: float, *, waits: bool) -> Limit:
+def adapt(limit: ConcurrencyLimit, response_ms: float, now_s: float, *, saturated: bool) -> ConcurrencyLimit:
     """Return a backend's next concurrency limit, given its mean response time since the last adjustment.
 
     `saturated` means that requests were queued during that period, so the limit was reached.
     """
-    if limit.usually is not None:
-        return Limit(limit.usually, is_found=True, quickest_ms=took_ms, quickest_s=at_s)
-    baseline_expired = at_s - limit.quickest_s >= _LATELY_S
-    if limit.quickest_ms is None or took_ms <= limit.quickest_ms or (baseline_expired and not waits):
-        limit = replace(limit, quickest_ms=took_ms, quickest_s=at_s)
+    if limit.limit_before_probe is not None:
+        return ConcurrencyLimit(
+            limit.limit_before_probe, past_slow_start=True, baseline_ms=response_ms, baseline_at_s=now_s
+        )
+    baseline_expired = now_s - limit.baseline_at_s >= _BASELINE_TTL_S
+    if limit.baseline_ms is None or response_ms <= limit.baseline_ms or (baseline_expired and not saturated):
+        limit = replace(limit, baseline_ms=response_ms, baseline_at_s=now_s)
     elif baseline_expired:
-        return Limit(max(1, int(limit.at_once * _TRIED)), is_found=True, usually=limit.at_once)
-    if not waits:
+        return ConcurrencyLimit(
+            max(1, int(limit.max_concurrent * _PROBE_FRACTION)),
+            past_slow_start=True,
+            limit_before_probe=limit.max_concurrent,
+        )
+    if not saturated:
         return limit
-    if took_ms > _SLOW * (limit.quickest_ms or took_ms):
-        return _fall(limit, took_ms, at_s)
-    increased = min(_MOST, limit.at_once + 1 if limit.is_found else 2 * limit.at_once)
-    return replace(limit, at_once=increased, fell_from=None)
+    if response_ms > _OVERLOAD_RATIO * (limit.baseline_ms or response_ms):
+        return _decrease(limit, response_ms, now_s)
+    increased = min(
+        _MAX_LIMIT, limit.max_concurrent + 1 if limit.past_slow_start else 2 * limit.max_concurrent
+    )
+    return replace(limit, max_concurrent=increased, decrease_start=None)
 
 
-def _fall(limit: Limit, took_ms: float, at_s: float) -> Limit:
+def _decrease(limit: ConcurrencyLimit, response_ms: float, now_s: float) -> ConcurrencyLimit:
     """Decrease the limit of an overloaded backend by 10 %.
 
     If the limit has already been halved without a sufficient gain in response time, undo that decrease and
     take the current response time as the new baseline.
     """
-    original_limit, original_ms = start = limit.fell_from or (limit.at_once, took_ms)
-    if limit.at_once <= max(1, original_limit * _TRIED):
-        if took_ms > original_ms * _HELPED:
-            return Limit(original_limit, quickest_ms=took_ms, quickest_s=at_s)  # Slow start begins again.
-        start = limit.at_once, took_ms
-    return replace(limit, at_once=max(1, limit.at_once * 9 // 10), is_found=True, fell_from=start)
+    original_limit, original_ms = start = limit.decrease_start or (limit.max_concurrent, response_ms)
+    if limit.max_concurrent <= max(1, original_limit * _PROBE_FRACTION):
+        if response_ms > original_ms * _IMPROVEMENT_RATIO:
+            return ConcurrencyLimit(
+                original_limit, baseline_ms=response_ms, baseline_at_s=now_s
+            )  # Slow start begins again.
+        start = limit.max_concurrent, response_ms
+    return replace(
+        limit,
+        max_concurrent=max(1, limit.max_concurrent * 9 // 10),
+        past_slow_start=True,
+        decrease_start=start,
+    )
 
 
-def _found(member: SeenMember) -> Limit:
+def _initial_limit(backend: BackendStats) -> ConcurrencyLimit:
     """Return a backend's initial limit, adopting any limit that the agent's previous run set in HAProxy."""
-    return Limit(member.at_once or FIRST, is_found=member.at_once not in {0, FIRST})
+    return ConcurrencyLimit(
+        backend.at_once or INITIAL_LIMIT, past_slow_start=backend.at_once not in {0, INITIAL_LIMIT}
+    )
 
 
 @dataclass
-class _Watched:
+class _BackendWindow:
     """The measurement window and the current concurrency limit of one backend."""
 
-    begun: Counted  # HAProxy's counters at the start of the window.
-    at_s: float  # The start of the window, in monotonic seconds.
-    limit: Limit
-    waits: bool = False  # Whether requests were queued at any poll in the window.
+    start_counters: BackendCounters  # HAProxy's counters at the start of the window.
+    started_s: float  # The start of the window, in monotonic seconds.
+    limit: ConcurrencyLimit
+    saturated: bool = False  # Whether requests were queued at any poll in the window.
 
-    def look(self, seen: SeenMember, at_s: float, *, waits: bool) -> None:
+    def update(self, backend: BackendStats, now_s: float, *, saturated: bool) -> None:
         """Record one poll of the backend, and adapt its limit once there is enough data."""
-        counters = Counted.of(seen)
-        self.begun = since(self.begun, counters)
-        self.waits |= waits or seen.waiting > 0
-        if at_s - self.at_s >= self.limit.holds_s and counters.has_enough_since(self.begun):
-            self.limit = adapt(self.limit, counters.took_ms(self.begun), at_s, waits=self.waits)
-            self.begun, self.at_s, self.waits = counters, at_s, False
+        counters = BackendCounters.from_stats(backend)
+        self.start_counters = window_start(self.start_counters, counters)
+        self.saturated |= saturated or backend.waiting > 0
+        if now_s - self.started_s >= self.limit.adjust_interval_s and counters.has_enough_since(
+            self.start_counters
+        ):
+            self.limit = adapt(
+                self.limit, counters.mean_response_ms(self.start_counters), now_s, saturated=self.saturated
+            )
+            self.start_counters, self.started_s, self.saturated = counters, now_s, False
 
 
 class PoolLimits:
@@ -109,19 +139,20 @@ class PoolLimits:
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool.name
-        self._all: dict[str, _Watched] = {}
+        self._windows: dict[str, _BackendWindow] = {}
 
-    def orders(self, seen: SeenPool, at_s: float) -> Iterator[str]:
+    def commands(self, stats: PoolStats, now_s: float) -> Iterator[str]:
         """Update the limits from the pool's statistics, and yield the HAProxy commands that apply them.
 
         `now_s` must come from a monotonic clock.
         """
-        self._all = {
-            backend.name: self._all.get(backend.name) or _Watched(Counted.of(backend), at_s, _found(backend))
-            for backend in seen.members
+        self._windows = {
+            backend.name: self._windows.get(backend.name)
+            or _BackendWindow(BackendCounters.from_stats(backend), now_s, _initial_limit(backend))
+            for backend in stats.members
         }
-        for backend in seen.members:
-            window = self._all[backend.name]
-            window.look(backend, at_s, waits=seen.waiting > 0)
-            if backend.at_once != window.limit.at_once:
-                yield f"set maxconn server {self._pool}/{backend.name} {window.limit.at_once}"
+        for backend in stats.members:
+            window = self._windows[backend.name]
+            window.update(backend, now_s, saturated=stats.waiting > 0)
+            if backend.at_once != window.limit.max_concurrent:
+                yield f"set maxconn server {self._pool}/{backend.name} {window.limit.max_concurrent}"

@@ -17,8 +17,8 @@ from typing import Literal
 
 from recovery_kits.contract import PoolEvent
 
-MemberState = Literal["up", "down", "closing", "draining", "drained"]
-_STATES: dict[str, MemberState] = {  # Keyed by the first word of HAProxy's `status` column.
+BackendState = Literal["up", "down", "closing", "draining", "drained"]
+_STATES: dict[str, BackendState] = {  # Keyed by the first word of HAProxy's `status` column.
     "UP": "up",
     "no": "up",  # The status is "no check".
     "DOWN": "down",
@@ -27,19 +27,19 @@ _STATES: dict[str, MemberState] = {  # Keyed by the first word of HAProxy's `sta
     "MAINT": "drained",
 }
 # The `svname` values of summary rows. Both can occur for one pool, because a frontend may have the same name.
-_SECTIONS = {"FRONTEND", "BACKEND"}
-_ANSWERED = {"L4OK", "L6OK", "L7OK", "L7OKC"}  # The `check_status` values of a passed health check.
+_SUMMARY_ROWS = {"FRONTEND", "BACKEND"}
+_CHECK_PASSED = {"L4OK", "L6OK", "L7OK", "L7OKC"}  # The `check_status` values of a passed health check.
 
 
 @dataclass(frozen=True)
-class SeenMember:
+class BackendStats:
     """The state and statistics of one backend in HAProxy.
 
     The field names appear in the API's pool reports.
     """
 
     name: str
-    state: MemberState
+    state: BackendState
     weight: int  # HAProxy's effective weight. With dynamic weights, reports show the configured one instead.
     under_way: int  # Requests in flight.
     total: int  # Requests since HAProxy was last started or reloaded.
@@ -55,48 +55,48 @@ class SeenMember:
 
 
 @dataclass(frozen=True)
-class SeenPool:
+class PoolStats:
     """The backends and the queue length of one pool in HAProxy. The defaults apply before the first poll."""
 
-    members: tuple[SeenMember, ...] = ()
+    members: tuple[BackendStats, ...] = ()
     waiting: int = 0  # The number of requests in the pool's queue.
 
 
-def read(pool: str, told: str, drains: Mapping[str, MemberState]) -> SeenPool:
+def parse_stats(pool: str, output: str, drains: Mapping[str, BackendState]) -> PoolStats:
     """Parse the statistics of one pool from the output of HAProxy's `show stat` command.
 
     A backend in `drains` that is down is reported as "drained", because it may have been stopped on purpose.
     """
-    rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
-    members = tuple(_member(row, drains) for row in rows if row["svname"] not in _SECTIONS)
-    return SeenPool(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
+    rows = [row for row in csv.DictReader(output.lstrip("# ").splitlines()) if row["pxname"] == pool]
+    members = tuple(_parse_backend(row, drains) for row in rows if row["svname"] not in _SUMMARY_ROWS)
+    return PoolStats(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
 
 
-def with_replaced(pool: str, seen: SeenPool, told: Sequence[str]) -> SeenPool:
+def with_old_workers(pool: str, stats: PoolStats, outputs: Sequence[str]) -> PoolStats:
     """Add the in-flight requests of HAProxy's old worker processes to a pool's statistics.
 
     `outputs` holds the `show stat` output of each worker process that a reload has replaced.
     """
     old_in_flight = Counter[str]()
-    for output in told:
+    for output in outputs:
         # The output is incomplete if the old worker process has exited in the meantime.
         if output.startswith("# pxname") and output.endswith("\n\n"):
             old_in_flight.update(
-                {backend.name: backend.under_way for backend in read(pool, output, {}).members}
+                {backend.name: backend.under_way for backend in parse_stats(pool, output, {}).members}
             )
     members = (
         replace(backend, under_way=backend.under_way + old_in_flight[backend.name])
-        for backend in seen.members
+        for backend in stats.members
     )
-    return replace(seen, members=tuple(members))
+    return replace(stats, members=tuple(members))
 
 
-def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMember:
+def _parse_backend(row: Mapping[str, str], drains: Mapping[str, BackendState]) -> BackendStats:
     state = _STATES.get(row["status"].partition(" ")[0], "down")
     if state == "down" and row["svname"] in drains:
         state = "drained"
     down_reason = ": ".join(filter(None, (row["check_desc"], row["last_chk"]))) if state == "down" else ""
-    return SeenMember(
+    return BackendStats(
         name=row["svname"],
         state=state,
         weight=_number(row["weight"]),
@@ -109,7 +109,7 @@ def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMe
         errors=_number(row["hrsp_5xx"]),
         waiting=_number(row["qcur"]),
         user_weight=_number(row["uweight"]),
-        answers=state not in {"down", "drained"} and _last_check(row) in _ANSWERED,
+        answers=state not in {"down", "drained"} and _last_check(row) in _CHECK_PASSED,
     )
 
 
@@ -121,52 +121,52 @@ def _number(text: str) -> int:
     return int(text or 0)
 
 
-def reached(pool: str, told: str) -> Mapping[str, bool] | None:
+def parse_check_results(pool: str, output: str) -> Mapping[str, bool] | None:
     """Return whether each backend passed its last health check, according to HAProxy's `show stat` output.
 
     Return None if HAProxy does not know the pool or has not checked every backend yet. Backends that HAProxy
     does not check, such as drained ones, are omitted. One failed check counts as a failure, although HAProxy
     keeps a backend "up" until the third.
     """
-    rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
+    rows = [row for row in csv.DictReader(output.lstrip("# ").splitlines()) if row["pxname"] == pool]
     checks = {row["svname"]: _last_check(row) for row in rows if row["check_status"]}
     monitored = {row["svname"] for row in rows if not row["status"].startswith("MAINT")}
     if not rows or "INI" in checks.values():
         return None
-    return {name: check in _ANSWERED for name, check in checks.items() if name in monitored}
+    return {name: check in _CHECK_PASSED for name, check in checks.items() if name in monitored}
 
 
-def as_known(before: SeenPool, now: SeenPool) -> SeenPool:
+def for_reporting(previous: PoolStats, current: PoolStats) -> PoolStats:
     """Return `current` for event reporting: a backend that was down and is now drained still counts as down.
 
     Draining a failed backend therefore does not produce a recovery event.
     """
-    down = {backend.name: backend for backend in before.members if backend.state == "down"}
+    down = {backend.name: backend for backend in previous.members if backend.state == "down"}
     members = (
         replace(backend, state="down", why=down[backend.name].why)
         if backend.name in down and backend.state == "drained"
         else backend
-        for backend in now.members
+        for backend in current.members
     )
-    return replace(now, members=tuple(members))
+    return replace(current, members=tuple(members))
 
 
-def news(pool: str, before: SeenPool, now: SeenPool) -> Iterator[tuple[PoolEvent, str]]:
+def health_events(pool: str, previous: PoolStats, current: PoolStats) -> Iterator[tuple[PoolEvent, str]]:
     """Yield an event for each backend, and then for the pool, that has gone down or come back up.
 
     A backend that is absent from `previous` counts as having been up.
     """
-    were_down = {backend.name for backend in before.members if backend.state == "down"}
-    down = {backend.name: backend for backend in now.members if backend.state == "down"}
-    is_up, was_up = not _is_down(now), not _is_down(before)
-    summary = f"{_working(now)} of {len(now.members)} backends are healthy"
+    were_down = {backend.name for backend in previous.members if backend.state == "down"}
+    down = {backend.name: backend for backend in current.members if backend.state == "down"}
+    is_up, was_up = not _is_down(current), not _is_down(previous)
+    summary = f"{_count_healthy(current)} of {len(current.members)} backends are healthy"
     for name, backend in down.items():
         if name not in were_down:
             yield (
                 "member-down",
                 f"Backend {name} of {pool} is down and receives no requests ({backend.why}); {summary}.",
             )
-    for backend in now.members:
+    for backend in current.members:
         if backend.name in were_down and backend.name not in down:
             yield "member-up", f"Backend {backend.name} of {pool} is up again; {summary}."
     if was_up and not is_up:
@@ -175,23 +175,23 @@ def news(pool: str, before: SeenPool, now: SeenPool) -> Iterator[tuple[PoolEvent
         yield "pool-up", f"{pool} is up again: {summary}."
 
 
-def _working(seen: SeenPool) -> int:
+def _count_healthy(stats: PoolStats) -> int:
     """Count the backends that are neither down nor drained.
 
     A drained backend does not count because it may be stopped, as on a node where a managed pool has no
     instance.
     """
-    return sum(backend.state not in {"down", "drained"} for backend in seen.members)
+    return sum(backend.state not in {"down", "drained"} for backend in stats.members)
 
 
-def _is_down(seen: SeenPool) -> bool:
-    return not _working(seen) and any(backend.state == "down" for backend in seen.members)
+def _is_down(stats: PoolStats) -> bool:
+    return not _count_healthy(stats) and any(backend.state == "down" for backend in stats.members)
 
 
-def orders(pool: str, seen: SeenPool, drains: Mapping[str, MemberState]) -> Sequence[str]:
+def drain_commands(pool: str, stats: PoolStats, drains: Mapping[str, BackendState]) -> Sequence[str]:
     """Return the HAProxy commands that drain the backends in `drains` and return all others to service."""
     commands = list[str]()
-    for backend in seen.members:
+    for backend in stats.members:
         desired = drains.get(backend.name)
         if desired is None and backend.state in {"draining", "drained"}:
             commands.append(f"set server {pool}/{backend.name} state ready")

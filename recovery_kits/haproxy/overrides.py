@@ -18,51 +18,51 @@ import msgspec
 from agent.system.atomic_file import replace_file
 
 
-class Wish(msgspec.Struct, frozen=True, kw_only=True):
+class Override(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of a run-time override of a load balancer's configuration, with an optional expiry time."""
 
     until: float | None = None  # The expiry time in seconds since the epoch, or None for no expiry.
 
 
-W = TypeVar("W", bound=Wish)
+OverrideT = TypeVar("OverrideT", bound=Override)
 
 
-class Wishes(Generic[W]):
+class OverrideStore(Generic[OverrideT]):
     """Stores the overrides of one kind in a JSON file, keyed by the name of the backend, rule or pool.
 
     Methods may block on disk I/O and raise OSError.
     """
 
-    def __init__(self, file: Path, kind: type[W]) -> None:
+    def __init__(self, file: Path, kind: type[OverrideT]) -> None:
         self._file, self._kind = file, kind
-        self._all: dict[str, W] | None = None
-        self._using_file = threading.RLock()  # Concurrent commands run in different threads.
+        self._cache: dict[str, OverrideT] | None = None
+        self._file_lock = threading.RLock()  # Concurrent commands run in different threads.
 
-    def all(self) -> Mapping[str, W]:
+    def active(self) -> Mapping[str, OverrideT]:
         """Return the overrides that have not expired."""
-        stored, now = self._read() if self._all is None else self._all, time.time()
+        stored, now = self._read() if self._cache is None else self._cache, time.time()
         return {
             name: override
             for name, override in stored.items()
             if override.until is None or override.until > now
         }
 
-    def keep(self, name: str, wish: W | None) -> None:
+    def store(self, name: str, override: OverrideT | None) -> None:
         """Store the override for `name`, or delete it if `override` is None.
 
         The change is on disk on return.
         """
-        with self._using_file:
-            overrides = {other: stored for other, stored in self.all().items() if other != name}
-            if wish is not None:
-                overrides[name] = wish
+        with self._file_lock:
+            overrides = {other: stored for other, stored in self.active().items() if other != name}
+            if override is not None:
+                overrides[name] = override
             replace_file(self._file, msgspec.json.encode(overrides))
-            self._all = overrides
+            self._cache = overrides
 
-    def _read(self) -> dict[str, W]:
-        with self._using_file:
+    def _read(self) -> dict[str, OverrideT]:
+        with self._file_lock:
             try:
-                self._all = msgspec.json.decode(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
+                self._cache = msgspec.json.decode(self._file.read_bytes(), type=dict[str, self._kind])  # type: ignore[name-defined]
             except (FileNotFoundError, msgspec.DecodeError):  # A file in an unknown format counts as empty.
-                self._all = {}
-            return self._all
+                self._cache = {}
+            return self._cache

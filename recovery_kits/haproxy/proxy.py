@@ -21,56 +21,60 @@ from pathlib import Path
 from agent.config.toml.host_port import HostPort
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Tools
-from recovery_kits.haproxy.configuration import USER, ProxyPlace
+from recovery_kits.haproxy.configuration import USER, ProxyInstance
 from recovery_kits.haproxy.setup import ProxySetup
 from recovery_kits.linux import processes
 from recovery_kits.linux.sockets import listening
 
 PROGRAM = "haproxy"
-_END_LIMIT_S = 5.0
-_RELOAD_LIMIT_S = 10.0
-_REPLACED_LIMIT_S = 1.0
-_LOOK_S = 0.02
+_KILL_TIMEOUT_S = 5.0
+_RELOAD_TIMEOUT_S = 10.0
+_OLD_WORKERS_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.02
 # In about 1 of 800 attempts, HAProxy 2.6 reports a port as closed but still accepts connections on it.
-_TRIES = 3
-_NO_STATE = "1\n"  # An empty server state file, which contains only the format version.
-_MARK = re.compile(r"^description: (.*)$", re.MULTILINE)  # The fingerprint in `show info` output.
-_WRITTEN = re.compile(r"^    description '(.*)'$", re.MULTILINE)  # The fingerprint in haproxy.cfg.
+_MAX_ATTEMPTS = 3
+_EMPTY_STATE = "1\n"  # An empty server state file, which contains only the format version.
+_RUNNING_FINGERPRINT = re.compile(
+    r"^description: (.*)$", re.MULTILINE
+)  # The fingerprint in `show info` output.
+_WRITTEN_FINGERPRINT = re.compile(
+    r"^    description '(.*)'$", re.MULTILINE
+)  # The fingerprint in haproxy.cfg.
 _WORKER = re.compile(r"^(\d+)\s+worker\s", re.MULTILINE)
 
 
 class Proxy:
     """Controls an HAProxy instance with one frontend. Commands raise OSError if HAProxy is unreachable."""
 
-    def __init__(self, place: ProxyPlace, ports: Collection[HostPort], tools: Tools) -> None:
-        self._place, self._tools = place, tools
+    def __init__(self, instance: ProxyInstance, ports: Collection[HostPort], tools: Tools) -> None:
+        self._instance, self._tools = instance, tools
         self._ports = frozenset(ports)
 
-    async def mark(self) -> str | None:
+    async def running_fingerprint(self) -> str | None:
         """Return the fingerprint of HAProxy's running configuration, or None if HAProxy is not running."""
         try:
-            info = await self.order("show info")
+            info = await self.execute("show info")
         except (FileNotFoundError, ConnectionRefusedError, ConnectionResetError):
             return None
-        match = _MARK.search(info)
+        match = _RUNNING_FINGERPRINT.search(info)
         return match[1] if match else ""
 
-    async def order(self, line: str) -> str:
+    async def execute(self, command: str) -> str:
         """Send a Runtime API command to HAProxy's current worker process, and return the response."""
-        return await _tell(self._place.runtime, line)
+        return await _send_command(self._instance.admin_socket, command)
 
-    async def order_replaced(self, line: str) -> list[str]:
+    async def execute_on_old_workers(self, command: str) -> list[str]:
         """Send a Runtime API command to each old HAProxy worker process, and return the responses.
 
         An old worker process was replaced by a reload and exits when its last connection closes. Processes
         that cannot be reached, for example during a reload, are omitted from the result.
         """
-        master, responses = self._place.master, list[str]()
+        master, responses = self._instance.master_socket, list[str]()
         with suppress(OSError):
-            async with asyncio.timeout(_REPLACED_LIMIT_S):
-                _, _, old_workers = (await _tell(master, "show proc")).partition("# old workers")
+            async with asyncio.timeout(_OLD_WORKERS_TIMEOUT_S):
+                _, _, old_workers = (await _send_command(master, "show proc")).partition("# old workers")
                 for pid in _WORKER.findall(old_workers):
-                    responses.append(await _tell(master, f"@!{pid} {line}"))
+                    responses.append(await _send_command(master, f"@!{pid} {command}"))
         return responses
 
     async def start(self, setup: ProxySetup) -> None:
@@ -78,15 +82,15 @@ class Proxy:
 
         Raise CommandFailed with HAProxy's error output if it does not start, or OSError on a system error.
         """
-        await self.end()  # An unresponsive instance may still be running.
-        await self.prepare(setup)
-        await asyncio.to_thread(self._write, setup, _NO_STATE)
-        instance = self._place
-        master = f"{instance.master},mode,600,level,admin"
+        await self.kill()  # An unresponsive instance may still be running.
+        await self.write_auxiliary_files(setup)
+        await asyncio.to_thread(self._write_config, setup, _EMPTY_STATE)
+        instance = self._instance
+        master = f"{instance.master_socket},mode,600,level,admin"
         argv = (PROGRAM, "-W", "-D", "-L", self._tools.node, "-f", str(instance.configuration), "-S", master)
         await self._tools.start(*argv)
 
-    async def prepare(self, setup: ProxySetup) -> None:
+    async def write_auxiliary_files(self, setup: ProxySetup) -> None:
         """Write the auxiliary files that the configuration in `setup` refers to. Raise OSError on failure."""
 
         def work() -> None:
@@ -101,29 +105,33 @@ class Proxy:
         The caller must call `write_auxiliary_files` first. Raise TimeoutError if the new worker process does
         not start, in which case the previous one keeps serving.
         """
-        state = await self.order("show servers state")
-        await asyncio.to_thread(self._write, setup, state)
-        await _tell(self._place.master, "reload")
-        async with asyncio.timeout(_RELOAD_LIMIT_S):
-            while await self.mark() != setup.mark:  # noqa: ASYNC110 (HAProxy does not signal a reload)
-                await asyncio.sleep(_LOOK_S)
+        state = await self.execute("show servers state")
+        await asyncio.to_thread(self._write_config, setup, state)
+        await _send_command(self._instance.master_socket, "reload")
+        async with asyncio.timeout(_RELOAD_TIMEOUT_S):
+            while await self.running_fingerprint() != setup.fingerprint:  # noqa: ASYNC110 (HAProxy does not signal a reload)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def end(self) -> None:
+    async def kill(self) -> None:
         """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
-        configuration = str(self._place.configuration)
+        configuration = str(self._instance.configuration)
         await asyncio.to_thread(
-            processes.end, PROGRAM, lambda process: configuration in process.argv, _END_LIMIT_S, _users()
+            processes.kill_all,
+            PROGRAM,
+            lambda process: configuration in process.argv,
+            _KILL_TIMEOUT_S,
+            _worker_uids(),
         )
 
-    async def open(self) -> bool:
+    async def open_ports(self) -> bool:
         """Enable the frontend, and return whether HAProxy is now listening on all of its ports."""
-        return await self._turn("enable", "disable", frozenset())
+        return await self._switch_frontend("enable", "disable", frozenset())
 
-    async def close(self) -> bool:
+    async def close_ports(self) -> bool:
         """Disable the frontend, and return whether all of its ports are now closed."""
-        return await self._turn("disable", "enable", self._ports)
+        return await self._switch_frontend("disable", "enable", self._ports)
 
-    async def missing(self) -> frozenset[HostPort]:
+    async def closed_ports(self) -> frozenset[HostPort]:
         """Return the configured ports on which no process is listening. Raise OSError if that is unknown."""
         return self._ports - await asyncio.to_thread(listening, self._ports)
 
@@ -137,50 +145,52 @@ class Proxy:
             socket_filter = ("sport", "=", f":{endpoint.port}") if is_wildcard else ("src", str(endpoint))
             await self._tools.run("ss", "--kill", "--tcp", "--no-header", *socket_filter)
 
-    async def is_settled(self) -> bool:
+    async def is_config_loaded(self) -> bool:
         """Return whether HAProxy is running the configuration file that was written last.
 
         False means that HAProxy is not running, or that a reload may be pending.
         """
-        fingerprint = await self.mark()
-        return fingerprint is not None and fingerprint == await asyncio.to_thread(self._last)
+        fingerprint = await self.running_fingerprint()
+        return fingerprint is not None and fingerprint == await asyncio.to_thread(self._written_fingerprint)
 
-    async def _turn(self, order: str, opposite: str, missing: Collection[HostPort]) -> bool:
+    async def _switch_frontend(
+        self, command: str, opposite: str, expected_closed: Collection[HostPort]
+    ) -> bool:
         """Enable or disable the frontend until exactly `expected_closed` is closed.
 
         Return whether that worked. Each retry first sends the opposite command, because HAProxy may already
         consider the frontend to be in the requested state.
         """
-        for attempt in range(_TRIES):
+        for attempt in range(_MAX_ATTEMPTS):
             if attempt:
-                await self.order(f"{opposite} frontend {self._place.frontend}")
-            await self.order(f"{order} frontend {self._place.frontend}")
-            if await self.missing() == missing:
+                await self.execute(f"{opposite} frontend {self._instance.frontend}")
+            await self.execute(f"{command} frontend {self._instance.frontend}")
+            if await self.closed_ports() == expected_closed:
                 return True
         return False
 
-    def _last(self) -> str | None:
-        match = _WRITTEN.search(self._place.configuration.read_text())
+    def _written_fingerprint(self) -> str | None:
+        match = _WRITTEN_FINGERPRINT.search(self._instance.configuration.read_text())
         return match[1] if match else None
 
-    def _write(self, setup: ProxySetup, state: str) -> None:
-        self._place.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._place.state.write_text(state)
-        self._place.configuration.write_text(setup.text)
+    def _write_config(self, setup: ProxySetup, state: str) -> None:
+        self._instance.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._instance.state.write_text(state)
+        self._instance.configuration.write_text(setup.text)
 
 
-def _users() -> list[int]:
+def _worker_uids() -> list[int]:
     """Return the UID of HAProxy's worker processes in a list, or [] if the haproxy user does not exist."""
     with suppress(KeyError):
         return [pwd.getpwnam(USER).pw_uid]
     return []
 
 
-async def _tell(socket: Path, line: str) -> str:
+async def _send_command(socket: Path, command: str) -> str:
     """Send one command to an HAProxy admin socket, and return the complete response."""
     reader, writer = await asyncio.open_unix_connection(socket)
     try:
-        writer.write(f"{line}\n".encode())
+        writer.write(f"{command}\n".encode())
         writer.write_eof()
         return (await reader.read()).decode(errors="replace")
     finally:

@@ -17,34 +17,38 @@ from typing import NamedTuple
 from agent.aws import AwsError
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import discovery
-from recovery_kits.haproxy.configuration import REPLACED_ENDS_S
-from recovery_kits.haproxy.discovery import WAITS, Found
-from recovery_kits.haproxy.members import SeenMember
+from recovery_kits.haproxy.configuration import OLD_WORKER_TIMEOUT_S
+from recovery_kits.haproxy.discovery import TERMINATING_WAIT, DiscoveredBackend
+from recovery_kits.haproxy.members import BackendStats
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
 # The idle period before an instance is released. It equals the maximum lifetime of an HAProxy worker process
 # that a reload has replaced, whose requests may be missing from the statistics.
-QUIET_S: float = REPLACED_ENDS_S
+IDLE_S: float = OLD_WORKER_TIMEOUT_S
 SESSION_IDLE_S = 600.0  # The idle period with session affinity, after which the sessions count as ended.
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
-_GROUP = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"
+_GROUP_ARN_PREFIX = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"
 # The AWS error code if the lifecycle action was already completed, has timed out or does not exist.
-_NOTHING_WAITS = "ValidationError"
+_NO_PENDING_ACTION = "ValidationError"
 
 
-def to_drain(members: Sequence[SeenMember], found: Mapping[str, Found], drained: Collection[str]) -> set[str]:
+def leaving_backends(
+    backends: Sequence[BackendStats], discovered: Mapping[str, DiscoveredBackend], drained: Collection[str]
+) -> set[str]:
     """Return the backends to drain because they are leaving their Auto Scaling group or are no longer in EC2.
 
     `drained` names the backends that are drained for other reasons. Return an empty set if no other healthy
     backend would remain to accept new clients.
     """
-    if not found:
+    if not discovered:
         return set()
     leaving = {
-        backend.name for backend in members if backend.name not in found or found[backend.name].is_leaving
+        backend.name
+        for backend in backends
+        if backend.name not in discovered or discovered[backend.name].is_leaving
     }
     remaining = [
-        backend for backend in members if backend.name not in leaving and backend.name not in drained
+        backend for backend in backends if backend.name not in leaving and backend.name not in drained
     ]
     return leaving if any(backend.answers and backend.state != "closing" for backend in remaining) else set()
 
@@ -58,18 +62,20 @@ def permissions(parameters: HaproxyParameters) -> Iterator[Permission]:
         yield Permission(why="FindMembers", actions=("autoscaling:DescribeLifecycleHooks",))
         actions = ("autoscaling:CompleteLifecycleAction",)
         yield Permission(
-            why="LetMembersGo", actions=actions, resources=tuple(f"{_GROUP}{group}" for group in groups)
+            why="LetMembersGo",
+            actions=actions,
+            resources=tuple(f"{_GROUP_ARN_PREFIX}{group}" for group in groups),
         )
 
 
-class _Quiet(NamedTuple):
+class _IdlePeriod(NamedTuple):
     """The period during which the backends of one instance have received no requests."""
 
     totals: tuple[int, ...]  # The request count of each backend since HAProxy's last reload.
     since_s: float  # The start of the period, in monotonic seconds.
 
 
-class Hook:
+class LifecycleHook:
     """Completes one load balancer's termination lifecycle hook in one Auto Scaling group.
 
     Idle periods are valid only while `poll` is called regularly, so create a new object after an
@@ -78,11 +84,11 @@ class Hook:
 
     def __init__(self, name: str, group: str, tools: Tools, *, has_affinity: bool) -> None:
         self._name, self._group, self._tools, self._has_affinity = name, group, tools, has_affinity
-        self._quiet: dict[str, _Quiet] = {}  # Keyed by instance ID.
-        self._done = set[str]()  # The instances whose lifecycle action needs no further call.
-        self._again_s = 0.0  # The earliest monotonic time for another call after a failure.
+        self._idle_periods: dict[str, _IdlePeriod] = {}  # Keyed by instance ID.
+        self._completed = set[str]()  # The instances whose lifecycle action needs no further call.
+        self._retry_at_s = 0.0  # The earliest monotonic time for another call after a failure.
 
-    async def look(self, members: Sequence[tuple[Found, SeenMember]]) -> None:
+    async def poll(self, backends: Sequence[tuple[DiscoveredBackend, BackendStats]]) -> None:
         """Update the idle periods, and complete the hook for at most one sufficiently idle instance.
 
         `backends` must contain the backends of all pools that use this Auto Scaling group. Makes at most one
@@ -90,28 +96,28 @@ class Hook:
         """
         now = time.monotonic()
         waiting = {
-            discovered.instance: [stats for other, stats in members if other.instance == discovered.instance]
-            for discovered, _ in members
-            if discovered.state == WAITS
+            discovered.instance: [stats for other, stats in backends if other.instance == discovered.instance]
+            for discovered, _ in backends
+            if discovered.state == TERMINATING_WAIT
         }
-        self._done &= waiting.keys()
+        self._completed &= waiting.keys()
         idle = {
             instance: tuple(backend.total for backend in instance_backends)
             for instance, instance_backends in waiting.items()
-            if all(map(_is_idle, instance_backends)) and instance not in self._done
+            if all(map(_is_idle, instance_backends)) and instance not in self._completed
         }
-        self._quiet = {
+        self._idle_periods = {
             instance: period
-            if (period := self._quiet.get(instance)) is not None and period.totals == totals
-            else _Quiet(totals, now)
+            if (period := self._idle_periods.get(instance)) is not None and period.totals == totals
+            else _IdlePeriod(totals, now)
             for instance, totals in idle.items()
         }
         due = [
             instance
-            for instance, period in self._quiet.items()
-            if now - period.since_s >= self._needs_s(waiting[instance])
+            for instance, period in self._idle_periods.items()
+            if now - period.since_s >= self._required_idle_s(waiting[instance])
         ]
-        if due and now >= self._again_s:
+        if due and now >= self._retry_at_s:
             await self._complete(due[0], waiting[due[0]][0].name)
 
     async def findings(self) -> list[Finding]:
@@ -131,7 +137,9 @@ class Hook:
             return [Finding(str(error), remedy, certain=not error.unanswered, note=True)]
         hooks = {entry["LifecycleHookName"]: entry for entry in response["LifecycleHooks"]}
         hook = hooks.get(self._name, {})
-        min_timeout_s = round(discovery.EVERY_S + (SESSION_IDLE_S if self._has_affinity else QUIET_S))
+        min_timeout_s = round(
+            discovery.REFRESH_INTERVAL_S + (SESSION_IDLE_S if self._has_affinity else IDLE_S)
+        )
         if hook.get("LifecycleTransition") != _TERMINATING:
             problem = f"the Auto Scaling group {group} has no termination lifecycle hook named {self._name}"
         elif hook["HeartbeatTimeout"] < min_timeout_s:
@@ -148,14 +156,14 @@ class Hook:
         )
         return [Finding(problem, remedy, note=True)]
 
-    def _needs_s(self, members: Sequence[SeenMember]) -> float:
+    def _required_idle_s(self, backends: Sequence[BackendStats]) -> float:
         """Return how many seconds the backends of one instance must be idle before the hook is completed."""
         may_have_sessions = self._has_affinity and any(
-            backend.state in {"draining", "closing"} for backend in members
+            backend.state in {"draining", "closing"} for backend in backends
         )
-        return SESSION_IDLE_S if may_have_sessions else QUIET_S
+        return SESSION_IDLE_S if may_have_sessions else IDLE_S
 
-    async def _complete(self, instance: str, member: str) -> None:
+    async def _complete(self, instance: str, backend: str) -> None:
         try:
             await self._tools.aws.call(
                 "autoscaling",
@@ -167,16 +175,18 @@ class Hook:
                 LifecycleActionResult="CONTINUE",  # ABANDON would skip the group's other lifecycle hooks.
             )
         except AwsError as error:
-            self._tools.log(f"backend {member} is drained, but completing its lifecycle hook failed: {error}")
-            if error.code != _NOTHING_WAITS:
-                self._again_s = time.monotonic() + discovery.EVERY_S
+            self._tools.log(
+                f"backend {backend} is drained, but completing its lifecycle hook failed: {error}"
+            )
+            if error.code != _NO_PENDING_ACTION:
+                self._retry_at_s = time.monotonic() + discovery.REFRESH_INTERVAL_S
                 return
         else:
             self._tools.log(
-                f"backend {member} is drained; completed the lifecycle hook so that {instance} can terminate"
+                f"backend {backend} is drained; completed the lifecycle hook so that {instance} can terminate"
             )
-        self._done.add(instance)
+        self._completed.add(instance)
 
 
-def _is_idle(member: SeenMember) -> bool:
-    return member.state != "up" and not member.under_way and not member.waiting
+def _is_idle(backend: BackendStats) -> bool:
+    return backend.state != "up" and not backend.under_way and not backend.waiting

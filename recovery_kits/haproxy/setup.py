@@ -14,11 +14,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from recovery_kits.haproxy.configuration import ProxyPlace, write
+from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 
-_MARK = "its mark"  # Stands in for the fingerprint while the text is hashed, so changing it causes a reload.
+_FINGERPRINT_PLACEHOLDER = (
+    "its mark"  # Stands in for the fingerprint while the text is hashed, so changing it causes a reload.
+)
 # Cached because the setup is rebuilt every second.
 _credentials = functools.lru_cache(maxsize=2)(credentials)
 
@@ -28,19 +30,22 @@ class ProxySetup:
     """A complete HAProxy configuration with its fingerprint and auxiliary files, ready to be loaded."""
 
     text: str
-    mark: str  # The fingerprint that HAProxy reports while it runs this configuration.
+    fingerprint: str  # The fingerprint that HAProxy reports while it runs this configuration.
     files: Mapping[Path, str] = field(default_factory=dict, repr=False)  # Auxiliary files: path -> contents.
 
 
-def setup_of(
-    parameters: HaproxyParameters, place: ProxyPlace, secrets: tuple[bytes, ...], rules: Mapping[str, bool]
+def build_setup(
+    parameters: HaproxyParameters,
+    instance: ProxyInstance,
+    secrets: tuple[bytes, ...],
+    rules: Mapping[str, bool],
 ) -> ProxySetup:
     """Build the HAProxy setup for the current parameters. Performs blocking disk I/O and may raise OSError.
 
     `secrets` comes from `Tools.secrets` and yields the TLS credentials for HAProxy's peers on other nodes.
     `rules` maps each rule's name to whether it is enabled.
     """
-    files = {place.rules: "".join(f"{name} {'on' if on else 'off'}\n" for name, on in rules.items())}
+    files = {instance.rules: "".join(f"{name} {'on' if on else 'off'}\n" for name, on in rules.items())}
     if parameters.has_peers:
         if not secrets:
             raise OSError(
@@ -48,17 +53,17 @@ def setup_of(
             )
         peer_credentials = _credentials(secrets)
         files |= {
-            place.key: peer_credentials.certificate + peer_credentials.private_key,
-            place.trusted: peer_credentials.trusted,
+            instance.peer_key: peer_credentials.certificate + peer_credentials.private_key,
+            instance.trusted_peers: peer_credentials.trusted,
         }
-    modified_times = [(str(file), file.stat().st_mtime_ns) for file in files_of(parameters)]
-    text = write(parameters, place, mark=_MARK)
-    hashed = f"{text}{modified_times}{files.get(place.trusted)}"
+    modified_times = [(str(file), file.stat().st_mtime_ns) for file in referenced_files(parameters)]
+    text = render_config(parameters, instance, fingerprint=_FINGERPRINT_PLACEHOLDER)
+    hashed = f"{text}{modified_times}{files.get(instance.trusted_peers)}"
     fingerprint = hashlib.sha256(hashed.encode()).hexdigest()[:16]
-    return ProxySetup(text.replace(_MARK, fingerprint, 1), fingerprint, files)
+    return ProxySetup(text.replace(_FINGERPRINT_PLACEHOLDER, fingerprint, 1), fingerprint, files)
 
 
-def files_of(parameters: HaproxyParameters) -> Iterator[Path]:
+def referenced_files(parameters: HaproxyParameters) -> Iterator[Path]:
     """Yield the operator's certificates, CA files and error pages that HAProxy reads, if they exist.
 
     A directory is expanded to the files in it. Performs blocking disk I/O.

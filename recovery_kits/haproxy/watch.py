@@ -10,169 +10,187 @@ from datetime import UTC, datetime
 from typing import Any
 
 from agent.config.schema.balancer_pools import Pool
-from recovery_kits.haproxy.classes import Fared, SeenClass
-from recovery_kits.haproxy.classes import read as read_counts
-from recovery_kits.haproxy.discovery import Finder
+from recovery_kits.haproxy.classes import ClassStats, ClassTracker
+from recovery_kits.haproxy.classes import parse_counts as read_counts
+from recovery_kits.haproxy.discovery import BackendDiscovery
 from recovery_kits.haproxy.limits import PoolLimits
 from recovery_kits.haproxy.members import (
-    MemberState,
-    SeenMember,
-    SeenPool,
-    as_known,
-    news,
-    orders,
-    reached,
-    read,
-    with_replaced,
+    BackendState,
+    BackendStats,
+    PoolStats,
+    drain_commands,
+    for_reporting,
+    health_events,
+    parse_check_results,
+    parse_stats,
+    with_old_workers,
 )
-from recovery_kits.haproxy.overrides import Wish, Wishes
+from recovery_kits.haproxy.overrides import Override, OverrideStore
 from recovery_kits.haproxy.proxy import Proxy
-from recovery_kits.haproxy.requests import counts_of
-from recovery_kits.haproxy.scale_in import to_drain
-from recovery_kits.haproxy.weights import Weights
+from recovery_kits.haproxy.requests import counter_table_name
+from recovery_kits.haproxy.scale_in import leaving_backends
+from recovery_kits.haproxy.weights import PoolWeights
 from recovery_kits.sdk.tools import Tools
 
 
-class Drain(Wish, frozen=True, kw_only=True):
+class Drain(Override, frozen=True, kw_only=True):
     """An operator's override that stops new clients from being sent to a backend."""
 
     now: bool = False  # If True, the backend's existing clients are also moved to other backends immediately.
 
 
-class Placed(Wish, frozen=True, kw_only=True):
+class Placement(Override, frozen=True, kw_only=True):
     """The backends of a managed pool on which the cluster runs instances. All other backends are drained."""
 
     members: tuple[str, ...]
     unknown: tuple[str, ...] = ()  # The subset of `members` whose worker nodes have not reported yet.
 
 
-class PoolWatch:
+class PoolMonitor:
     """Polls one pool in this node's HAProxy, applies drains, weights and limits, and emits the pool's events.
 
     Methods raise OSError if HAProxy is unreachable or a state file cannot be accessed.
     """
 
     def __init__(
-        self, pool: Pool, proxy: Proxy, tools: Tools, *, drains: Wishes[Drain], placed: Wishes[Placed]
+        self,
+        pool: Pool,
+        proxy: Proxy,
+        tools: Tools,
+        *,
+        drains: OverrideStore[Drain],
+        placements: OverrideStore[Placement],
     ) -> None:
         self._pool, self._proxy, self._tools = pool, proxy, tools
-        self._drains, self._placed = drains, placed
-        self.finder = Finder(pool, tools)
-        self._seen = SeenPool()
-        self._replaced: Sequence[str] = ()  # The `show stat` outputs of HAProxy's old worker processes.
-        self._known = SeenPool()  # The pool's state as of the last computed events.
-        self._answered = set[str]()  # The backends that have passed a health check at least once.
-        self._fared = Fared()
-        self._classes: Sequence[SeenClass] = ()
-        self._weights = Weights(pool) if pool.settings.weights == "dynamic" else None
+        self._drains, self._placements = drains, placements
+        self.discovery = BackendDiscovery(pool, tools)
+        self._stats = PoolStats()
+        self._old_worker_outputs: Sequence[
+            str
+        ] = ()  # The `show stat` outputs of HAProxy's old worker processes.
+        self._reported = PoolStats()  # The pool's state as of the last computed events.
+        self._ever_healthy = set[str]()  # The backends that have passed a health check at least once.
+        self._class_tracker = ClassTracker()
+        self._classes: Sequence[ClassStats] = ()
+        self._weights = PoolWeights(pool) if pool.settings.weights == "dynamic" else None
         self._limits = PoolLimits(pool) if pool.settings.requests_at_once == "auto" else None
 
-    async def look(self, *, tell: bool) -> None:
+    async def poll(self, *, emit_events: bool) -> None:
         """Poll the pool, and apply drains, dynamic weights and concurrency limits to HAProxy.
 
         If `emit_events` is true, also emit events for changes in the health of backends and request classes.
         """
-        if not await self._drain():
+        if not await self._apply_drains():
             return  # The pool was renamed, and HAProxy has not loaded the new configuration yet.
         await self._adapt(time.monotonic())
-        name, previous, self._known = self._pool.name, self._known, as_known(self._known, self._seen)
-        events = list(news(name, previous, self._known))
+        name, previous, self._reported = (
+            self._pool.name,
+            self._reported,
+            for_reporting(self._reported, self._stats),
+        )
+        events = list(health_events(name, previous, self._reported))
         if self._pool.classes:
-            table_output = await self._proxy.order(f"show table {counts_of(self._pool)}")
+            table_output = await self._proxy.execute(f"show table {counter_table_name(self._pool)}")
             now = time.monotonic()
-            self._classes = self._fared.see(self._pool, read_counts(table_output), now)
-            events += self._fared.news(name, self._classes, now)
-        for event, text in events if tell else ():
+            self._classes = self._class_tracker.update(self._pool, read_counts(table_output), now)
+            events += self._class_tracker.events(name, self._classes, now)
+        for event, text in events if emit_events else ():
             self._tools.tell_pool(event, text)
 
-    async def _drain(self) -> bool:
+    async def _apply_drains(self) -> bool:
         """Apply the desired drains to HAProxy, and store the pool's resulting statistics.
 
         Return False if HAProxy has no backends for the pool.
         """
-        name, output = self._pool.name, await self._proxy.order("show stat")
+        name, output = self._pool.name, await self._proxy.execute("show stat")
         # Pass no drains, so that a backend that is down gets a drain command too. It may recover at any time.
-        before_drain = read(name, output, {})
-        drains = await asyncio.to_thread(self._drained, before_drain.members)
-        if commands := orders(name, before_drain, drains):
+        before_drain = parse_stats(name, output, {})
+        drains = await asyncio.to_thread(self._desired_drains, before_drain.members)
+        if commands := drain_commands(name, before_drain, drains):
             for command in commands:
-                await self._proxy.order(command)
-            output = await self._proxy.order("show stat")  # Include requests that arrived before the drain.
-        stats = read(name, output, drains)
+                await self._proxy.execute(command)
+            output = await self._proxy.execute("show stat")  # Include requests that arrived before the drain.
+        stats = parse_stats(name, output, drains)
         if stats.members:
-            self._seen, self._replaced = stats, await self._proxy.order_replaced("show stat")
+            self._stats, self._old_worker_outputs = (
+                stats,
+                await self._proxy.execute_on_old_workers("show stat"),
+            )
         return bool(stats.members)
 
     async def _adapt(self, now_s: float) -> None:
         """Adjust the backends' dynamic weights and concurrency limits in HAProxy, if the pool uses them."""
         commands = list[str]()
         if self._weights is not None:
-            commands += self._weights.orders(self._seen.members, now_s)
+            commands += self._weights.commands(self._stats.members, now_s)
         if self._limits is not None:
-            commands += self._limits.orders(self._seen, now_s)
+            commands += self._limits.commands(self._stats, now_s)
         for command in commands:
-            await self._proxy.order(command)
+            await self._proxy.execute(command)
 
     async def reach(self) -> Mapping[str, bool] | None:
         """Return whether each backend passed its last health check, or None if that is not known yet."""
-        return reached(self._pool.name, await self._proxy.order("show stat"))
+        return parse_check_results(self._pool.name, await self._proxy.execute("show stat"))
 
     @property
-    def members(self) -> Sequence[SeenMember]:
+    def backends(self) -> Sequence[BackendStats]:
         """Return the backends' statistics from the last poll, including old HAProxy processes' requests."""
-        return with_replaced(self._pool.name, self._seen, self._replaced).members
+        return with_old_workers(self._pool.name, self._stats, self._old_worker_outputs).members
 
     def details(self) -> Mapping[str, Any]:
         """Return the statistics of the pool's backends and request classes from the last poll."""
         classes = [asdict(class_stats) for class_stats in self._classes]
-        stats = replace(self._seen, members=tuple(self.members))
+        stats = replace(self._stats, members=tuple(self.backends))
         if self._weights is not None:
-            stats = replace(stats, members=tuple(map(self._weights.shown, stats.members)))
+            stats = replace(stats, members=tuple(map(self._weights.for_display, stats.members)))
         return {"pool": self._pool.name, "classes": classes, **asdict(stats)}
 
-    async def place(self, placed: Placed) -> None:
+    async def apply_placement(self, placement: Placement) -> None:
         """Store a managed pool's placement, and drain the backends that have no instance."""
-        await asyncio.to_thread(self._write_down, placed)
-        if await self._proxy.mark() is not None:
-            await self._drain()
+        await asyncio.to_thread(self._store_placement, placement)
+        if await self._proxy.running_fingerprint() is not None:
+            await self._apply_drains()
 
-    def _write_down(self, placed: Placed) -> None:
+    def _store_placement(self, placement: Placement) -> None:
         """Store a placement on disk, unless an identical one remains valid for at least half as long."""
-        stored = self._placed.all().get(self._pool.name)
-        assert placed.until is not None, placed
-        halfway = (placed.until + time.time()) / 2
-        is_same = stored is not None and (stored.members, stored.unknown) == (placed.members, placed.unknown)
+        stored = self._placements.active().get(self._pool.name)
+        assert placement.until is not None, placement
+        halfway = (placement.until + time.time()) / 2
+        is_same = stored is not None and (stored.members, stored.unknown) == (
+            placement.members,
+            placement.unknown,
+        )
         if stored is None or not is_same or (stored.until or 0) < halfway:
-            self._placed.keep(self._pool.name, placed)
+            self._placements.store(self._pool.name, placement)
 
-    def _drained(self, members: Sequence[SeenMember]) -> Mapping[str, MemberState]:
+    def _desired_drains(self, backends: Sequence[BackendStats]) -> Mapping[str, BackendState]:
         """Return the desired state, "draining" or "drained", of each backend that should get no new clients.
 
         A backend is drained if it has no instance, is in a scheduled drain window, was drained by an
         operator, or is leaving its Auto Scaling group.
         """
-        unplaced = self._without_instance(members)
-        requested = self._drains.all().items()
+        unplaced = self._without_instance(backends)
+        requested = self._drains.active().items()
         scheduled = self._pool.settings.drained_at(datetime.now(UTC))
-        drains: dict[str, MemberState] = dict.fromkeys([*unplaced, *scheduled], "draining")
+        drains: dict[str, BackendState] = dict.fromkeys([*unplaced, *scheduled], "draining")
         drains |= {name: "drained" if drain.now else "draining" for name, drain in requested}
-        leaving: dict[str, MemberState] = dict.fromkeys(
-            to_drain(members, self.finder.found(), drains), "draining"
+        leaving: dict[str, BackendState] = dict.fromkeys(
+            leaving_backends(backends, self.discovery.stored_backends(), drains), "draining"
         )
         return leaving | drains
 
-    def _without_instance(self, members: Sequence[SeenMember]) -> list[str]:
+    def _without_instance(self, backends: Sequence[BackendStats]) -> list[str]:
         """Return the backends of a managed pool on which no instance runs, according to the stored placement.
 
         If the placement is missing or unknown for a backend, assume that the backend has no instance if it is
         down and has never passed a health check.
         """
-        placement = self._placed.all().get(self._pool.name)
-        self._answered |= {backend.name for backend in members if backend.answers}
+        placement = self._placements.active().get(self._pool.name)
+        self._ever_healthy |= {backend.name for backend in backends if backend.answers}
         never_healthy = [
             backend.name
-            for backend in members
-            if backend.state == "down" and backend.name not in self._answered
+            for backend in backends
+            if backend.state == "down" and backend.name not in self._ever_healthy
         ]
         if placement is None:
             return never_healthy if self._pool.is_placed else []

@@ -35,10 +35,10 @@ def announce(device: str, mac: str, address: IPv4Address | IPv6Address) -> None:
         for _ in range(_REPEATS):
             link.send(frame)
     finally:
-        _close_beside(link)
+        _close_in_thread(link)
 
 
-def _close_beside(link: socket.socket) -> None:
+def _close_in_thread(link: socket.socket) -> None:
     """Close a packet socket in a background thread, so that the event loop is not blocked for 10 to 80 ms."""
     try:
         threading.Thread(target=link.close, name="announced", daemon=True).start()

@@ -23,18 +23,18 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Check, Finding, Kit, Tools, address_on_node
 from recovery_kits.ip.announce import announce
-from recovery_kits.ip.links import AddressPlace, AddressView, Links, LinkState, taken
+from recovery_kits.ip.links import AddressAssignment, AddressView, Links, LinkState, find_remover
 from recovery_kits.linux.netlink import MESSAGE_BYTES
 
 T = TypeVar("T")
 # The timeout of a netlink request. The kernel responds within a millisecond unless it is busy with devices.
-LIMIT_S = 5.0
+NETLINK_TIMEOUT_S = 5.0
 # If the address must be re-added more often than this within the window, its removal is taken as deliberate.
-MOST, WITHIN_S = 10, 10.0
-GAP_S = 0.1  # How long a quick check waits for `attend` to re-add a missing address.
+MAX_READDS, READD_WINDOW_S = 10, 10.0
+READD_GRACE_S = 0.1  # How long a quick check waits for `attend` to re-add a missing address.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +92,7 @@ class IpKit(Kit[IpParameters]):
     def __init__(self, parameters: IpParameters, tools: Tools, *, links: Links | None = None) -> None:
         super().__init__(parameters, tools)
         self._links = links or Links()
-        self._kernel = Blocking("the kernel", limit_s=LIMIT_S)
+        self._kernel = BlockingRunner("the kernel", timeout_s=NETLINK_TIMEOUT_S)
 
     @classmethod
     def touches(cls, parameters: IpParameters) -> tuple[Thing, ...]:
@@ -109,16 +109,17 @@ class IpKit(Kit[IpParameters]):
 
     async def restore(self) -> None:
         """Add the address to the device unless it is already there, and announce it if configured."""
-        view = await self._look("restore")
+        view = await self._require_view("restore")
         link = view.links.get(self.parameters.device)
         if link is None:
             raise self.error(
-                "restore", f"network device {self.parameters.device} does not exist{_known(view)}"
+                "restore",
+                f"network device {self.parameters.device} does not exist{_available_devices_hint(view)}",
             )
         if not link.up:
             raise self.error("restore", f"{self.parameters.device} is down")
-        if conflicts := self._strangers(view):
-            raise self.error("restore", self._stranger_text(conflicts[0]))
+        if conflicts := self._conflicts(view):
+            raise self.error("restore", self._conflict_message(conflicts[0]))
         # An address that failed duplicate address detection (DAD) is usable once it is re-added without DAD.
         if any(holder.duplicate for holder in view.holders):
             await self._delete("restore", view.holders)
@@ -130,23 +131,23 @@ class IpKit(Kit[IpParameters]):
 
     async def remove(self) -> None:
         """Delete the address from the configured device. Raises KitError if another device also has it."""
-        view = await self._look("remove")
+        view = await self._require_view("remove")
         device = self.parameters.device
         await self._delete("remove", [holder for holder in view.holders if holder.device == device])
         if elsewhere := [holder for holder in view.holders if holder.device != device]:
-            raise self.error("remove", self._stranger_text(elsewhere[0]))
+            raise self.error("remove", self._conflict_message(elsewhere[0]))
 
     async def force_remove(self) -> None:
         """Delete the address from every device that has it."""
-        await self._delete("force-remove", (await self._look("force-remove")).holders)
+        await self._delete("force-remove", (await self._require_view("force-remove")).holders)
 
     async def quick_check(self) -> Check:
         """Check that the device is up and has the address, and that the address is usable."""
         try:
-            view = await self._view()
+            view = await self._read_view()
             if not view.holders:
-                await asyncio.sleep(GAP_S)  # `attend` may be about to re-add the address.
-                view = await self._view()
+                await asyncio.sleep(READD_GRACE_S)  # `attend` may be about to re-add the address.
+                view = await self._read_view()
         except OSError as problem:
             return Check.unknown(f"cannot read the IP addresses from the kernel: {problem}")
         device, address = self.parameters.device, self.parameters.address
@@ -154,8 +155,8 @@ class IpKit(Kit[IpParameters]):
             return Check.failed(f"network device {device} does not exist")
         if not view.links[device].up:
             return Check.failed(f"{device} is down")
-        if conflicts := self._strangers(view):
-            return Check.failed(self._stranger_text(conflicts[0]))
+        if conflicts := self._conflicts(view):
+            return Check.failed(self._conflict_message(conflicts[0]))
         if not view.holders:
             return Check.failed(f"{address} is not configured on {device}")
         if any(holder.duplicate for holder in view.holders):
@@ -172,29 +173,29 @@ class IpKit(Kit[IpParameters]):
         seconds.
         """
         loop, address = asyncio.get_running_loop(), self.parameters.address.ip
-        with await self._do(self._links.listen) as events:
-            times: deque[float] = deque(maxlen=MOST)
+        with await self._run_blocking(self._links.listen) as events:
+            times: deque[float] = deque(maxlen=MAX_READDS)
             # The address may have been deleted before the subscription started.
             remover: str | None = "an unknown process"
             while True:
-                if remover and await self._put_back(remover):
-                    if len(times) == MOST and loop.time() - times[0] < WITHIN_S:
+                if remover and await self._readd_if_missing(remover):
+                    if len(times) == MAX_READDS and loop.time() - times[0] < READD_WINDOW_S:
                         raise self.error("attend", f"{address} is being removed repeatedly by {remover}")
                     times.append(loop.time())
                 try:
-                    remover = taken(await loop.sock_recv(events, MESSAGE_BYTES), address)
+                    remover = find_remover(await loop.sock_recv(events, MESSAGE_BYTES), address)
                 except OSError as problem:
                     if problem.errno != errno.ENOBUFS:  # ENOBUFS means that the kernel dropped events.
                         raise
                     remover = "an unknown process"
 
-    async def _put_back(self, who: str) -> bool:
+    async def _readd_if_missing(self, remover: str) -> bool:
         """Re-add the address if it is missing, and return whether it was re-added.
 
         If the device is missing or down, do nothing, and let the next quick check report the failure.
         """
         address, device = self.parameters.address, self.parameters.device
-        view = await self._view()
+        view = await self._read_view()
         link = view.links.get(device)
         if view.holders or link is None or not link.up:
             return False
@@ -204,25 +205,25 @@ class IpKit(Kit[IpParameters]):
         finally:
             # Finish adding even if cancelled. Otherwise the address could appear after a subsequent `remove`.
             await asyncio.wait({adding})
-        self.tools.tell(f"{who} removed {address} from {device}; the address has been added again")
+        self.tools.tell(f"{remover} removed {address} from {device}; the address has been added again")
         if self.parameters.announce:
             self._announce(link)
         return True
 
     async def validate(self) -> list[Finding]:
         """Check that the device exists and is up, and that no conflicting local address exists."""
-        view = await self._look("validate")
+        view = await self._require_view("validate")
         device = self.parameters.device
         if device not in view.links:
-            problem = f"network device {device} does not exist{_known(view)}"
+            problem = f"network device {device} does not exist{_available_devices_hint(view)}"
             return [Finding(problem, "set `device` for this node")]
         address = self.parameters.address.ip
         findings = [
             Finding(
-                self._stranger_text(holder),
+                self._conflict_message(holder),
                 f"ip address del {address}/{holder.prefix_length} dev {holder.device}",
             )
-            for holder in self._strangers(view)
+            for holder in self._conflicts(view)
         ]
         if not view.links[device].up:
             findings.append(Finding(f"{device} is down", f"ip link set {device} up"))
@@ -231,27 +232,27 @@ class IpKit(Kit[IpParameters]):
     async def _add(self, action: str) -> None:
         address, device = self.parameters.address, self.parameters.device
         try:
-            await self._do(lambda: self._links.add(address, device))
+            await self._run_blocking(lambda: self._links.add(address, device))
         except OSError as problem:
             if problem.errno != errno.EEXIST:
                 raise self.error(action, f"cannot add {address} to {device}: {problem}") from problem
 
-    async def _delete(self, action: str, holders: list[AddressPlace]) -> None:
+    async def _delete(self, action: str, holders: list[AddressAssignment]) -> None:
         for holder in holders:
             address = type(self.parameters.address)((self.parameters.address.ip, holder.prefix_length))
             if address.version == 4 and holder.prefix_length < 32:
-                await self._keep_others(holder.device)
+                await self._promote_secondaries(holder.device)
             try:
-                await self._do(partial(self._links.delete, address, holder.device))
+                await self._run_blocking(partial(self._links.delete, address, holder.device))
             except OSError as problem:
                 # Ignore the error if another program has already deleted the address.
-                if holder in (await self._look(action)).holders:
+                if holder in (await self._require_view(action)).holders:
                     reason = f"cannot remove {address} from {holder.device}: {problem}"
                     raise self.error(action, reason) from problem
 
-    async def _keep_others(self, device: str) -> None:
+    async def _promote_secondaries(self, device: str) -> None:
         try:
-            await self._do(lambda: self._links.keep_others(device))
+            await self._run_blocking(lambda: self._links.promote_secondaries(device))
         except OSError as problem:
             self.tools.log(
                 f"cannot enable promote_secondaries on {device}, so removing the virtual address may also "
@@ -266,29 +267,31 @@ class IpKit(Kit[IpParameters]):
                 "restore", f"the address was added, but cannot be announced on the link: {problem}"
             ) from problem
 
-    def _strangers(self, view: AddressView) -> list[AddressPlace]:
+    def _conflicts(self, view: AddressView) -> list[AddressAssignment]:
         """Return the assignments of the address that have the wrong device or the wrong prefix length."""
         expected = (self.parameters.device, self.parameters.address.network.prefixlen)
         return [holder for holder in view.holders if (holder.device, holder.prefix_length) != expected]
 
-    def _stranger_text(self, holder: AddressPlace) -> str:
+    def _conflict_message(self, holder: AddressAssignment) -> str:
         address, device = self.parameters.address, self.parameters.device
         return f"{address.ip} is configured as {holder} instead of /{address.network.prefixlen} on {device}"
 
-    async def _look(self, action: str) -> AddressView:
+    async def _require_view(self, action: str) -> AddressView:
         """Read the devices and the address's assignments, or raise KitError for `action` on failure."""
         try:
-            return await self._view()
+            return await self._read_view()
         except OSError as problem:
             raise self.error(action, f"cannot read the IP addresses from the kernel: {problem}") from problem
 
-    async def _view(self) -> AddressView:
+    async def _read_view(self) -> AddressView:
         """Read the devices and the assignments of the address from the kernel. Raises OSError on failure."""
-        return await self._do(lambda: self._links.view(self.parameters.address.ip, self.parameters.device))
+        return await self._run_blocking(
+            lambda: self._links.view(self.parameters.address.ip, self.parameters.device)
+        )
 
-    async def _do(self, work: Callable[[], T]) -> T:
-        return await self._kernel.do(work)
+    async def _run_blocking(self, work: Callable[[], T]) -> T:
+        return await self._kernel.run(work)
 
 
-def _known(view: AddressView) -> str:
+def _available_devices_hint(view: AddressView) -> str:
     return f"; available devices: {', '.join(sorted(view.links))}"

@@ -37,8 +37,8 @@ _NO_DETECTION, _DUPLICATE, _TENTATIVE = 0x02, 0x08, 0x40
 # IFF_UP, and the operational states "unknown" and "up". Loopback and some tunnels always report "unknown".
 _UP, _STATES_UP = 1, {0, 6}
 
-_LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change mask.
-_HELD = struct.Struct("=BBBBI")  # struct ifaddrmsg: family, prefix length, flags, scope, index.
+_LINK_HEADER = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change mask.
+_ADDRESS_HEADER = struct.Struct("=BBBBI")  # struct ifaddrmsg: family, prefix length, flags, scope, index.
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class LinkState:
 
 
 @dataclass(frozen=True)
-class AddressPlace:
+class AddressAssignment:
     """One assignment of an IP address to a local network device."""
 
     device: str
@@ -69,7 +69,7 @@ class AddressView:
     """A snapshot of all local network devices, by name, and of the assignments of one IP address."""
 
     links: dict[str, LinkState]
-    holders: list[AddressPlace]
+    holders: list[AddressAssignment]
 
 
 class Links:
@@ -81,18 +81,19 @@ class Links:
         `device` is also queried individually, because its state in a dump can be up to a second old.
         """
         links = dict(
-            _link(message.content) for message in request(_ROUTE, _GET_LINK, DUMP, _LINK.pack(0, 0, 0, 0, 0))
+            _parse_link(message.content)
+            for message in request(_ROUTE, _GET_LINK, DUMP, _LINK_HEADER.pack(0, 0, 0, 0, 0))
         )
         if (known := links.get(device)) is not None:
-            (reply,) = request(_ROUTE, _GET_LINK, ACKNOWLEDGE, _LINK.pack(0, 0, known.index, 0, 0))
-            links[device] = _link(reply.content)[1]
+            (reply,) = request(_ROUTE, _GET_LINK, ACKNOWLEDGE, _LINK_HEADER.pack(0, 0, known.index, 0, 0))
+            links[device] = _parse_link(reply.content)[1]
         names = {link.index: name for name, link in links.items()}
-        listed = request(_ROUTE, _GET_ADDRESS, DUMP, _HELD.pack(_family(address), 0, 0, 0, 0))
-        addresses = [_held(message.content) for message in listed]
+        listed = request(_ROUTE, _GET_ADDRESS, DUMP, _ADDRESS_HEADER.pack(_family(address), 0, 0, 0, 0))
+        addresses = [_parse_address(message.content) for message in listed]
         return AddressView(
             links,
             [
-                AddressPlace(
+                AddressAssignment(
                     names[index], length, not flags & (_TENTATIVE | _DUPLICATE), bool(flags & _DUPLICATE)
                 )
                 for index, length, flags, packed in addresses
@@ -108,7 +109,7 @@ class Links:
         """Delete the address with exactly this prefix length from `device`."""
         self._change(_DELETE_ADDRESS, 0, address, device)
 
-    def keep_others(self, device: str) -> None:
+    def promote_secondaries(self, device: str) -> None:
         """Enable the `promote_secondaries` sysctl on `device`.
 
         Without it, deleting the primary IPv4 address of a subnet also deletes the device's other addresses in
@@ -127,23 +128,25 @@ class Links:
 
     def _change(self, kind: int, flags: int, address: IPv4Interface | IPv6Interface, device: str) -> None:
         index, length = socket.if_nametoindex(device), address.network.prefixlen
-        body = _HELD.pack(_family(address.ip), length, _NO_DETECTION if address.version == 6 else 0, 0, index)
+        body = _ADDRESS_HEADER.pack(
+            _family(address.ip), length, _NO_DETECTION if address.version == 6 else 0, 0, index
+        )
         payload = b"".join(attribute(key, address.ip.packed) for key in (_LOCAL, _ADDRESS))
         request(_ROUTE, kind, ACKNOWLEDGE | flags, body + payload)
 
 
-def taken(data: bytes, address: Address) -> str | None:
+def find_remover(data: bytes, address: Address) -> str | None:
     """Return the process that deleted `address` according to the netlink events in `data`.
 
     Return None if the events contain no deletion of that address.
     """
     for message in messages(data):
-        if message.type == _DELETE_ADDRESS and _held(message.content)[3] == address.packed:
-            return _who(message.port)
+        if message.type == _DELETE_ADDRESS and _parse_address(message.content)[3] == address.packed:
+            return _describe_sender(message.port)
     return None
 
 
-def _who(port: int) -> str:
+def _describe_sender(port: int) -> str:
     """Describe the process that owns a netlink port ID, for use in messages.
 
     The port ID of a process's first netlink socket equals its PID. The owner of any other socket is unknown.
@@ -154,17 +157,17 @@ def _who(port: int) -> str:
         return "an unknown process"
 
 
-def _link(content: bytes) -> tuple[str, LinkState]:
-    _, _, index, flags, _ = _LINK.unpack_from(content)
-    values = dict(attributes(content[_LINK.size :]))
+def _parse_link(content: bytes) -> tuple[str, LinkState]:
+    _, _, index, flags, _ = _LINK_HEADER.unpack_from(content)
+    values = dict(attributes(content[_LINK_HEADER.size :]))
     up = bool(flags & _UP) and values.get(_LINK_STATE, b"\0")[0] in _STATES_UP
     return text(values[_LINK_NAME]), LinkState(index, values.get(_LINK_MAC, b"").hex(":"), up)
 
 
-def _held(content: bytes) -> tuple[int, int, int, bytes]:
+def _parse_address(content: bytes) -> tuple[int, int, int, bytes]:
     """Parse an rtnetlink address message into its device index, prefix length, flags and packed address."""
-    _, length, flags, _, index = _HELD.unpack_from(content)
-    values = dict(attributes(content[_HELD.size :]))
+    _, length, flags, _, index = _ADDRESS_HEADER.unpack_from(content)
+    values = dict(attributes(content[_ADDRESS_HEADER.size :]))
     flags = as_u32(values[_FLAGS]) if _FLAGS in values else flags
     # An IPv6 address has the IFA_LOCAL attribute only if it has a point-to-point peer.
     return index, length, flags, values.get(_LOCAL) or values.get(_ADDRESS, b"")

@@ -26,14 +26,14 @@ from msgspec import Meta
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.lb_health import processes
-from recovery_kits.lb_health.responder import ResponderDuty
-from recovery_kits.linux.exhaustion import is_shortage
-from recovery_kits.linux.processes import FLAGS
+from recovery_kits.lb_health.responder import ResponderConfig
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
+from recovery_kits.linux.processes import PYTHON_FLAGS
 
 T = TypeVar("T")
-END_LIMIT_S = 5.0  # How long to wait for a killed responder to exit.
-EVERYWHERE = "0.0.0.0"  # noqa: S104 (AWS decides which of the node's addresses the load balancer probes)
-_LOOPBACK = {EVERYWHERE: "127.0.0.1", "::": "::1"}  # The address at which to probe each wildcard address.
+KILL_TIMEOUT_S = 5.0  # How long to wait for a killed responder to exit.
+ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 (AWS decides which of the node's addresses the load balancer probes)
+_LOOPBACK = {ALL_ADDRESSES: "127.0.0.1", "::": "::1"}  # The address at which to probe each wildcard address.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,12 +88,12 @@ class LbHealthKit(Kit[LbHealthParameters]):
 
         Raise KitError if the responder cannot listen, for example because another process uses the port.
         """
-        if await self._present() == self._duty:
+        if await self._running_config() == self._desired_config:
             return
-        await self._end("restore")
-        program = (sys.executable, *FLAGS, str(processes.PROGRAM))
+        await self._kill("restore")
+        program = (sys.executable, *PYTHON_FLAGS, str(processes.PROGRAM))
         try:
-            await self.tools.run(*program, self._owner, self._duty.text())
+            await self.tools.run(*program, self._owner, self._desired_config.to_json())
         except CommandFailed as error:
             raise self.error("restore", error.output.strip()) from error
         except OSError as error:
@@ -101,20 +101,20 @@ class LbHealthKit(Kit[LbHealthParameters]):
 
     async def remove(self) -> None:
         """Kill this resource's responder and wait until it has exited. This needs no network access."""
-        await self._end("remove")
+        await self._kill("remove")
 
     async def quick_check(self) -> Check:
         """Check that the responder is running, and probe it in the same way as the load balancer does.
 
         This method has no timeout of its own. The agent detects a hung responder through the check timeout.
         """
-        config = await self._present()
+        config = await self._running_config()
         if config is None:
             return Check.failed(f"the health check responder is not listening on port {self.parameters.port}")
         try:
-            response = await _ask(config)
+            response = await _probe(config)
         except OSError as error:
-            health = Check.unknown if is_shortage(error) else Check.failed
+            health = Check.unknown if is_resource_exhaustion(error) else Check.failed
             return health(
                 f"cannot reach the health check responder on port {config.port}: {error.strerror or error}"
             )
@@ -126,14 +126,14 @@ class LbHealthKit(Kit[LbHealthParameters]):
 
     async def attend(self) -> None:
         """Restart the responder if the configured `path` has changed since the responder was started."""
-        if await self._present() not in (None, self._duty):
+        if await self._running_config() not in (None, self._desired_config):
             await self.restore()
 
     async def validate(self) -> list[Finding]:
         """Check that the port is free, or is already used by this resource's own responder."""
-        config, tag = self._duty, self.tools.tag
+        config, tag = self._desired_config, self.tools.tag
         own_responders = await self._in_thread(lambda: processes.with_tag(tag))
-        if any(responder.duty and responder.duty.port == config.port for responder in own_responders):
+        if any(responder.config and responder.config.port == config.port for responder in own_responders):
             return []
         family = socket.AF_INET6 if ":" in config.address else socket.AF_INET
         with socket.socket(family) as probe:
@@ -161,23 +161,26 @@ class LbHealthKit(Kit[LbHealthParameters]):
         return str(self.tools.site.runtime_dir / self.kind / self.tools.tag)
 
     @property
-    def _duty(self) -> ResponderDuty:
+    def _desired_config(self) -> ResponderConfig:
         parameters = self.parameters
-        return ResponderDuty(str(parameters.address or EVERYWHERE), parameters.port, parameters.path)
+        return ResponderConfig(str(parameters.address or ALL_ADDRESSES), parameters.port, parameters.path)
 
-    async def _present(self) -> ResponderDuty | None:
+    async def _running_config(self) -> ResponderConfig | None:
         """Return the settings of this resource's responder on the configured address and port, or None.
 
         The responder's path may differ from the configured one.
         """
         for responder in await self._in_thread(lambda: processes.responders(self._owner)):
-            if responder.duty and replace(responder.duty, path=self.parameters.path) == self._duty:
-                return responder.duty
+            if (
+                responder.config
+                and replace(responder.config, path=self.parameters.path) == self._desired_config
+            ):
+                return responder.config
         return None
 
-    async def _end(self, action: str) -> None:
+    async def _kill(self, action: str) -> None:
         try:
-            await self._in_thread(lambda: processes.end(self._owner, END_LIMIT_S))
+            await self._in_thread(lambda: processes.kill(self._owner, KILL_TIMEOUT_S))
         except OSError as error:
             raise self.error(action, f"cannot stop the health check responder: {error}") from error
 
@@ -185,13 +188,13 @@ class LbHealthKit(Kit[LbHealthParameters]):
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
-async def _ask(duty: ResponderDuty) -> bytes:
+async def _probe(config: ResponderConfig) -> bytes:
     """Send one health check to the responder and return the start of its response. May raise OSError."""
-    host = _LOOPBACK.get(duty.address, duty.address)
-    reader, writer = await asyncio.open_connection(host, duty.port)
+    host = _LOOPBACK.get(config.address, config.address)
+    reader, writer = await asyncio.open_connection(host, config.port)
     try:
-        if duty.path is not None:
-            writer.write(f"GET {duty.path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        if config.path is not None:
+            writer.write(f"GET {config.path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         return await reader.read(1_024)
     finally:
         writer.close()

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recovery_kits.lb_health import responder
-from recovery_kits.lb_health.responder import ResponderDuty
+from recovery_kits.lb_health.responder import ResponderConfig
 from recovery_kits.linux import processes
-from recovery_kits.linux.processes import FLAGS, Process
+from recovery_kits.linux.processes import PYTHON_FLAGS, Process
 
 PROGRAM = Path(responder.__file__)
 
@@ -22,12 +22,12 @@ class Responder:
 
     pid: int
     owner: str
-    duty: ResponderDuty | None  # None if the settings are in an unknown format.
+    config: ResponderConfig | None  # None if the settings are in an unknown format.
 
 
 def responders(owner: str) -> list[Responder]:
     """Return the running responders that were started with the given owner ID (one ID per resource)."""
-    found = map(_read, processes.running(responder.NAME, lambda process: _is_of(process, owner)))
+    found = map(_parse, processes.running(responder.NAME, lambda process: _has_owner(process, owner)))
     return [entry for entry in found if entry is not None]
 
 
@@ -37,26 +37,29 @@ def with_tag(tag: str) -> list[Responder]:
     An agent and a `kage` command use different runtime directories, and so different owner IDs for the same
     tag.
     """
-    found = map(_read, processes.running(responder.NAME, lambda _process: True))
+    found = map(_parse, processes.running(responder.NAME, lambda _process: True))
     return [entry for entry in found if entry is not None and Path(entry.owner).name == tag]
 
 
-def end(owner: str, limit_s: float) -> None:
+def kill(owner: str, timeout_s: float) -> None:
     """Kill all responders with the given owner ID, and wait until they have exited.
 
     Raise TimeoutError if one outlives the timeout, or PermissionError if one belongs to another user.
     """
-    processes.end(responder.NAME, lambda process: _is_of(process, owner), limit_s)
+    processes.kill_all(responder.NAME, lambda process: _has_owner(process, owner), timeout_s)
 
 
-def _is_of(process: Process, owner: str) -> bool:
-    found = _read(process)
+def _has_owner(process: Process, owner: str) -> bool:
+    found = _parse(process)
     return found is not None and found.owner == owner
 
 
-def _read(process: Process) -> Responder | None:
+def _parse(process: Process) -> Responder | None:
     """Parse a process's command line as that of a responder. Return None if it is a different program."""
     match process.argv:
-        case [_, *flags, script, owner, config_json] if (*flags, Path(script).name) == (*FLAGS, PROGRAM.name):
-            return Responder(process.pid, owner, ResponderDuty.read(config_json))
+        case [_, *flags, script, owner, config_json] if (*flags, Path(script).name) == (
+            *PYTHON_FLAGS,
+            PROGRAM.name,
+        ):
+            return Responder(process.pid, owner, ResponderConfig.from_json(config_json))
     return None

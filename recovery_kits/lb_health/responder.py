@@ -24,17 +24,17 @@ import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-MOST = 64  # A load balancer needs one or two connections for each of its Availability Zones.
-PATIENCE_S = 3.0
-LONGEST_REQUEST = 4_096  # The limit for the request line and headers.
+MAX_CONNECTIONS = 64  # A load balancer needs one or two connections for each of its Availability Zones.
+REQUEST_TIMEOUT_S = 3.0
+MAX_REQUEST_BYTES = 4_096  # The limit for the request line and headers.
 _REQUEST = re.compile(rb"(GET|HEAD|OPTIONS) (/[!-~]*) HTTP/1\.[01]\r\n")
-_PROXY_2 = b"\r\n\r\n\0\r\nQUIT\n"  # The signature of a PROXY protocol version 2 header.
-_WAITING = 16  # The listen backlog.
+_PROXY_V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"  # The signature of a PROXY protocol version 2 header.
+_BACKLOG = 16  # The listen backlog.
 NAME = "lb-health"  # The process name in /proc/PID/comm.
 
 
 @dataclass(frozen=True)
-class ResponderDuty:
+class ResponderConfig:
     """The settings of a health check responder.
 
     They are passed as JSON, so the field names must not change.
@@ -44,12 +44,12 @@ class ResponderDuty:
     port: int
     path: str | None  # The path that is answered with status 200, or None for TCP health checks.
 
-    def text(self) -> str:
+    def to_json(self) -> str:
         """Serialize the settings as JSON for the responder's command line."""
         return json.dumps(asdict(self))
 
     @classmethod
-    def read(cls, text: str) -> ResponderDuty | None:
+    def from_json(cls, text: str) -> ResponderConfig | None:
         """Parse responder settings from the JSON on a command line. Return None if the text is invalid."""
         try:
             return cls(**json.loads(text))
@@ -66,15 +66,15 @@ class ProbeServer:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer one health check connection, and close it."""
-        if len(self._open) >= MOST:
+        if len(self._open) >= MAX_CONNECTIONS:
             oldest = next(iter(self._open))
             del self._open[oldest]
             oldest.abort()
         self._open[writer.transport] = None
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 if self._path is not None:
-                    writer.write(reply(await _head(reader), self._path))
+                    writer.write(reply(await _read_request_head(reader), self._path))
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             writer.transport.abort()
         finally:
@@ -82,13 +82,13 @@ class ProbeServer:
             writer.close()
 
 
-async def _head(reader: asyncio.StreamReader) -> bytes:
+async def _read_request_head(reader: asyncio.StreamReader) -> bytes:
     """Read an HTTP request's line and headers, skipping any PROXY protocol header from the load balancer.
 
     Source: "The PROXY protocol, versions 1 & 2", sections 2.1 and 2.2.
     """
-    prefix = await reader.readexactly(len(_PROXY_2))  # Every valid request is longer than this.
-    if prefix == _PROXY_2:
+    prefix = await reader.readexactly(len(_PROXY_V2_SIGNATURE))  # Every valid request is longer than this.
+    if prefix == _PROXY_V2_SIGNATURE:
         await reader.readexactly(2)
         await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
         prefix = b""
@@ -116,22 +116,24 @@ def reply(head: bytes, path: str) -> bytes:
     return headers.encode() + (b"" if method == b"HEAD" else body)
 
 
-def listen(duty: ResponderDuty) -> socket.socket:
+def listen(config: ResponderConfig) -> socket.socket:
     """Create the responder's listening socket. Raise OSError if the address or port is unavailable."""
-    family = socket.AF_INET6 if ":" in duty.address else socket.AF_INET
-    return socket.create_server((duty.address, duty.port), family=family, backlog=_WAITING)
+    family = socket.AF_INET6 if ":" in config.address else socket.AF_INET
+    return socket.create_server((config.address, config.port), family=family, backlog=_BACKLOG)
 
 
-async def serve(duty: ResponderDuty, listener: socket.socket) -> None:
+async def serve(config: ResponderConfig, listener: socket.socket) -> None:
     """Answer health checks on `listener` until the process is killed."""
-    handler = ProbeServer(duty.path)
-    server = await asyncio.start_server(handler.serve, sock=listener, limit=LONGEST_REQUEST, backlog=_WAITING)
+    handler = ProbeServer(config.path)
+    server = await asyncio.start_server(
+        handler.serve, sock=listener, limit=MAX_REQUEST_BYTES, backlog=_BACKLOG
+    )
     await server.serve_forever()
 
 
 def main(_owner: str, text: str) -> None:
     """Open the port and fork the server into the background, or exit with the error on stderr."""
-    config = ResponderDuty(**json.loads(text))
+    config = ResponderConfig(**json.loads(text))
     Path("/proc/self/comm").write_text(NAME)
     try:
         listener = listen(config)

@@ -54,7 +54,7 @@ class LinkKit(Kit[LinkParameters]):
 
     def __init__(self, parameters: LinkParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._mark = tools.site.runtime_dir / self.kind / tools.tag
+        self._marker_file = tools.site.runtime_dir / self.kind / tools.tag
         self._targets = [LinkTarget(endpoint) for endpoint in parameters.reach]
 
     @classmethod
@@ -70,15 +70,15 @@ class LinkKit(Kit[LinkParameters]):
     async def restore(self) -> None:
         """Create the marker file that records that the resource is in service on this node."""
         try:
-            self._mark.parent.mkdir(parents=True, exist_ok=True)
-            self._mark.touch()
+            self._marker_file.parent.mkdir(parents=True, exist_ok=True)
+            self._marker_file.touch()
         except OSError as error:
             raise self.error("restore", f"cannot create the in-service marker file: {error}") from error
 
     async def remove(self) -> None:
         """Delete the marker file that records that the resource is in service on this node."""
         try:
-            self._mark.unlink(missing_ok=True)
+            self._marker_file.unlink(missing_ok=True)
         except OSError as error:
             raise self.error("remove", f"cannot delete the in-service marker file: {error}") from error
 
@@ -87,9 +87,9 @@ class LinkKit(Kit[LinkParameters]):
 
         Fail only if the marker file is missing.
         """
-        if not self._mark.exists():
+        if not self._marker_file.exists():
             return Check.failed("the resource is not in service on this node")
-        unreachable = await self._silent()
+        unreachable = await self._unreachable_targets()
         return Check.unknown(f"cannot connect to {', '.join(unreachable)}") if unreachable else Check.ok()
 
     async def reach(self) -> Mapping[str, bool]:
@@ -98,20 +98,20 @@ class LinkKit(Kit[LinkParameters]):
         Raise `Unanswered` if a target cannot be probed, for example because its name was never resolved.
         """
         results = await asyncio.gather(
-            *(target.answers() for target in self._targets), return_exceptions=True
+            *(target.is_reachable() for target in self._targets), return_exceptions=True
         )
         reachable = dict[str, bool]()
         for target, result in zip(self._targets, results, strict=True):
             if isinstance(result, BaseException):
-                raise self.unanswered("reach", f"cannot probe {target.at}: {result}") from result
-            reachable[str(target.at)] = result
+                raise self.unanswered("reach", f"cannot probe {target.endpoint}: {result}") from result
+            reachable[str(target.endpoint)] = result
         return reachable
 
     async def validate(self) -> list[Finding]:
         """Return a note for each unreachable target, which may be down or configured with the wrong port."""
-        unreachable = await self._silent()
+        unreachable = await self._unreachable_targets()
         remedy = "correct the entry in `reach`, or allow connections to it from this node"
         return [Finding(f"cannot connect to {target}", remedy, note=True) for target in unreachable]
 
-    async def _silent(self) -> list[str]:
+    async def _unreachable_targets(self) -> list[str]:
         return [name for name, is_reachable in (await self.reach()).items() if not is_reachable]

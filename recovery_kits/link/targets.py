@@ -13,11 +13,11 @@ import socket
 from ipaddress import ip_address
 
 from agent.config.toml.host_port import HostPort
-from agent.system.blocking import Blocking
-from recovery_kits.linux.exhaustion import is_shortage
+from agent.system.blocking import BlockingRunner
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
-CONNECT_S = 1.0
-LOOK_UP_S = 1.0
+CONNECT_TIMEOUT_S = 1.0
+RESOLVE_TIMEOUT_S = 1.0
 
 
 class LinkTarget:
@@ -26,34 +26,36 @@ class LinkTarget:
     The last resolved address is cached, because a network failure may cut off the DNS server as well.
     """
 
-    def __init__(self, at: HostPort) -> None:
-        self.at = at
-        self._names = Blocking("the name service", limit_s=LOOK_UP_S, most=1)
-        self._address = at.host if _is_address(at.host) else ""
+    def __init__(self, endpoint: HostPort) -> None:
+        self.endpoint = endpoint
+        self._resolver = BlockingRunner("the name service", timeout_s=RESOLVE_TIMEOUT_S, max_pending=1)
+        self._address = endpoint.host if _is_address(endpoint.host) else ""
 
-    async def answers(self) -> bool:
+    async def is_reachable(self) -> bool:
         """Return whether the target accepts a TCP connection. Raise OSError if it cannot be probed at all."""
-        address = await self._look_up()
+        address = await self._resolve()
         try:
-            async with asyncio.timeout(CONNECT_S):
-                _, writer = await asyncio.open_connection(address, self.at.port)
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(address, self.endpoint.port)
         except OSError as error:  # This includes TimeoutError.
-            if is_shortage(error):
+            if is_resource_exhaustion(error):
                 raise
             return False
         writer.transport.abort()
         return True
 
-    async def _look_up(self) -> str:
+    async def _resolve(self) -> str:
         """Resolve the target's host name.
 
         On failure, return the cached address, or raise OSError without one.
         """
-        host, port = self.at.host, self.at.port
+        host, port = self.endpoint.host, self.endpoint.port
         if host == self._address:
             return host
         try:
-            addresses = await self._names.do(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            addresses = await self._resolver.run(
+                lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            )
         except OSError:
             if not self._address:
                 raise

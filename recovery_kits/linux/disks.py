@@ -14,18 +14,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 
-LIMIT_S = 0.5  # For I/O in the state directory. If a read times out, the device is not rejected.
-_UNSTEADY = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
+DISK_TIMEOUT_S = 0.5  # For I/O in the state directory. If a read times out, the device is not rejected.
+_UNSTABLE_NAME = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
 
 
-def is_unsteady(device: str) -> bool:
+def is_unstable_name(device: str) -> bool:
     """Return whether a device name, such as /dev/nvme1n1, may refer to a different disk after a reboot."""
-    return _UNSTEADY.fullmatch(device) is not None
+    return _UNSTABLE_NAME.fullmatch(device) is not None
 
 
-def note(device: str, *, tags: bool = True) -> str:
+def unstable_name_warning(device: str, *, tags: bool = True) -> str:
     """Return the warning for an unstable device name. If `tags` is true, also suggest UUID=… as a
     replacement.
     """
@@ -33,7 +33,7 @@ def note(device: str, *, tags: bool = True) -> str:
     return f"{device} may refer to a different disk after a reboot. Use {alternative} instead."
 
 
-def identity(name: str, sys: Path = Path("/sys")) -> str:
+def persistent_id(name: str, sys: Path = Path("/sys")) -> str:
     """Return a persistent ID for a block device such as "nvme1n1p1", or "" if it has none.
 
     The ID is the disk's WWID or serial number, followed by the partition number for a partition.
@@ -42,63 +42,63 @@ def identity(name: str, sys: Path = Path("/sys")) -> str:
         folder = (sys / "class/block" / name).resolve(strict=True)
     except OSError:
         return ""
-    partition = _text(folder / "partition")
+    partition = _read_attribute(folder / "partition")
     disk = folder.parent if partition else folder
-    candidates = (_text(disk / attribute) for attribute in ("wwid", "device/wwid", "device/serial"))
+    candidates = (_read_attribute(disk / attribute) for attribute in ("wwid", "device/wwid", "device/serial"))
     disk_id = next(filter(None, candidates), "")
     return f"{disk_id} {partition}".strip() if disk_id else ""
 
 
-class Remembered:
+class DiskIdentityRecord:
     """A persistent record of the disk that a resource last used, for detecting swapped device names."""
 
     def __init__(self, path: Path, log: Callable[[str], None], sys: Path = Path("/sys")) -> None:
         self._path, self._log, self._sys = path, log, sys
-        self._disk = Blocking(f"the disk that holds {path}", limit_s=LIMIT_S)
+        self._disk = BlockingRunner(f"the disk that holds {path}", timeout_s=DISK_TIMEOUT_S)
 
-    async def why_not(self, device: str, *, tags: bool = True) -> str:
+    async def describe_mismatch(self, device: str, *, tags: bool = True) -> str:
         """Return an error message if the recorded disk now has another name than `device`, and otherwise "".
 
         If `tags` is true, the message also suggests UUID=… as a stable name.
         """
-        if not is_unsteady(device):
+        if not is_unstable_name(device):
             return ""
         try:
-            recorded = (await self._disk.do(self._path.read_text)).strip()
+            recorded = (await self._disk.run(self._path.read_text)).strip()
         except (OSError, UnicodeDecodeError):
             return ""
-        if not recorded or identity(_name(device), self._sys) == recorded:
+        if not recorded or persistent_id(_name(device), self._sys) == recorded:
             return ""
         devices = [entry.name for entry in (self._sys / "class/block").iterdir()]
-        current_name = next((name for name in devices if identity(name, self._sys) == recorded), None)
+        current_name = next((name for name in devices if persistent_id(name, self._sys) == recorded), None)
         if current_name is None:
             return ""
         return (
             f"{device} is not the disk that was used before, which is now /dev/{current_name}. "
-            f"{note(device, tags=tags)}"
+            f"{unstable_name_warning(device, tags=tags)}"
         )
 
-    async def keep(self, device: str) -> None:
+    async def save(self, device: str) -> None:
         """Record the disk that `device` refers to as the resource's disk, if the name is unstable. Log any
         failure.
         """
-        if not (is_unsteady(device) and (disk_id := identity(_name(device), self._sys))):
+        if not (is_unstable_name(device) and (disk_id := persistent_id(_name(device), self._sys))):
             return
         try:
-            await self._disk.do(lambda: self._write(disk_id))
+            await self._disk.run(lambda: self._write(disk_id))
         except OSError as error:
             self._log(f"cannot save the identity of the disk {device} for the next start: {error}")
 
-    def _write(self, now: str) -> None:
-        if not self._path.exists() or self._path.read_text().strip() != now:
-            replace_file(self._path, now.encode())
+    def _write(self, disk_id: str) -> None:
+        if not self._path.exists() or self._path.read_text().strip() != disk_id:
+            replace_file(self._path, disk_id.encode())
 
 
 def _name(device: str) -> str:
     return Path(device).name
 
 
-def _text(path: Path) -> str:
+def _read_attribute(path: Path) -> str:
     try:
         return path.read_text().strip()
     except OSError:

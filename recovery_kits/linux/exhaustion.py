@@ -6,26 +6,26 @@ import errno
 from fnmatch import fnmatch
 from pathlib import Path
 
-_LACKING = frozenset(
+_EXHAUSTION_ERRNOS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EDQUOT, errno.ENOBUFS}
 )
 _NO_THREAD = "can't start new thread"  # the message of Python's RuntimeError, which has no errno
 
 
-def is_shortage(error: BaseException | None) -> bool:
+def is_resource_exhaustion(error: BaseException | None) -> bool:
     """Return whether an error or its cause is a lack of file descriptors, memory, processes, threads or disk
     space.
     """
     while error is not None:
         if isinstance(error, OSError):
-            return error.errno in _LACKING
+            return error.errno in _EXHAUSTION_ERRNOS
         if isinstance(error, MemoryError) or str(error) == _NO_THREAD:
             return True
         error = error.__cause__
     return False
 
 
-def entries(folder: Path, pattern: str) -> list[Path]:
+def list_matching(folder: Path, pattern: str) -> list[Path]:
     """Return the sorted entries of `folder` whose names match `pattern`, or [] if the directory does not
     exist.
 

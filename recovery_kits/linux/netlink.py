@@ -17,10 +17,12 @@ ACKNOWLEDGE, DUMP, CREATE, EXCLUSIVE = 4, 0x300, 0x400, 0x200  # request flags (
 _REQUEST, _INTERRUPTED = 1, 0x10
 _ERROR, _DONE = 2, 3  # Message types. NLMSG_ERROR with errno 0 is an acknowledgement.
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
-_NESTED, _KIND = 0x8000, 0x3FFF
+_NESTED, _TYPE_MASK = 0x8000, 0x3FFF
 MESSAGE_BYTES = 65_536
-_TRIES = 5  # A dump fails if its data changes meanwhile, which is common on hosts that run many containers.
-_ANSWER_S = 10.0  # The response is normally immediate. The timeout prevents a hang if it is lost.
+_MAX_ATTEMPTS = (
+    5  # A dump fails if its data changes meanwhile, which is common on hosts that run many containers.
+)
+_RESPONSE_TIMEOUT_S = 10.0  # The response is normally immediate. The timeout prevents a hang if it is lost.
 
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _ATTRIBUTE = struct.Struct("=HH")  # length including this header, type
@@ -29,7 +31,7 @@ _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 
 
 @dataclass(frozen=True)
-class Raw:
+class RawMessage:
     """An unparsed netlink message from the kernel.
 
     `port` is the port ID of the socket whose request caused the message, or 0 if no request did.
@@ -40,11 +42,11 @@ class Raw:
     port: int
 
 
-def request(protocol: int, kind: int, flags: int, body: bytes) -> list[Raw]:
+def request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessage]:
     """Send a netlink request and return the response messages. Raise OSError with the kernel's errno on
     failure.
     """
-    for _ in range(_TRIES - 1):
+    for _ in range(_MAX_ATTEMPTS - 1):
         try:
             return _request(protocol, kind, flags, body)
         except BlockingIOError:  # EAGAIN: the request had no effect, so it is safe to retry.
@@ -52,11 +54,11 @@ def request(protocol: int, kind: int, flags: int, body: bytes) -> list[Raw]:
     return _request(protocol, kind, flags, body)
 
 
-def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[Raw]:
+def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessage]:
     with open_socket(protocol) as sock:
-        sock.settimeout(_ANSWER_S)
+        sock.settimeout(_RESPONSE_TIMEOUT_S)
         sock.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body)
-        responses = list[Raw]()
+        responses = list[RawMessage]()
         while True:
             for response_flags, response in _messages(sock.recv(MESSAGE_BYTES)):
                 if response_flags & _INTERRUPTED:  # NLM_F_DUMP_INTR: the dump is inconsistent.
@@ -83,7 +85,7 @@ def open_socket(protocol: int, groups: Iterable[int] = ()) -> socket.socket:
     return sock
 
 
-def messages(data: bytes) -> list[Raw]:
+def messages(data: bytes) -> list[RawMessage]:
     """Parse the data from one `recv` into netlink messages, omitting NLMSG_ERROR and NLMSG_DONE."""
     return [raw for _, raw in _messages(data) if raw.type not in {_ERROR, _DONE}]
 
@@ -97,7 +99,7 @@ def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
             raise OSError(
                 errno.EBADMSG, f"invalid netlink attribute length {length} in a message of {len(data)} bytes"
             )
-        yield kind & _KIND, data[offset + _ATTRIBUTE.size : offset + length]
+        yield kind & _TYPE_MASK, data[offset + _ATTRIBUTE.size : offset + length]
         offset += _aligned(length)
 
 
@@ -133,7 +135,7 @@ def text(content: bytes) -> str:
     return content.rstrip(b"\0").decode()
 
 
-def _messages(data: bytes) -> Iterator[tuple[int, Raw]]:
+def _messages(data: bytes) -> Iterator[tuple[int, RawMessage]]:
     """Yield the header flags and the message for each netlink message in the received data."""
     offset = 0
     while offset + _HEADER.size <= len(data):
@@ -142,7 +144,7 @@ def _messages(data: bytes) -> Iterator[tuple[int, Raw]]:
             raise OSError(
                 errno.EBADMSG, f"invalid netlink message length {length} in {len(data)} received bytes"
             )
-        yield flags, Raw(kind, data[offset + _HEADER.size : offset + length], port)
+        yield flags, RawMessage(kind, data[offset + _HEADER.size : offset + length], port)
         offset += _aligned(length)
 
 

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _PROC = Path("/proc")
-FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
+PYTHON_FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
 
 
 @dataclass(frozen=True)
@@ -38,19 +38,21 @@ class Process:
     since: int = 0  # the start time in clock ticks, which distinguishes processes with the same PID
 
 
-Fits = Callable[[Process], bool]
+ProcessFilter = Callable[[Process], bool]
 
 
-def running(name: str, fits: Fits, users: Collection[int] = ()) -> list[Process]:
+def running(name: str, matches: ProcessFilter, users: Collection[int] = ()) -> list[Process]:
     """Return the processes that are named `name`, satisfy `matches`, and belong to the current user or to
     `users`.
 
     `name` is compared with /proc/PID/comm, which has at most 15 characters.
     """
-    return [process for _, process in running_as((name,), fits, users)]
+    return [process for _, process in running_as((name,), matches, users)]
 
 
-def running_as(names: Collection[str], fits: Fits, users: Collection[int] = ()) -> list[tuple[str, Process]]:
+def running_as(
+    names: Collection[str], matches: ProcessFilter, users: Collection[int] = ()
+) -> list[tuple[str, Process]]:
     """Return (name, process) for each process that has one of `names`, scanning /proc only once.
 
     A process must also satisfy `matches`, and belong to the current user or to `users`.
@@ -61,8 +63,8 @@ def running_as(names: Collection[str], fits: Fits, users: Collection[int] = ()) 
         (name, process)
         for pid in pids
         if (name := _name(pid)) in names
-        and (process := _look(pid, name)) is not None
-        and fits(process)
+        and (process := _read_process(pid, name)) is not None
+        and matches(process)
         and user_of(_PROC / str(pid)) in allowed_uids
     ]
 
@@ -80,28 +82,28 @@ def user_of(process: Path) -> int | None:
     return next(int(line.split()[1]) for line in lines if line.startswith("Uid:"))
 
 
-def end(name: str, fits: Fits, limit_s: float, users: Collection[int] = ()) -> None:
+def kill_all(name: str, matches: ProcessFilter, timeout_s: float, users: Collection[int] = ()) -> None:
     """Send SIGKILL to every process that `running` finds for these arguments, and wait until all have exited.
 
     Raise TimeoutError if a process still exists after `timeout_s`, and PermissionError if one cannot be
     signalled because it belongs to another user. Both are subclasses of OSError.
     """
-    deadline = time.monotonic() + limit_s
+    deadline = time.monotonic() + timeout_s
     # Scan again, because a new process may have started meanwhile.
-    while found := running(name, fits, users):
+    while found := running(name, matches, users):
         for process in found:
-            _end(process, name, deadline)
+            _kill(process, name, deadline)
 
 
-def send(process: Process, name: str, number: signal.Signals) -> None:
+def send_signal(process: Process, name: str, number: signal.Signals) -> None:
     """Send a signal to a process that `running` returned, unless it has exited. May raise PermissionError."""
-    with _held(process, name) as pidfd:
+    with _open_pidfd(process, name) as pidfd:
         if pidfd is not None:
             _send(pidfd, number)
 
 
 @contextmanager
-def _held(process: Process, name: str) -> Iterator[int | None]:
+def _open_pidfd(process: Process, name: str) -> Iterator[int | None]:
     """Yield a pidfd for `process`, or None if the process has exited or its PID has been reused."""
     try:
         pidfd = os.pidfd_open(process.pid)
@@ -109,7 +111,7 @@ def _held(process: Process, name: str) -> Iterator[int | None]:
         yield None
         return
     try:
-        current = _look(process.pid, name)
+        current = _read_process(process.pid, name)
         yield None if current is None or current.since != process.since else pidfd
     finally:
         os.close(pidfd)
@@ -120,14 +122,14 @@ def _send(pidfd: int, number: signal.Signals) -> None:
         signal.pidfd_send_signal(pidfd, number)
 
 
-def _end(process: Process, name: str, until: float) -> None:
-    with _held(process, name) as pidfd:
+def _kill(process: Process, name: str, deadline: float) -> None:
+    with _open_pidfd(process, name) as pidfd:
         if pidfd is None:
             return
         _send(pidfd, signal.SIGKILL)
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
-        if not poll.poll(max(until - time.monotonic(), 0.0) * 1_000):
+        if not poll.poll(max(deadline - time.monotonic(), 0.0) * 1_000):
             raise TimeoutError(f"process {process.pid} still exists after SIGKILL")
 
 
@@ -139,7 +141,7 @@ def _name(pid: int) -> str:
         return ""
 
 
-def _look(pid: int, name: str) -> Process | None:
+def _read_process(pid: int, name: str) -> Process | None:
     """Return a snapshot of the process `pid`, or None if it is not named `name` or has exited."""
     if _name(pid) != name:
         return None

@@ -36,7 +36,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
                 else "specify the path of the script file",
             )
         ]
-    findings = _writers(script)
+    findings = _write_access_findings(script)
     if not os.access(script, os.X_OK):
         findings.append(Finding(f"{script} is not executable", f"chmod +x {script}"))
     return findings + interpreter_findings(script)
@@ -73,7 +73,7 @@ def interpreter_findings(script: Path) -> list[Finding]:
     return []
 
 
-def _writers(script: Path) -> list[Finding]:
+def _write_access_findings(script: Path) -> list[Finding]:
     """Return a finding for the script and for each parent directory that another user can modify.
 
     A user who can edit or replace the script can run code with the agent's privileges.

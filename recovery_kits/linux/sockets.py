@@ -21,10 +21,12 @@ from recovery_kits.linux.netlink import DUMP, request
 
 _PROC = Path("/proc")
 _ESTABLISHED = "01"
-_SOCK_DIAG, _BY_FAMILY, _LISTENS = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
+_SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
 _DIAG_REQUEST = struct.Struct("=BBxxI48x")  # family, protocol, state mask; no address or port filter
-_DIAG_ANSWER = struct.Struct("!4xH2x16s")  # the socket's local port and address
-_NOBODYS = "0"  # the inode of an orphaned socket, which its process has closed but the kernel still holds
+_DIAG_RESPONSE = struct.Struct("!4xH2x16s")  # the socket's local port and address
+_ORPHAN_INODE = (
+    "0"  # the inode of an orphaned socket, which its process has closed but the kernel still holds
+)
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class PortHolder:
         )
 
 
-def holders(address: str, port: int) -> list[PortHolder]:
+def port_holders(address: str, port: int) -> list[PortHolder]:
     """Return the owners of the TCP and UDP sockets that are bound to `port` on `address` or on a wildcard
     address.
     """
@@ -55,12 +57,12 @@ def holders(address: str, port: int) -> list[PortHolder]:
     found = {
         fields[9]: int(fields[7])  # socket inode -> UID
         for fields in _sockets("tcp", "udp")
-        if fields[1] in wanted and fields[9] != _NOBODYS
+        if fields[1] in wanted and fields[9] != _ORPHAN_INODE
     }
-    return [_program(inode, uid) for inode, uid in found.items()]
+    return [_find_holder(inode, uid) for inode, uid in found.items()]
 
 
-def strangers(address: str, port: int, users: Collection[str] = ()) -> list[PortHolder]:
+def foreign_port_holders(address: str, port: int, users: Collection[str] = ()) -> list[PortHolder]:
     """Return the owners of sockets bound to `port` on `address`, except root, the current user and
     `users`.
     """
@@ -70,7 +72,7 @@ def strangers(address: str, port: int, users: Collection[str] = ()) -> list[Port
             trusted_uids.add(pwd.getpwnam(name).pw_uid)
         except KeyError:
             continue
-    return [holder for holder in holders(address, port) if holder.uid not in trusted_uids]
+    return [holder for holder in port_holders(address, port) if holder.uid not in trusted_uids]
 
 
 def connected(addresses: Collection[str], port: int) -> str | None:
@@ -90,7 +92,7 @@ def listening(ports: Collection[HostPort]) -> set[HostPort]:
     # The kernel lacks `inet_diag`. Fall back to /proc/net, which also lists every connection.
     except FileNotFoundError:
         in_hex = {f"{_in_hex(endpoint.host)}:{endpoint.port:04X}": endpoint for endpoint in ports}
-        listed = {fields[1] for fields in _sockets("tcp") if fields[3] == f"{_LISTENS:02X}"}
+        listed = {fields[1] for fields in _sockets("tcp") if fields[3] == f"{_TCP_LISTEN:02X}"}
         return {in_hex[local_address] for local_address in listed if local_address in in_hex}
 
 
@@ -100,9 +102,9 @@ def _listeners() -> Iterator[tuple[bytes, int]]:
     Source: include/uapi/linux/inet_diag.h, `struct inet_diag_req_v2` and `struct inet_diag_msg`.
     """
     for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        body = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _LISTENS)
+        body = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)
         for response in request(_SOCK_DIAG, _BY_FAMILY, DUMP, body):
-            port, address = _DIAG_ANSWER.unpack_from(response.content)
+            port, address = _DIAG_RESPONSE.unpack_from(response.content)
             yield address[:size], port
 
 
@@ -127,7 +129,7 @@ def _in_hex(address: str) -> str:
     return "".join(f"{int.from_bytes(word, sys.byteorder):08X}" for word in words)
 
 
-def _program(inode: str, uid: int) -> PortHolder:
+def _find_holder(inode: str, uid: int) -> PortHolder:
     """Find the process that has the socket `inode` open. Return only the UID if that process is not
     visible.
     """

@@ -20,10 +20,10 @@ from msgspec import Meta
 from agent.core.model import Thing
 from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit
-from recovery_kits.linux.exhaustion import entries, is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
 
 BLOCK = Path("/sys/block")
-_EVERY_DEVICE = ("--devicesfile", "")
+_NO_DEVICES_FILE = ("--devicesfile", "")
 _COLUMNS = "lv_name,lv_active,lv_skip_activation"
 
 
@@ -60,7 +60,7 @@ class LvmKit(Kit[LvmParameters]):
 
     async def restore(self) -> None:
         """Activate all logical volumes of the group. Succeeds if they are already active."""
-        await self._activate("restore", "y")
+        await self._set_activation("restore", "y")
         check = await self.quick_check()
         if check.why:
             raise self.error("restore", check.why)
@@ -71,9 +71,9 @@ class LvmKit(Kit[LvmParameters]):
         LVM refuses while a volume is mounted or otherwise open.
         """
         try:
-            if self._active():
-                await self._activate("remove", "n")
-            names = self._active()
+            if self._active_volumes():
+                await self._set_activation("remove", "n")
+            names = self._active_volumes()
         except OSError as error:
             raise self.error("remove", f"cannot list the device-mapper devices: {error}") from error
         if names:
@@ -82,9 +82,9 @@ class LvmKit(Kit[LvmParameters]):
     async def quick_check(self) -> Check:
         """Check that every logical volume of the group is active, except those marked to skip activation."""
         try:
-            if not self._active():
+            if not self._active_volumes():
                 return Check.failed(f"volume group {self.parameters.group} is not active")
-            volumes = await self._tell("lvs", _COLUMNS)
+            volumes = await self._report("lvs", _COLUMNS)
         except (CommandFailed, OSError, ValueError) as error:
             return Check.unknown(f"cannot query the state of the logical volumes: {error}")
         wanted = [volume for volume in volumes if not volume["lv_skip_activation"]]
@@ -97,7 +97,7 @@ class LvmKit(Kit[LvmParameters]):
         if find_program("vgs") is None:
             return [Finding("LVM is not installed", "apt install lvm2")]
         try:
-            (row,) = await self._tell("vgs", "vg_autoactivation")
+            (row,) = await self._report("vgs", "vg_autoactivation")
         except (CommandFailed, OSError, ValueError) as error:
             return [
                 Finding(f"cannot find volume group {group}: {error}", "attach its disks, or correct `group`")
@@ -111,28 +111,28 @@ class LvmKit(Kit[LvmParameters]):
             ]
         return []
 
-    def _active(self) -> list[str]:
+    def _active_volumes(self) -> list[str]:
         """Return the device-mapper names of the group's active logical volumes. Raises OSError.
 
         Such a name has the form GROUP-VOLUME, with each hyphen inside either part doubled.
         """
         prefix = re.compile(rf"{re.escape(self.parameters.group.replace('-', '--'))}-(?!-)")
-        return sorted(name for name in map(_name, entries(BLOCK, "dm-*")) if prefix.match(name))
+        return sorted(name for name in map(_mapper_name, list_matching(BLOCK, "dm-*")) if prefix.match(name))
 
-    async def _activate(self, action: str, how: str) -> None:
-        argv = ("vgchange", *_EVERY_DEVICE, "--activate", how, self.parameters.group)
+    async def _set_activation(self, action: str, flag: str) -> None:
+        argv = ("vgchange", *_NO_DEVICES_FILE, "--activate", flag, self.parameters.group)
         try:
             await self.tools.run(*argv, log=self.tools.log)
         except (CommandFailed, OSError) as error:
             raise self.error(action, str(error)) from error
 
-    async def _tell(self, program: str, columns: str) -> list[dict[str, Any]]:
+    async def _report(self, program: str, columns: str) -> list[dict[str, Any]]:
         """Run the LVM reporting command `program` for the volume group, and return the report's rows.
 
         Raises CommandFailed or OSError if the command fails, and ValueError if its output is not an LVM
         report.
         """
-        argv = (program, *_EVERY_DEVICE, "--reportformat", "json", "--options", columns)
+        argv = (program, *_NO_DEVICES_FILE, "--reportformat", "json", "--options", columns)
         output = msgspec.json.decode(await self.tools.run(*argv, self.parameters.group))
         try:
             ((rows,),) = (report.values() for report in output["report"])
@@ -141,7 +141,7 @@ class LvmKit(Kit[LvmParameters]):
         return list(rows)
 
 
-def _name(device: Path) -> str:
+def _mapper_name(device: Path) -> str:
     """Return the name of a device-mapper device, or "" if it has just disappeared.
 
     A backup snapshot, for example, can be removed at any time.
@@ -149,6 +149,6 @@ def _name(device: Path) -> str:
     try:
         return (device / "dm/name").read_text().strip()
     except OSError as error:
-        if is_shortage(error):
+        if is_resource_exhaustion(error):
             raise
         return ""

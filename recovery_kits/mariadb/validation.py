@@ -15,7 +15,7 @@ _FLUSH = "innodb-flush-log-at-trx-commit"
 _SAFE = {_FLUSH: ("1", "3"), "innodb-doublewrite": ("ON", "TRUE")}  # 10.x reports TRUE; 11.x reports ON.
 _UNSET = "(No default value)"
 _LOSS = "a crash may lose committed transactions"
-_NEEDED = "another node may be unable to start the server after a crash"
+_NO_FAILOVER = "another node may be unable to start the server after a crash"
 
 
 def findings(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
@@ -40,9 +40,9 @@ def _binary_log(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(f"log-bin is set and sync-binlog is not 1, so {_LOSS}", "set sync-binlog to 1")
     log = data / settings["log-bin"]
     if log.name == f"{socket.gethostname().partition('.')[0]}-bin":
-        problem = f"the binary log {log.name} is named after this host, so {_NEEDED}"
+        problem = f"the binary log {log.name} is named after this host, so {_NO_FAILOVER}"
         yield Finding(problem, "give the log the same name on every node, for example: log-bin = binlog")
     if (device := log.parent.stat().st_dev) != data.stat().st_dev:
-        problem = f"the binary log {log} is not on the same filesystem as the data, so {_NEEDED}"
+        problem = f"the binary log {log} is not on the same filesystem as the data, so {_NO_FAILOVER}"
         may_move = device != Path("/").stat().st_dev
         yield Finding(problem, "put the log on a filesystem that moves with the data", note=may_move)

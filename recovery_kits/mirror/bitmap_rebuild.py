@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 
 from recovery_kits.contract import KitError
-from recovery_kits.mirror.job import Tell
+from recovery_kits.mirror.job import ProgressCallback
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.geometry import KIB
 from recovery_kits.mirror.md.sysfs import IDLE
@@ -28,7 +28,7 @@ def replacement_blocker(tag: str, source: Source) -> str:
     Such a target could not take over after a crash during the replacement. Return "" if there is no such
     target.
     """
-    for node, controller in source.keepers.items():
+    for node, controller in source.controllers.items():
         if not controller.link.has_current_server:
             return (
                 f"the connection to {node} was made with an earlier release, which cannot take over if the "
@@ -46,7 +46,9 @@ class BitmapRebuild:
 
     def require_ready(self) -> None:
         """Raise KitError unless every replica is in sync and no target runs an older disk server."""
-        if stale := [controller.node for controller in self._source.keepers.values() if not controller.whole]:
+        if stale := [
+            controller.node for controller in self._source.controllers.values() if not controller.in_sync
+        ]:
             raise self._refusal(
                 f"the replica on {' and '.join(stale)} is not in sync, and a new bitmap would lose the "
                 "record of the writes that it missed; repeat the command when every replica is in sync"
@@ -54,7 +56,7 @@ class BitmapRebuild:
         if blocker := replacement_blocker(self._tag, self._source):
             raise self._refusal(blocker)
 
-    async def run(self, _report_progress: Tell) -> str:
+    async def run(self, _report_progress: ProgressCallback) -> str:
         """Rebuild the bitmap and return the result message. Raises KitError, OSError and CommandFailed."""
         async with self._source.bitmap_lock:
             if (state := await self._array.state()) is None:

@@ -21,7 +21,7 @@ from cryptography.x509.oid import NameOID
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 
 # A certificate is valid for as long as its cluster key is, so validation does not depend on any clock.
-_FROM, _UNTIL = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+_NOT_BEFORE, _NOT_AFTER = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _NAME_DIGITS, _SERIAL_BYTES = 16, 16
 
 
@@ -50,7 +50,7 @@ def _certificate(key: Ed25519PrivateKey) -> str:
         subject_name=name,
         public_key=public,
         serial_number=int.from_bytes(b"\1" + raw[: _SERIAL_BYTES - 1], "big"),
-        not_valid_before=_FROM,
-        not_valid_after=_UNTIL,
+        not_valid_before=_NOT_BEFORE,
+        not_valid_after=_NOT_AFTER,
     ).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     return builder.sign(key, None).public_bytes(Encoding.PEM).decode()

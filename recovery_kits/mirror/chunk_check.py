@@ -24,7 +24,7 @@ async def chunk_findings(
     `found` is the disk's content. An existing leg keeps its own bitmap, so it produces no finding. A blank
     disk of an existing mirror gets the source's bitmap, so with `mirror_exists` the finding is only a note.
     """
-    if chunk_kib is None or (found is not None and found.holds is DiskContent.LEG):
+    if chunk_kib is None or (found is not None and found.content is DiskContent.LEG):
         return []
     size = await asyncio.to_thread(device_size_bytes, Path(disk))
     smallest = min_creation_chunk_bytes(size)

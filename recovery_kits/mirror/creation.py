@@ -18,41 +18,43 @@ _PACKAGES = {"xfs": "xfsprogs", "ext4": "e2fsprogs"}
 FILESYSTEMS = tuple(_MKFS)
 
 
-class Occupied(Exception):
+class DiskOccupiedError(Exception):
     """The disk must not be modified, for example because it is in use or holds data. The message says why."""
 
 
-def require_unused(place: MirrorSpec) -> None:
+def require_unused(spec: MirrorSpec) -> None:
     """Raise DiskOccupiedError if the local disk is mounted, used as swap or held by another device."""
-    if uses := users(place.disk_name):
-        raise Occupied(f"{place.disk} is in use: {', '.join(uses)}; unmount or release it first")
+    if uses := users(spec.disk_name):
+        raise DiskOccupiedError(f"{spec.disk} is in use: {', '.join(uses)}; unmount or release it first")
 
 
-def require_blank(place: MirrorSpec, disk: FoundDisk, *, overwrite: bool) -> None:
+def require_blank(spec: MirrorSpec, disk: FoundDisk, *, overwrite: bool) -> None:
     """Raise DiskOccupiedError unless the disk is blank or `overwrite` allows its content to be destroyed.
 
     An unreadable or converted disk is rejected even with `overwrite`.
     """
-    if disk.holds is DiskContent.UNREADABLE:
-        raise Occupied(disk.why)
+    if disk.content is DiskContent.UNREADABLE:
+        raise DiskOccupiedError(disk.problem)
     if disk.is_converted:
-        operands = f"{place.tag} {place.node}"
-        raise Occupied(
-            f"{place.disk} holds a converted filesystem, which create never overwrites. If the conversion "
+        operands = f"{spec.tag} {spec.node}"
+        raise DiskOccupiedError(
+            f"{spec.disk} holds a converted filesystem, which create never overwrites. If the conversion "
             f"was interrupted, repeat kage mirror convert {operands}. To discard the files, run "
             f"kage mirror wipe {operands} (if this is the last complete replica, first run "
             f"kage mirror unconvert {operands})"
         )
-    if disk.holds is DiskContent.BLANK or overwrite:
+    if disk.content is DiskContent.BLANK or overwrite:
         return
     if disk.filesystem is not None:
-        raise Occupied(f"{disk.why}; {place.convert_advice}; to discard the data instead, add --overwrite")
-    if disk.why:
-        raise Occupied(f"{disk.why}; to discard the data, add --overwrite")
+        raise DiskOccupiedError(
+            f"{disk.problem}; {spec.convert_advice}; to discard the data instead, add --overwrite"
+        )
+    if disk.problem:
+        raise DiskOccupiedError(f"{disk.problem}; to discard the data, add --overwrite")
     # If the agent exited during mkfs, the replica is indistinguishable from one that holds real data.
-    raise Occupied(
-        f"{place.disk} already holds a replica of this mirror. If its creation was interrupted or its data "
-        f"is not needed, add --overwrite. To use its data, run kage mirror force {place.tag} {place.node}"
+    raise DiskOccupiedError(
+        f"{spec.disk} already holds a replica of this mirror. If its creation was interrupted or its data "
+        f"is not needed, add --overwrite. To use its data, run kage mirror force {spec.tag} {spec.node}"
     )
 
 
@@ -66,7 +68,7 @@ async def erase(disk: str, run: Run) -> None:
 
 
 async def create(
-    array: Array, place: MirrorSpec, *, chunk_kib: int | None, filesystem: str | None, run: Run
+    array: Array, spec: MirrorSpec, *, chunk_kib: int | None, filesystem: str | None, run: Run
 ) -> str:
     """Create the array on a blank disk, optionally with a filesystem, and return the result message.
 
@@ -74,18 +76,18 @@ async def create(
     filesystem would look like a complete replica.
     """
     chunk_bytes = None if chunk_kib is None else chunk_kib * 1024
-    await array.create(raid_disks=1 + len(place.peers), chunk_bytes=chunk_bytes)
+    await array.create(raid_disks=1 + len(spec.peers), chunk_bytes=chunk_bytes)
     try:
         if filesystem is not None:
             await _mkfs(filesystem, array.device, run)
     except (CommandFailed, OSError):
         await array.stop()
-        await erase(place.disk, run)
+        await erase(spec.disk, run)
         raise
     finally:
         await array.stop()
     suffix = f" with an empty {filesystem} filesystem" if filesystem else ""
-    return f"{place.disk} is now the first replica of {place.device}{suffix}"
+    return f"{spec.disk} is now the first replica of {spec.device}{suffix}"
 
 
 async def _mkfs(filesystem: str, device: str, run: Run) -> None:

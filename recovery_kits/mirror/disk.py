@@ -25,7 +25,7 @@ from recovery_kits.mirror.convert.filesystems import (
 )
 from recovery_kits.mirror.convert.layout import BLOCK, Layout, parse_label
 from recovery_kits.mirror.md.leg import Leg, Read, read_leg
-from recovery_kits.mirror.md.superblock import Instead, NoLeg
+from recovery_kits.mirror.md.superblock import NoLeg, NoLegKind
 
 BLANK_BYTES = 1 << 20
 # the magic number and version of md's bitmap, which the array's UUID follows
@@ -46,8 +46,8 @@ class DiskContent(Enum):
 class FoundDisk:
     """The result of inspecting a mirror's local disk."""
 
-    holds: DiskContent
-    why: str = ""  # the reason why the disk is neither a leg nor blank
+    content: DiskContent
+    problem: str = ""  # the reason why the disk is neither a leg nor blank
     leg: Leg | None = None
     layout: Layout | None = None  # set if the disk was converted and this mirror may use it
     filesystem: Filesystem | None = None  # set if the disk holds only a filesystem of a convertible type
@@ -55,7 +55,7 @@ class FoundDisk:
     @property
     def is_converted(self) -> bool:
         """Return whether the disk is a leg that `kage mirror convert` created from an existing filesystem."""
-        return self.holds is DiskContent.LEG and self.layout is not None
+        return self.content is DiskContent.LEG and self.layout is not None
 
 
 async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> FoundDisk:
@@ -84,8 +84,8 @@ async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> F
 async def _inspect_without_leg(
     found: NoLeg, device: str, array_uuid: UUID, *, read: Read, run: Run
 ) -> FoundDisk:
-    if found.what is Instead.DAMAGED:
-        return FoundDisk(DiskContent.FOREIGN, f"{device}: {found.why}")
+    if found.kind is NoLegKind.DAMAGED:
+        return FoundDisk(DiskContent.FOREIGN, f"{device}: {found.problem}")
     if kinds := await _signatures(device, run):
         reason, filesystem = f"{device} holds {', '.join(kinds)}", None
         if len(kinds) == 1 and kinds[0] in CONVERTIBLE:
@@ -94,7 +94,7 @@ async def _inspect_without_leg(
             except UnsupportedFilesystemError as error:
                 reason += f" ({error})"
         return FoundDisk(DiskContent.FOREIGN, reason, filesystem=filesystem)
-    if found.what is Instead.BLANK:
+    if found.kind is NoLegKind.BLANK:
         head = await read(0, BLANK_BYTES)
         # The source zeroes a leg's superblock before a full resync. If it crashes at that point, the old
         # bitmap remains, and the disk still counts as blank.
@@ -115,9 +115,9 @@ async def _inspect_converted_without_leg(
     The disk counts as blank only if the source zeroed the superblock before a full resync, which leaves this
     array's bitmap in place. Otherwise it is foreign.
     """
-    if found.what is Instead.BLANK and _BITMAP_START + array_uuid.bytes in await read(0, BLANK_BYTES):
+    if found.kind is NoLegKind.BLANK and _BITMAP_START + array_uuid.bytes in await read(0, BLANK_BYTES):
         return FoundDisk(DiskContent.BLANK, layout=layout)
-    reason = f"{device} holds a converted filesystem, but the mirror's header is damaged: {found.why}"
+    reason = f"{device} holds a converted filesystem, but the mirror's header is damaged: {found.problem}"
     return FoundDisk(DiskContent.FOREIGN, reason)
 
 

@@ -17,49 +17,51 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 
-_LIMIT_S = 5.0  # for I/O on the marker file
+_TIMEOUT_S = 5.0  # for I/O on the marker file
 
 
 class Encryption:
     """The TLS policy and credentials of one mirror on this node."""
 
-    def __init__(self, note: Path, secrets: Callable[[], tuple[bytes, ...]], configured: bool | None) -> None:
-        self.note, self.configured, self._secrets = note, configured, secrets
-        self._blocking = Blocking(f"the TLS marker file {note}", limit_s=_LIMIT_S)
-        self._noted: bool | None = None  # None until the first successful check
+    def __init__(
+        self, marker: Path, secrets: Callable[[], tuple[bytes, ...]], configured: bool | None
+    ) -> None:
+        self.marker, self.configured, self._secrets = marker, configured, secrets
+        self._blocking = BlockingRunner(f"the TLS marker file {marker}", timeout_s=_TIMEOUT_S)
+        self._has_marker: bool | None = None  # None until the first successful check
 
     @property
-    def only(self) -> bool:
+    def required(self) -> bool:
         """Return whether replication requires TLS, according to the configuration or else the marker file."""
-        return bool(self._noted) if self.configured is None else self.configured
+        return bool(self._has_marker) if self.configured is None else self.configured
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Check whether the TLS marker file exists, and create it if the configuration has `tls = true`.
 
         After an I/O error, the previous result stays valid. Raise OSError only if there is no previous result
         and `tls` is not configured, because it is then unknown whether TLS is required.
         """
         try:
-            self._noted = await self._blocking.do(self._exists)
-            if self.configured and not self._noted:
-                await self.demand()
+            self._has_marker = await self._blocking.run(self._exists)
+            if self.configured and not self._has_marker:
+                await self.require_tls()
         except OSError:
-            if self._noted is None and self.configured is None:
+            if self._has_marker is None and self.configured is None:
                 raise
 
-    async def demand(self) -> None:
+    async def require_tls(self) -> None:
         """Create the marker file, which makes TLS mandatory for this mirror from now on. Raises OSError."""
-        await self._blocking.do(lambda: replace_file(self.note, b""))
-        self._noted = True
+        await self._blocking.run(lambda: replace_file(self.marker, b""))
+        self._has_marker = True
 
     def _exists(self) -> bool:
         try:
-            self.note.stat()
+            self.marker.stat()
         except FileNotFoundError:
             return False
         return True
@@ -72,5 +74,5 @@ class Encryption:
         if self.configured is False:
             return None
         if not (secrets := self._secrets()):
-            raise NbdError(self.note.stem, "cannot use TLS because this node has no cluster key")
+            raise NbdError(self.marker.stem, "cannot use TLS because this node has no cluster key")
         return credentials(secrets)

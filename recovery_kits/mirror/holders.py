@@ -20,7 +20,7 @@ def users(device: str) -> list[str]:
     found = [f"mounted on {mount.mount_point}" for mount in read_mounts() if mount.device_number == number]
     if f"/dev/{device}" in _swaps():
         found.append("used as swap")
-    found += [f"{_said(holder)} is stacked on it" for holder in _names(directory / "holders")]
+    found += [f"{_describe_holder(holder)} is stacked on it" for holder in _names(directory / "holders")]
     for partition in _names(directory):
         if (directory / partition / "partition").exists():
             found += [f"partition {partition}: {use}" for use in users(partition)]
@@ -37,7 +37,7 @@ def mapped_device(name: str, *, on: str | None = None) -> str | None:
     return next((device for device in mapped if _text(_BLOCK / device / "dm" / "name") == name), None)
 
 
-def _said(holder: str) -> str:
+def _describe_holder(holder: str) -> str:
     """Return a holder's kernel name with its device-mapper name, if any: "dm-0 (vg-data)" or "md127"."""
     name = _text(_BLOCK / holder / "dm" / "name")
     return f"{holder} ({name})" if name else holder

@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from recovery_kits.contract import CommandFailed, KitError
-from recovery_kits.mirror.creation import Occupied
+from recovery_kits.mirror.creation import DiskOccupiedError
 from recovery_kits.mirror.nbd.protocol import NbdError
 
-Tell = Callable[[float], None]
+ProgressCallback = Callable[[float], None]
 """A callback through which a job reports its progress in percent."""
 
 
@@ -43,26 +43,26 @@ class Jobs:
         """Return the subcommand of the running job, or "" if no job is running."""
         return self._job.verb if self._job is not None and self._job.state == "running" else ""
 
-    def begin(self, verb: str, work: Callable[[Tell], Awaitable[str]]) -> None:
+    def start(self, subcommand: str, work: Callable[[ProgressCallback], Awaitable[str]]) -> None:
         """Start `work` as a background job. No other job may be running.
 
         The string that `work` returns, or the message of its error, becomes the job's result text.
         """
         assert not self.running
-        self._job = Job(verb)
-        self._task = asyncio.create_task(self._follow(self._job, work), name=f"mirror {verb}")
+        self._job = Job(subcommand)
+        self._task = asyncio.create_task(self._run(self._job, work), name=f"mirror {subcommand}")
 
     def details(self) -> dict[str, Any] | None:
         """Return the latest job's status for the kit's details, or None if no job has run."""
         return None if self._job is None else asdict(self._job)
 
-    async def _follow(self, job: Job, work: Callable[[Tell], Awaitable[str]]) -> None:
-        def tell(percent: float) -> None:
+    async def _run(self, job: Job, work: Callable[[ProgressCallback], Awaitable[str]]) -> None:
+        def report_progress(percent: float) -> None:
             job.percent = round(percent, 1)
 
         try:
-            job.text, job.state = await work(tell), "done"
-        except (KitError, CommandFailed, NbdError, Occupied, OSError) as error:
+            job.text, job.state = await work(report_progress), "done"
+        except (KitError, CommandFailed, NbdError, DiskOccupiedError, OSError) as error:
             reason = error.reason if isinstance(error, KitError) else str(error)
             # Keep only the first line, because a failed program can produce a lot of output.
             job.text, job.state = reason.partition("\n")[0], "failed"

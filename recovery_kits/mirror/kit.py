@@ -20,7 +20,7 @@ from typing import Any
 
 from agent.core.enums import Holds
 from agent.core.model import Thing
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -31,33 +31,33 @@ from recovery_kits.contract import (
     device_itself,
     device_on_node,
 )
-from recovery_kits.linux.disks import Remembered, is_unsteady, note
+from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 from recovery_kits.mirror import disk, validation
 from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.convert.mapping import LegMapping
-from recovery_kits.mirror.creation import Occupied
+from recovery_kits.mirror.creation import DiskOccupiedError
 from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.holders import users
-from recovery_kits.mirror.local_replica import OwnCopy
+from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
-from recovery_kits.mirror.md.recognition import Refused
+from recovery_kits.mirror.md.recognition import LegRefusedError
 from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.relay.launcher import Relays
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.link import Link, former_peers
-from recovery_kits.mirror.replication.unsent import Unsent
-from recovery_kits.mirror.source import HUNG_MS, Source
+from recovery_kits.mirror.replication.unsent import UnsentWrites
+from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS, Source
 from recovery_kits.mirror.spec import MirrorSpec
-from recovery_kits.mirror.target import Target, Unfit
+from recovery_kits.mirror.target import CannotServeError, Target
 
 _MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # NBD devices are created on demand.
-_ANSWER_S = 5.0  # for disk reads and sysfs writes
-_STOP_S = 3.0  # the time for targets to complete md's final writes when the array stops
+_IO_TIMEOUT_S = 5.0  # for disk reads and sysfs writes
+_STOP_TIMEOUT_S = 3.0  # the time for targets to complete md's final writes when the array stops
 
 
 class MirrorKit(Kit[MirrorParameters]):
@@ -72,29 +72,42 @@ class MirrorKit(Kit[MirrorParameters]):
 
     def __init__(self, parameters: MirrorParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._place = MirrorSpec.of(parameters, tools)
-        spec = self._place
-        self._disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
+        self._spec = MirrorSpec.from_parameters(parameters, tools)
+        spec = self._spec
+        self._disk_identity = DiskIdentityRecord(tools.site.state_dir / "disks" / tools.tag, tools.log)
         # Disk reads have their own worker threads, so that a hung read cannot block changes to the array.
-        self._reading = Blocking(f"the disk of {tools.tag}", limit_s=_ANSWER_S)
-        array_blocking = Blocking(f"mirror {tools.tag}", limit_s=_ANSWER_S)
+        self._disk_reader = BlockingRunner(f"the disk of {tools.tag}", timeout_s=_IO_TIMEOUT_S)
+        array_blocking = BlockingRunner(f"mirror {tools.tag}", timeout_s=_IO_TIMEOUT_S)
         self._array = Array(spec.device, spec.uuid, spec.leg, run=tools.run, blocking=array_blocking)
         self._mapping = LegMapping(spec, self._array, tools.run)
-        self._memory = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
-        self._own = OwnCopy(tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json", self._read, tools)
+        self._settings = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
+        self._replica = LocalReplica(
+            tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json", self._read, tools
+        )
         self._encryption = encryption = Encryption(
             tools.site.state_dir / "mirror" / f"{tools.tag}.tls",
             lambda: tools.secrets(f"mirror {tools.tag}"),
             parameters.tls,
         )
-        self._target = Target(spec, self._array, tools, look=self._look, own=self._own, encryption=encryption)
+        self._target = Target(
+            spec,
+            self._array,
+            tools,
+            classify_disk=self._classify_disk,
+            replica=self._replica,
+            encryption=encryption,
+        )
         lag_limits = (parameters.lag_most_bytes, parameters.lag_within_ms)
-        self._relays = Relays(
-            spec.runtime, tools.run, encryption.credentials, lag_limits, only_tls=lambda: encryption.only
+        self._relays = RelayLauncher(
+            spec.runtime,
+            tools.run,
+            encryption.credentials,
+            lag_limits,
+            requires_tls=lambda: encryption.required,
         )
         unsent_file = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
-        self._unsent = Unsent(unsent_file, spec.runtime / ".relay", tools.log)
-        self._kept_by = ""  # the error message if the last stop failed because the device was in use
+        self._unsent = UnsentWrites(unsent_file, spec.runtime / ".relay", tools.log)
+        self._in_use_error = ""  # the error message if the last stop failed because the device was in use
         self._inspection: asyncio.Task[None] | None = None
         self._found: FoundDisk | None = None  # the result of the last inspection
         self._controls = Controls(
@@ -103,10 +116,10 @@ class MirrorKit(Kit[MirrorParameters]):
             self._array,
             tools=tools,
             target=self._target,
-            memory=self._memory,
+            settings=self._settings,
             encryption=encryption,
-            look=self._look,
-            own=self._own,
+            classify_disk=self._classify_disk,
+            replica=self._replica,
             mapping=self._mapping,
         )
 
@@ -114,7 +127,7 @@ class MirrorKit(Kit[MirrorParameters]):
     def notes(cls, parameters: MirrorParameters) -> tuple[str, ...]:
         """Return a warning if `disk` is a kernel name that may refer to another disk after a reboot."""
         disk = str(parameters.disk)
-        return (note(disk, tags=False),) if is_unsteady(disk) else ()
+        return (unstable_name_warning(disk, tags=False),) if is_unstable_name(disk) else ()
 
     @classmethod
     def touches(cls, parameters: MirrorParameters) -> tuple[Thing, ...]:
@@ -143,15 +156,15 @@ class MirrorKit(Kit[MirrorParameters]):
         `attend` attaches the targets afterwards. An array that is already running read-write is left
         unchanged.
         """
-        with self._errors("restore"):
-            async with self._target.busy:  # A job that holds the lock may be running a temporary array.
+        with self._as_kit_error("restore"):
+            async with self._target.disk_lock:  # A job that holds the lock may be running a temporary array.
                 if self._mapping.is_staged:  # A staging array has the mirror's UUID, but contains only zeros.
                     await self._mapping.apply(None)
                 state = await self._array.state()
                 if state is not None and state.is_started and not state.is_read_only:
                     return
                 await self._load_modules()
-                await self._target.end()
+                await self._target.stop_server()
                 await self._disconnect()
                 await self._promote()
 
@@ -161,13 +174,13 @@ class MirrorKit(Kit[MirrorParameters]):
         Targets that do not respond in time are disconnected, which is safe because no application writes any
         more.
         """
-        with self._errors("remove"):
-            await self._stop(_STOP_S)
+        with self._as_kit_error("remove"):
+            await self._stop(_STOP_TIMEOUT_S)
             await self._drain()
 
     async def force_remove(self) -> None:
         """Stop the array and disconnect the targets immediately, without waiting for their disks."""
-        with self._errors("force-remove"):
+        with self._as_kit_error("force-remove"):
             await self._stop(0)
 
     async def quick_check(self) -> Check:
@@ -181,20 +194,24 @@ class MirrorKit(Kit[MirrorParameters]):
             return Check.unknown(f"cannot read the state of the array from the kernel: {error}")
         if state is None or not state.is_started or self._mapping.is_staged:
             self._inspect_disk_once()
-            return Check.failed(f"{self._place.device} is not running")
+            return Check.failed(f"{self._spec.device} is not running")
         if state.is_read_only:
-            return Check.failed(f"{self._place.device} is read-only")
-        if failure := self._local_trouble(state):
+            return Check.failed(f"{self._spec.device} is read-only")
+        if failure := self._local_disk_failure(state):
             return Check.failed(failure)
         source = self._controls.source
-        warning = "" if source is None else source.disk_slow or source.targets_slow or source.differ
+        warning = (
+            ""
+            if source is None
+            else source.slow_disk_warning or source.slow_targets_warning or source.mismatch_warning
+        )
         return Check.unknown(warning) if warning else Check.ok()
 
     async def recover(self) -> None:
         """Restart the array. Fail if the local disk has failed, because only a failover can fix that."""
-        with self._errors("recover"):
+        with self._as_kit_error("recover"):
             state = await self._array.state()
-        if state is not None and state.is_started and (failure := self._local_trouble(state)):
+        if state is not None and state.is_started and (failure := self._local_disk_failure(state)):
             raise self.error("recover", f"{failure}; another node must take over with its replica")
         await self.remove()
         await self.restore()
@@ -202,23 +219,23 @@ class MirrorKit(Kit[MirrorParameters]):
     async def attend(self) -> None:
         """Run as the source until cancelled: attach the targets and keep their replicas in sync."""
         # The previous kit instance may have created a mapping for the disk.
-        self._array.disk = self._place.leg
-        await self._memory.load(self.tools.log)
-        await self._own.load()
-        with self._errors("attend"):
-            await self._encryption.look()
-        if not self._encryption.only:
+        self._array.disk = self._spec.leg
+        await self._settings.load(self.tools.log)
+        await self._replica.load()
+        with self._as_kit_error("attend"):
+            await self._encryption.refresh()
+        if not self._encryption.required:
             self.tools.log(
                 f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
             )
-        with self._errors("attend"):
+        with self._as_kit_error("attend"):
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
         source = Source(
-            self._place,
+            self._spec,
             self._array,
             self.tools,
-            memory=self._memory,
-            own=self._own,
+            settings=self._settings,
+            replica=self._replica,
             read_local=self._local_leg,
             resync_limit=self.parameters.resync_limit,
             chunk_kib=self.parameters.bitmap_chunk_kib,
@@ -226,14 +243,14 @@ class MirrorKit(Kit[MirrorParameters]):
             unsent=self._unsent,
         )
         self._controls.source = source
-        with self._errors("attend"):
+        with self._as_kit_error("attend"):
             await source.attend()
 
     async def stand_by(self) -> None:
         """Run as a target until cancelled: serve the local disk over NBD to the node that is the source."""
         self._controls.source = None
         self._cancel_inspection()  # `Target` inspects the disk itself.
-        with self._errors("stand-by"):
+        with self._as_kit_error("stand-by"):
             await self._unsent.load()
         self._target.undrained = self._unsent.undrained
         await self._target.stand_by()
@@ -244,9 +261,9 @@ class MirrorKit(Kit[MirrorParameters]):
         The data on the disk is preserved.
         """
         self._cancel_inspection()
-        with self._errors("withdraw"):
+        with self._as_kit_error("withdraw"):
             await self._target.withdraw()
-            async with self._target.busy:  # A conversion may be using the staging device.
+            async with self._target.disk_lock:  # A conversion may be using the staging device.
                 if self._mapping.is_staged or await self._array.state() is None:
                     await self._mapping.apply(None)
 
@@ -256,15 +273,15 @@ class MirrorKit(Kit[MirrorParameters]):
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",
             "mode": self.parameters.mode,
-            "encrypted": self._encryption.only,
+            "encrypted": self._encryption.required,
             "size_bytes": source.state.size_bytes if source is not None and source.state else None,
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
             "bitmap": source.bitmap_details() if source is not None else None,
             "legs": source.details() if source is not None else [],
             "disk": {
-                "path": self._place.disk,
+                "path": self._spec.disk,
                 "size_bytes": self._leg_bytes(),
-                "converted": self._place.leg != self._place.disk if found is None else found.is_converted,
+                "converted": self._spec.leg != self._spec.disk if found is None else found.is_converted,
                 "filesystem": found.filesystem.type if found is not None and found.filesystem else "",
                 **self._disk_details(),
             },
@@ -274,13 +291,13 @@ class MirrorKit(Kit[MirrorParameters]):
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
         """Execute a `kage mirror` subcommand on this node, and return the response text."""
-        with self._errors(verb):
-            return await self._controls.do(verb, arguments)
+        with self._as_kit_error(verb):
+            return await self._controls.execute(verb, arguments)
 
     async def validate(self) -> list[Finding]:
         """Check the required programs, kernel modules, disk and port, and mdadm's auto-assembly setting."""
         chunk_kib = self.parameters.bitmap_chunk_kib
-        return await validation.findings(self._place, self.tools, self._look, chunk_kib=chunk_kib)
+        return await validation.findings(self._spec, self.tools, self._classify_disk, chunk_kib=chunk_kib)
 
     def _inspect_disk_once(self) -> None:
         """Start a background inspection of the disk, unless its content is known or one was already started.
@@ -288,14 +305,14 @@ class MirrorKit(Kit[MirrorParameters]):
         The inspection normally happens in `stand_by`, but that method does not run while another resource of
         the hierarchy, such as a route, is already active on this node.
         """
-        if self._inspection is None and self._own.holds is Holds.UNKNOWN:
+        if self._inspection is None and self._replica.holds is Holds.UNKNOWN:
             self._inspection = asyncio.create_task(self._inspect_disk(), name=f"inspect {self.tools.tag}")
 
     async def _inspect_disk(self) -> None:
         try:
             await self._target.inspect()
         except (OSError, CommandFailed) as error:
-            self.tools.log(f"cannot inspect {self._place.disk}: {error}")
+            self.tools.log(f"cannot inspect {self._spec.disk}: {error}")
 
     def _cancel_inspection(self) -> None:
         if self._inspection is not None:
@@ -312,13 +329,13 @@ class MirrorKit(Kit[MirrorParameters]):
         replica.
         """
         if (in_sync := self.tools.replicas.in_sync()) and self.tools.node not in in_sync:
-            reason = f"{self._place.disk} is stale: it lacks writes that {', '.join(in_sync)} may have"
+            reason = f"{self._spec.disk} is stale: it lacks writes that {', '.join(in_sync)} may have"
             raise self.error("restore", f"{reason}; another node must take over with its replica")
         state = await self._array.state()
         if state is None or not state.is_started:
-            found = await self._look()
-            if found.holds is not disk.DiskContent.LEG:
-                reason = found.why or f"{self._place.disk} is blank"
+            found = await self._classify_disk()
+            if found.content is not disk.DiskContent.LEG:
+                reason = found.problem or f"{self._spec.disk} is blank"
                 raise self.error(
                     "restore",
                     f"{reason}; to initialize the mirror, see `kage mirror create {self.tools.tag}`",
@@ -326,36 +343,36 @@ class MirrorKit(Kit[MirrorParameters]):
             await self._mapping.apply(found.layout)
             await self._array.assemble(read_only=True)
         await self.tools.replicas.agree({self.tools.node})
-        await self._owe()
-        await self._array.read_write()
+        await self._mark_targets_for_full_resync()
+        await self._array.make_writable()
 
-    async def _owe(self) -> None:
+    async def _mark_targets_for_full_resync(self) -> None:
         """In async mode with more than one target, record that every target needs a full resync.
 
         The previous source may have sent different writes to each of its targets, and no bitmap records that.
         """
-        if self._place.mode == "async" and len(self._place.peers) > 1:
+        if self._spec.mode == "async" and len(self._spec.peers) > 1:
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
-            await self._unsent.everything(*self._place.peers)
+            await self._unsent.require_full_resync(*self._spec.peers)
 
     async def _load_modules(self) -> None:
         for name, *parameters in _MODULES:
             await self.tools.run("modprobe", name, *parameters)
 
-    async def _stop(self, patience_s: float) -> None:
+    async def _stop(self, timeout_s: float) -> None:
         """Stop the array and disconnect all targets. Raise KitError if the device is in use.
 
         If the array has not stopped after `timeout_s`, the targets are disconnected first to unblock it.
         """
-        state, self._kept_by = await self._array.state(), ""
+        state, self._in_use_error = await self._array.state(), ""
         if state is not None:
             if uses := users(state.name):
-                self._kept_by = f"{self._place.device} is in use: {', '.join(uses)}"
-                raise self.error("remove", self._kept_by)
+                self._in_use_error = f"{self._spec.device} is in use: {', '.join(uses)}"
+                raise self.error("remove", self._in_use_error)
             stopping = asyncio.ensure_future(self._array.stop())
             try:
-                if patience_s:
-                    await asyncio.wait({stopping}, timeout=patience_s)
+                if timeout_s:
+                    await asyncio.wait({stopping}, timeout=timeout_s)
                 if not stopping.done():
                     await self._disconnect()
                 await stopping
@@ -371,69 +388,69 @@ class MirrorKit(Kit[MirrorParameters]):
         resync.
         """
         await self._unsent.load()
-        undrained = {node for node in self._place.peers if not await self._unsent.drained(node)}
+        undrained = {node for node in self._spec.peers if not await self._unsent.wait_until_drained(node)}
         in_sync = set(self.tools.replicas.in_sync())
         if stale := sorted(undrained & in_sync):
             self.tools.log(f"the replica on {', '.join(stale)} missed the last writes and is not in sync")
             await self.tools.replicas.agree(in_sync - undrained)
         if undrained:
-            await self._unsent.everything(*undrained)
+            await self._unsent.require_full_resync(*undrained)
 
     async def _disconnect(self) -> None:
         """Disconnect the NBD devices of all targets, including nodes that have left the hierarchy."""
-        nodes = (*self._place.peers, *former_peers(self._place))
-        await asyncio.gather(*(Link(self._place, node, self._relays).disconnect() for node in nodes))
+        nodes = (*self._spec.peers, *former_peers(self._spec))
+        await asyncio.gather(*(Link(self._spec, node, self._relays).disconnect() for node in nodes))
 
-    def _local_trouble(self, state: ArrayState) -> str:
+    def _local_disk_failure(self, state: ArrayState) -> str:
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""
-        path, member = self._place.disk, state.member(self._place.disk_name)
+        path, member = self._spec.disk, state.member(self._spec.disk_name)
         if member is None or member.faulty:
             return f"{path} has failed, and md continues without it"
         if member.bad_blocks:
             return f"{path} has bad blocks that could not be written"
         source = self._controls.source
-        if source is not None and source.disk_stalled_ms >= HUNG_MS:
+        if source is not None and source.disk_stalled_ms >= DISK_HUNG_TIMEOUT_MS:
             return f"{path} has not responded for {source.disk_stalled_ms / 1_000:.0f} s"
         return ""
 
     def _disk_details(self) -> dict[str, Any]:
-        if self._kept_by:
-            reason = f"{self._kept_by}; release the device, then run kage recover {self.tools.tag}"
+        if self._in_use_error:
+            reason = f"{self._in_use_error}; release the device, then run kage recover {self.tools.tag}"
             return {"state": "in use", "why": reason}
         source = self._controls.source
         if source is not None:
-            failure = self._local_trouble(source.state) if source.state is not None else ""
-            slow = "" if failure else source.disk_slow
+            failure = self._local_disk_failure(source.state) if source.state is not None else ""
+            slow = "" if failure else source.slow_disk_warning
             return {"state": "failed" if failure else "slow" if slow else "ok", "why": failure or slow}
-        holds = self._own.holds
+        holds = self._replica.holds
         state = {Holds.WHOLE: "ok", Holds.UNKNOWN: ""}.get(holds, holds.value)
-        if self._own.unrecognised:
+        if self._replica.unrecognised:
             state = disk.DiskContent.UNRECOGNISED.value
-        return {"state": state, "why": self._target.why, "percent": self._own.percent}
+        return {"state": state, "why": self._target.problem, "percent": self._replica.percent}
 
     def _leg_bytes(self) -> int | None:
         try:
-            return device_size_bytes(Path(self._place.leg))
+            return device_size_bytes(Path(self._spec.leg))
         except OSError:
             return None
 
     async def _read(self, offset: int, length: int) -> bytes:
         """Read from the local leg, through its device-mapper device if the disk was converted."""
-        return await DeviceReader(Path(self._place.leg), self._reading)(offset, length)
+        return await DeviceReader(Path(self._spec.leg), self._disk_reader)(offset, length)
 
-    async def _look(self) -> FoundDisk:
+    async def _classify_disk(self) -> FoundDisk:
         """Inspect the local disk, report its content to the agent, and return the result.
 
         A disk without a leg is classified as foreign if the previously used disk now has another kernel name.
         """
-        spec = self._place
-        read_disk = DeviceReader(Path(spec.disk), self._reading)
+        spec = self._spec
+        read_disk = DeviceReader(Path(spec.disk), self._disk_reader)
         found = await disk.inspect_disk(spec.disk, spec.uuid, read_disk, self.tools.run)
-        if found.holds is disk.DiskContent.LEG:
-            await self._disk.keep(spec.disk)
-        elif reason := await self._disk.why_not(spec.disk, tags=False):
+        if found.content is disk.DiskContent.LEG:
+            await self._disk_identity.save(spec.disk)
+        elif reason := await self._disk_identity.describe_mismatch(spec.disk, tags=False):
             found = FoundDisk(disk.DiskContent.FOREIGN, reason)
-        self._own.found(found)
+        self._replica.update_from_inspection(found)
         self._found = found
         return found
 
@@ -445,13 +462,13 @@ class MirrorKit(Kit[MirrorParameters]):
         """
         found = await read_leg(self._read)
         if isinstance(found, NoLeg):
-            raise Refused(f"the local disk is not a leg of the mirror: {found.why}")
-        if found.superblock.array_uuid != self._place.uuid:
-            raise Refused("the local disk is a leg of another array")
+            raise LegRefusedError(f"the local disk is not a leg of the mirror: {found.problem}")
+        if found.superblock.array_uuid != self._spec.uuid:
+            raise LegRefusedError("the local disk is a leg of another array")
         return found
 
     @contextmanager
-    def _errors(self, action: str) -> Iterator[None]:
+    def _as_kit_error(self, action: str) -> Iterator[None]:
         """Convert the expected exceptions of the mirror's components into a KitError for `action`."""
         try:
             yield
@@ -459,5 +476,12 @@ class MirrorKit(Kit[MirrorParameters]):
             raise self.error(
                 action, f"no majority confirmed that the local replica is the only one in sync: {refusal}"
             ) from refusal
-        except (OSError, CommandFailed, NbdError, Refused, Occupied, Unfit) as error:
+        except (
+            OSError,
+            CommandFailed,
+            NbdError,
+            LegRefusedError,
+            DiskOccupiedError,
+            CannotServeError,
+        ) as error:
             raise self.error(action, str(error)) from error

@@ -21,7 +21,7 @@ import msgspec
 
 from agent.core.enums import Holds
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Tools
 from recovery_kits.mirror import disk
 from recovery_kits.mirror.disk import FoundDisk
@@ -29,16 +29,16 @@ from recovery_kits.mirror.md.leg import Read
 from recovery_kits.mirror.md.superblock import (
     SUPERBLOCK_AT,
     SUPERBLOCK_BYTES,
-    Instead,
+    NoLegKind,
     Superblock,
     parse_superblock,
 )
-from recovery_kits.mirror.operator_settings import FORMAT, understood
+from recovery_kits.mirror.operator_settings import FORMAT, parse_state_file
 
-_NOTE_S = 60  # between two saves of the record while the replica is in sync
-_LIMIT_S = 5.0  # for I/O on the record file
+_SAVE_INTERVAL_S = 60  # between two saves of the record while the replica is in sync
+_TIMEOUT_S = 5.0  # for I/O on the record file
 
-_INSTEAD = {
+_HOLDS_BY_CONTENT = {
     disk.DiskContent.BLANK: Holds.BLANK,
     disk.DiskContent.FOREIGN: Holds.FOREIGN,
     disk.DiskContent.UNRECOGNISED: Holds.FOREIGN,
@@ -46,65 +46,67 @@ _INSTEAD = {
 }
 
 
-class _Note(msgspec.Struct, frozen=True):
+class _ReplicaRecord(msgspec.Struct, frozen=True):
     leg: str = ""  # the md device UUID of the leg that this record describes
     as_of_s: int = 0  # the Unix time up to which the replica received every write
     # for each node whose replica is out of sync, the Unix time at which that began
     lacking: Mapping[str, int] = {}
 
 
-class OwnCopy:
+class LocalReplica:
     """Tracks the content and age of this node's replica of one mirror, and reports them to the agent."""
 
     def __init__(
-        self, note: Path, read: Read, tools: Tools, clock_s: Callable[[], float] = time.time
+        self, path: Path, read: Read, tools: Tools, clock_s: Callable[[], float] = time.time
     ) -> None:
         """Create the tracker. `read` reads the mirror's disk; `path` is the record file on another disk."""
-        self._path, self._read, self._tools, self._clock_s = note, read, tools, clock_s
-        self._blocking = Blocking(f"the replica record of {tools.tag}", limit_s=_LIMIT_S)
-        self._note = _Note()
-        self._kept: _Note | None = None  # the record as last loaded or saved; None until it is loaded
-        self._told: tuple[Holds, int] | None = None
+        self._path, self._read, self._tools, self._clock_s = path, read, tools, clock_s
+        self._blocking = BlockingRunner(f"the replica record of {tools.tag}", timeout_s=_TIMEOUT_S)
+        self._record = _ReplicaRecord()
+        self._saved: _ReplicaRecord | None = (
+            None  # the record as last loaded or saved; None until it is loaded
+        )
+        self._reported: tuple[Holds, int] | None = None
         self.holds = Holds.UNKNOWN
         self.percent: float | None = None  # the progress of an unfinished resync to this replica
         self.unrecognised = False  # The disk has foreign content without a known signature.
 
-    def lacking_s(self, node: str) -> float | None:
+    def out_of_sync_s(self, node: str) -> float | None:
         """Return for how many seconds the replica on `node` has been out of sync.
 
         Return None if that replica is not recorded as out of sync.
         """
-        since_s = self._note.lacking.get(node)
+        since_s = self._record.lacking.get(node)
         return None if since_s is None else round(max(0, self._clock_s() - since_s), 1)
 
-    async def glance(self) -> None:
+    async def check_superblock(self) -> None:
         """Update the replica's state by reading only its md superblock. Raises OSError."""
         try:
             found = parse_superblock(await self._read(SUPERBLOCK_AT, SUPERBLOCK_BYTES))
         except OSError:
-            self._tell(Holds.UNREADABLE)
+            self._report(Holds.UNREADABLE)
             raise
         if isinstance(found, Superblock):
-            self._see(found)
-        elif found.what is Instead.BLANK:
-            self._tell(Holds.BLANK)
+            self._update_from_superblock(found)
+        elif found.kind is NoLegKind.BLANK:
+            self._report(Holds.BLANK)
         # Any other content is ignored: md may be writing the superblock, and a full inspection classifies
         # a disk that is really damaged or foreign.
 
-    def found(self, found: FoundDisk) -> None:
+    def update_from_inspection(self, found: FoundDisk) -> None:
         """Update the replica's state from the result of a full disk inspection."""
         if found.leg is not None:
-            self._see(found.leg.superblock)
+            self._update_from_superblock(found.leg.superblock)
         else:
-            self._tell(_INSTEAD[found.holds])
-            self.unrecognised = found.holds is disk.DiskContent.UNRECOGNISED
+            self._report(_HOLDS_BY_CONTENT[found.content])
+            self.unrecognised = found.content is disk.DiskContent.UNRECOGNISED
 
     async def load(self) -> None:
         """Load the record file once. An unreadable or invalid file is logged and treated as missing."""
-        if self._kept is None:
+        if self._saved is None:
             try:
-                fields = understood(await self._blocking.do(self._path.read_text))
-                self._note = msgspec.convert(fields, _Note)
+                fields = parse_state_file(await self._blocking.run(self._path.read_text))
+                self._record = msgspec.convert(fields, _ReplicaRecord)
             except FileNotFoundError:
                 pass
             except (OSError, ValueError, msgspec.ValidationError) as error:
@@ -112,46 +114,46 @@ class OwnCopy:
                     f"cannot load {self._path}, so the time at which the replica was last in sync is "
                     f"unknown: {error}"
                 )
-            self._kept = self._note
+            self._saved = self._record
 
-    async def keep(self) -> None:
+    async def save_if_due(self) -> None:
         """Save the record if it has changed. An I/O error is logged, not raised.
 
         While the replica is in sync, a change of only the timestamp is saved at most once a minute.
         """
-        if self._kept is None or self._kept == self._note:
+        if self._saved is None or self._saved == self._record:
             return
         in_sync = self._tools.node in self._tools.replicas.in_sync()
-        only_time_changed = (self._kept.leg, self._kept.lacking) == (self._note.leg, self._note.lacking)
-        if in_sync and only_time_changed and self._note.as_of_s - self._kept.as_of_s < _NOTE_S:
+        only_time_changed = (self._saved.leg, self._saved.lacking) == (self._record.leg, self._record.lacking)
+        if in_sync and only_time_changed and self._record.as_of_s - self._saved.as_of_s < _SAVE_INTERVAL_S:
             return
         # Treat the record as saved even if the write fails, so that the next attempt is a minute later.
-        self._kept = record = self._note
+        self._saved = record = self._record
         text = json.dumps({"format": FORMAT, **msgspec.structs.asdict(record)})
         try:
-            await self._blocking.do(lambda: replace_file(self._path, text.encode()))
+            await self._blocking.run(lambda: replace_file(self._path, text.encode()))
         except OSError as error:
             self._tools.log(f"cannot save the time at which the replica was last in sync: {error}")
 
-    def _see(self, leg: Superblock) -> None:
+    def _update_from_superblock(self, leg: Superblock) -> None:
         if leg.slot is None or leg.is_recovering:
-            self._tell(Holds.PARTIAL)
+            self._report(Holds.PARTIAL)
             self.percent = round(100 * (leg.recovered_bytes or 0) / leg.size_bytes, 1)
             return
-        if self._note.leg != str(leg.device_uuid):
-            self._note = _Note(str(leg.device_uuid))
+        if self._record.leg != str(leg.device_uuid):
+            self._record = _ReplicaRecord(str(leg.device_uuid))
         now_s, in_sync = round(self._clock_s()), self._tools.replicas.in_sync()
         if self._tools.node in in_sync:
             others = self._tools.site.nodes.keys() - set(in_sync)
-            stale_since = {node: self._note.lacking.get(node, now_s) for node in sorted(others)}
-            self._note = _Note(self._note.leg, now_s, stale_since)
-            self._tell(Holds.WHOLE)
+            stale_since = {node: self._record.lacking.get(node, now_s) for node in sorted(others)}
+            self._record = _ReplicaRecord(self._record.leg, now_s, stale_since)
+            self._report(Holds.WHOLE)
         else:
-            self._note = _Note(self._note.leg, self._note.as_of_s)
-            self._tell(Holds.WHOLE, max(self._note.as_of_s, leg.updated_at_s))
+            self._record = _ReplicaRecord(self._record.leg, self._record.as_of_s)
+            self._report(Holds.WHOLE, max(self._record.as_of_s, leg.updated_at_s))
 
-    def _tell(self, holds: Holds, as_of_s: int = 0) -> None:
+    def _report(self, holds: Holds, as_of_s: int = 0) -> None:
         self.holds, self.percent, self.unrecognised = holds, None, False
-        if self._told != (holds, as_of_s):
-            self._told = (holds, as_of_s)
+        if self._reported != (holds, as_of_s):
+            self._reported = (holds, as_of_s)
             self._tools.replicas.found(holds, as_of_s)

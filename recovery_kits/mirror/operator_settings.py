@@ -24,12 +24,12 @@ from agent.system.atomic_file import replace_file
 FORMAT = 1  # the format version of the mirror's state files, and the default for a file without one
 
 
-class OfLaterVersion(ValueError):
+class NewerFormatError(ValueError):
     """A state file was written by a newer version, in a format that this version cannot read."""
 
-    def __init__(self, written_in: object) -> None:
+    def __init__(self, file_format: object) -> None:
         super().__init__(
-            f"a newer version of kagemusha wrote the file in format {written_in}, but this version reads "
+            f"a newer version of kagemusha wrote the file in format {file_format}, but this version reads "
             f"only format {FORMAT}"
         )
 
@@ -47,41 +47,43 @@ class OperatorSettings:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._others = dict[str, Any]()  # the loaded JSON object, which may have fields of a newer version
-        self._later = ""  # If not empty, the file has a newer format and must not be overwritten.
-        self.now = Settings()
+        self._loaded_fields = dict[
+            str, Any
+        ]()  # the loaded JSON object, which may have fields of a newer version
+        self._format_error = ""  # If not empty, the file has a newer format and must not be overwritten.
+        self.current = Settings()
 
     async def load(self, log: Callable[[str], None]) -> None:
         """Load the settings from the file. If it is unreadable or invalid, log that and use the defaults."""
-        self.now, self._others, self._later = Settings(), {}, ""
+        self.current, self._loaded_fields, self._format_error = Settings(), {}, ""
         try:
-            fields = understood(await asyncio.to_thread(self._path.read_text))
-            self.now, self._others = msgspec.convert(fields, Settings), fields
+            fields = parse_state_file(await asyncio.to_thread(self._path.read_text))
+            self.current, self._loaded_fields = msgspec.convert(fields, Settings), fields
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.ValidationError) as error:
             log(f"cannot load {self._path}, so the saved pause and throttle settings are ignored: {error}")
-            self._later = str(error) if isinstance(error, OfLaterVersion) else ""
+            self._format_error = str(error) if isinstance(error, NewerFormatError) else ""
 
     async def pause(self, node: str, *, paused: bool) -> None:
         """Save whether replication to `node` is paused. Raises OSError."""
-        others = {name for name in self.now.paused if name != node}
-        await self._keep(replace(self.now, paused=tuple(sorted(others | {node} if paused else others))))
+        others = {name for name in self.current.paused if name != node}
+        await self._save(replace(self.current, paused=tuple(sorted(others | {node} if paused else others))))
 
     async def limit(self, bytes_per_s: int | None) -> None:
         """Save the resync rate limit: 0 for no limit, or None for the configured limit. Raises OSError."""
-        await self._keep(replace(self.now, resync_limit=bytes_per_s))
+        await self._save(replace(self.current, resync_limit=bytes_per_s))
 
-    async def _keep(self, settings: Settings) -> None:
-        if self._later:
+    async def _save(self, settings: Settings) -> None:
+        if self._format_error:
             remedy = "install that version again, or remove the file"
-            raise OSError(errno.EBADMSG, f"cannot update {self._path}: {self._later}; {remedy}")
-        content = json.dumps(self._others | asdict(settings)).encode()
+            raise OSError(errno.EBADMSG, f"cannot update {self._path}: {self._format_error}; {remedy}")
+        content = json.dumps(self._loaded_fields | asdict(settings)).encode()
         await asyncio.to_thread(replace_file, self._path, content)
-        self.now = settings
+        self.current = settings
 
 
-def understood(text: str) -> dict[str, Any]:
+def parse_state_file(text: str) -> dict[str, Any]:
     """Parse the text of a mirror's JSON state file, and check its format version.
 
     Raise ValueError if the text is not a JSON object, or its subclass NewerFormatError if the format differs.
@@ -90,5 +92,5 @@ def understood(text: str) -> dict[str, Any]:
     if not isinstance(fields, dict):
         raise ValueError("the file does not contain a JSON object")  # noqa: TRY004 (a parse error, as in json)
     if fields.get("format", FORMAT) != FORMAT:
-        raise OfLaterVersion(fields["format"])
+        raise NewerFormatError(fields["format"])
     return fields

@@ -16,16 +16,16 @@ from dataclasses import dataclass
 
 from recovery_kits.contract import KitError, Run
 from recovery_kits.mirror.bitmap_rebuild import replacement_blocker
-from recovery_kits.mirror.job import Tell
+from recovery_kits.mirror.job import ProgressCallback
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.sysfs import FROZEN, IDLE
 from recovery_kits.mirror.mounted_filesystem import ROUNDING_BYTES, MountedFilesystem, find_filesystem
 from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.source import Source
 
-_LOOK_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _MIN_GROWTH_BYTES = 64 << 10  # mdadm may leave less than this unused at the end of a disk.
-_RECONNECT_S = 300.0  # Reattaching a leg takes seconds, unless a lot of data is written meanwhile.
+_RECONNECT_TIMEOUT_S = 300.0  # Reattaching a leg takes seconds, unless a lot of data is written meanwhile.
 _STALL_TIMEOUT_S = 900.0  # md updates the position of a slow resync only every five minutes.
 
 
@@ -68,9 +68,11 @@ class Growth:
     def __init__(self, tag: str, array: Array, source: Source, run: Run) -> None:
         self._tag, self._array, self._source, self._run = tag, array, source, run
 
-    def require_whole(self) -> None:
+    def require_in_sync(self) -> None:
         """Raise KitError unless every target's replica is in sync."""
-        if stale := [controller.node for controller in self._source.keepers.values() if not controller.whole]:
+        if stale := [
+            controller.node for controller in self._source.controllers.values() if not controller.in_sync
+        ]:
             raise self._refusal(
                 f"the replica on {' and '.join(stale)} is not in sync; repeat the command when every "
                 "replica is in sync"
@@ -86,7 +88,7 @@ class Growth:
         covered_bytes = state.size_bytes if filesystem is None else await filesystem.size_bytes()
         return Sizes(state, filesystem, covered_bytes, await self._array.local_capacity_bytes())
 
-    async def grow(self, sizes: Sizes, tell: Tell) -> str:
+    async def grow(self, sizes: Sizes, report_progress: ProgressCallback) -> str:
         """Grow the array and then its filesystem, and return the result message.
 
         `sizes` is the result of `measure`. Raises KitError, OSError and CommandFailed.
@@ -95,18 +97,18 @@ class Growth:
             return sizes.whole_disk_message
         before, filesystem, interrupted = sizes.array, sizes.filesystem, sizes.interrupted
         if sizes.has_room or interrupted:
-            for controller in self._source.keepers.values():
-                await self._see_size(controller)
+            for controller in self._source.controllers.values():
+                await self._refresh_leg_size(controller)
         async with self._source.bitmap_lock:
-            self.require_whole()
+            self.require_in_sync()
             size_bytes = await self._array.max_size_bytes()
             if size_bytes - before.size_bytes >= _MIN_GROWTH_BYTES:
                 await self._array.grow(await self._chunk_bytes_for(size_bytes))
             # md may have no record that the region after the filesystem's end was never resynced.
             if interrupted:
                 await self._array.resync_from(sizes.covered_bytes)
-        state = await self._wait_for_copy(tell)
-        self.require_whole()
+        state = await self._wait_for_resync(report_progress)
+        self.require_in_sync()
         if state.size_bytes != before.size_bytes:
             result = f"the mirror grew from {before.size_bytes} to {state.size_bytes} bytes"
         elif interrupted:
@@ -135,9 +137,9 @@ class Growth:
             raise self._refusal(f"the new size needs a new bitmap, but {blocker}")
         return current_bytes
 
-    async def _wait_for_copy(self, tell: Tell) -> ArrayState:
+    async def _wait_for_resync(self, report_progress: ProgressCallback) -> ArrayState:
         """Wait for the resync to finish, and return the array's state. Raise KitError if it stalls."""
-        await asyncio.sleep(_LOOK_S)  # md starts the resync after a short delay.
+        await asyncio.sleep(_POLL_INTERVAL_S)  # md starts the resync after a short delay.
         done_bytes, advanced_at = None, time.monotonic()
         while (state := await self._state()).sync_action != IDLE:
             if state.sync_done_bytes != done_bytes:
@@ -151,24 +153,25 @@ class Growth:
                 # A leg controller holds this lock for as long as it needs the array to be frozen.
                 async with self._source.bitmap_lock:
                     await self._array.thaw()
-            tell(100 * state.part)
-            await asyncio.sleep(_LOOK_S)
+            report_progress(100 * state.sync_fraction)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return state
 
-    async def _see_size(self, keeper: LegController) -> None:
+    async def _refresh_leg_size(self, controller: LegController) -> None:
         """Reconnect a target so that the kernel sees its disk's new size, and wait until it is in sync again.
 
         An established NBD connection keeps the size that the disk had when the connection was made.
         """
-        keeper.copy_afresh(full=False)
+        controller.request_resync(full=False)
         try:
-            async with asyncio.timeout(_RECONNECT_S):
-                while keeper.afresh or not keeper.whole:  # noqa: ASYNC110 (the kernel sends no event)
-                    await asyncio.sleep(_LOOK_S)
+            async with asyncio.timeout(_RECONNECT_TIMEOUT_S):
+                while controller.must_reattach or not controller.in_sync:  # noqa: ASYNC110 (the kernel sends no event)
+                    await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
-            detail = f": {keeper.why}" if keeper.why else ""
+            detail = f": {controller.last_error}" if controller.last_error else ""
             raise self._refusal(
-                f"{keeper.node} was not back in sync within {_RECONNECT_S:g} s of reconnecting{detail}"
+                f"{controller.node} was not back in sync within "
+                f"{_RECONNECT_TIMEOUT_S:g} s of reconnecting{detail}"
             ) from None
 
     async def _state(self) -> ArrayState:

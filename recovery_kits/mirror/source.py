@@ -20,25 +20,25 @@ from typing import Any
 
 from agent.core.ids import Instant
 from recovery_kits.contract import CommandFailed, Tools
-from recovery_kits.mirror.local_replica import OwnCopy
+from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.geometry import KIB, default_chunk_bytes
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.nbd.devices import DeadLinks
-from recovery_kits.mirror.nbd.io_stats import Pace, Stall, answers
+from recovery_kits.mirror.nbd.devices import DeadLinkListener
+from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer, read_io_counters
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.relay.launcher import Relays
-from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
-from recovery_kits.mirror.replication.leg_controller import Hands, LegController
-from recovery_kits.mirror.replication.leg_health import LONGEST_GAP_MS, POLL_S
+from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.in_sync_set import InSyncSet
+from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
+from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
 from recovery_kits.mirror.replication.link import former_peers
-from recovery_kits.mirror.replication.resync_queue import CopyQueue
-from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.mirror.replication.resync_queue import ResyncQueue
+from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
-_TRY_S = 2.0
-HUNG_MS = 10_000  # A local disk that completes no request for this long is considered failed.
+_CHECK_INTERVAL_S = 2.0
+DISK_HUNG_TIMEOUT_MS = 10_000  # A local disk that completes no request for this long is considered failed.
 
 
 def clock_ms() -> Instant:
@@ -55,49 +55,55 @@ class Source:
 
     def __init__(
         self,
-        place: MirrorSpec,
+        spec: MirrorSpec,
         array: Array,
         tools: Tools,
         *,
-        memory: OperatorSettings,
-        own: OwnCopy,
+        settings: OperatorSettings,
+        replica: LocalReplica,
         read_local: Callable[[], Awaitable[Leg]],
         resync_limit: int,
         chunk_kib: int | None = None,
-        relays: Relays,
-        unsent: Unsent,
+        relays: RelayLauncher,
+        unsent: UnsentWrites,
     ) -> None:
         """Create the source. `resync_limit` (bytes per second) and `chunk_kib` are the configured values."""
-        self._place, self._array, self._tools, self._memory = place, array, tools, memory
+        self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
-        self._copies = AgreedCopies(tools.replicas, tools.log, self._stir)
-        self._stirred = asyncio.Event()  # set and replaced after each state refresh and each agreement
-        self._disk_pace = Pace(LONGEST_GAP_MS, place.slow_after_ms)
-        hands = Hands(
-            place=place,
+        self._in_sync_set = InSyncSet(tools.replicas, tools.log, self._notify_change)
+        self._changed = asyncio.Event()  # set and replaced after each state refresh and each agreement
+        self._disk_latency = LatencyMonitor(MAX_POLL_GAP_MS, spec.slow_after_ms)
+        hands = LegContext(
+            spec=spec,
             array=array,
-            copies=self._copies,
+            in_sync_set=self._in_sync_set,
             read_local=read_local,
-            adding=self.bitmap_lock,
-            queue=CopyQueue(),
+            add_lock=self.bitmap_lock,
+            queue=ResyncQueue(),
             clock_ms=clock_ms,
             log=tools.log,
             relays=relays,
             unsent=unsent,
-            disk_ms=self._disk_ms,
+            local_latency_ms=self._disk_latency_ms,
         )
-        self.keepers: Mapping[str, LegController] = {node: LegController(node, hands) for node in place.peers}
-        self._former = [LegController(node, hands) for node in former_peers(place)]
-        self._disk_stall = Stall(LONGEST_GAP_MS)
-        self._unanswered_ms = 0  # the time for which the periodic read of the local disk has been timing out
-        self._own = own
+        self.controllers: Mapping[str, LegController] = {
+            node: LegController(node, hands) for node in spec.peers
+        }
+        self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
+        self._disk_stall = StallTimer(MAX_POLL_GAP_MS)
+        self._probe_stalled_ms = (
+            0  # the time for which the periodic read of the local disk has been timing out
+        )
+        self._replica = replica
         self.state: ArrayState | None = None  # the most recently read state of the array
-        self.differ = ""  # the message about a mismatch that the last `verify` found, or ""
-        self._disk_name = place.disk_name
-        self._untold = False  # Reading the array's state is failing, and the error has been logged.
-        self._looking = asyncio.Lock()
+        self.mismatch_warning = ""  # the message about a mismatch that the last `verify` found, or ""
+        self._disk_name = spec.disk_name
+        self._state_error_logged = (
+            False  # Reading the array's state is failing, and the error has been logged.
+        )
+        self._refresh_lock = asyncio.Lock()
 
     async def attend(self) -> None:
         """Run the leg controllers and the monitoring tasks until cancelled.
@@ -107,75 +113,75 @@ class Source:
         # The previous agent may have exited while the array was frozen to add a leg.
         await self._array.thaw()
         await self._array.refuse_discards()  # An older agent may have left discards enabled.
-        if not self._former:
-            await self._make_room()
-        await self.throttle()
-        self.obey()
-        with await DeadLinks.listen() as dead_links:
-            for controller in (*self.keepers.values(), *self._former):
-                controller.find()
-            await self._look()
+        if not self._former_controllers:
+            await self._set_raid_disks()
+        await self.apply_resync_limit()
+        self.apply_pause_settings()
+        with await DeadLinkListener.listen() as dead_links:
+            for controller in (*self.controllers.values(), *self._former_controllers):
+                controller.adopt_device()
+            await self._refresh_state()
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._copies.tell())
-                group.create_task(self._hear(dead_links))
-                group.create_task(self._watch())
-                group.create_task(self._try_disk())
+                group.create_task(self._in_sync_set.run())
+                group.create_task(self._watch_dead_links(dead_links))
+                group.create_task(self._poll_state())
+                group.create_task(self._probe_disk())
                 group.create_task(self._maintain_bitmap())
-                if self._place.mode == "async" or self._place.tls is not False:
-                    group.create_task(self._relays.keep_ready(self._place.tag, self._tools.log))
-                for controller in self.keepers.values():
-                    group.create_task(self._keep(controller))
-                    group.create_task(controller.identify_running_copy())
-                for controller in self._former:
-                    group.create_task(self._let_go(controller))
+                if self._spec.mode == "async" or self._spec.tls is not False:
+                    group.create_task(self._relays.keep_ready(self._spec.tag, self._tools.log))
+                for controller in self.controllers.values():
+                    group.create_task(self._run_controller(controller))
+                    group.create_task(controller.identify_running_resync())
+                for controller in self._former_controllers:
+                    group.create_task(self._detach_former_peer(controller))
 
-    async def _make_room(self) -> None:
+    async def _set_raid_disks(self) -> None:
         """Set the array's number of slots to the number of nodes. A failure is only logged.
 
         With a surplus slot, the array would stay degraded, and md would keep dirty bits for a node that has
         left permanently.
         """
         try:
-            await self._array.make_room(1 + len(self._place.peers))
+            await self._array.set_raid_disks(1 + len(self._spec.peers))
         except (OSError, CommandFailed) as error:  # The change is retried before a leg is added.
-            self._tools.log(f"cannot set the array's number of legs to {1 + len(self._place.peers)}: {error}")
+            self._tools.log(f"cannot set the array's number of legs to {1 + len(self._spec.peers)}: {error}")
 
-    def obey(self) -> None:
+    def apply_pause_settings(self) -> None:
         """Pause or resume each target's leg controller according to the operator's current settings."""
-        for node, controller in self.keepers.items():
-            paused = node in self._memory.now.paused
+        for node, controller in self.controllers.items():
+            paused = node in self._settings.current.paused
             if controller.paused is not paused:
                 controller.paused = paused
-                controller.try_now()
-        self._stir()
+                controller.retry_now()
+        self._notify_change()
 
     @property
     def disk_stalled_ms(self) -> int:
         """Return for how many milliseconds the local disk has had pending requests without completing any."""
-        return max(self._disk_stall.ms, self._unanswered_ms)
+        return max(self._disk_stall.stalled_ms, self._probe_stalled_ms)
 
-    def _disk_ms(self) -> int | None:
+    def _disk_latency_ms(self) -> int | None:
         """Return the greater of the local disk's mean latency and its current stall, in milliseconds.
 
         Return None if the mean latency is unknown.
         """
-        mean = self._disk_pace.ms
+        mean = self._disk_latency.mean_ms
         return None if mean is None else max(mean, self.disk_stalled_ms)
 
     @property
-    def disk_slow(self) -> str:
+    def slow_disk_warning(self) -> str:
         """Return a warning with the local disk's latency if the disk is slow, and otherwise ""."""
-        ms = self._disk_pace.slow_ms
-        return f"{self._place.disk} is slow: its average latency is {ms} ms" if ms else ""
+        ms = self._disk_latency.slow_ms
+        return f"{self._spec.disk} is slow: its average latency is {ms} ms" if ms else ""
 
     @property
-    def targets_slow(self) -> str:
+    def slow_targets_warning(self) -> str:
         """Return a warning about targets that are much slower than the local disk, or "" if none is."""
-        tag, local_ms = self._place.tag, self._disk_pace.ms or 0
+        tag, local_ms = self._spec.tag, self._disk_latency.mean_ms or 0
         return "; ".join(
             f"{node} is slow: its average latency is {controller.slow_ms} ms, and the source's is "
             f"{local_ms} ms; to continue without it, run kage mirror pause {tag} {node}"
-            for node, controller in self.keepers.items()
+            for node, controller in self.controllers.items()
             if controller.slow_ms
         )
 
@@ -185,10 +191,10 @@ class Source:
 
         A value that was set with `kage mirror throttle` overrides the configuration.
         """
-        override = self._memory.now.resync_limit
+        override = self._settings.current.resync_limit
         return self._resync_limit if override is None else override
 
-    async def throttle(self) -> None:
+    async def apply_resync_limit(self) -> None:
         """Apply the current resync rate limit to the md array. Raises OSError."""
         await self._array.set_speed_limit(self.resync_limit or None)
 
@@ -206,14 +212,14 @@ class Source:
     def details(self) -> list[dict[str, Any]]:
         """Return the status of each target, for the `legs` entry of the kit's details."""
         return [
-            {"lag_s": self._own.lacking_s(node), **controller.details()}
-            for node, controller in self.keepers.items()
+            {"lag_s": self._replica.out_of_sync_s(node), **controller.details()}
+            for node, controller in self.controllers.items()
         ]
 
-    async def _watch(self) -> None:
+    async def _poll_state(self) -> None:
         while True:
-            await asyncio.sleep(POLL_S)
-            await self._look()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._refresh_state()
 
     async def _maintain_bitmap(self) -> None:
         """Create a write-intent bitmap whenever the running array has none. Runs until cancelled."""
@@ -226,7 +232,7 @@ class Source:
                     if str(error) != reported:
                         self._tools.log(f"the mirror has no bitmap, and creating one failed: {error}")
                     reported = str(error)
-            await asyncio.sleep(_TRY_S)
+            await asyncio.sleep(_CHECK_INTERVAL_S)
 
     async def _restore_bitmap(self) -> None:
         async with self.bitmap_lock:
@@ -235,110 +241,110 @@ class Source:
                 await self._array.renew_bitmap(self.preferred_chunk_bytes(state.size_bytes))
                 self._tools.log("the mirror had no bitmap; a new one was created")
 
-    async def _try_disk(self) -> None:
+    async def _probe_disk(self) -> None:
         """Read the local disk periodically to detect a hang, and save the replica record when it is due.
 
         The read is necessary because a hung flush does not appear in the disk's I/O counters.
         """
         while True:
             started_at = clock_ms()
-            while not await self._answers():
-                self._unanswered_ms = clock_ms() - started_at
-                await asyncio.sleep(_TRY_S)
-            self._unanswered_ms = 0
-            await self._own.keep()
-            await asyncio.sleep(_TRY_S)
+            while not await self._disk_responds():
+                self._probe_stalled_ms = clock_ms() - started_at
+                await asyncio.sleep(_CHECK_INTERVAL_S)
+            self._probe_stalled_ms = 0
+            await self._replica.save_if_due()
+            await asyncio.sleep(_CHECK_INTERVAL_S)
 
-    async def _answers(self) -> bool:
+    async def _disk_responds(self) -> bool:
         try:
-            await self._own.glance()
+            await self._replica.check_superblock()
         except TimeoutError:
             return False
         except OSError:  # md receives the same I/O errors and handles them.
             pass
         return True
 
-    async def _look(self) -> None:
+    async def _refresh_state(self) -> None:
         """Read the array's state from sysfs, pass it to the leg controllers, and update the in-sync set.
 
         Calls are serialized, so that an older state never replaces a newer one.
         """
-        async with self._looking:
+        async with self._refresh_lock:
             try:
                 state = await self._array.state()
             except OSError as error:
                 # ENOENT and ENODEV only mean that a leg was removed during the read.
-                if error.errno not in {errno.ENOENT, errno.ENODEV} and not self._untold:
-                    self._untold = True
+                if error.errno not in {errno.ENOENT, errno.ENODEV} and not self._state_error_logged:
+                    self._state_error_logged = True
                     self._tools.log(f"cannot read the state of the array: {error}")
                 return
-            self._untold = False
+            self._state_error_logged = False
             if state is None or not state.is_started:
                 return  # The kit's `quick_check` reports this failure.
             self.state = state
-            counters, now = answers(self._disk_name), clock_ms()
-            self._disk_stall.look(now, counters)
-            self._disk_pace.look(now, counters)
-            for controller in (*self.keepers.values(), *self._former):
-                controller.look(state)
-            self._say()
-        self._stir()
+            counters, now = read_io_counters(self._disk_name), clock_ms()
+            self._disk_stall.update(now, counters)
+            self._disk_latency.update(now, counters)
+            for controller in (*self.controllers.values(), *self._former_controllers):
+                controller.update(state)
+            self._update_in_sync_set()
+        self._notify_change()
 
-    def _say(self) -> None:
+    def _update_in_sync_set(self) -> None:
         """Propose the nodes whose replicas are currently complete as the in-sync set."""
         if self.state is None:
             return
-        in_sync = {controller.node for controller in self.keepers.values() if controller.whole}
+        in_sync = {controller.node for controller in self.controllers.values() if controller.in_sync}
         local = self.state.member(self._disk_name)
         if local is not None and not local.faulty and not local.bad_blocks:
-            in_sync.add(self._place.node)
-        self._copies.whole(in_sync)
+            in_sync.add(self._spec.node)
+        self._in_sync_set.propose(in_sync)
 
-    async def _keep(self, keeper: LegController) -> None:
+    async def _run_controller(self, controller: LegController) -> None:
         """Run the steps of one target's leg controller until cancelled."""
         while True:
-            await self._step(keeper)
+            await self._step(controller)
 
-    async def _let_go(self, keeper: LegController) -> None:
+    async def _detach_former_peer(self, controller: LegController) -> None:
         """Detach the leg of a node that has left the hierarchy.
 
         After the last such leg is detached, remove the surplus slots from the array.
         """
-        keeper.paused = True
-        while keeper.link.index is not None:
-            await self._step(keeper)
-        self._former.remove(keeper)
-        if not self._former:
-            await self._make_room()
+        controller.paused = True
+        while controller.link.index is not None:
+            await self._step(controller)
+        self._former_controllers.remove(controller)
+        if not self._former_controllers:
+            await self._set_raid_disks()
 
-    async def _step(self, keeper: LegController) -> None:
+    async def _step(self, controller: LegController) -> None:
         """Run one step of a leg controller, then refresh the state if it acted, or wait for a change."""
-        changed = self._stirred
-        if await keeper.step():
-            await self._look()
+        changed = self._changed
+        if await controller.step():
+            await self._refresh_state()
         else:
             await changed.wait()
 
-    def _stir(self) -> None:
+    def _notify_change(self) -> None:
         """Wake every leg controller that is waiting for a state change."""
-        self._stirred.set()
-        self._stirred = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
-    async def _hear(self, dead: DeadLinks) -> None:
+    async def _watch_dead_links(self, dead_links: DeadLinkListener) -> None:
         """Receive the kernel's notifications of dead NBD connections, and mark the affected links as dead.
 
         If the netlink buffer overflows, record on every link that a notification may have been missed.
         """
         while True:
             try:
-                index = await dead.next()
+                index = await dead_links.next()
             except NbdError as error:
                 if error.errno != errno.ENOBUFS:
                     raise
-                for controller in self.keepers.values():
-                    controller.link.heard_all = False
+                for controller in self.controllers.values():
+                    controller.link.events_complete = False
                 continue
-            for controller in self.keepers.values():
+            for controller in self.controllers.values():
                 if controller.link.index == index:
                     controller.link.dead = True
-            await self._look()
+            await self._refresh_state()

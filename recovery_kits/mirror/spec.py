@@ -35,7 +35,7 @@ class MirrorSpec:
     preferred_path: int = 0  # the index of the replication comm path in each node's addresses
 
     @classmethod
-    def of(cls, parameters: MirrorParameters, tools: Tools) -> MirrorSpec:
+    def from_parameters(cls, parameters: MirrorParameters, tools: Tools) -> MirrorSpec:
         """Build the spec from the kit's parameters and the cluster settings in `tools`."""
         site, path = tools.site, parameters.comm_path
         return cls(

@@ -20,20 +20,25 @@ from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.holders import users
-from recovery_kits.mirror.local_replica import OwnCopy
+from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
-from recovery_kits.mirror.server.leg_server import Server, has_client, stop
+from recovery_kits.mirror.server.leg_server import DiskServer, has_client, stop
 from recovery_kits.mirror.spec import MirrorSpec
 
 _SERVABLE = frozenset({DiskContent.LEG, DiskContent.BLANK})
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _WITHDRAW_TIMEOUT_S = 30.0  # for the source to load the new configuration and disconnect
 # A cleartext-only disk server is replaced after this many consecutive short-lived clients. The count is reset
 # when a client stays connected for this many polls.
-_VAIN, _STAYS = 4, 5
-_PAUSES_S = (1.0, 2.0, 5.0, 10.0)  # backoff after consecutive failures, because each attempt reads the disk
+_MAX_SHORT_CONNECTIONS, _STABLE_CONNECTION_POLLS = 4, 5
+_RETRY_DELAYS_S = (
+    1.0,
+    2.0,
+    5.0,
+    10.0,
+)  # backoff after consecutive failures, because each attempt reads the disk
 
 
 class Target:
@@ -41,30 +46,32 @@ class Target:
 
     def __init__(
         self,
-        place: MirrorSpec,
+        spec: MirrorSpec,
         array: Array,
         tools: Tools,
         *,
-        look: Callable[[], Awaitable[FoundDisk]],
-        own: OwnCopy,
+        classify_disk: Callable[[], Awaitable[FoundDisk]],
+        replica: LocalReplica,
         encryption: Encryption,
     ) -> None:
         """Create the target. `classify_disk` inspects the local disk and returns its content."""
         self._encryption = encryption
-        self._place, self._array, self._tools = place, array, tools
-        self._look, self._own = look, own
-        self._mapping = LegMapping(place, array, tools.run)
-        self._directory = place.runtime / place.tag  # the disk server's runtime directory
-        self.busy = asyncio.Lock()  # held by any task that changes the disk's content or the way it is used
+        self._spec, self._array, self._tools = spec, array, tools
+        self._classify_disk, self._replica = classify_disk, replica
+        self._mapping = LegMapping(spec, array, tools.run)
+        self._directory = spec.runtime / spec.tag  # the disk server's runtime directory
+        self.disk_lock = (
+            asyncio.Lock()
+        )  # held by any task that changes the disk's content or the way it is used
         self._disk_changed = asyncio.Event()
         self.serving = False
-        self.why = ""  # the reason why the disk is not served, or ""
+        self.problem = ""  # the reason why the disk is not served, or ""
         self.undrained = ""  # see `Export.undrained`
         # The server may be from an earlier release. This is checked before `serving` is set.
         self._outdated = True
-        self._came: int | None = None  # the last result of `Server.in_vain`
+        self._last_client_counter: int | None = None  # the last result of `Server.idle_cleartext_turnover`
         # The number of changes of that result, and of consecutive polls that found a connected client.
-        self._vain = self._stays = 0
+        self._short_connections = self._connected_polls = 0
 
     @property
     def has_outdated_server(self) -> bool:
@@ -77,39 +84,39 @@ class Target:
         Cancellation leaves the server running.
         """
         failures = 0
-        await self._own.load()
+        await self._replica.load()
         while True:
             self._disk_changed.clear()
             try:
-                async with self.busy:
+                async with self.disk_lock:
                     await self._serve()
-            except (Unfit, CommandFailed, NbdError, OSError) as error:
-                self._tell(str(error))
+            except (CannotServeError, CommandFailed, NbdError, OSError) as error:
+                self._report_problem(str(error))
                 # Report the disk's content even if the disk cannot be served.
-                if self._own.holds is enums.Holds.UNKNOWN:
-                    await self._look()
-                delay_s = _PAUSES_S[min(failures, len(_PAUSES_S) - 1)]
+                if self._replica.holds is enums.Holds.UNKNOWN:
+                    await self._classify_disk()
+                delay_s = _RETRY_DELAYS_S[min(failures, len(_RETRY_DELAYS_S) - 1)]
                 failures += 1
             else:
-                self.why, self.serving, delay_s, failures = "", True, _LOOK_S, 0
-            await self._own.keep()
+                self.problem, self.serving, delay_s, failures = "", True, _POLL_INTERVAL_S, 0
+            await self._replica.save_if_due()
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._disk_changed.wait()
 
     async def inspect(self) -> None:
         """Inspect the local disk and report its content to the agent, without starting the disk server."""
-        await self._own.load()  # The replica record has the time at which the replica was last in sync.
-        async with self.busy:
-            if (disk := await self._look()).holds not in _SERVABLE:
-                self._tell(self._rejection(disk))
+        await self._replica.load()  # The replica record has the time at which the replica was last in sync.
+        async with self.disk_lock:
+            if (disk := await self._classify_disk()).content not in _SERVABLE:
+                self._report_problem(self._rejection(disk))
 
     def notify_disk_changed(self) -> None:
         """Make `stand_by` inspect and serve the disk immediately instead of after its current retry delay."""
-        self.why = ""
+        self.problem = ""
         self._disk_changed.set()
 
-    async def end(self) -> None:
+    async def stop_server(self) -> None:
         """Stop the disk server, and return when no source can write to the disk any more. Raises NbdError."""
         self.serving = False
         await stop(self._directory)
@@ -122,25 +129,25 @@ class Target:
         """
         if await has_client(self._directory):
             self._tools.log(
-                f"serving {self._place.disk} until the source disconnects, "
+                f"serving {self._spec.disk} until the source disconnects, "
                 f"for at most {_WITHDRAW_TIMEOUT_S:g} s"
             )
         with suppress(TimeoutError):
             async with asyncio.timeout(_WITHDRAW_TIMEOUT_S):
                 while await has_client(self._directory):  # noqa: ASYNC110 (the server is another process)
-                    await asyncio.sleep(_LOOK_S)
-        await self.end()
-        self._tools.log(f"{self._place.disk} is released: this node no longer maintains a replica")
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+        await self.stop_server()
+        self._tools.log(f"{self._spec.disk} is released: this node no longer maintains a replica")
 
     async def encrypt(self) -> None:
         """Require TLS from now on, and restart the disk server, which forces the source to reconnect.
 
         Raises OSError, NbdError and CannotServeError.
         """
-        async with self.busy:
-            await self._encryption.demand()
+        async with self.disk_lock:
+            await self._encryption.require_tls()
             if self.serving:
-                server = self._server(_present(self._place.own_addresses))
+                server = self._server(_assigned_addresses(self._spec.own_addresses))
                 await server.stop()
                 await server.start()
 
@@ -150,114 +157,120 @@ class Target:
         Raise CannotServeError if the disk must not be served.
         """
         if (state := await self._array.state()) is not None:
-            await self._stop(state)
-        if not self._place.peers:
-            await self.end()
-            raise Unfit("the hierarchy has no other node to replicate with")
-        await self._encryption.look()
-        server = self._server(_present(self._place.own_addresses))
-        server.tell_peers()
-        if await server.running():
-            await server.renew()
+            await self._stop_stray_array(state)
+        if not self._spec.peers:
+            await self.stop_server()
+            raise CannotServeError("the hierarchy has no other node to replicate with")
+        await self._encryption.refresh()
+        server = self._server(_assigned_addresses(self._spec.own_addresses))
+        server.update_peers()
+        if await server.is_running():
+            await server.update_credentials()
             await self._offer_tls(server)
             # A server of this release needs no further check.
             self._outdated = self._outdated and await server.is_outdated()
             try:
-                await self._own.glance()
+                await self._replica.check_superblock()
             # The disk was detached. While the server holds it open, a replacement disk cannot get its device
             # name.
             except FileNotFoundError:
-                await self.end()
+                await self.stop_server()
                 raise
             except OSError:  # The replica has already been reported as unreadable.
                 pass
             await self._mapping.follow_growth()
             return
-        disk = await self._look()
+        disk = await self._classify_disk()
         if not self._mapping.matches(disk.layout):
-            await self.end()
+            await self.stop_server()
             await self._mapping.apply(disk.layout)
             server = self._server(server.export.listen)
-        if disk.holds not in _SERVABLE:
-            raise Unfit(self._rejection(disk))
-        if uses := users(self._place.disk_name):
-            raise Unfit(f"{self._place.disk} is in use: {', '.join(uses)}")
-        if disk.holds is DiskContent.LEG and not self._encryption.only:
-            server = Server(server.export.clear, self._place.runtime, self._tools.run)
+        if disk.content not in _SERVABLE:
+            raise CannotServeError(self._rejection(disk))
+        if uses := users(self._spec.disk_name):
+            raise CannotServeError(f"{self._spec.disk} is in use: {', '.join(uses)}")
+        if disk.content is DiskContent.LEG and not self._encryption.required:
+            server = DiskServer(server.export.without_optional_tls, self._spec.runtime, self._tools.run)
         await server.start()
         self._outdated = False
-        self._tools.log(f"serving {self._place.disk} to {', '.join(self._place.peers)}")
+        self._tools.log(f"serving {self._spec.disk} to {', '.join(self._spec.peers)}")
 
-    async def _offer_tls(self, server: Server) -> None:
+    async def _offer_tls(self, server: DiskServer) -> None:
         """Replace a cleartext-only disk server with one that also accepts TLS, if clients keep disconnecting.
 
         The source may require TLS while this node has no TLS marker file, for example because its state
         directory is new. The source then connects and disconnects repeatedly.
         """
-        if self._encryption.only:
+        if self._encryption.required:
             return
-        counter = await server.in_vain()
-        self._stays = self._stays + 1 if counter is None else 0
-        if self._stays >= _STAYS:
-            self._vain = 0
-        elif counter not in {None, self._came}:
-            self._came, self._vain = counter, self._vain + 1
-        if self._vain >= _VAIN:
-            self._vain = 0
+        counter = await server.idle_cleartext_turnover()
+        self._connected_polls = self._connected_polls + 1 if counter is None else 0
+        if self._connected_polls >= _STABLE_CONNECTION_POLLS:
+            self._short_connections = 0
+        elif counter not in {None, self._last_client_counter}:
+            self._last_client_counter, self._short_connections = counter, self._short_connections + 1
+        if self._short_connections >= _MAX_SHORT_CONNECTIONS:
+            self._short_connections = 0
             await server.stop()
             await server.start()
 
-    async def _stop(self, state: ArrayState) -> None:
+    async def _stop_stray_array(self, state: ArrayState) -> None:
         """Stop an array that another program assembled while the mirror is out of service on this node.
 
         If the array is in use, stop the disk server instead and raise CannotServeError.
         """
         if uses := users(state.name):
-            await self.end()
-            raise Unfit(
-                f"/dev/{state.name} is running on {self._place.node}, where the mirror is out of service, "
+            await self.stop_server()
+            raise CannotServeError(
+                f"/dev/{state.name} is running on {self._spec.node}, where the mirror is out of service, "
                 f"and is in use: {', '.join(uses)}"
             )
         self._tools.log(f"stopping /dev/{state.name}, because the mirror is out of service on this node")
         await self._array.stop()
 
-    def _server(self, listen: tuple[str, ...]) -> Server:
+    def _server(self, listen: tuple[str, ...]) -> DiskServer:
         encryption = self._encryption
-        peers = tuple(address for addresses in self._place.peers.values() for address in addresses)
+        peers = tuple(address for addresses in self._spec.peers.values() for address in addresses)
         if not listen or not peers:
-            raise Unfit(f"none of the addresses of {self._place.node} is up, or no peer has a known address")
+            raise CannotServeError(
+                f"none of the addresses of {self._spec.node} is up, or no peer has a known address"
+            )
         export = Export(
-            name=self._place.tag,
-            device=self._place.leg,
+            name=self._spec.tag,
+            device=self._spec.leg,
             peers=peers,
             listen=listen,
-            port=self._place.port,
+            port=self._spec.port,
             tls=encryption.configured is True,
-            note=str(encryption.note) if encryption.configured is None else "",
-            mode=self._place.mode,
+            note=str(encryption.marker) if encryption.configured is None else "",
+            mode=self._spec.mode,
             undrained=self.undrained,
         )
-        credentials, allow_cleartext = encryption.credentials(), not encryption.only
-        return Server(export, self._place.runtime, self._tools.run, credentials, or_clear=allow_cleartext)
+        credentials, allow_cleartext = encryption.credentials(), not encryption.required
+        return DiskServer(
+            export, self._spec.runtime, self._tools.run, credentials, accept_cleartext=allow_cleartext
+        )
 
     def _rejection(self, disk: FoundDisk) -> str:
         if disk.filesystem is not None and not self._tools.replicas.in_sync():
-            return f"{disk.why}; {self._place.convert_advice}"
+            return f"{disk.problem}; {self._spec.convert_advice}"
         return (
-            f"{disk.why}; {self._place.wipe_advice}" if disk.holds is DiskContent.UNRECOGNISED else disk.why
+            f"{disk.problem}; {self._spec.wipe_advice}"
+            if disk.content is DiskContent.UNRECOGNISED
+            else disk.problem
         )
 
-    def _tell(self, why: str) -> None:
-        if why != self.why:
-            self._tools.log(f"cannot serve the local replica: {why}")
-        self.why, self.serving = why, False
+    def _report_problem(self, reason: str) -> None:
+        if reason != self.problem:
+            self._tools.log(f"cannot serve the local replica: {reason}")
+        self.problem, self.serving = reason, False
 
 
-class Unfit(Exception):
+class CannotServeError(Exception):
     """The local disk cannot currently be served to the mirror's source."""
 
 
-def _present(addresses: tuple[str, ...]) -> tuple[str, ...]:
+def _assigned_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Return the `addresses` that are currently assigned to this host.
 
     The disk server listens only on these, so that one interface that is down does not disable the others.

@@ -25,14 +25,16 @@ _MODULES = ("md-mod", "raid1", "nbd")
 _CONFIGURATIONS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
 # Matches the AUTO line of mdadm.conf, including its indented continuation lines.
 _AUTO = re.compile(r"^auto\b(.*(?:\n[ \t]+.*)*)", re.MULTILINE | re.IGNORECASE)
-_OURS = frozenset({"all", "1.x"})  # the words of an AUTO line that match a mirror's metadata version
-_NAME_MOST = 32  # see mdadm(8)
+_METADATA_WORDS = frozenset(
+    {"all", "1.x"}
+)  # the words of an AUTO line that match a mirror's metadata version
+_MAX_NAME_LENGTH = 32  # see mdadm(8)
 
 
 async def findings(
-    place: MirrorSpec,
+    spec: MirrorSpec,
     tools: Tools,
-    look: Callable[[], Awaitable[FoundDisk]],
+    classify_disk: Callable[[], Awaitable[FoundDisk]],
     configurations: tuple[Path, ...] = _CONFIGURATIONS,
     *,
     chunk_kib: int | None = None,
@@ -41,9 +43,9 @@ async def findings(
     return [
         *_program_findings(),
         *await _module_findings(tools),
-        *await _disk_findings(place, look, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
-        *await asyncio.to_thread(_network_findings, place),
-        *_name_findings(place.name),
+        *await _disk_findings(spec, classify_disk, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
+        *await asyncio.to_thread(_network_findings, spec),
+        *_name_findings(spec.name),
         *await asyncio.to_thread(assembly_findings, configurations),
     ]
 
@@ -74,81 +76,88 @@ async def _module_findings(tools: Tools) -> list[Finding]:
 
 
 async def _disk_findings(
-    place: MirrorSpec, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None, *, mirror_exists: bool
+    spec: MirrorSpec,
+    classify_disk: Callable[[], Awaitable[FoundDisk]],
+    chunk_kib: int | None,
+    *,
+    mirror_exists: bool,
 ) -> list[Finding]:
-    path = place.disk
+    path = spec.disk
     if not _is_block_device(path):
         return [Finding(f"{path} is not a block device on this node", "run lsblk to list the block devices")]
     # Ignore md holders, because the holder may be this mirror's own array.
-    uses = [use for use in users(place.disk_name) if not use.startswith("md")]
+    uses = [use for use in users(spec.disk_name) if not use.startswith("md")]
     if uses:
         remedy = "configure a disk that nothing else uses"
         if any(use.startswith("mounted") for use in uses):
-            remedy += f", or unmount this one; {place.convert_advice}"
+            remedy += f", or unmount this one; {spec.convert_advice}"
         return [Finding(f"{path} is in use: {', '.join(uses)}", remedy)]
-    disk = await look()
-    if disk.holds is DiskContent.UNREADABLE:
-        return [Finding(disk.why, "check the disk")]
+    disk = await classify_disk()
+    if disk.content is DiskContent.UNREADABLE:
+        return [Finding(disk.problem, "check the disk")]
     if disk.filesystem is not None:
-        return [_filesystem_finding(place, disk.why, disk.filesystem), *await chunk_findings(path, chunk_kib)]
+        return [
+            _filesystem_finding(spec, disk.problem, disk.filesystem),
+            *await chunk_findings(path, chunk_kib),
+        ]
     if disk.layout is not None and find_program("dmsetup") is None:
         return [Finding(f"the converted disk {path} needs dmsetup", f"install the package {DMSETUP_PACKAGE}")]
-    if disk.holds is DiskContent.FOREIGN:
+    if disk.content is DiskContent.FOREIGN:
         remedy = (
-            f"configure another disk, or if the data is not needed, run kage mirror wipe {place.tag} "
-            f"{place.node}"
+            f"configure another disk, or if the data is not needed, run kage mirror wipe {spec.tag} "
+            f"{spec.node}"
         )
-        return [Finding(disk.why, remedy)]
+        return [Finding(disk.problem, remedy)]
     findings = await chunk_findings(path, chunk_kib, disk, mirror_exists=mirror_exists)
-    if disk.holds is DiskContent.UNRECOGNISED:
+    if disk.content is DiskContent.UNRECOGNISED:
         # This is only a note, because it must not block a configuration change: `wipe` works only after the
         # mirror is in the node's configuration.
-        remedy = f"kage mirror create offers to erase it; on an added or replaced node, {place.wipe_advice}"
-        return [Finding(disk.why, remedy, note=True), *findings]
+        remedy = f"kage mirror create offers to erase it; on an added or replaced node, {spec.wipe_advice}"
+        return [Finding(disk.problem, remedy, note=True), *findings]
     return findings
 
 
-def _filesystem_finding(place: MirrorSpec, problem: str, filesystem: Filesystem) -> Finding:
+def _filesystem_finding(spec: MirrorSpec, problem: str, filesystem: Filesystem) -> Finding:
     """Return the finding for a disk that holds a convertible filesystem.
 
     If the disk is large enough for `kage mirror convert`, the finding is only a note, so that it does not
     block adding the mirror to the configuration.
     """
-    advice = filesystem.enlargement_advice(device_size_bytes(Path(place.disk)))
+    advice = filesystem.enlargement_advice(device_size_bytes(Path(spec.disk)))
     first = f" (first {advice})" if advice else ""
-    return Finding(problem, f"{place.convert_advice}{first}; {place.wipe_advice}", note=not advice)
+    return Finding(problem, f"{spec.convert_advice}{first}; {spec.wipe_advice}", note=not advice)
 
 
 def _is_block_device(path: str) -> bool:
     return Path(path).is_block_device()  # The path is under /dev, so this call cannot hang.
 
 
-def _network_findings(place: MirrorSpec) -> list[Finding]:
+def _network_findings(spec: MirrorSpec) -> list[Finding]:
     """Return a finding for each address on which the disk server cannot listen. Performs blocking I/O.
 
     An address on which this mirror's own disk server already listens is not a problem.
     """
-    if not place.own_addresses or not all(place.peers.values()) or not place.peers:
+    if not spec.own_addresses or not all(spec.peers.values()) or not spec.peers:
         return [
             Finding(
                 "the hierarchy has only one node, or one of its nodes has no address",
                 "configure at least two nodes, each with an address",
             )
         ]
-    server_directory = place.runtime / place.tag
+    server_directory = spec.runtime / spec.tag
     if server_directory.exists():
         return []
     found = []
-    for address in place.own_addresses:
+    for address in spec.own_addresses:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with socket.socket(family, socket.SOCK_STREAM) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                sock.bind((address, place.port))
+                sock.bind((address, spec.port))
             except OSError as error:
                 # `kage check` uses a temporary runtime directory, so the mirror's own disk server can be
                 # recognised only by its process.
-                if error.errno == errno.EADDRINUSE and address in listening_addresses(place.tag, place.port):
+                if error.errno == errno.EADDRINUSE and address in listening_addresses(spec.tag, spec.port):
                     continue
                 not_local = error.errno == errno.EADDRNOTAVAIL
                 remedy = (
@@ -157,27 +166,29 @@ def _network_findings(place: MirrorSpec) -> list[Finding]:
                     else "configure a different `port` on all nodes"
                 )
                 found.append(
-                    Finding(f"cannot listen on {address} port {place.port}: {error.strerror}", remedy)
+                    Finding(f"cannot listen on {address} port {spec.port}: {error.strerror}", remedy)
                 )
     return found
 
 
-def _leaves_ours(configuration: str) -> bool:
+def _disables_auto_assembly(configuration: str) -> bool:
     """Return whether the text of an mdadm.conf disables auto-assembly of arrays with version 1.x metadata.
 
     The first matching word of the AUTO line decides; see mdadm.conf(5).
     """
     found = _AUTO.search(configuration)
     for word in found[1].lower().split() if found else ():
-        if word == "homehost" or word[1:] in _OURS:
+        if word == "homehost" or word[1:] in _METADATA_WORDS:
             return word.startswith("-")
     return False
 
 
 def _name_findings(name: str) -> list[Finding]:
-    if len(name) <= _NAME_MOST:
+    if len(name) <= _MAX_NAME_LENGTH:
         return []
-    problem = f"the mirror's name has {len(name)} characters, but mdadm allows at most {_NAME_MOST}: {name}"
+    problem = (
+        f"the mirror's name has {len(name)} characters, but mdadm allows at most {_MAX_NAME_LENGTH}: {name}"
+    )
     return [Finding(problem, "set the `name` parameter to a shorter name")]
 
 
@@ -188,7 +199,7 @@ def assembly_findings(configurations: tuple[Path, ...] = _CONFIGURATIONS) -> lis
     the search order.
     """
     existing = [file for file in configurations if file.exists()]
-    wrong = [file for file in existing if not _leaves_ours(file.read_text(errors="replace"))]
+    wrong = [file for file in existing if not _disables_auto_assembly(file.read_text(errors="replace"))]
     problem = "mdadm may assemble the mirror automatically when the host boots"
     return [
         Finding(problem, f"add the line AUTO -all to {path}, and run update-initramfs -u if it exists")

@@ -10,12 +10,12 @@ import secrets
 import struct
 
 PORT = 2049
-_LAST = 0x8000_0000  # The record marker bit for the last fragment of a record.
+_LAST_FRAGMENT = 0x8000_0000  # The record marker bit for the last fragment of a record.
 _CALL, _REPLY = 0, 1
 _RPC_VERSION, _NFS, _VERSION, _NULL = 2, 100_003, 4, 0
 _NO_AUTHENTICATION = (0, 0)  # The flavor and length of the credential and of the verifier.
 _ACCEPTED, _SUCCESS = 0, 0
-_LONGEST_ANSWER = 256  # A valid reply has 24 bytes.
+_MAX_REPLY_BYTES = 256  # A valid reply has 24 bytes.
 
 
 async def null_call(host: str, port: int = PORT) -> None:
@@ -28,9 +28,9 @@ async def null_call(host: str, port: int = PORT) -> None:
     call = struct.pack(">10I", *fields)
     reader, writer = await asyncio.open_connection(host, port)
     try:
-        writer.write(struct.pack(">I", _LAST | len(call)) + call)
+        writer.write(struct.pack(">I", _LAST_FRAGMENT | len(call)) + call)
         (marker,) = struct.unpack(">I", await reader.readexactly(4))
-        reply = await reader.readexactly(min(marker & ~_LAST, _LONGEST_ANSWER))
+        reply = await reader.readexactly(min(marker & ~_LAST_FRAGMENT, _MAX_REPLY_BYTES))
     except asyncio.IncompleteReadError as error:
         raise ConnectionResetError("the NFS server closed the connection") from error
     finally:

@@ -16,13 +16,15 @@ from typing import Any, ClassVar
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
-from recovery_kits.linux.exhaustion import is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.nfs.call import PORT, null_call
 from recovery_kits.nfs.parameters import NfsParameters
-from recovery_kits.nfs.server import CANT_LOOK, NfsServer, ServerState
-from recovery_kits.nfs.validation import findings
+from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer, ServerState
+from recovery_kits.nfs.validation import validate_host
 
-_STARTS = 3  # The kernel waits only one second for nfsdcld, which may be too short on a busy host.
+_MAX_START_ATTEMPTS = (
+    3  # The kernel waits only one second for nfsdcld, which may be too short on a busy host.
+)
 _LOOPBACK = "127.0.0.1"
 
 
@@ -45,26 +47,26 @@ class NfsKit(Kit[NfsParameters]):
 
     async def restore(self) -> None:
         """Start nfsdcld, the exports, rpc.mountd and the server threads, unless they already run."""
-        state = await self._standing("restore")
-        if state.threads and not state.ours:
+        state = await self._inspect("restore")
+        if state.threads and not state.is_ours:
             raise self.error(
                 "restore", f"another NFS server is running on {self.tools.node}. Stop and disable it"
             )
-        if path := self._server.unmounted():
+        if path := self._server.find_unmounted_path():
             raise self.error(
                 "restore", f"{path} is on the root filesystem. Check that the protected filesystem is mounted"
             )
-        await self._do("restore", self._server.prepare())
+        await self._run_step("restore", self._server.prepare())
         if not state.tracker:
-            await self._do("restore", self._server.start_tracker())
+            await self._run_step("restore", self._server.start_tracker())
         fresh = not state.threads
         exports = self.parameters.each_export() if fresh else state.missing
-        await self._do("restore", self._server.export(exports, alone=fresh))
+        await self._run_step("restore", self._server.export(exports, exclusive=fresh))
         if not state.mountd:
-            await self._do("restore", self._server.start_mountd())
+            await self._run_step("restore", self._server.start_mountd())
         if fresh:
-            await self._serve()
-        if problem := (await self._standing("restore")).trouble:
+            await self._start_threads()
+        if problem := (await self._inspect("restore")).problem:
             raise self.error("restore", f"all start commands succeeded, but {problem}")
 
     async def remove(self) -> None:
@@ -72,14 +74,14 @@ class NfsKit(Kit[NfsParameters]):
 
         This does not need the network.
         """
-        state = await self._standing("remove")
-        if not state.ours:
+        state = await self._inspect("remove")
+        if not state.is_ours:
             return
-        await self._do("remove", self._server.stop_threads())
-        await self._do("remove", self._server.unexport())
-        await self._do("remove", self._server.end_daemons())
-        state = await self._standing("remove")
-        if state.threads or state.ours:
+        await self._run_step("remove", self._server.stop_threads())
+        await self._run_step("remove", self._server.unexport())
+        await self._run_step("remove", self._server.kill_daemons())
+        state = await self._inspect("remove")
+        if state.threads or state.is_ours:
             raise self.error(
                 "remove",
                 "the NFS server was stopped but is running again. Check whether another service starts it",
@@ -91,15 +93,15 @@ class NfsKit(Kit[NfsParameters]):
         The call has no timeout of its own. The agent's timeout for the quick check detects a hung server.
         """
         try:
-            state = await self._server.look()
-        except CANT_LOOK as error:
+            state = await self._server.inspect()
+        except INSPECT_ERRORS as error:
             return Check.unknown(f"cannot check the NFS server: {error}")
-        if state.trouble:
-            return Check.failed(state.trouble)
+        if state.problem:
+            return Check.failed(state.problem)
         try:
             await null_call(_LOOPBACK)
         except (OSError, ValueError) as error:
-            health = Check.unknown if is_shortage(error) else Check.failed
+            health = Check.unknown if is_resource_exhaustion(error) else Check.failed
             return health(f"the NFS server does not respond on port {PORT}: {error}")
         return Check.ok()
 
@@ -108,7 +110,7 @@ class NfsKit(Kit[NfsParameters]):
 
         If that is not enough, restart the whole server.
         """
-        if (await self._standing("recover")).threads:
+        if (await self._inspect("recover")).threads:
             await self.restore()
             if await self.quick_check() == Check.ok():
                 return
@@ -116,25 +118,25 @@ class NfsKit(Kit[NfsParameters]):
 
     async def validate(self) -> list[Finding]:
         """Check that the NFS programs and kernel module exist, and that the host runs no other NFS server."""
-        return await findings(self._server, self.tools.run)
+        return await validate_host(self._server, self.tools.run)
 
-    async def _serve(self) -> None:
-        for _ in range(_STARTS):
-            if await self._do("restore", self._server.start_threads()):
+    async def _start_threads(self) -> None:
+        for _ in range(_MAX_START_ATTEMPTS):
+            if await self._run_step("restore", self._server.start_threads()):
                 return
-            await self._do("restore", self._server.stop_threads())
+            await self._run_step("restore", self._server.stop_threads())
         raise self.error(
             "restore",
             "the kernel did not connect to nfsdcld, which requires Linux 5.2 or later. Check the kernel log",
         )
 
-    async def _standing(self, action: str) -> ServerState:
+    async def _inspect(self, action: str) -> ServerState:
         try:
-            return await self._server.look()
-        except CANT_LOOK as error:
+            return await self._server.inspect()
+        except INSPECT_ERRORS as error:
             raise self.error(action, f"cannot check the NFS server: {error}") from error
 
-    async def _do(self, action: str, step: Awaitable[bool | None]) -> bool | None:
+    async def _run_step(self, action: str, step: Awaitable[bool | None]) -> bool | None:
         try:
             return await step
         except (CommandFailed, OSError) as error:

@@ -20,7 +20,7 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 
 _CLIENT = re.compile(r"([^()\s]+?)(?:\(([^()\s]*)\))?")
-_EVERYBODY = "*"
+_ANY_CLIENT = "*"
 
 
 @dataclass(frozen=True)
@@ -106,14 +106,14 @@ class NfsParameters:
             )
         if str(self.state) != posixpath.normpath(self.state) or self.state == Path("/"):
             raise BadParameter("state", f"{self.state} must be a normalized directory path other than /")
-        _check(self.each_export())
+        _check_conflicts(self.each_export())
 
     def each_export(self) -> list[NfsExport]:
         """Parse `exports` into one `NfsExport` per directory and client. Raises BadParameter."""
-        return [export for line in self.exports for export in _read(line)]
+        return [export for line in self.exports for export in _parse_export_line(line)]
 
 
-def _read(line: str) -> list[NfsExport]:
+def _parse_export_line(line: str) -> list[NfsExport]:
     path, *clients = line.split() or [""]
     if not path.startswith("/") or path != posixpath.normpath(path) or path == "/":
         raise BadParameter(
@@ -121,10 +121,10 @@ def _read(line: str) -> list[NfsExport]:
         )
     if not clients:
         raise BadParameter("exports", f"{path} has no clients. Add one, for example: {path} 10.0.0.0/16(rw)")
-    return [NfsExport(path, *_read_client(path, client)) for client in clients]
+    return [NfsExport(path, *_parse_client(path, client)) for client in clients]
 
 
-def _read_client(path: str, text: str) -> tuple[str, str]:
+def _parse_client(path: str, text: str) -> tuple[str, str]:
     match = _CLIENT.fullmatch(text)
     if match is None:
         raise BadParameter("exports", f"{text!r} is not a valid client. Use the form 10.0.0.0/16(rw)")
@@ -137,7 +137,7 @@ def _read_client(path: str, text: str) -> tuple[str, str]:
         options.append("no_subtree_check")
     if not any(option.startswith("fsid=") for option in options):
         options.append(f"fsid={uuid.uuid5(uuid.NAMESPACE_URL, f'file://{path}')}")
-    if name == _EVERYBODY:
+    if name == _ANY_CLIENT:
         return name, ",".join(options)
     try:
         network = ip_network(name)
@@ -147,7 +147,7 @@ def _read_client(path: str, text: str) -> tuple[str, str]:
     return str(network), ",".join(options)
 
 
-def _check(exports: list[NfsExport]) -> None:
+def _check_conflicts(exports: list[NfsExport]) -> None:
     clients: set[tuple[str, str]] = set()
     paths: dict[str, str] = {}  # by fsid
     fsids: dict[str, str] = {}  # by path

@@ -24,16 +24,16 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.nfs.parameters import NfsExport, NfsParameters
 
 NFSD = "/proc/fs/nfsd"
-END_LIMIT_S = 5.0  # How long a killed daemon may take to exit.
+KILL_TIMEOUT_S = 5.0  # How long a killed daemon may take to exit.
 # For locks to survive a failover, NFS 3 would also need rpcbind, statd and lockd's state. In lab tests, an
 # NFS 4.0 client lost its lock in the second of two failovers.
-NOT_3 = ("--no-nfs-version", "3")
-ONLY_SESSIONS = (*NOT_3, "--no-nfs-version", "4.0")  # NFS 4.1 and later
+NO_NFS3_OPTIONS = ("--no-nfs-version", "3")
+MIN_NFS41_OPTIONS = (*NO_NFS3_OPTIONS, "--no-nfs-version", "4.0")  # NFS 4.1 and later
 # With NFS 2 or 3 enabled, rpc.mountd would listen on the network and need rpcbind.
-MOUNTD = ("rpc.mountd", "--no-nfs-version", "2", *NOT_3)
+MOUNTD = ("rpc.mountd", "--no-nfs-version", "2", *NO_NFS3_OPTIONS)
 _PIPES = "/run/rpc_pipefs"  # The mount point of rpc_pipefs, unless it is already mounted elsewhere.
-_HOST_NAME = 'printf %s "$0" >/proc/sys/kernel/hostname && exec "$@"'
-_LONGEST_NAME = 64  # The maximum length of a host name, which the kernel uses as the server scope.
+_SET_HOST_NAME_SCRIPT = 'printf %s "$0" >/proc/sys/kernel/hostname && exec "$@"'
+_MAX_HOST_NAME_LENGTH = 64  # The maximum length of a host name, which the kernel uses as the server scope.
 _EXPORTED = re.compile(r"(\S+)\s+(\S+)\(")  # a line of `exportfs -s`
 
 
@@ -48,12 +48,12 @@ class ServerState:
     exported: bool  # At least one of this resource's exports is exported.
 
     @property
-    def ours(self) -> bool:
+    def is_ours(self) -> bool:
         """Return whether this resource owns the NFS server: its nfsdcld or an export is active."""
         return self.tracker or self.exported
 
     @property
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """Return a description of the first missing component of the NFS server, or "" if none is missing."""
         if not self.threads:
             return "the NFS server is not running"
@@ -73,23 +73,23 @@ class NfsServer:
         self._parameters, self._run, self._log = parameters, tools.run, tools.log
         self._exports = parameters.each_export()
         # NFS 4.1 clients treat two servers as the same one only if both report the same scope and owner.
-        self._scope = f"{tools.tag}.{tools.site.cluster}"[:_LONGEST_NAME]
+        self._scope = f"{tools.tag}.{tools.site.cluster}"[:_MAX_HOST_NAME_LENGTH]
         # With a single worker thread, the work of a cancelled action finishes before the next action's work.
         self._thread = ThreadPoolExecutor(1, "nfs")
 
-    async def look(self) -> ServerState:
+    async def inspect(self) -> ServerState:
         """Return the current state of the NFS server, its daemons and the exports."""
         listed = set(_EXPORTED.findall(await self._run("exportfs", "-s")))
         missing = tuple(export for export in self._exports if (export.path, export.client) not in listed)
         return ServerState(
             threads=await self._threads(),
-            tracker=await self._runs("nfsdcld", self._is_tracker),
-            mountd=await self._runs("rpc.mountd", _is_mountd),
+            tracker=await self._is_running("nfsdcld", self._is_tracker),
+            mountd=await self._is_running("rpc.mountd", _is_mountd),
             missing=missing,
             exported=len(missing) < len(self._exports),
         )
 
-    def unmounted(self) -> str:
+    def find_unmounted_path(self) -> str:
         """Return the first export or state path that is on the root filesystem, or "" if there is none.
 
         Such a path means that the protected filesystem is not mounted.
@@ -103,11 +103,11 @@ class NfsServer:
 
     async def prepare(self) -> None:
         """Load the nfsd module, mount nfsd and rpc_pipefs, and create the state and export directories."""
-        if _mount_of("nfsd") is None:
+        if _find_mount("nfsd") is None:
             await self._run("modprobe", "nfsd")
-            if _mount_of("nfsd") is None:  # systemd may have mounted it at once
+            if _find_mount("nfsd") is None:  # systemd may have mounted it at once
                 await self._run("mount", "-t", "nfsd", "nfsd", NFSD)
-        if _mount_of("rpc_pipefs") is None:
+        if _find_mount("rpc_pipefs") is None:
             await self._run("mkdir", "-p", _PIPES)
             await self._run("mount", "-t", "rpc_pipefs", "rpc_pipefs", _PIPES)
         await self._run("mkdir", "-p", "-m", "700", str(self._parameters.state))
@@ -115,7 +115,7 @@ class NfsServer:
 
     async def start_tracker(self) -> None:
         """Start nfsdcld, which stores the NFS server's client records on the protected filesystem."""
-        pipes = _mount_of("rpc_pipefs")
+        pipes = _find_mount("rpc_pipefs")
         mount_point = pipes.mount_point if pipes is not None else _PIPES
         await self._run("nfsdcld", "-p", mount_point, "-s", str(self._parameters.state), log=self._log)
 
@@ -123,12 +123,12 @@ class NfsServer:
         """Start rpc.mountd, which answers the kernel's queries about which client may access which export."""
         await self._run(*MOUNTD, log=self._log)
 
-    async def export(self, exports: Sequence[NfsExport], *, alone: bool) -> None:
+    async def export(self, exports: Sequence[NfsExport], *, exclusive: bool) -> None:
         """Add `exports` to the NFS server.
 
         With `exclusive`, first remove all exports left by an earlier server.
         """
-        if alone:
+        if exclusive:
             await self._run("exportfs", "-au")
         for export in exports:
             await self._run("exportfs", "-i", "-o", export.options, export.argument, log=self._log)
@@ -141,8 +141,10 @@ class NfsServer:
         """
         seconds = (self._parameters.lease_ms // 1_000, self._parameters.grace_ms // 1_000)
         times = ("--lease-time", str(seconds[0]), "--grace-time", str(seconds[1]))
-        serve = ("rpc.nfsd", *ONLY_SESSIONS, *times, str(self._parameters.threads))
-        await self._run("unshare", "--uts", "--", "sh", "-c", _HOST_NAME, self._scope, *serve, log=self._log)
+        serve = ("rpc.nfsd", *MIN_NFS41_OPTIONS, *times, str(self._parameters.threads))
+        await self._run(
+            "unshare", "--uts", "--", "sh", "-c", _SET_HOST_NAME_SCRIPT, self._scope, *serve, log=self._log
+        )
         return _is_tracking()
 
     async def stop_threads(self) -> None:
@@ -150,31 +152,31 @@ class NfsServer:
 
         On return, all connections are closed and the server's state is released.
         """
-        if _mount_of("nfsd") is not None:
+        if _find_mount("nfsd") is not None:
             await self._run("rpc.nfsd", "0", log=self._log)
 
     async def unexport(self) -> None:
         """Remove all exports and flush the kernel's export cache, which keeps the filesystem busy."""
         await self._run("exportfs", "-au", log=self._log)
-        if _mount_of("nfsd") is not None:
+        if _find_mount("nfsd") is not None:
             await self._run("exportfs", "-f", log=self._log)
 
-    async def end_daemons(self) -> None:
+    async def kill_daemons(self) -> None:
         """Kill rpc.mountd and then nfsdcld.
 
         The order matters, because nfsdcld identifies the server as belonging to this resource.
         """
-        await self._in_thread(partial(processes.end, "rpc.mountd", _is_mountd, END_LIMIT_S))
-        await self._in_thread(partial(processes.end, "nfsdcld", self._is_tracker, END_LIMIT_S))
+        await self._in_thread(partial(processes.kill_all, "rpc.mountd", _is_mountd, KILL_TIMEOUT_S))
+        await self._in_thread(partial(processes.kill_all, "nfsdcld", self._is_tracker, KILL_TIMEOUT_S))
 
     async def _threads(self) -> int:
-        if _mount_of("nfsd") is None:
+        if _find_mount("nfsd") is None:
             return 0
         return int(await self._run("cat", f"{NFSD}/threads"))
 
-    async def _runs(self, name: str, fits: processes.Fits) -> bool:
+    async def _is_running(self, name: str, predicate: processes.ProcessFilter) -> bool:
         loop = asyncio.get_running_loop()
-        return bool(await loop.run_in_executor(self._thread, processes.running, name, fits))
+        return bool(await loop.run_in_executor(self._thread, processes.running, name, predicate))
 
     async def _in_thread(self, work: partial[None]) -> None:
         await asyncio.get_running_loop().run_in_executor(self._thread, work)
@@ -192,13 +194,13 @@ def _is_tracking() -> bool:
 
     The kernel creates the pipe nfsd/cld when the server starts, and removes it if nfsdcld does not open it.
     """
-    pipes = _mount_of("rpc_pipefs")
+    pipes = _find_mount("rpc_pipefs")
     return pipes is not None and Path(pipes.mount_point, "nfsd/cld").exists()
 
 
-def _mount_of(type_: str) -> Mount | None:
+def _find_mount(type_: str) -> Mount | None:
     """Return the mount of a singleton kernel filesystem, such as nfsd, or None if it is not mounted."""
     return next((mount for mount in read_mounts() if mount.type == type_), None)
 
 
-CANT_LOOK = (CommandFailed, OSError, ValueError)  # The exceptions that `NfsServer.inspect` raises.
+INSPECT_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `NfsServer.inspect` raises.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
-from recovery_kits.nfs.server import CANT_LOOK, NfsServer
+from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer
 
 _PROGRAMS = ("exportfs", "mount", "modprobe", "nfsdcld", "rpc.mountd", "rpc.nfsd", "unshare")
 _UNIT = "nfs-server.service"
 
 
-async def findings(server: NfsServer, run: Run) -> list[Finding]:
+async def validate_host(server: NfsServer, run: Run) -> list[Finding]:
     """Check the NFS programs, kernel module and systemd unit, and look for another NFS server."""
     missing = [name for name in _PROGRAMS if find_program(name) is None]
     if missing:
@@ -27,23 +27,23 @@ async def findings(server: NfsServer, run: Run) -> list[Finding]:
         results.append(
             Finding(f"the nfsd kernel module is unavailable: {error}", "install this kernel's modules")
         )
-    if await _starts_by_itself(run):
+    if await _is_unit_enabled(run):
         results.append(Finding(f"{_UNIT} starts automatically at boot", f"systemctl disable --now {_UNIT}"))
     try:
-        state = await server.look()
-    except CANT_LOOK as error:
+        state = await server.inspect()
+    except INSPECT_ERRORS as error:
         return [
             *results,
             Finding(f"cannot check the NFS server: {error}", "check the output of `exportfs -s`"),
         ]
-    if state.threads and not state.ours:
+    if state.threads and not state.is_ours:
         results.append(
             Finding("another NFS server is running on this node", f"systemctl disable --now {_UNIT}")
         )
     return results
 
 
-async def _starts_by_itself(run: Run) -> bool:
+async def _is_unit_enabled(run: Run) -> bool:
     try:
         return (await run("systemctl", "is-enabled", "--", _UNIT)).strip().startswith("enabled")
     except (CommandFailed, FileNotFoundError):  # The unit is disabled or masked, or the host has no systemd.

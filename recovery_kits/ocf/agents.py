@@ -21,10 +21,10 @@ from recovery_kits.contract import CommandFailed, Run
 ROOT = Path("/usr/lib/ocf")
 # The OCF agents' state directory. Their package creates it at boot, but not during installation.
 STATE = Path("/run/resource-agents")
-GOOD, NOT_INSTALLED, NOT_RUNNING = 0, 5, 7
+SUCCESS, NOT_INSTALLED, NOT_RUNNING = 0, 5, 7
 DEGRADED = (190, 191)  # The service is running but is likely to fail soon.
 _MEANINGS = {
-    GOOD: "success",
+    SUCCESS: "success",
     1: "generic error",
     2: "invalid arguments; check the resource's configuration",
     3: "action not implemented",
@@ -59,12 +59,12 @@ class OcfAgent:
 
 
 @dataclass(frozen=True)
-class OcfAnswer:
+class OcfResult:
     """The result of one action of an OCF agent."""
 
     action: str
     code: int  # The exit code, or the negated number of the signal that killed the OCF agent.
-    said: str = ""  # The failure reason that the OCF agent printed, if any.
+    reason: str = ""  # The failure reason that the OCF agent printed, if any.
 
     def __str__(self) -> str:
         """Format the result, such as `no such file nginx.conf (monitor: exit code 7, not running)`."""
@@ -72,7 +72,7 @@ class OcfAnswer:
             meaning = f"killed by signal {-self.code}"
         else:
             meaning = f"exit code {self.code}, {_MEANINGS.get(self.code, 'not defined by OCF')}"
-        return f"{self.said} ({self.action}: {meaning})" if self.said else f"{self.action}: {meaning}"
+        return f"{self.reason} ({self.action}: {meaning})" if self.reason else f"{self.action}: {meaning}"
 
 
 def installed() -> list[OcfAgent]:
@@ -95,22 +95,22 @@ async def call(
     *,
     tag: str = "",
     parameters: Mapping[str, Value] | None = None,
-    limit_ms: int,
+    timeout_ms: int,
     interval_ms: int = 0,  # 0 marks a probe, for which "not running" is a normal result.
     level: int = 0,
     log: Callable[[str], None] | None = None,
-) -> OcfAnswer:
+) -> OcfResult:
     """Run one action of an OCF agent and return its result. Raise OSError if the agent cannot be executed.
 
     If the call is cancelled, for example by a timeout, the last error that the OCF agent printed is attached
     to the exception as a note. Some OCF agents keep waiting for a server that has already reported why it
     cannot start.
     """
-    _make_state()
+    _make_state_dir()
     errors = deque[str](maxlen=1)
 
     def on_output(line: str) -> None:
-        errors.extend([reason] if (reason := _reason(line)) else [])
+        errors.extend([reason] if (reason := _extract_reason(line)) else [])
         if log is not None:
             log(line)
 
@@ -122,36 +122,36 @@ async def call(
         "OCF_RESOURCE_TYPE": agent.name,
         "OCF_RESOURCE_PROVIDER": agent.provider,
         "OCF_CHECK_LEVEL": str(level),
-        "OCF_RESKEY_CRM_meta_timeout": str(limit_ms),
+        "OCF_RESKEY_CRM_meta_timeout": str(timeout_ms),
         "OCF_RESKEY_CRM_meta_interval": str(interval_ms),
         "HA_RSCTMP": str(STATE),
         "HA_LOGFACILITY": "none",  # Log to stderr, which is forwarded to the journal.
         "HA_debug": "0",
-        **{f"OCF_RESKEY_{name}": _written(value) for name, value in (parameters or {}).items()},
+        **{f"OCF_RESKEY_{name}": _format_value(value) for name, value in (parameters or {}).items()},
     }
     try:
         await run(str(agent.path), action, env=environment, log=on_output)
     except CommandFailed as failure:
-        return OcfAnswer(action, failure.code, _reason(failure.output))
+        return OcfResult(action, failure.code, _extract_reason(failure.output))
     except asyncio.CancelledError as cancelled:
         for error in errors:
             cancelled.add_note(f"last error from the OCF agent: {error}")
         raise
-    return OcfAnswer(action, GOOD)
+    return OcfResult(action, SUCCESS)
 
 
-def _make_state() -> None:
+def _make_state_dir() -> None:
     """Create the OCF agents' state directory under /run if it is missing, as their package does at boot."""
     if not STATE.exists():
         STATE.mkdir(exist_ok=True)
         STATE.chmod(0o1755)
 
 
-def _written(value: Value) -> str:
+def _format_value(value: Value) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _reason(output: str) -> str:
+def _extract_reason(output: str) -> str:
     """Extract the last `ocf-exit-reason` from an OCF agent's output, or else its last ERROR line, or ""."""
     for prefix in (_REASON, _ERROR):
         reasons = [line.partition(prefix)[2].strip() for line in output.splitlines() if prefix in line]

@@ -17,9 +17,9 @@ from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Same, WorksInPart
 from recovery_kits.linux.script_checks import script_findings
 from recovery_kits.ocf import agents
-from recovery_kits.ocf.agents import DEGRADED, GOOD, NOT_INSTALLED, NOT_RUNNING, OcfAnswer
-from recovery_kits.ocf.metadata import Metadata, Undescribed, describe
-from recovery_kits.ocf.parameters import IN_OUR_KITS, SERVES_ALONE, OcfParameters
+from recovery_kits.ocf.agents import DEGRADED, NOT_INSTALLED, NOT_RUNNING, SUCCESS, OcfResult
+from recovery_kits.ocf.metadata import Metadata, MetadataError, describe
+from recovery_kits.ocf.parameters import BUILT_IN_KITS, WORKS_WITHOUT_PROMOTION, OcfParameters
 
 CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # Exists if the host uses only cgroup v2.
 
@@ -46,7 +46,7 @@ class OcfKit(Kit[OcfParameters]):
     @classmethod
     def notes(cls, parameters: OcfParameters) -> Sequence[str]:
         """Suggest the built-in recovery kit that does the same job as the configured OCF agent, if any."""
-        built_in = IN_OUR_KITS.get(parameters.which.name)
+        built_in = BUILT_IN_KITS.get(parameters.which.name)
         return (
             ()
             if built_in is None
@@ -69,8 +69,8 @@ class OcfKit(Kit[OcfParameters]):
         The exit code of `stop` is ignored, because the OCF agent may have checked before the service had
         exited.
         """
-        await self._act("force-remove", "stop", self.tools.limits.remove_ms)
-        await self._end_what_is_left()
+        await self._call_or_raise("force-remove", "stop", self.tools.limits.remove_ms)
+        await self._kill_leftovers()
         await self._require_stopped("force-remove")
 
     async def recover(self) -> None:
@@ -82,14 +82,14 @@ class OcfKit(Kit[OcfParameters]):
     async def quick_check(self) -> Check:
         """Run the OCF agent's `monitor` action. Raise `WorksInPart` if it reports a degraded service."""
         try:
-            result = await self._call("monitor", self.tools.limits.check_ms, again=True)
+            result = await self._call("monitor", self.tools.limits.check_ms, recurring=True)
         except OSError as error:
             if error.filename == str(self.parameters.which.path):
                 return Check.failed(str(error))
             return Check.unknown(f"cannot run the OCF agent: {error}")
         if result.code in DEGRADED:
             raise WorksInPart(self.tools.tag, "quick-check", str(result))
-        return Check.ok() if result.code == GOOD else Check.failed(str(result))
+        return Check.ok() if result.code == SUCCESS else Check.failed(str(result))
 
     async def relies_on(self) -> list[Same]:
         """Return the OCF agent's executable, whose version must match on every node."""
@@ -109,9 +109,13 @@ class OcfKit(Kit[OcfParameters]):
             return unsafe
         try:
             metadata = await describe(self.tools.run, agent)
-        except (Undescribed, OSError) as error:
+        except (MetadataError, OSError) as error:
             return [Finding(str(error), f"run `{agent.path} meta-data` to see the error", certain=False)]
-        findings = [*self._unfit(metadata), *self._hasty(metadata), *await self._its_own(metadata)]
+        findings = [
+            *self._compatibility_findings(metadata),
+            *self._timeout_findings(metadata),
+            *await self._validate_all(metadata),
+        ]
         if not await asyncio.to_thread(CGROUP_V2.exists):
             problem = "this host does not use cgroup v2, so processes that remain after a stop are not killed"
             findings.append(
@@ -119,24 +123,24 @@ class OcfKit(Kit[OcfParameters]):
             )
         return findings
 
-    async def _start(self, action: str, within_ms: int) -> None:
-        started = await self._act(action, "start", within_ms)
-        if started.code != GOOD:
+    async def _start(self, action: str, timeout_ms: int) -> None:
+        started = await self._call_or_raise(action, "start", timeout_ms)
+        if started.code != SUCCESS:
             raise self.error(action, str(started))
-        monitored = await self._act(action, "monitor", self.tools.limits.check_ms, again=True)
+        monitored = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms, recurring=True)
         if monitored.code in DEGRADED:
             raise WorksInPart(self.tools.tag, action, str(monitored))
-        if monitored.code != GOOD:
+        if monitored.code != SUCCESS:
             raise self.error(action, f"start succeeded, but the service is not healthy: {monitored}")
 
-    async def _stop(self, action: str, within_ms: int) -> None:
-        stopped = await self._act(action, "stop", within_ms)
-        if stopped.code not in {GOOD, NOT_INSTALLED}:
+    async def _stop(self, action: str, timeout_ms: int) -> None:
+        stopped = await self._call_or_raise(action, "stop", timeout_ms)
+        if stopped.code not in {SUCCESS, NOT_INSTALLED}:
             raise self.error(action, str(stopped))
         await self._require_stopped(action)
-        await self._end_what_is_left()
+        await self._kill_leftovers()
 
-    async def _end_what_is_left(self) -> None:
+    async def _kill_leftovers(self) -> None:
         """Kill the processes that remain in the resource's control group after `stop`.
 
         An example is the workers of a killed master process, which keep serving clients and holding the port.
@@ -146,22 +150,24 @@ class OcfKit(Kit[OcfParameters]):
                 self.tools.log(f"terminated a process that was still running after the stop: {process}")
 
     async def _require_stopped(self, action: str) -> None:
-        result = await self._act(action, "monitor", self.tools.limits.check_ms)
+        result = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms)
         if result.code not in {NOT_RUNNING, NOT_INSTALLED}:
             raise self.error(action, f"cannot confirm that the service has stopped: {result}")
 
-    async def _act(self, action: str, verb: str, within_ms: int, *, again: bool = False) -> OcfAnswer:
+    async def _call_or_raise(
+        self, action: str, verb: str, timeout_ms: int, *, recurring: bool = False
+    ) -> OcfResult:
         """Run the OCF action `verb` as part of the resource's `action`.
 
         Raise KitError if it cannot be executed.
         """
         try:
-            return await self._call(verb, within_ms, again=again)
+            return await self._call(verb, timeout_ms, recurring=recurring)
         except OSError as error:
             missing = isinstance(error, FileNotFoundError | PermissionError)
             raise self.error(action, f"cannot run the OCF agent: {error}", missing=missing) from error
 
-    async def _call(self, verb: str, within_ms: int, *, again: bool = False) -> OcfAnswer:
+    async def _call(self, verb: str, timeout_ms: int, *, recurring: bool = False) -> OcfResult:
         """Run the OCF action `verb` with this resource's parameters. Raise OSError if it cannot be executed.
 
         `recurring` marks a `monitor` of a service that should be running. Any other `monitor` is a probe.
@@ -172,17 +178,21 @@ class OcfKit(Kit[OcfParameters]):
             verb,
             tag=self.tools.tag,
             parameters=self.parameters.parameters,
-            limit_ms=within_ms,
+            timeout_ms=timeout_ms,
             # OCF agents only test whether the interval is 0.
-            interval_ms=self.default_check_interval_ms if again else 0,
-            level=self.parameters.check_level if again else 0,
+            interval_ms=self.default_check_interval_ms if recurring else 0,
+            level=self.parameters.check_level if recurring else 0,
             log=None if verb == "monitor" else self.tools.log,
         )
 
-    def _unfit(self, metadata: Metadata) -> Iterator[Finding]:
+    def _compatibility_findings(self, metadata: Metadata) -> Iterator[Finding]:
         """Yield findings for an OCF agent that needs a promoted role, and for incorrect parameters."""
         agent, configured = self.parameters.which, self.parameters.parameters
-        if "promote" in metadata.advised_ms and agent.name not in SERVES_ALONE and not self.parameters.single:
+        if (
+            "promote" in metadata.recommended_ms
+            and agent.name not in WORKS_WITHOUT_PROMOTION
+            and not self.parameters.single
+        ):
             yield Finding(
                 f"ocf:{agent} needs a promoted role, which Kagemusha does not support, so the service would "
                 "start but never serve clients",
@@ -205,9 +215,9 @@ class OcfKit(Kit[OcfParameters]):
                 )
                 yield Finding(f"ocf:{agent} has no parameter named {name}", remedy)
 
-    def _hasty(self, metadata: Metadata) -> Iterator[Finding]:
+    def _timeout_findings(self, metadata: Metadata) -> Iterator[Finding]:
         """Yield a note for each timeout of the resource that is shorter than the OCF agent recommends."""
-        too_short = metadata.below(self.tools.limits, self.parameters.check_level)
+        too_short = metadata.short_timeouts(self.tools.limits, self.parameters.check_level)
         for key, (timeout_ms, recommended_ms) in too_short.items():
             yield Finding(
                 f"timeouts.{key} is {timeout_ms / 1_000:g}s, but the OCF agent recommends at least "
@@ -216,18 +226,18 @@ class OcfKit(Kit[OcfParameters]):
                 note=True,
             )
 
-    async def _its_own(self, metadata: Metadata) -> list[Finding]:
+    async def _validate_all(self, metadata: Metadata) -> list[Finding]:
         """Run the OCF agent's `validate-all` action, if it has one and all paths in the parameters exist.
 
         A failure is only a note, because some OCF agents reject configurations that work.
         """
-        if "validate-all" not in metadata.advised_ms or not await asyncio.to_thread(self._files_are_here):
+        if "validate-all" not in metadata.recommended_ms or not await asyncio.to_thread(self._paths_exist):
             return []
-        result = await self._act("validate", "validate-all", self.tools.limits.check_ms)
-        if result.code == GOOD:
+        result = await self._call_or_raise("validate", "validate-all", self.tools.limits.check_ms)
+        if result.code == SUCCESS:
             return []
         return [Finding(str(result), "test whether the service works despite this error", note=True)]
 
-    def _files_are_here(self) -> bool:
+    def _paths_exist(self) -> bool:
         paths = [value for value in self.parameters.parameters.values() if str(value).startswith("/")]
         return all(Path(str(path)).exists() for path in paths)

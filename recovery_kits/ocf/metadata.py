@@ -14,15 +14,15 @@ from recovery_kits.ocf.agents import ROOT, OcfAgent
 
 _UNITS_MS = {"": 1_000, "s": 1_000, "sec": 1_000, "ms": 1, "m": 60_000, "min": 60_000, "h": 3_600_000}
 # Keyed by path, size and modification time. Some OCF agents take seconds to print their metadata.
-_read = dict[tuple[str, int, int], "Metadata"]()
+_cache = dict[tuple[str, int, int], "Metadata"]()
 
 
-class Undescribed(Exception):
+class MetadataError(Exception):
     """An error for an OCF agent whose `meta-data` action fails or prints invalid metadata."""
 
 
 @dataclass(frozen=True)
-class Described:
+class AgentParameter:
     """One parameter of an OCF agent, as declared in the agent's metadata."""
 
     name: str
@@ -36,18 +36,18 @@ class Metadata:
     """The parts of an OCF agent's metadata that Kagemusha uses."""
 
     summary: str
-    parameters: tuple[Described, ...]
+    parameters: tuple[AgentParameter, ...]
     # The minimum timeout of each action. `monitor` has one key per check level, such as "monitor@10".
-    advised_ms: Mapping[str, int]
+    recommended_ms: Mapping[str, int]
     levels: tuple[int, ...]  # The supported check levels other than 0.
 
-    def limits(self, level: int = 0) -> Mapping[str, int]:
+    def recommended_timeouts(self, level: int = 0) -> Mapping[str, int]:
         """Return the OCF agent's recommended timeouts in milliseconds, keyed as in the `timeouts` table."""
-        start, stop = (self.advised_ms.get(action, 0) for action in ("start", "stop"))
-        check = self.advised_ms.get(f"monitor@{level}", 0)
+        start, stop = (self.recommended_ms.get(action, 0) for action in ("start", "stop"))
+        check = self.recommended_ms.get(f"monitor@{level}", 0)
         return {"restore": start, "remove": stop, "quick_check": check, "recover": start + stop}
 
-    def below(self, limits: Limits, level: int = 0) -> Mapping[str, tuple[int, int]]:
+    def short_timeouts(self, limits: Limits, level: int = 0) -> Mapping[str, tuple[int, int]]:
         """Return (configured, recommended) milliseconds for each timeout that is shorter than recommended."""
         configured = {
             "restore": limits.restore_ms,
@@ -57,7 +57,7 @@ class Metadata:
         }
         return {
             key: (configured[key], minimum)
-            for key, minimum in self.limits(level).items()
+            for key, minimum in self.recommended_timeouts(level).items()
             if configured[key] < minimum
         }
 
@@ -69,15 +69,15 @@ async def describe(run: Run, agent: OcfAgent) -> Metadata:
     """
     status = await asyncio.to_thread(agent.path.stat)
     key = (str(agent.path), status.st_size, status.st_mtime_ns)
-    if key not in _read:
+    if key not in _cache:
         try:
             output = await run(
                 str(agent.path), "meta-data", env={"OCF_ROOT": str(ROOT), "HA_LOGFACILITY": "none"}
             )
-            _read[key] = parse(output)
+            _cache[key] = parse(output)
         except (CommandFailed, Xml.ParseError, ValueError) as error:
-            raise Undescribed(f"cannot read the metadata of the OCF agent {agent}: {error}") from error
-    return _read[key]
+            raise MetadataError(f"cannot read the metadata of the OCF agent {agent}: {error}") from error
+    return _cache[key]
 
 
 def parse(text: str) -> Metadata:
@@ -95,20 +95,25 @@ def parse(text: str) -> Metadata:
             name = f"monitor@{level}"
         recommended[name] = max(timeout_ms, recommended.get(name, 0))
     parameters = tuple(_parameter(element) for element in root.iterfind("parameters/parameter"))
-    return Metadata(_words(root.findtext("shortdesc")), parameters, recommended, tuple(sorted(levels - {0})))
+    return Metadata(
+        _normalize_whitespace(root.findtext("shortdesc")),
+        parameters,
+        recommended,
+        tuple(sorted(levels - {0})),
+    )
 
 
-def _parameter(element: Xml.Element) -> Described:
+def _parameter(element: Xml.Element) -> AgentParameter:
     content = element.find("content")
-    return Described(
+    return AgentParameter(
         name=element.get("name", ""),
-        summary=_words(element.findtext("shortdesc")),
+        summary=_normalize_whitespace(element.findtext("shortdesc")),
         default="" if content is None else content.get("default", ""),
         required=element.get("required", "0").lower() in {"1", "true", "yes"},
     )
 
 
-def _words(text: str | None) -> str:
+def _normalize_whitespace(text: str | None) -> str:
     return " ".join((text or "").split())
 
 

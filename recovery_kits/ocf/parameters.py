@@ -13,13 +13,13 @@ from agent.config.errors import BadParameter
 from recovery_kits.ocf.agents import OcfAgent, Value
 
 # These OCF agents read or write Pacemaker's cluster-wide state, or report on Pacemaker itself.
-_OF_PACEMAKER = (
+_NEEDS_PACEMAKER = (
     *("rabbitmq-cluster", "ClusterMon", "pingd", "SysInfo", "ethmonitor"),
     *("NodeUtilization", "azure-events", "azure-events-az"),
 )
 # These OCF agents support a promoted role, but also work as a single instance without promotion.
-SERVES_ALONE = ("pgsql", "redis", "mysql", "db2", "SAPInstance")
-IN_OUR_KITS = {  # The built-in recovery kit that can replace each OCF agent.
+WORKS_WITHOUT_PROMOTION = ("pgsql", "redis", "mysql", "db2", "SAPInstance")
+BUILT_IN_KITS = {  # The built-in recovery kit that can replace each OCF agent.
     "IPaddr2": "ip",
     "Filesystem": "filesystem",
     "exportfs": "nfs",
@@ -32,7 +32,7 @@ IN_OUR_KITS = {  # The built-in recovery kit that can replace each OCF agent.
     "mysql": "mariadb",
 }
 
-Given = Annotated[Value, Meta(title="a string, an integer, true or false")]
+ParameterValue = Annotated[Value, Meta(title="a string, an integer, true or false")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class OcfParameters:
         ),
     ]
     parameters: Annotated[
-        Mapping[str, Given],
+        Mapping[str, ParameterValue],
         Meta(description="The parameters to pass to the OCF agent. `kage kit show AGENT` lists them."),
     ] = field(default_factory=dict)
     check_level: Annotated[
@@ -78,7 +78,7 @@ class OcfParameters:
     def __post_init__(self) -> None:
         """Reject OCF agents that need Pacemaker, invalid parameter names, and `pgsql` in replication mode."""
         agent = self.which
-        if agent.name in _OF_PACEMAKER or (agent.provider == "pacemaker" and agent.name != "Dummy"):
+        if agent.name in _NEEDS_PACEMAKER or (agent.provider == "pacemaker" and agent.name != "Dummy"):
             raise BadParameter("agent", f"ocf:{agent} cannot be used, because it depends on Pacemaker")
         for name in self.parameters:
             if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) or name.startswith("CRM_meta_"):

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recovery_kits.contract import Same
-from recovery_kits.databases.kit import Installation, Missing, owner
+from recovery_kits.databases.kit import Installation, MissingPrerequisiteError, server_user
 
-PROGRAMS = (
+PROGRAM_DIRS = (
     "/usr/lib/postgresql/{}/bin",
     "/usr/pgsql-{}/bin",
     "/usr/bin",
@@ -26,7 +26,7 @@ class PostgresqlInstallation(Installation):
     programs: Path
     config: Path
 
-    def needs(self) -> list[Same]:
+    def requirements(self) -> list[Same]:
         """Return the user, server executable and configuration files, which must match on every node."""
         files = [
             self.config,
@@ -34,25 +34,27 @@ class PostgresqlInstallation(Installation):
             *self.config.parent.glob("conf.d/*.conf"),
         ]
         config_files = [Same("file", str(file)) for file in sorted(files)]
-        return [*super().needs(), Same("program", str(self.programs / "postgres")), *config_files]
+        return [*super().requirements(), Same("program", str(self.programs / "postgres")), *config_files]
 
 
-def find(data: Path, programs: Path | None, config: Path | None, user: str | None) -> PostgresqlInstallation:
+def find_installation(
+    data: Path, programs: Path | None, config: Path | None, user: str | None
+) -> PostgresqlInstallation:
     """Locate the PostgreSQL installation that matches the version in the data directory's PG_VERSION file.
 
     Raise `MissingPrerequisiteError` if the data, user, executables or configuration file are missing.
     """
     try:
         version = (data / "PG_VERSION").read_text().strip()
-        account = owner(data, user)
+        account = server_user(data, user)
     except OSError as error:
-        raise Missing(
+        raise MissingPrerequisiteError(
             f"{data} is not a PostgreSQL data directory: {error.strerror}", "correct `data`"
         ) from error
-    candidates = [programs] if programs else [Path(directory.format(version)) for directory in PROGRAMS]
+    candidates = [programs] if programs else [Path(directory.format(version)) for directory in PROGRAM_DIRS]
     bin_dir = next((directory for directory in candidates if (directory / "postgres").exists()), None)
     if bin_dir is None:
-        raise Missing(
+        raise MissingPrerequisiteError(
             f"cannot find PostgreSQL {version} in {' or '.join(map(str, candidates))}",
             f"install that version (Debian package: postgresql-{version}), or set `programs`",
         )
@@ -60,7 +62,7 @@ def find(data: Path, programs: Path | None, config: Path | None, user: str | Non
     return PostgresqlInstallation(account.pw_name, account.pw_dir, version, bin_dir, config)
 
 
-def units() -> tuple[str, ...]:
+def unit_patterns() -> tuple[str, ...]:
     """Return glob patterns for the systemd units that start a PostgreSQL server.
 
     On Debian, postgresql.service is excluded, because it starts only the clusters that their start.conf
@@ -73,15 +75,15 @@ def units() -> tuple[str, ...]:
 def _config(data: Path, version: str) -> Path:
     if (data / "postgresql.conf").exists():
         return data / "postgresql.conf"
-    if (path := debians_config(data, version)) is not None:
+    if (path := debian_config(data, version)) is not None:
         return path
-    raise Missing(
+    raise MissingPrerequisiteError(
         f"{data} contains no postgresql.conf, and none in {CONFIGS / version} refers to that data directory",
         "set `config`, preferably to a file on the protected filesystem",
     )
 
 
-def debians_config(data: Path, version: str) -> Path | None:
+def debian_config(data: Path, version: str) -> Path | None:
     """Return the postgresql.conf in /etc/postgresql that Debian's tools would use for `data`, or None."""
     for path in sorted((CONFIGS / version).glob("*/postgresql.conf")):
         match = _DATA.search(path.read_text(errors="replace"))

@@ -18,21 +18,21 @@ from pathlib import Path
 
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
-from recovery_kits.databases.server import as_user, make_folder, work_done
+from recovery_kits.databases.server import as_user, make_directory, work_done
 from recovery_kits.linux.processes import Process
-from recovery_kits.postgresql.installation import PostgresqlInstallation, find, units
+from recovery_kits.postgresql.installation import PostgresqlInstallation, find_installation, unit_patterns
 from recovery_kits.postgresql.validation import findings
 
-IMMEDIATE_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
-LOCKING_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
+IMMEDIATE_SHUTDOWN_TIMEOUT_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
+LOCK_WRITE_GRACE_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
 TITLE = "postgres: "
 # The versions that need `stats_temp_directory`, which Debian places under /run. If the directory is missing,
 # the server starts but collects no statistics, so autovacuum does nothing.
-_WITH_STATISTICS_FOLDER = ("12", "13", "14")
+_VERSIONS_WITH_STATS_DIR = ("12", "13", "14")
 
 
 @dataclass(frozen=True)
-class Running:
+class PostmasterInfo:
     """The connection details and status that a running PostgreSQL server has written to postmaster.pid."""
 
     port: str
@@ -51,14 +51,14 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._done = 0  # The work counter of the crash recovery processes at the last measurement.
+        self._work_done = 0  # The work counter of the crash recovery processes at the last measurement.
 
-    def _find(self) -> PostgresqlInstallation:
+    def _find_installation(self) -> PostgresqlInstallation:
         parameters = self.parameters
-        return find(parameters.data, parameters.programs, parameters.config, parameters.user)
+        return find_installation(parameters.data, parameters.programs, parameters.config, parameters.user)
 
-    def _units(self) -> Sequence[str]:
-        return units()
+    def _unit_patterns(self) -> Sequence[str]:
+        return unit_patterns()
 
     async def _start(self, installed: PostgresqlInstallation) -> None:
         await self._kill("restore")  # Children of a killed postmaster may still be using the data.
@@ -79,63 +79,65 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
         )
         for directory in directories.split(","):
             if directory.strip().startswith("/"):
-                await asyncio.to_thread(_make_ready, Path(directory.strip()), data, installed.user)
-        if installed.version in _WITH_STATISTICS_FOLDER:
+                await asyncio.to_thread(_prepare_socket_dir, Path(directory.strip()), data, installed.user)
+        if installed.version in _VERSIONS_WITH_STATS_DIR:
             directory = await self.tools.run(*show_setting, "stats_temp_directory", env=installed.environment)
-            await asyncio.to_thread(make_folder, data / directory.strip(), installed.user)
+            await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
 
-    async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:
+    async def _stop_signals(self) -> Sequence[tuple[signal.Signals, float]]:
         """Return the signals for a fast shutdown and then an immediate shutdown, each with its timeout."""
-        immediate_s = min(IMMEDIATE_S, self.tools.limits.remove_ms / 4_000)
-        return (signal.SIGINT, self._clean_stop_s()), (signal.SIGQUIT, immediate_s)
+        immediate_s = min(IMMEDIATE_SHUTDOWN_TIMEOUT_S, self.tools.limits.remove_ms / 4_000)
+        return (signal.SIGINT, self._shutdown_timeout_s()), (signal.SIGQUIT, immediate_s)
 
-    async def _refusal(self, installed: PostgresqlInstallation, query: str) -> str | None:
-        postmaster = await asyncio.to_thread(_told, self.parameters.data, self.server.seen)
+    async def _run_query(self, installed: PostgresqlInstallation, query: str) -> str | None:
+        postmaster = await asyncio.to_thread(_read_pid_file, self.parameters.data, self.server.last_scan)
         if postmaster is None or postmaster.status not in {"ready", "standby"}:
             return None
         connection = ("-h", postmaster.host, "-p", postmaster.port)
         login = ("-U", installed.user, "-d", "postgres")
-        error = await self._ask(
+        error = await self._run_client(
             installed, str(installed.programs / "psql"), *connection, *login, "-XwAtqc", query
         )
         # pg_isready distinguishes a rejected connection (too many clients, unknown role) from a server that
         # accepts no connections at all.
-        if error and await self._ask(installed, str(installed.programs / "pg_isready"), "-q", *connection):
+        if error and await self._run_client(
+            installed, str(installed.programs / "pg_isready"), "-q", *connection
+        ):
             return None
         return error
 
-    async def _progress(self) -> str:
+    async def _recovery_progress(self) -> str:
         """Return the title of PostgreSQL's recovery process if it has done work since the last call, or "".
 
         An example is `startup recovering 00000001000000000000000A`.
         """
-        recovering = [process for process in self.server.seen if _recovers(process)]
-        before, self._done = self._done, work_done(recovering, unit_ms=10)
-        if self._done <= before:
+        recovering = [process for process in self.server.last_scan if _is_recovery_process(process)]
+        before, self._work_done = self._work_done, work_done(recovering, unit_ms=10)
+        if self._work_done <= before:
             return ""
         return recovering[0].argv[0].removeprefix(TITLE).strip()
 
-    async def _findings(self, installed: PostgresqlInstallation) -> list[Finding]:
+    async def _config_findings(self, installed: PostgresqlInstallation) -> list[Finding]:
         return await findings(self.tools.run, self.parameters.data, installed)
 
 
-def _make_ready(sockets: Path, data: Path, user: str) -> None:
+def _prepare_socket_dir(socket_dir: Path, data: Path, user: str) -> None:
     """Create a socket directory, and delete the lock files that a killed server on `data` left in it.
 
     A lock file that stays empty is also deleted. It comes from a server that was killed while creating the
     file, and it would prevent any server from starting.
     """
-    make_folder(sockets, user)
-    for lock in sockets.glob(".s.PGSQL.*.lock"):
+    make_directory(socket_dir, user)
+    for lock in socket_dir.glob(".s.PGSQL.*.lock"):
         with suppress(FileNotFoundError):  # The lock belonged to another server, which has exited.
             if not lock.stat().st_size:
-                time.sleep(LOCKING_S)
+                time.sleep(LOCK_WRITE_GRACE_S)
             if not (lines := lock.read_text().splitlines()) or lines[1:2] == [str(data)]:
                 lock.unlink()
 
 
-def _recovers(process: Process) -> bool:
+def _is_recovery_process(process: Process) -> bool:
     """Return whether a PostgreSQL process is performing crash recovery.
 
     Other processes must not count as progress, because the server forks one for each client that it rejects.
@@ -145,16 +147,16 @@ def _recovers(process: Process) -> bool:
     return title.startswith(TITLE) and ("startup" in title or "performing" in title)
 
 
-def _told(data: Path, found: Collection[Process]) -> Running | None:
+def _read_pid_file(data: Path, server_processes: Collection[Process]) -> PostmasterInfo | None:
     """Parse postmaster.pid.
 
     Return None if it is missing or incomplete, or names none of `server_processes`.
     """
     try:
         lines = (data / "postmaster.pid").read_text().splitlines()
-        if len(lines) < 8 or int(lines[0]) not in [process.pid for process in found]:
+        if len(lines) < 8 or int(lines[0]) not in [process.pid for process in server_processes]:
             return None
     except (OSError, ValueError):
         return None
     address = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1"}.get(lines[5].strip(), lines[5].strip())  # noqa: S104
-    return Running(port=lines[3].strip(), host=lines[4].strip() or address, status=lines[7].strip())
+    return PostmasterInfo(port=lines[3].strip(), host=lines[4].strip() or address, status=lines[7].strip())

@@ -8,27 +8,34 @@ from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.databases.server import as_user
-from recovery_kits.postgresql.installation import PostgresqlInstallation, debians_config
+from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
 
-_BROKEN = "corrupt the data"
-SAFE = {  # The settings that must be on, each with what a power failure can do if it is off.
-    "fsync": _BROKEN,
-    "full_page_writes": _BROKEN,
+_CORRUPTION = "corrupt the data"
+DURABILITY_SETTINGS = {  # The settings that must be on, each with what a power failure can do if it is off.
+    "fsync": _CORRUPTION,
+    "full_page_writes": _CORRUPTION,
     "synchronous_commit": "lose the most recent commits",
 }
 
 
 async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> list[Finding]:
     """Check the data directory's permissions, Debian's automatic start, and the durability settings."""
-    results = list(await asyncio.to_thread(lambda: [*_mode(data), *_starts_itself(data, installed.version)]))
+    results = list(
+        await asyncio.to_thread(
+            lambda: [*_permission_findings(data), *_autostart_findings(data, installed.version)]
+        )
+    )
     try:
-        settings = {name: await _setting(run, data, installed, name) for name in (*SAFE, "archive_command")}
+        settings = {
+            name: await _setting(run, data, installed, name)
+            for name in (*DURABILITY_SETTINGS, "archive_command")
+        }
     except (CommandFailed, OSError) as error:
         return [
             *results,
             Finding(f"PostgreSQL cannot load {installed.config}: {error}", "correct the configuration file"),
         ]
-    for name, consequence in SAFE.items():
+    for name, consequence in DURABILITY_SETTINGS.items():
         if settings[name] == "off":
             problem = f"{name} is off, so a power failure may {consequence}"
             results.append(Finding(problem, f"remove the {name} setting from {installed.config}"))
@@ -44,14 +51,14 @@ async def _setting(run: Run, data: Path, installed: PostgresqlInstallation, name
     return (await run(*as_user(installed.user), *command, "-C", name)).strip()
 
 
-def _mode(data: Path) -> Iterator[Finding]:
+def _permission_findings(data: Path) -> Iterator[Finding]:
     if data.stat().st_mode & 0o027:
         yield Finding(f"other users can access {data}, so PostgreSQL refuses to start", f"chmod 0700 {data}")
 
 
-def _starts_itself(data: Path, version: str) -> Iterator[Finding]:
+def _autostart_findings(data: Path, version: str) -> Iterator[Finding]:
     """Yield a finding if Debian's start.conf for this data directory starts the server at boot."""
-    config = debians_config(data, version)
+    config = debian_config(data, version)
     if config is None or not (start := config.with_name("start.conf")).exists():
         return
     lines = [line.partition("#")[0].strip() for line in start.read_text(errors="replace").splitlines()]

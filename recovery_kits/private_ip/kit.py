@@ -13,10 +13,10 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta
 
 from agent.core.model import Thing
-from recovery_kits.aws.address_kit import MovedAddressKit
-from recovery_kits.aws.eni_lookup import Itself, OfDevice
+from recovery_kits.aws.address_kit import FloatingAddressKit
+from recovery_kits.aws.eni_lookup import DeviceParameter, InterfaceParameter
 from recovery_kits.contract import Finding, Permission, address_in_vpc
-from recovery_kits.private_ip.validation import Surroundings
+from recovery_kits.private_ip.validation import AssignmentValidator
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,11 +30,11 @@ class PrivateIpParameters:
             examples=["10.0.3.50"],
         ),
     ]
-    device: OfDevice = "eth0"
-    interface: Itself = None
+    device: DeviceParameter = "eth0"
+    interface: InterfaceParameter = None
 
 
-class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
+class PrivateIpKit(FloatingAddressKit[PrivateIpParameters]):
     """Recovery kit that assigns one secondary private IP address to an ENI of the active node."""
 
     kind = "private-ip"
@@ -76,7 +76,7 @@ class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
             ),
         )
 
-    async def _lead_to(self, interface: str) -> None:
+    async def _assign_to(self, interface: str) -> None:
         await self.tools.aws.ec2(
             "assign_private_ip_addresses",
             authority=self.tools.authority,
@@ -88,9 +88,9 @@ class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
         """Check that the address can be assigned to `eni`, and that the peers are in the same zone."""
         peers = {node: paths for node, paths in self.tools.site.nodes.items() if node != self.tools.node}
-        return await Surroundings(self.tools.aws.ec2, self.parameters.address, eni, peers).findings()
+        return await AssignmentValidator(self.tools.aws.ec2, self.parameters.address, eni, peers).findings()
 
-    async def _why_not(self, interface: str) -> str | None:
+    async def _describe_mismatch(self, interface: str) -> str | None:
         """Return None if the address is assigned to `interface`, otherwise describe where it is."""
         address, ec2 = str(self.parameters.address), self.tools.aws.ec2
         (own,) = (await ec2("describe_network_interfaces", NetworkInterfaceIds=[interface]))[

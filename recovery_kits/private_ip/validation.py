@@ -20,7 +20,7 @@ Eni = Mapping[str, Any]  # One entry of a DescribeNetworkInterfaces response.
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class AssignmentValidator:
     """Validator for the assignment of a secondary private address to this node's network interface (ENI).
 
     `own_eni` is EC2's description of that interface. `peers` maps the name of each other node to the
@@ -29,7 +29,7 @@ class Surroundings:
 
     ec2: Ec2
     address: IPv4Address
-    own: Eni
+    own_eni: Eni
     peers: Mapping[str, Sequence[str]]
 
     async def findings(self) -> list[Finding]:
@@ -37,7 +37,7 @@ class Surroundings:
 
         Raises AwsError if an EC2 call fails.
         """
-        others = await self._others()
+        others = await self._related_enis()
         return [
             *await self._subnet_findings(),
             *self._peer_findings(others),
@@ -45,22 +45,22 @@ class Surroundings:
             *await self._limit_findings(),
         ]
 
-    async def _others(self) -> list[Eni]:
+    async def _related_enis(self) -> list[Eni]:
         """Fetch the ENIs in this VPC that have the configured address or a comm path address of a peer."""
         addresses = [str(self.address), *(path for paths in self.peers.values() for path in paths)]
         filters = [
-            {"Name": "vpc-id", "Values": [self.own["VpcId"]]},
+            {"Name": "vpc-id", "Values": [self.own_eni["VpcId"]]},
             {"Name": "addresses.private-ip-address", "Values": addresses},
         ]
         response = await self.ec2("describe_network_interfaces", Filters=filters)
         return list(response["NetworkInterfaces"])
 
     async def _subnet_findings(self) -> list[Finding]:
-        (subnet,) = (await self.ec2("describe_subnets", SubnetIds=[self.own["SubnetId"]]))["Subnets"]
+        (subnet,) = (await self.ec2("describe_subnets", SubnetIds=[self.own_eni["SubnetId"]]))["Subnets"]
         network, name = IPv4Network(subnet["CidrBlock"]), subnet["SubnetId"]
         label = f"{name} ({network}, {subnet['AvailabilityZone']})"
         if self.address not in network:
-            interface = self.own["NetworkInterfaceId"]
+            interface = self.own_eni["NetworkInterfaceId"]
             problem = (
                 f"{self.address} cannot be assigned to {interface} because it is outside the subnet {label}"
             )
@@ -71,10 +71,10 @@ class Surroundings:
             return [Finding(problem, f"choose another address in {network}")]
         return []
 
-    def _peer_findings(self, others: Sequence[Eni]) -> Iterator[Finding]:
-        zone = self.own["AvailabilityZone"]
+    def _peer_findings(self, enis: Sequence[Eni]) -> Iterator[Finding]:
+        zone = self.own_eni["AvailabilityZone"]
         for peer, paths in self.peers.items():
-            for eni in others:
+            for eni in enis:
                 if _addresses(eni).keys() & set(paths) and eni["AvailabilityZone"] != zone:
                     problem = (
                         f"{peer} is in {eni['AvailabilityZone']}, but the subnet of {self.address} "
@@ -83,14 +83,14 @@ class Surroundings:
                     yield Finding(problem, f"{USE_A_ROUTE}; or run the hierarchy in one zone")
                     break
 
-    def _holder_findings(self, others: Sequence[Eni]) -> Iterator[Finding]:
+    def _holder_findings(self, enis: Sequence[Eni]) -> Iterator[Finding]:
         """Report the address if it is a primary address, or is assigned outside the hierarchy.
 
         The second check is skipped unless the instance of every peer could be identified.
         """
-        peer_instances = {peer: _instances(others, paths) for peer, paths in self.peers.items()}
-        cluster = {_instance(self.own)}.union(*peer_instances.values())
-        for holder in others:
+        peer_instances = {peer: _instances(enis, paths) for peer, paths in self.peers.items()}
+        cluster = {_instance(self.own_eni)}.union(*peer_instances.values())
+        for holder in enis:
             assignment = _addresses(holder).get(str(self.address))
             if assignment is None:
                 continue
@@ -109,7 +109,7 @@ class Surroundings:
 
     async def _limit_findings(self) -> list[Finding]:
         """Report an ENI that already has the maximum number of addresses for its instance type."""
-        instance, assigned = _instance(self.own), _addresses(self.own)
+        instance, assigned = _instance(self.own_eni), _addresses(self.own_eni)
         if not instance or str(self.address) in assigned:
             return []
         response = await self.ec2("describe_instances", InstanceIds=[instance])
@@ -118,9 +118,9 @@ class Surroundings:
             "InstanceTypes"
         ]
         limit = int(type_info["NetworkInfo"]["Ipv4AddressesPerInterface"])
-        if len(assigned) + len(self.own.get("Ipv4Prefixes", ())) < limit:
+        if len(assigned) + len(self.own_eni.get("Ipv4Prefixes", ())) < limit:
             return []
-        interface = self.own["NetworkInterfaceId"]
+        interface = self.own_eni["NetworkInterfaceId"]
         problem = (
             f"{interface} already has {limit} addresses, the maximum per ENI for the type {instance_type}"
         )

@@ -20,12 +20,12 @@ import msgspec
 from msgspec import Meta
 
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.route.tables import TableId
 
-MOST_TABLES = 1_000  # The default AWS quota is 200 route tables per VPC.
-LONGEST_FILE = 65_536
-LIMIT_S = 0.5
+MAX_TABLES = 1_000  # The default AWS quota is 200 route tables per VPC.
+MAX_FILE_BYTES = 65_536
+DISK_TIMEOUT_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -35,52 +35,52 @@ class SearchResult:
     of: str  # Identifies the search: `route_tables_by`, the destination and `role_arn`.
     interface: str = ""  # The ENI for which `vpc` was determined.
     vpc: str = ""
-    tables: Annotated[tuple[TableId, ...], Meta(max_length=MOST_TABLES)] = ()
+    tables: Annotated[tuple[TableId, ...], Meta(max_length=MAX_TABLES)] = ()
 
 
-class SearchMemory:
+class SearchCache:
     """Cache of one resource's last route table search, kept in a file to survive agent restarts."""
 
-    def __init__(self, path: Path, of: str, log: Callable[[str], None]) -> None:
-        self._path, self._of, self._log = path, of, log
-        self._disk = Blocking(f"the disk of {path}", limit_s=LIMIT_S)
-        self._now: SearchResult | None = None  # None until the file has been read.
+    def __init__(self, path: Path, query: str, log: Callable[[str], None]) -> None:
+        self._path, self._query, self._log = path, query, log
+        self._disk = BlockingRunner(f"the disk of {path}", timeout_s=DISK_TIMEOUT_S)
+        self._current: SearchResult | None = None  # None until the file has been read.
 
-    async def recall(self) -> SearchResult:
+    async def load(self) -> SearchResult:
         """Return the cached search result, or an empty result. The file is read on first use."""
-        if self._now is None:
-            self._now = await self._read()
-        return self._now
+        if self._current is None:
+            self._current = await self._read()
+        return self._current
 
-    async def keep(self, interface: str, vpc: str, tables: tuple[str, ...]) -> None:
+    async def store(self, interface: str, vpc: str, tables: tuple[str, ...]) -> None:
         """Cache a search result, save it if it has changed, and log any change in the set of tables."""
-        before = await self.recall()
-        self._now = SearchResult(self._of, interface, vpc, tables[:MOST_TABLES])
-        if self._now == before:
+        before = await self.load()
+        self._current = SearchResult(self._query, interface, vpc, tables[:MAX_TABLES])
+        if self._current == before:
             return
-        if before.tables != self._now.tables:
+        if before.tables != self._current.tables:
             self._log(
-                f"the search {self._of} found the route tables {', '.join(tables)} "
+                f"the search {self._query} found the route tables {', '.join(tables)} "
                 f"(previously: {', '.join(before.tables)})"
             )
-        data = msgspec.json.encode(self._now)
+        data = msgspec.json.encode(self._current)
         try:
-            await self._disk.do(lambda: replace_file(self._path, data))
+            await self._disk.run(lambda: replace_file(self._path, data))
         except OSError as error:
             self._log(f"cannot save the route table cache for the next agent start: {error}")
 
     async def _read(self) -> SearchResult:
         try:
-            data = await self._disk.do(lambda: _beginning(self._path))
+            data = await self._disk.run(lambda: _read_bounded(self._path))
             cached = msgspec.json.decode(data, type=SearchResult)
         except FileNotFoundError:
-            return SearchResult(self._of)
+            return SearchResult(self._query)
         except (OSError, msgspec.DecodeError) as error:
             self._log(f"cannot read the route table cache {self._path}: {error}")
-            return SearchResult(self._of)
-        return cached if cached.of == self._of else SearchResult(self._of)
+            return SearchResult(self._query)
+        return cached if cached.of == self._query else SearchResult(self._query)
 
 
-def _beginning(path: Path) -> bytes:
+def _read_bounded(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(LONGEST_FILE)
+        return file.read(MAX_FILE_BYTES)

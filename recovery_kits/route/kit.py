@@ -23,9 +23,9 @@ from typing import Any, ClassVar
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import consistency, errors
-from recovery_kits.aws.consistency import Settling, not_shown, worst
+from recovery_kits.aws.consistency import ChangeTracker, combine_errors, not_shown_error
 from recovery_kits.aws.eni_lookup import find_interface
-from recovery_kits.aws.retry import patiently
+from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import (
     Check,
     Finding,
@@ -38,11 +38,11 @@ from recovery_kits.contract import (
 from recovery_kits.route.parameters import RouteParameters
 from recovery_kits.route.permissions import permissions
 from recovery_kits.route.search import Tables
-from recovery_kits.route.tables import GONE, PrefixListId, RouteTable, destination_parameter
+from recovery_kits.route.tables import TABLE_MISSING, PrefixListId, RouteTable, destination_parameter
 from recovery_kits.route.validation import (
     interface_findings,
-    missing_table,
-    nothing_found,
+    missing_table_finding,
+    no_tables_finding,
     prefix_list_findings,
 )
 
@@ -79,14 +79,14 @@ class RouteKit(Kit[RouteParameters]):
     def __init__(self, parameters: RouteParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._tables = Tables(parameters, tools)
-        self._settling = Settling(self)
+        self._settling = ChangeTracker(self)
 
     async def touches_here(self) -> tuple[Thing, ...]:
         """Return the managed routes, resolving `route_tables_by` to table IDs through EC2."""
         if self.parameters.route_tables:
             return self.touches(self.parameters)
         try:
-            found = await self._tables.look(await self._find_interface())
+            found = await self._tables.fetch(await self._find_interface())
         except AwsError as error:
             raise self.error("validate", str(error)) from error
         return tuple(Thing(f"route to {self.parameters.destination} in {table}") for table in found)
@@ -103,10 +103,10 @@ class RouteKit(Kit[RouteParameters]):
         or this node has lost its authority over the hierarchy, NotShownYet if EC2 accepted all changes but
         still reports the old state, and WorksInPart if only some of the tables exist.
         """
-        interface = await self._interface("restore")
-        steps = [self._lead("restore", interface)]
+        interface = await self._require_interface("restore")
+        steps = [self._update_routes("restore", interface)]
         if self.parameters.repair_source_dest_check:
-            steps.append(self._pass_packets(interface))
+            steps.append(self._disable_source_dest_check(interface))
         failures: list[KitError] = []
         for outcome in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(outcome, KitError):
@@ -114,11 +114,11 @@ class RouteKit(Kit[RouteParameters]):
             elif outcome is not None:
                 raise outcome
         if failures:
-            raise worst(self, "restore", failures)
+            raise combine_errors(self, "restore", failures)
 
     async def reassert(self) -> None:
         """Write the routes again, in case a delayed request from the previous owner has overwritten them."""
-        await self._lead("reassert", await self._interface("reassert"))
+        await self._update_routes("reassert", await self._require_interface("reassert"))
 
     async def remove(self) -> None:
         """Do nothing, because the next owner replaces the routes."""
@@ -130,16 +130,18 @@ class RouteKit(Kit[RouteParameters]):
         """
         try:
             interface = await self._find_interface()
-            tables = await self._tables.look_and_remember(interface)
+            tables = await self._tables.fetch_and_cache(interface)
             if not tables:
-                return Check.failed(await self._nothing_found(interface))
+                return Check.failed(await self._no_tables_message(interface))
         except AwsError as error:
-            return errors.check(error)
-        mismatches = _wrong(tables, interface)
+            return errors.to_check(error)
+        mismatches = _find_mismatches(tables, interface)
         if not mismatches:
             return Check.ok()
         reasons = "; ".join(f"{table} {reason}" for table, reason in mismatches.items())
-        return self._settling.check(reasons, everywhere=all(reason == GONE for reason in mismatches.values()))
+        return self._settling.check(
+            reasons, everywhere=all(reason == TABLE_MISSING for reason in mismatches.values())
+        )
 
     async def validate(self) -> list[Finding]:
         """Check that the tables and the ENI exist in one VPC, and that the ENI accepts routed packets.
@@ -149,28 +151,28 @@ class RouteKit(Kit[RouteParameters]):
         aws, parameters = self.tools.aws, self.parameters
         try:
             interface = await self._find_interface()
-            tables = await self._tables.look(interface)
-            findings = [missing_table(table.id) for table in tables.values() if not table.exists]
+            tables = await self._tables.fetch(interface)
+            findings = [missing_table_finding(table.id) for table in tables.values() if not table.exists]
             if not tables:
-                findings.append(nothing_found(parameters, await self._tables.vpc(interface)))
+                findings.append(no_tables_finding(parameters, await self._tables.vpc(interface)))
             vpcs = {table.vpc for table in tables.values() if table.exists}
             findings += await interface_findings(aws, parameters, interface, vpcs)
             return findings + await prefix_list_findings(aws, parameters)
         except AwsError as error:
-            return [errors.finding(error, "`route_tables`, `vpc` or `interface`")]
+            return [errors.to_finding(error, "`route_tables`, `vpc` or `interface`")]
 
     async def _find_interface(self) -> str:
         """Return the ID of the ENI that the routes must point at. Raises AwsError if the lookup fails."""
         return await find_interface(self.tools.aws, self.parameters.interface, self.parameters.device)
 
-    async def _interface(self, action: str) -> str:
+    async def _require_interface(self, action: str) -> str:
         """Return the ID of the ENI that the routes must point at, or raise KitError for `action`."""
         try:
             return await self._find_interface()
         except AwsError as error:
-            raise errors.failure(self, action, error) from error
+            raise errors.to_kit_error(self, action, error) from error
 
-    async def _pass_packets(self, interface: str) -> None:
+    async def _disable_source_dest_check(self, interface: str) -> None:
         """Disable the ENI's source/dest check, so that it accepts packets for the virtual IP address."""
         ec2 = self.tools.aws.ec2
 
@@ -179,7 +181,7 @@ class RouteKit(Kit[RouteParameters]):
             enabled = response["NetworkInterfaces"][0].get("SourceDestCheck", True)
             return f"the source/dest check of {interface} is enabled" if enabled else None
 
-        await Settling(self).settle(
+        await ChangeTracker(self).apply_and_verify(
             "restore",
             lambda: ec2(
                 "modify_network_interface_attribute",
@@ -190,19 +192,19 @@ class RouteKit(Kit[RouteParameters]):
             describe_mismatch,
         )
 
-    async def _lead(self, action: str, interface: str) -> None:
+    async def _update_routes(self, action: str, interface: str) -> None:
         """Create or replace the route in every table, then verify that all of them point at `interface`."""
-        known, named = await self._tables.known(), self._tables.named
+        known, named = await self._tables.known_ids(), self._tables.is_explicit
         results = await self._change_all(action, known, interface, create=named)
         was_read = True
         try:
             mismatches = await self._read_back(action, interface, results)
         except AwsError as error:
             if not results:
-                raise errors.failure(self, action, error) from error
+                raise errors.to_kit_error(self, action, error) from error
             was_read, mismatches = False, dict.fromkeys(results, f"cannot read the route back: {error}")
         if None in results.values():
-            self._settling.changed()
+            self._settling.record_change()
         if mismatches:
             # A cached table may no longer be in use, so its rejection counts only if a fresh search found it.
             raise self._failure(action, mismatches, results, refusals_count=was_read or named)
@@ -210,8 +212,8 @@ class RouteKit(Kit[RouteParameters]):
     def _failure(
         self,
         action: str,
-        wrong: Mapping[str, str],
-        tried: Mapping[str, AwsError | None],
+        mismatches: Mapping[str, str],
+        results: Mapping[str, AwsError | None],
         *,
         refusals_count: bool,
     ) -> KitError:
@@ -221,18 +223,24 @@ class RouteKit(Kit[RouteParameters]):
         of the update, or None. If `refusals_count` is false, a rejected update gives an unknown outcome
         instead of a failure.
         """
-        reasons = "; ".join(f"{table}: {tried.get(table) or reason}" for table, reason in wrong.items())
-        gone = [table for table, reason in wrong.items() if reason == GONE]
-        failures = [error for table, error in tried.items() if error and table in wrong and table not in gone]
+        reasons = "; ".join(
+            f"{table}: {results.get(table) or reason}" for table, reason in mismatches.items()
+        )
+        gone = [table for table, reason in mismatches.items() if reason == TABLE_MISSING]
+        failures = [
+            error for table, error in results.items() if error and table in mismatches and table not in gone
+        ]
         if failures:
             refused = refusals_count and any(not error.unanswered for error in failures)
             return (self.error if refused else self.unanswered)(action, reasons)
-        if len(gone) == len(tried):
+        if len(gone) == len(results):
             return self.error(action, reasons, everywhere=True)
-        return WorksInPart(self.tools.tag, action, reasons) if gone else not_shown(self, action, reasons)
+        return (
+            WorksInPart(self.tools.tag, action, reasons) if gone else not_shown_error(self, action, reasons)
+        )
 
     async def _read_back(
-        self, action: str, interface: str, tried: dict[str, AwsError | None]
+        self, action: str, interface: str, results: dict[str, AwsError | None]
     ) -> dict[str, str]:
         """Read the routes back, and return the problem of each table that does not use `interface`.
 
@@ -240,18 +248,18 @@ class RouteKit(Kit[RouteParameters]):
         AwsError if the tables cannot be read, and KitError if the search finds none.
         """
         mismatches: dict[str, str] = {}
-        for wait_s in consistency.WAITS_S:
+        for wait_s in consistency.VERIFY_DELAYS_S:
             await asyncio.sleep(wait_s)
-            tables = await patiently(lambda: self._tables.look_and_remember(interface))
+            tables = await with_retries(lambda: self._tables.fetch_and_cache(interface))
             if not tables:
-                raise self.error(action, await self._nothing_found(interface))
-            mismatches = _wrong(tables, interface)
-            outcomes = [tried.get(table) for table in mismatches]
+                raise self.error(action, await self._no_tables_message(interface))
+            mismatches = _find_mismatches(tables, interface)
+            outcomes = [results.get(table) for table in mismatches]
             # Stop if every remaining update has definitely failed, because waiting cannot fix those.
             if all(error and not error.maybe_applied for error in outcomes):
                 break
-            new_tables = [table for table in mismatches if table not in tried]
-            tried |= await self._change_all(action, new_tables, interface, create=True)
+            new_tables = [table for table in mismatches if table not in results]
+            results |= await self._change_all(action, new_tables, interface, create=True)
         return mismatches
 
     async def _change_all(
@@ -270,7 +278,7 @@ class RouteKit(Kit[RouteParameters]):
             }
             for table in tables
         ]
-        outcomes = await asyncio.gather(*(self._point(route, create=create) for route in routes))
+        outcomes = await asyncio.gather(*(self._upsert_route(route, create=create) for route in routes))
         results: dict[str, AwsError | None] = {}
         for route, error in zip(routes, outcomes, strict=True):
             if error and error.kind is AwsFault.NO_AUTHORITY:
@@ -279,7 +287,7 @@ class RouteKit(Kit[RouteParameters]):
                 results[route["RouteTableId"]] = error
         return results
 
-    async def _point(self, route: Mapping[str, str], *, create: bool) -> AwsError | None:
+    async def _upsert_route(self, route: Mapping[str, str], *, create: bool) -> AwsError | None:
         """Replace one table's route, or create a missing route if `create` is true. Return any error."""
         error = await self._change("replace_route", route)
         if create and error and _no_such_route(error):
@@ -293,19 +301,19 @@ class RouteKit(Kit[RouteParameters]):
         """Send one route change with retries. Return any error, so that other tables can proceed."""
         role, authority = self.parameters.role_arn, self.tools.authority
         try:
-            await patiently(lambda: self.tools.aws.ec2(operation, authority=authority, role=role, **route))
+            await with_retries(lambda: self.tools.aws.ec2(operation, authority=authority, role=role, **route))
         except AwsError as error:
             return error
         return None
 
-    async def _nothing_found(self, interface: str) -> str:
-        finding = nothing_found(self.parameters, await self._tables.vpc(interface))
+    async def _no_tables_message(self, interface: str) -> str:
+        finding = no_tables_finding(self.parameters, await self._tables.vpc(interface))
         return f"{finding.problem}: {finding.remedy}"
 
 
-def _wrong(seen: Mapping[str, RouteTable], interface: str) -> dict[str, str]:
+def _find_mismatches(tables: Mapping[str, RouteTable], interface: str) -> dict[str, str]:
     """Map each table whose route does not point at `interface` to a description of the problem."""
-    reasons = {table_id: table.why_not(interface) for table_id, table in seen.items()}
+    reasons = {table_id: table.describe_mismatch(interface) for table_id, table in tables.items()}
     return {table_id: reason for table_id, reason in reasons.items() if reason}
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from recovery_kits.aws.eni_lookup import Itself, OfDevice
+from recovery_kits.aws.eni_lookup import DeviceParameter, InterfaceParameter
 from recovery_kits.aws.roles import RoleArn
 from recovery_kits.route.tables import PrefixListId, TableId
 
@@ -54,8 +54,8 @@ class RouteParameters:
         RoleArn | None,
         Meta(description="The IAM role to assume for route tables that belong to another account."),
     ] = None
-    device: OfDevice = "eth0"
-    interface: Itself = None
+    device: DeviceParameter = "eth0"
+    interface: InterfaceParameter = None
     repair_source_dest_check: Annotated[
         bool,
         Meta(

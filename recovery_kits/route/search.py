@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from recovery_kits.contract import Tools
-from recovery_kits.route.cache import SearchMemory
+from recovery_kits.route.cache import SearchCache
 from recovery_kits.route.parameters import BY_VIP, RouteParameters
-from recovery_kits.route.tables import RouteTable, read_tables
+from recovery_kits.route.tables import RouteTable, parse_tables
 
 Filters = Sequence[dict[str, Any]]
 
@@ -31,24 +31,24 @@ class Tables:
         )
         # Maps the ENI to its VPC until the search cache has that information.
         self._vpcs: dict[str, str] = {}
-        self._memory = SearchMemory(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
+        self._cache = SearchCache(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
 
     @property
-    def named(self) -> bool:
+    def is_explicit(self) -> bool:
         """Return whether the configuration lists the tables by ID, so that no search is needed."""
         return bool(self._parameters.route_tables)
 
-    async def known(self) -> tuple[str, ...]:
+    async def known_ids(self) -> tuple[str, ...]:
         """Return the configured table IDs, or those cached from the last search, without calling AWS."""
-        return self._parameters.route_tables or (await self._memory.recall()).tables
+        return self._parameters.route_tables or (await self._cache.load()).tables
 
-    async def look(self, interface: str) -> dict[str, RouteTable]:
+    async def fetch(self, interface: str) -> dict[str, RouteTable]:
         """Fetch the resource's route tables from EC2, keyed by ID. Raises AwsError if a call fails.
 
         A configured table that does not exist is included with `exists=False`. A search returns only existing
         tables.
         """
-        if self.named:
+        if self.is_explicit:
             ids = self._parameters.route_tables
             # With a filter, EC2 omits missing tables. With RouteTableIds, the entire call would fail.
             existing = await self._describe([_filter("route-table-id", *ids)])
@@ -60,15 +60,15 @@ class Tables:
             filters.append(_filter(f"tag:{tag[0]}", tag[1]))
         tables = await self._describe(filters)
         if self._parameters.route_tables_by == BY_VIP:
-            known = set(await self.known())
+            known = set(await self.known_ids())
             tables = {id_: table for id_, table in tables.items() if table.target is not None or id_ in known}
         return tables
 
-    async def look_and_remember(self, interface: str) -> dict[str, RouteTable]:
+    async def fetch_and_cache(self, interface: str) -> dict[str, RouteTable]:
         """Fetch the resource's route tables from EC2, and cache the IDs if a search found any."""
-        tables = await self.look(interface)
-        if tables and not self.named:
-            await self._memory.keep(interface, await self.vpc(interface), tuple(sorted(tables)))
+        tables = await self.fetch(interface)
+        if tables and not self.is_explicit:
+            await self._cache.store(interface, await self.vpc(interface), tuple(sorted(tables)))
         return tables
 
     async def vpc(self, interface: str) -> str:
@@ -78,7 +78,7 @@ class Tables:
         """
         if self._parameters.vpc:
             return self._parameters.vpc
-        cached = await self._memory.recall()
+        cached = await self._cache.load()
         if cached.interface == interface:
             return cached.vpc
         if interface not in self._vpcs:
@@ -88,7 +88,7 @@ class Tables:
 
     async def _describe(self, filters: Filters) -> dict[str, RouteTable]:
         response = await self._ec2("describe_route_tables", role=self._parameters.role_arn, Filters=filters)
-        return read_tables(response, self._parameters.destination)
+        return parse_tables(response, self._parameters.destination)
 
 
 def _filter(name: str, *values: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from msgspec import Meta
 TableId = Annotated[str, Meta(pattern=r"^rtb-[0-9a-f]{8,17}\Z", examples=["rtb-0123456789abcdef0"])]
 # The keys that can name a route's target. The ENI comes first, because a route to an ENI also lists the ENI's
 # instance, unless the instance is hidden from the calling account.
-TARGETS = (
+TARGET_KEYS = (
     "NetworkInterfaceId",
     "InstanceId",
     "GatewayId",
@@ -28,7 +28,9 @@ TARGETS = (
 
 
 PROPAGATED = "EnableVgwRoutePropagation"  # The origin of a route propagated by a virtual private gateway.
-GONE = "does not exist"  # The table was deleted or its ID is wrong, which affects every node equally.
+TABLE_MISSING = (
+    "does not exist"  # The table was deleted or its ID is wrong, which affects every node equally.
+)
 
 
 class PrefixListId(str):
@@ -56,10 +58,10 @@ class RouteTable:
     blackhole: bool = False
     exists: bool = True
 
-    def why_not(self, interface: str) -> str | None:
+    def describe_mismatch(self, interface: str) -> str | None:
         """Return None if the route is active and points at `interface`, otherwise describe the problem."""
         if not self.exists:
-            return GONE
+            return TABLE_MISSING
         if self.target is None:
             return "has no route to the destination"
         if self.target != interface:
@@ -71,9 +73,9 @@ class RouteTable:
         )
 
 
-def read_tables(answer: Mapping[str, Any], destination: Destination) -> dict[str, RouteTable]:
+def parse_tables(response: Mapping[str, Any], destination: Destination) -> dict[str, RouteTable]:
     """Parse the tables of a DescribeRouteTables response, keyed by ID."""
-    tables = (_read_table(entry, destination) for entry in answer["RouteTables"])
+    tables = (_parse_table(entry, destination) for entry in response["RouteTables"])
     return {table.id: table for table in tables}
 
 
@@ -85,27 +87,32 @@ def destination_parameter(destination: Destination) -> dict[str, str]:
     return {name: str(destination)}
 
 
-def _read_table(described: Mapping[str, Any], destination: Destination) -> RouteTable:
+def _parse_table(described: Mapping[str, Any], destination: Destination) -> RouteTable:
     name, vpc = described["RouteTableId"], described.get("VpcId", "")
-    route = _find(described.get("Routes", ()), destination)
+    route = _find_route(described.get("Routes", ()), destination)
     if route is None:
         return RouteTable(name, vpc)
-    target = next((route[key] for key in TARGETS if route.get(key)), "an unknown target")
+    target = next((route[key] for key in TARGET_KEYS if route.get(key)), "an unknown target")
     return RouteTable(name, vpc, target, route.get("State") == "blackhole")
 
 
-def _find(routes: Iterable[Mapping[str, Any]], destination: Destination) -> Mapping[str, Any] | None:
+def _find_route(routes: Iterable[Mapping[str, Any]], destination: Destination) -> Mapping[str, Any] | None:
     """Return the route to `destination`, or None.
 
     Routes propagated by a virtual private gateway are ignored, because a static route takes precedence over
     them.
     """
     return next(
-        (route for route in routes if route.get("Origin") != PROPAGATED and _is_to(route, destination)), None
+        (
+            route
+            for route in routes
+            if route.get("Origin") != PROPAGATED and _has_destination(route, destination)
+        ),
+        None,
     )
 
 
-def _is_to(route: Mapping[str, Any], destination: Destination) -> bool:
+def _has_destination(route: Mapping[str, Any], destination: Destination) -> bool:
     if isinstance(destination, PrefixListId):
         return bool(route.get("DestinationPrefixListId") == destination)
     cidr = route.get("DestinationCidrBlock") or route.get("DestinationIpv6CidrBlock")

@@ -11,7 +11,7 @@ from recovery_kits.route.parameters import RouteParameters
 from recovery_kits.route.tables import PrefixListId, destination_parameter
 
 
-def missing_table(table: str) -> Finding:
+def missing_table_finding(table: str) -> Finding:
     """Return the finding for a configured route table that does not exist."""
     return Finding(
         f"route table {table} does not exist in this region",
@@ -19,7 +19,7 @@ def missing_table(table: str) -> Finding:
     )
 
 
-def nothing_found(parameters: RouteParameters, vpc: str) -> Finding:
+def no_tables_finding(parameters: RouteParameters, vpc: str) -> Finding:
     """Return the finding for a `route_tables_by` search that succeeded but matched no table."""
     if tag := parameters.tag:
         key, value = tag

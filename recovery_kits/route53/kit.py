@@ -22,16 +22,22 @@ from typing import Any, ClassVar
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import errors
-from recovery_kits.aws.retry import TRIES, patiently, pause
+from recovery_kits.aws.retry import MAX_ATTEMPTS, back_off, with_retries
 from recovery_kits.contract import Check, Finding, Kit, Permission, Tools
-from recovery_kits.route53.parameters import NoValue, Route53Parameters, own_value
-from recovery_kits.route53.records import DnsRecord, Owner, Reading, owner_name, read_records
+from recovery_kits.route53.parameters import NoRecordValueError, Route53Parameters, local_value
+from recovery_kits.route53.records import DnsRecord, Owner, RecordSnapshot, owner_name, parse_records
 from recovery_kits.route53.validation import record_findings, zone_findings
 
 # Error codes of a failed compare-and-swap. Route 53 also uses them for other invalid requests.
-NOT_AS_READ = frozenset({"InvalidChangeBatch", "InvalidInput"})
-SETTLE_S = (0.0, 0.3, 0.6)  # The delay before each read-back attempt, because a change may appear late.
-POLL_S = 2.0  # The time between GetChange calls. Route 53 allows ten requests per second per account.
+CONFLICT_CODES = frozenset({"InvalidChangeBatch", "InvalidInput"})
+READ_BACK_DELAYS_S = (
+    0.0,
+    0.3,
+    0.6,
+)  # The delay before each read-back attempt, because a change may appear late.
+POLL_INTERVAL_S = (
+    2.0  # The time between GetChange calls. Route 53 allows ten requests per second per account.
+)
 
 
 class Route53Kit(Kit[Route53Parameters]):
@@ -52,7 +58,7 @@ class Route53Kit(Kit[Route53Parameters]):
 
     def __init__(self, parameters: Route53Parameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._me = Owner(tools.site.cluster, tools.tag, tools.node)
+        self._local_owner = Owner(tools.site.cluster, tools.tag, tools.node)
         self._owner_name = owner_name(parameters.name, parameters.record_type)
         self._in_sync: bool | None = None  # Whether the last change was INSYNC when polled; None if unknown.
 
@@ -101,14 +107,14 @@ class Route53Kit(Kit[Route53Parameters]):
         KitError if the record belongs to another resource. Raises Unanswered if the outcome is unknown, if
         the read-back shows a different record, or if this node has lost its authority over the hierarchy.
         """
-        await self._bring_in("restore", from_other_nodes=True)
+        await self._update_record("restore", from_other_nodes=True)
 
     async def remove(self) -> None:
         """Do nothing, because the next owner claims the record."""
 
     async def recover(self) -> None:
         """Undo an external change to the record. Raises KitError if another node has claimed the record."""
-        await self._bring_in("recover", from_other_nodes=False)
+        await self._update_record("recover", from_other_nodes=False)
 
     async def quick_check(self) -> Check:
         """Check that this node owns the DNS record, and that the record's value and TTL are correct.
@@ -116,12 +122,12 @@ class Route53Kit(Kit[Route53Parameters]):
         The result is UNKNOWN if Route 53 does not respond or denies the request.
         """
         try:
-            wanted = await self._wanted()
-            mismatch = (await self._look()).why_not(wanted, self._me)
-        except NoValue as error:
+            wanted = await self._desired_record()
+            mismatch = (await self._fetch_records()).describe_mismatch(wanted, self._local_owner)
+        except NoRecordValueError as error:
             return Check.failed(str(error))
         except AwsError as error:
-            return errors.check(error)
+            return errors.to_check(error)
         return Check.failed(f"{self.parameters.name} {mismatch}") if mismatch else Check.ok()
 
     def details(self) -> Mapping[str, Any]:
@@ -132,13 +138,13 @@ class Route53Kit(Kit[Route53Parameters]):
         """Check that this node has a value for the record and may write it in the hosted zone."""
         findings = []
         try:
-            await self._wanted()
-        except NoValue as error:
+            await self._desired_record()
+        except NoRecordValueError as error:
             findings.append(Finding(str(error), f"set `value` for {self.tools.node}"))
         try:
             zone = await self._call("get_hosted_zone", Id=self.parameters.hosted_zone_id)
             findings += zone_findings(zone["HostedZone"], self.parameters)
-            findings += record_findings(await self._look(), self.parameters, self._me)
+            findings += record_findings(await self._fetch_records(), self.parameters, self._local_owner)
         except AwsError as error:
             fallback = (
                 "try again when AWS responds" if error.unanswered else "correct `hosted_zone_id` or `name`"
@@ -149,21 +155,21 @@ class Route53Kit(Kit[Route53Parameters]):
             findings.append(Finding(str(error), remedy, certain=not error.unanswered))
         return findings
 
-    async def _bring_in(self, action: str, *, from_other_nodes: bool) -> None:
+    async def _update_record(self, action: str, *, from_other_nodes: bool) -> None:
         """Claim the record, wait for propagation and verify the result, on behalf of `restore` or `recover`.
 
         If `from_other_nodes` is false, fail instead of taking the record from another node.
         """
         name = self.parameters.name
         try:
-            wanted = await self._wanted()
+            wanted = await self._desired_record()
             change = await self._claim(action, wanted, from_other_nodes=from_other_nodes)
             await self._wait_for_sync(change)
             mismatch = await self._read_back(wanted)
-        except NoValue as error:
+        except NoRecordValueError as error:
             raise self.error(action, f"{error}: set `value` for {self.tools.node}") from error
         except AwsError as error:
-            raise errors.failure(self, action, error) from error
+            raise errors.to_kit_error(self, action, error) from error
         if mismatch:
             reason = (
                 f"Route 53 accepted the change, but does not show it: {name} {mismatch}; the record may have "
@@ -177,9 +183,9 @@ class Route53Kit(Kit[Route53Parameters]):
         Raises AwsError if the record cannot be read.
         """
         mismatch: str | None = None
-        for wait_s in SETTLE_S:
+        for wait_s in READ_BACK_DELAYS_S:
             await asyncio.sleep(wait_s)
-            mismatch = (await patiently(self._look)).why_not(wanted, self._me)
+            mismatch = (await with_retries(self._fetch_records)).describe_mismatch(wanted, self._local_owner)
             if mismatch is None:
                 break
         return mismatch
@@ -190,10 +196,10 @@ class Route53Kit(Kit[Route53Parameters]):
         Return the Route 53 change ID, or None if the change was applied but its response was lost. Raises
         KitError if this node may not claim the record, and AwsError if the change fails.
         """
-        snapshot = await patiently(self._look)
-        for attempt in range(TRIES):
-            self._refuse(action, snapshot, from_other_nodes=from_other_nodes)
-            owner, changes = snapshot.claim(wanted, self._owner_name, self._me)
+        snapshot = await with_retries(self._fetch_records)
+        for attempt in range(MAX_ATTEMPTS):
+            self._require_claimable(action, snapshot, from_other_nodes=from_other_nodes)
+            owner, changes = snapshot.claim(wanted, self._owner_name, self._local_owner)
             try:
                 response = await self._call(
                     "change_resource_record_sets",
@@ -203,23 +209,23 @@ class Route53Kit(Kit[Route53Parameters]):
                 )
                 return str(response["ChangeInfo"]["Id"])
             except AwsError as error:
-                if not error.passing and error.code not in NOT_AS_READ:
+                if not error.passing and error.code not in CONFLICT_CODES:
                     raise
-                await pause(attempt)
-                snapshot = await patiently(self._look)
-                if attempt == TRIES - 1:
+                await back_off(attempt)
+                snapshot = await with_retries(self._fetch_records)
+                if attempt == MAX_ATTEMPTS - 1:
                     if snapshot.owner == owner:
                         return None
                     raise
         raise AssertionError("unreachable: the last attempt returns or raises")
 
-    def _refuse(self, action: str, reading: Reading, *, from_other_nodes: bool) -> None:
+    def _require_claimable(self, action: str, snapshot: RecordSnapshot, *, from_other_nodes: bool) -> None:
         """Raise KitError if this node may not claim the record in its current state."""
         name = self.parameters.name
-        if blocker := reading.objection(self._me, adopt=self.parameters.adopt):
+        if blocker := snapshot.claim_blocker(self._local_owner, adopt=self.parameters.adopt):
             problem, remedy = blocker
             raise self.error(action, f"cannot change {name}: {problem}; {remedy}")
-        owner = reading.owner
+        owner = snapshot.owner
         if owner and owner.node != self.tools.node and not from_other_nodes:
             reason = (
                 f"{owner.node} has claimed {name} in the meantime; check whether the hierarchy is also in "
@@ -239,7 +245,7 @@ class Route53Kit(Kit[Route53Parameters]):
         try:
             async with asyncio.timeout(self.parameters.in_sync_within_ms / 1_000):
                 while not (in_sync := await self._is_in_sync(change)):  # noqa: ASYNC110 (AWS must be polled)
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
             self._in_sync = in_sync
         except TimeoutError:
             self.tools.log(f"Route 53 accepted {change}, but has not yet propagated it to all servers")
@@ -259,15 +265,15 @@ class Route53Kit(Kit[Route53Parameters]):
             return False
         return bool(response["ChangeInfo"]["Status"] == "INSYNC")
 
-    async def _wanted(self) -> DnsRecord:
+    async def _desired_record(self) -> DnsRecord:
         """Return the DNS record that points at this node.
 
         Raises NoRecordValueError if the node has no suitable address.
         """
-        value = await own_value(self.parameters, self.tools)
+        value = await local_value(self.parameters, self.tools)
         return DnsRecord(self.parameters.name, self.parameters.record_type, self.parameters.ttl_s, (value,))
 
-    async def _look(self) -> Reading:
+    async def _fetch_records(self) -> RecordSnapshot:
         """Fetch the record and its owner TXT record from Route 53. Raises AwsError if a call fails.
 
         One call usually returns both, because the TXT record sorts shortly after the record.
@@ -276,7 +282,7 @@ class Route53Kit(Kit[Route53Parameters]):
         response = await self._call("list_resource_record_sets", HostedZoneId=zone, StartRecordName=name)
         if (
             response["IsTruncated"]
-            and not read_records(response, name, self.parameters.record_type).owner_record
+            and not parse_records(response, name, self.parameters.record_type).owner_record
         ):
             # Hundreds of other records may sort between the two, so request the TXT record directly.
             owner_page = await self._call(
@@ -287,7 +293,7 @@ class Route53Kit(Kit[Route53Parameters]):
                 MaxItems="1",
             )
             response["ResourceRecordSets"] += owner_page["ResourceRecordSets"]
-        return read_records(response, name, self.parameters.record_type)
+        return parse_records(response, name, self.parameters.record_type)
 
     async def _call(self, operation: str, **parameters: Any) -> dict[str, Any]:
         return await self.tools.aws.call("route53", operation, role=self.parameters.role_arn, **parameters)

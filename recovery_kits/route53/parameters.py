@@ -14,7 +14,7 @@ from recovery_kits.aws.roles import RoleArn
 from recovery_kits.contract import CommandFailed, Tools
 
 RecordType = Literal["A", "AAAA", "CNAME"]
-VERSIONS = {"A": 4, "AAAA": 6}  # The IP version of each address record type.
+IP_VERSIONS = {"A": 4, "AAAA": 6}  # The IP version of each address record type.
 HOSTNAME = r"^([a-z0-9_][a-z0-9_-]{0,62}\.)+[a-z0-9-]{1,63}\Z"
 HostedZoneId = Annotated[str, Meta(pattern=r"^Z[A-Z0-9]{1,31}\Z", examples=["Z0123456789ABCDEFGHIJ"])]
 Hostname = Annotated[
@@ -78,10 +78,10 @@ class Route53Parameters:
             raise BadParameter("device", "set either `value` or `device`, not both")
         if self.record_type == "CNAME" and self.value is None:
             raise BadParameter("value", "missing; a CNAME record needs a target name for each node")
-        if self.value is not None and canonical(self.record_type, self.value) is None:
+        if self.value is not None and normalize_value(self.record_type, self.value) is None:
             wanted = (
-                f"an IPv{VERSIONS[self.record_type]} address"
-                if self.record_type in VERSIONS
+                f"an IPv{IP_VERSIONS[self.record_type]} address"
+                if self.record_type in IP_VERSIONS
                 else "a DNS name"
             )
             raise BadParameter(
@@ -94,7 +94,7 @@ class Route53Parameters:
         return self.ttl_ms // 1_000
 
 
-def canonical(record_type: RecordType, value: str) -> str | None:
+def normalize_value(record_type: RecordType, value: str) -> str | None:
     """Normalize a record value for comparison. Return None if the value is invalid for the record type."""
     if record_type == "CNAME":
         name = value.lower().rstrip(".")
@@ -103,14 +103,14 @@ def canonical(record_type: RecordType, value: str) -> str | None:
         address = ip_address(value)
     except ValueError:
         return None
-    return str(address) if address.version == VERSIONS[record_type] else None
+    return str(address) if address.version == IP_VERSIONS[record_type] else None
 
 
-class NoValue(Exception):
+class NoRecordValueError(Exception):
     """Raised if this node has no address that can be used as the value of the DNS record."""
 
 
-async def own_value(parameters: Route53Parameters, tools: Tools) -> str:
+async def local_value(parameters: Route53Parameters, tools: Tools) -> str:
     """Return the value that the DNS record must have while this node is active.
 
     This is `value` if set, otherwise the first suitable address of `device` or of the node's comm paths.
@@ -118,7 +118,7 @@ async def own_value(parameters: Route53Parameters, tools: Tools) -> str:
     """
     kind = parameters.record_type
     if parameters.value is not None:
-        value = canonical(kind, parameters.value)
+        value = normalize_value(kind, parameters.value)
         assert value is not None, parameters.value
         return value
     if parameters.device is None:
@@ -128,9 +128,9 @@ async def own_value(parameters: Route53Parameters, tools: Tools) -> str:
         source = f"device {parameters.device} has"
         found = await _device_addresses(parameters.device, tools)
     for address in found:
-        if address.version == VERSIONS[kind]:
+        if address.version == IP_VERSIONS[kind]:
             return str(address)
-    raise NoValue(f"{source} no IPv{VERSIONS[kind]} address")
+    raise NoRecordValueError(f"{source} no IPv{IP_VERSIONS[kind]} address")
 
 
 async def _device_addresses(device: str, tools: Tools) -> list[IPv4Address | IPv6Address]:
@@ -141,7 +141,7 @@ async def _device_addresses(device: str, tools: Tools) -> list[IPv4Address | IPv
     try:
         links = json.loads(await tools.run("ip", "-json", "address", "show", "dev", device))
     except CommandFailed as error:
-        raise NoValue(f"cannot list the addresses of device {device}: {error}") from error
+        raise NoRecordValueError(f"cannot list the addresses of device {device}: {error}") from error
     excluded = ("secondary", "temporary", "deprecated")
     return [
         ip_address(entry["local"])

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from recovery_kits.route53.parameters import RecordType, canonical
+from recovery_kits.route53.parameters import RecordType, normalize_value
 
 OWNER_TTL_S = 60  # The value does not matter, because no client resolves the owner record.
 _OWNER = re.compile(r'"kagemusha cluster=(\S+) resource=(\S+) node=(\S+) serial=([0-9]{1,15})(?: [^"]*)?"')
@@ -61,7 +61,7 @@ class DnsRecord:
 
 
 @dataclass(frozen=True)
-class Reading:
+class RecordSnapshot:
     """A snapshot of a DNS record and its owner TXT record, as read from Route 53."""
 
     record: DnsRecord | None
@@ -74,11 +74,11 @@ class Reading:
         found = _OWNER.fullmatch(" ".join(self.owner_record.values)) if self.owner_record else None
         return Owner(found[1], found[2], found[3], int(found[4])) if found else None
 
-    def objection(self, me: Owner, *, adopt: bool) -> tuple[str, str] | None:
+    def claim_blocker(self, claimant: Owner, *, adopt: bool) -> tuple[str, str] | None:
         """Return the problem and remedy if `claimant` may not write the record, otherwise None."""
         if self.owner_record is not None:
             owner, text = self.owner, ", ".join(self.owner_record.values)
-            if owner is None or not owner.same_resource(me):
+            if owner is None or not owner.same_resource(claimant):
                 # Every problem must start with "it ", which `describe_mismatch` removes.
                 problem = (
                     f"it belongs to another owner: the TXT record {self.owner_record.name} contains {text}"
@@ -93,12 +93,14 @@ class Reading:
             return f"it already exists ({values}) and no cluster owns it", "set adopt = true, or delete it"
         return None
 
-    def claim(self, wanted: DnsRecord, owner_name: str, me: Owner) -> tuple[Owner, list[dict[str, Any]]]:
+    def claim(
+        self, wanted: DnsRecord, owner_name: str, claimant: Owner
+    ) -> tuple[Owner, list[dict[str, Any]]]:
         """Return the new owner and the change batch that writes `wanted` on behalf of `claimant`.
 
         Route 53 accepts the batch only if the records that it replaces still match this snapshot.
         """
-        next_owner = replace(me, serial=self.owner.serial + 1 if self.owner else 1)
+        next_owner = replace(claimant, serial=self.owner.serial + 1 if self.owner else 1)
         next_record = DnsRecord(owner_name, "TXT", OWNER_TTL_S, (str(next_owner),))
         changes = []
         for old, new in ((self.record, wanted), (self.owner_record, next_record)):
@@ -107,7 +109,7 @@ class Reading:
                 changes.append(new.change("CREATE"))
         return next_owner, changes
 
-    def why_not(self, wanted: DnsRecord, me: Owner) -> str | None:
+    def describe_mismatch(self, wanted: DnsRecord, claimant: Owner) -> str | None:
         """Describe how the record differs from `wanted` or is not owned by `claimant`, or return None.
 
         The description is a predicate, such as "does not exist", to which the caller prepends the record's
@@ -115,11 +117,11 @@ class Reading:
         """
         if self.record is None:
             return "does not exist"
-        if found := self.objection(me, adopt=False):
+        if found := self.claim_blocker(claimant, adopt=False):
             return found[0].replace("it ", "", 1)
-        if self.owner is None or self.owner.node != me.node:
+        if self.owner is None or self.owner.node != claimant.node:
             return f"is owned by {self.owner.node if self.owner else 'no node'}"
-        if _meaning(self.record) != _meaning(wanted):
+        if _normalized_values(self.record) != _normalized_values(wanted):
             return f"points at {', '.join(self.record.values)} instead of {', '.join(wanted.values)}"
         if self.record.ttl_s != wanted.ttl_s:
             return f"has a TTL of {self.record.ttl_s} s instead of {wanted.ttl_s} s"
@@ -134,30 +136,30 @@ def owner_name(name: str, record_type: RecordType) -> str:
     return f"_kagemusha-{record_type.lower()}.{name}"
 
 
-def read_records(answer: Mapping[str, Any], name: str, record_type: RecordType) -> Reading:
+def parse_records(response: Mapping[str, Any], name: str, record_type: RecordType) -> RecordSnapshot:
     """Extract the record `name` and its owner TXT record from a ListResourceRecordSets response."""
-    listed = [_read(entry) for entry in answer["ResourceRecordSets"]]
+    listed = [_parse_record(entry) for entry in response["ResourceRecordSets"]]
     txt_name = owner_name(name, record_type)
-    return Reading(
-        record=_one(listed, name, record_type),
-        owner_record=_one(listed, txt_name, "TXT"),
+    return RecordSnapshot(
+        record=_find_record(listed, name, record_type),
+        owner_record=_find_record(listed, txt_name, "TXT"),
         other_types=frozenset(
             record.type for record in listed if record.name == name and record.type != record_type
         ),
     )
 
 
-def _one(listed: list[DnsRecord], name: str, record_type: str) -> DnsRecord | None:
+def _find_record(listed: list[DnsRecord], name: str, record_type: str) -> DnsRecord | None:
     return next((record for record in listed if (record.name, record.type) == (name, record_type)), None)
 
 
-def _read(described: Mapping[str, Any]) -> DnsRecord:
+def _parse_record(described: Mapping[str, Any]) -> DnsRecord:
     values = tuple(entry["Value"] for entry in described.get("ResourceRecords", ()))
     plain = "AliasTarget" not in described and "SetIdentifier" not in described
     name = described["Name"].rstrip(".").lower()
     return DnsRecord(name, described["Type"], described.get("TTL", 0), values, plain)
 
 
-def _meaning(record: DnsRecord) -> list[str | None]:
+def _normalized_values(record: DnsRecord) -> list[str | None]:
     kind: Any = record.type
-    return sorted((canonical(kind, value) for value in record.values), key=str)
+    return sorted((normalize_value(kind, value) for value in record.values), key=str)

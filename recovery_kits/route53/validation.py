@@ -7,7 +7,7 @@ from typing import Any
 
 from recovery_kits.contract import Finding
 from recovery_kits.route53.parameters import Route53Parameters
-from recovery_kits.route53.records import Owner, Reading
+from recovery_kits.route53.records import Owner, RecordSnapshot
 
 
 def zone_findings(zone: Mapping[str, Any], parameters: Route53Parameters) -> list[Finding]:
@@ -28,14 +28,16 @@ def zone_findings(zone: Mapping[str, Any], parameters: Route53Parameters) -> lis
     return []
 
 
-def record_findings(reading: Reading, parameters: Route53Parameters, me: Owner) -> list[Finding]:
+def record_findings(
+    snapshot: RecordSnapshot, parameters: Route53Parameters, claimant: Owner
+) -> list[Finding]:
     """Check that this resource may claim the record, and that its name has no CNAME conflict."""
     name, kind = parameters.name, parameters.record_type
     findings = []
-    if blocker := reading.objection(me, adopt=parameters.adopt):
+    if blocker := snapshot.claim_blocker(claimant, adopt=parameters.adopt):
         problem, remedy = blocker
         findings.append(Finding(f"cannot write the {kind} record {name}: {problem}", remedy))
-    conflicting = reading.other_types if kind == "CNAME" else reading.other_types & {"CNAME"}
+    conflicting = snapshot.other_types if kind == "CNAME" else snapshot.other_types & {"CNAME"}
     if conflicting:
         problem = (
             f"{name} already has other records ({', '.join(sorted(conflicting))}), which cannot coexist with "

@@ -19,11 +19,11 @@ from agent.core.model import Thing
 from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Same
 
-_SEE = "; for details, run `journalctl -u {}`"
-_STATES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy")
+_JOURNAL_HINT = "; for details, run `journalctl -u {}`"
+_STATE_PROPERTIES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy")
 _RESTARTING = frozenset({"auto-restart", "auto-restart-queued"})  # systemd 254 added the second state.
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
-_RELIES_ON = "FragmentPath,DropInPaths,ExecStart,User,Group"
+_REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +42,7 @@ class SystemdParameters:
 
 
 @dataclass(frozen=True)
-class Unit:
+class UnitStatus:
     """The state of a systemd unit, as reported by `systemctl show`."""
 
     load: str
@@ -69,7 +69,7 @@ class SystemdKit(Kit[SystemdParameters]):
     brings, looks_at = ("disks",), ("files",)
     summary = "a systemd unit"
     Parameters = SystemdParameters
-    _main = 0  # The PID of the unit's main process at the last query, or 0.
+    _main_pid = 0  # The PID of the unit's main process at the last query, or 0.
 
     @classmethod
     def touches(cls, parameters: SystemdParameters) -> tuple[Thing, ...]:
@@ -78,15 +78,15 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def restore(self) -> None:
         """Start the unit unless it is active, and verify that it has not failed immediately."""
-        await self._up("restore", "start")
+        await self._start("restore", "start")
 
     async def recover(self) -> None:
         """Restart the systemd unit, and verify that it has not failed immediately after restarting."""
-        await self._up("recover", "restart")
+        await self._start("recover", "restart")
 
     async def remove(self) -> None:
         """Stop the systemd unit, and verify that it is stopped."""
-        unit = await self._unit("remove")
+        unit = await self._status_or_raise("remove")
         if unit.load != "loaded" and unit.stopped:
             return
         await self._systemctl("remove", "stop")
@@ -94,7 +94,7 @@ class SystemdKit(Kit[SystemdParameters]):
 
     async def force_remove(self) -> None:
         """Send SIGKILL to every process of the unit, then stop the unit and verify that it is stopped."""
-        if (await self._unit("force-remove")).stopped:
+        if (await self._status_or_raise("force-remove")).stopped:
             return
         try:
             await self._systemctl("force-remove", "kill", "--signal=SIGKILL")
@@ -109,11 +109,11 @@ class SystemdKit(Kit[SystemdParameters]):
             unit = await self._show()
         except (CommandFailed, OSError, ValueError) as error:
             return Check.unknown(f"cannot query systemd: {error}")
-        return _judge(self.parameters.unit, unit)
+        return _evaluate(self.parameters.unit, unit)
 
     def processes(self) -> Collection[int]:
         """Return the PID of the unit's main process, if it had one at the last query."""
-        return (self._main,) if self._main else ()
+        return (self._main_pid,) if self._main_pid else ()
 
     async def validate(self) -> list[Finding]:
         """Check that the unit can be loaded, and that neither it nor a unit that triggers it is enabled."""
@@ -122,7 +122,7 @@ class SystemdKit(Kit[SystemdParameters]):
             return [
                 Finding("systemctl is not installed", "use the generic kit on nodes that do not run systemd")
             ]
-        unit = await self._unit("validate")
+        unit = await self._status_or_raise("validate")
         if unit.load == "not-found":
             return [Finding(f"the unit {name} does not exist", "install its package, or correct `unit`")]
         if unit.load == "masked":
@@ -136,13 +136,13 @@ class SystemdKit(Kit[SystemdParameters]):
                 f"{trigger} is enabled and can start {name} on any node", f"systemctl disable --now {trigger}"
             )
             for trigger in unit.triggers.split()
-            if (await self._unit("validate", trigger)).file in _ENABLED
+            if (await self._status_or_raise("validate", trigger)).file in _ENABLED
         ]
 
     async def relies_on(self) -> list[Same]:
         """Return the unit's files, executable, user and group, which must match on every node."""
         output = await self.tools.run(
-            "systemctl", "show", f"--property={_RELIES_ON}", "--", self.parameters.unit
+            "systemctl", "show", f"--property={_REQUIREMENT_PROPERTIES}", "--", self.parameters.unit
         )
         properties = dict(line.partition("=")[::2] for line in output.splitlines())
         files = [properties.get("FragmentPath", ""), *properties.get("DropInPaths", "").split()]
@@ -152,8 +152,8 @@ class SystemdKit(Kit[SystemdParameters]):
         accounts = [Same("user", properties.get("User", "")), Same("group", properties.get("Group", ""))]
         return requirements + [account for account in accounts if account.name and not account.name.isdigit()]
 
-    async def _up(self, action: str, verb: str) -> None:
-        unit = await self._unit(action)
+    async def _start(self, action: str, verb: str) -> None:
+        unit = await self._status_or_raise(action)
         if verb == "start" and unit.active == "active":
             return
         if unit.load == "not-found":
@@ -161,12 +161,12 @@ class SystemdKit(Kit[SystemdParameters]):
         if unit.active == "failed":  # Without a reset, systemd's start rate limit may block the start.
             await self._systemctl(action, "reset-failed")
         await self._systemctl(action, verb)
-        check = _judge(self.parameters.unit, await self._unit(action))
+        check = _evaluate(self.parameters.unit, await self._status_or_raise(action))
         if check.health is Health.FAILED:
             raise self.error(action, f"systemctl {verb} succeeded, but {check.why}")
 
     async def _require_stopped(self, action: str) -> None:
-        unit = await self._unit(action)
+        unit = await self._status_or_raise(action)
         if not unit.stopped:
             raise self.error(action, f"systemctl stop succeeded, but {self.parameters.unit} is still {unit}")
 
@@ -184,36 +184,36 @@ class SystemdKit(Kit[SystemdParameters]):
         except (CommandFailed, OSError) as error:
             raise self.error(action, f"systemctl {verb}: {error}") from error
 
-    async def _unit(self, action: str, other: str | None = None) -> Unit:
+    async def _status_or_raise(self, action: str, other: str | None = None) -> UnitStatus:
         try:
             return await self._show(other)
         except (CommandFailed, OSError, ValueError) as error:
             raise self.error(action, f"cannot query systemd: {error}") from error
 
-    async def _show(self, other: str | None = None) -> Unit:
+    async def _show(self, other: str | None = None) -> UnitStatus:
         """Query the state of this resource's unit, or of the unit named `other`.
 
         Raise CommandFailed or OSError if systemctl fails, and ValueError if its output has no state.
         """
         name = other or self.parameters.unit
         output = await self.tools.run(
-            "systemctl", "show", f"--property={','.join(_STATES)},MainPID", "--", name
+            "systemctl", "show", f"--property={','.join(_STATE_PROPERTIES)},MainPID", "--", name
         )
         properties = dict(line.partition("=")[::2] for line in output.splitlines())
         if not properties.get("LoadState") or not properties.get("ActiveState"):
             raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
         if other is None:
-            self._main = int(properties.get("MainPID") or 0)
-        return Unit(*(properties.get(key, "") for key in _STATES))
+            self._main_pid = int(properties.get("MainPID") or 0)
+        return UnitStatus(*(properties.get(key, "") for key in _STATE_PROPERTIES))
 
 
-def _judge(name: str, unit: Unit) -> Check:
+def _evaluate(name: str, unit: UnitStatus) -> Check:
     if unit.load == "not-found":
         return Check.failed(f"the unit {name} does not exist")
     if unit.active in {"active", "reloading", "refreshing"}:  # A unit keeps serving while it reloads.
         return Check.ok()
     if unit.sub in _RESTARTING:  # A crash loop must not be mistaken for an endless start.
-        return Check.failed(f"{name} exited, and systemd is about to restart it{_SEE.format(name)}")
+        return Check.failed(f"{name} exited, and systemd is about to restart it{_JOURNAL_HINT.format(name)}")
     if unit.active == "activating":
         return Check.unknown(f"{name} is {unit}")
-    return Check.failed(f"{name} is {unit}{_SEE.format(name) if unit.active == 'failed' else ''}")
+    return Check.failed(f"{name} is {unit}{_JOURNAL_HINT.format(name) if unit.active == 'failed' else ''}")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any
 
-_WELL = frozenset({"initial", "healthy"})
+_HEALTHY_STATES = frozenset({"initial", "healthy"})
 
 
 @dataclass(frozen=True)
@@ -32,25 +32,25 @@ class GroupTarget:
         return self.state != "draining" and self.reason != "Target.NotRegistered"
 
     @property
-    def doubt(self) -> str | None:
+    def health_warning(self) -> str | None:
         """Return a warning if the load balancer may withhold traffic from this target, otherwise None."""
-        if self.state in _WELL or self.reason == "Target.HealthCheckDisabled":
+        if self.state in _HEALTHY_STATES or self.reason == "Target.HealthCheckDisabled":
             return None
         details = ", ".join(filter(None, (self.reason, self.description)))
         return f"the load balancer reports that {self.id} is {self.state}: {details or 'no reason given'}"
 
 
-def read_targets(answer: Mapping[str, Any], port: int) -> dict[str, GroupTarget]:
+def parse_targets(response: Mapping[str, Any], port: int) -> dict[str, GroupTarget]:
     """Parse the targets that use `port` from a DescribeTargetHealth response, keyed by ID.
 
     Targets on other ports belong to other services and are ignored.
     """
-    described = answer["TargetHealthDescriptions"]
-    targets = (_read_target(entry) for entry in described if entry["Target"].get("Port") == port)
+    described = response["TargetHealthDescriptions"]
+    targets = (_parse_target(entry) for entry in described if entry["Target"].get("Port") == port)
     return {target.id: target for target in targets}
 
 
-def why_not(targets: Mapping[str, GroupTarget], own: str, others: Collection[str]) -> str | None:
+def describe_mismatch(targets: Mapping[str, GroupTarget], own: str, others: Collection[str]) -> str | None:
     """Return None if `own` is registered and none of `others` is, otherwise describe the mismatch."""
     problems = [
         f"{other} is registered, but only {own} should be"
@@ -64,16 +64,16 @@ def why_not(targets: Mapping[str, GroupTarget], own: str, others: Collection[str
     return ", ".join(problems) or None
 
 
-def _read_target(described: Mapping[str, Any]) -> GroupTarget:
+def _parse_target(described: Mapping[str, Any]) -> GroupTarget:
     health = described.get("TargetHealth", {})
     return GroupTarget(
-        _plain(described["Target"]["Id"]),
+        _normalize_id(described["Target"]["Id"]),
         health.get("State", "in an unknown state"),
         health.get("Reason", ""),
         health.get("Description", ""),
     )
 
 
-def _plain(target: str) -> str:
+def _normalize_id(target: str) -> str:
     """Normalize a target ID for comparison, because an IPv6 address has several textual forms."""
     return str(ip_address(target)) if ":" in target else target

@@ -27,12 +27,12 @@ from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Thing
 from recovery_kits.aws import errors
-from recovery_kits.aws.consistency import Settling, worst
+from recovery_kits.aws.consistency import ChangeTracker, combine_errors
 from recovery_kits.contract import Check, Finding, Kit, KitError, Permission, Tools, Unanswered
-from recovery_kits.target_group.health import GroupTarget, read_targets, why_not
-from recovery_kits.target_group.validation import GroupAdvice
+from recovery_kits.target_group.health import GroupTarget, describe_mismatch, parse_targets
+from recovery_kits.target_group.validation import TargetGroupValidator
 
-REMOVE_LIMIT_S = 1.0  # The timeout for deregistering this node's target in `remove`.
+REMOVE_TIMEOUT_S = 1.0  # The timeout for deregistering this node's target in `remove`.
 SERVICE = "elasticloadbalancing"  # The service prefix of ELB actions in IAM policies.
 GroupArn = Annotated[
     str,
@@ -105,7 +105,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
 
     def __init__(self, parameters: TargetGroupParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._settling = {group: Settling(self) for group in parameters.target_groups}
+        self._settling = {group: ChangeTracker(self) for group in parameters.target_groups}
 
     @classmethod
     def touches(cls, parameters: TargetGroupParameters) -> tuple[Thing, ...]:
@@ -139,10 +139,12 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         unknown or this node has lost its authority over the hierarchy, and NotShownYet if AWS accepted the
         changes but does not show them yet.
         """
-        own = await self._own("restore")
-        results = await asyncio.gather(*(self._take(group, own) for group in self.parameters.target_groups))
+        own = await self._own_target("restore")
+        results = await asyncio.gather(
+            *(self._restore_group(group, own) for group in self.parameters.target_groups)
+        )
         if failures := [error for error in results if error]:
-            raise worst(self, "restore", failures)
+            raise combine_errors(self, "restore", failures)
 
     async def remove(self) -> None:
         """Try once to deregister this node's target if `deregister_on_remove` is set. Only log a failure."""
@@ -151,13 +153,13 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         groups = self.parameters.target_groups
         failures: Sequence[object] = ()
         try:
-            async with asyncio.timeout(REMOVE_LIMIT_S):
-                own = await self._own("remove")
-                failures = await asyncio.gather(*(self._leave(group, own) for group in groups))
+            async with asyncio.timeout(REMOVE_TIMEOUT_S):
+                own = await self._own_target("remove")
+                failures = await asyncio.gather(*(self._deregister(group, own) for group in groups))
         except KitError as error:
             failures = (error.reason,)
         except TimeoutError:
-            failures = (f"no response within {REMOVE_LIMIT_S:g} s",)
+            failures = (f"no response within {REMOVE_TIMEOUT_S:g} s",)
         for reason in filter(None, failures):
             self.tools.log(f"this node's target may stay registered until another node takes over: {reason}")
 
@@ -173,28 +175,28 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         raises an alarm but causes no failover.
         """
         try:
-            own = await self._own("quick-check")
+            own = await self._own_target("quick-check")
         except KitError as error:
             health = Health.UNKNOWN if isinstance(error, Unanswered) else Health.FAILED
             return Check(health, error.reason)
         checks = await asyncio.gather(*(self._check(group, own) for group in self.parameters.target_groups))
-        return errors.worst(checks)
+        return errors.combine_checks(checks)
 
     async def validate(self) -> list[Finding]:
         """Check that the groups and instances exist and match, and that a load balancer serves this zone."""
         try:
-            await self._own("validate")
+            await self._own_target("validate")
             identity = await self.tools.aws.identity()
-            validator = GroupAdvice(self.tools.aws, identity.availability_zone)
+            validator = TargetGroupValidator(self.tools.aws, identity.availability_zone)
             return await validator.findings(self.parameters.target_groups, self.parameters.instances)
         except KitError as error:
             remedy = getattr(error.__cause__, "step", "list an instance ID or an address for every node")
             certain = not isinstance(error, Unanswered)
             return [Finding(error.reason, remedy or "try again when AWS responds", certain=certain)]
         except AwsError as error:
-            return [errors.finding(error, "`target_groups`")]
+            return [errors.to_finding(error, "`target_groups`")]
 
-    async def _own(self, action: str) -> str:
+    async def _own_target(self, action: str) -> str:
         """Return the configured target ID (instance ID or IP address) that belongs to this node.
 
         Raises KitError unless exactly one target matches, and Unanswered if the instance metadata service is
@@ -221,25 +223,27 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
             )
         return own
 
-    def _others(self, own: str) -> Sequence[str]:
+    def _other_targets(self, own: str) -> Sequence[str]:
         return [target for target in self.parameters.targets if target != own]
 
-    async def _take(self, group: str, own: str) -> KitError | None:
+    async def _restore_group(self, group: str, own: str) -> KitError | None:
         """Make `own` the cluster's only registered target in one group, and verify the result.
 
         Return the error instead of raising it, so that the other groups can proceed.
         """
 
         async def find_mismatch() -> str | None:
-            return why_not(await self._describe(group), own, self._others(own))
+            return describe_mismatch(await self._describe(group), own, self._other_targets(own))
 
         try:
-            await self._settling[group].settle("restore", lambda: self._change(group, own), find_mismatch)
+            await self._settling[group].apply_and_verify(
+                "restore", lambda: self._change(group, own), find_mismatch
+            )
         except KitError as error:
             return type(error)(self.tools.tag, "restore", f"{_name(group)}: {error.reason}")
         return None
 
-    async def _leave(self, group: str, own: str) -> AwsError | None:
+    async def _deregister(self, group: str, own: str) -> AwsError | None:
         """Deregister this node from one group. Return any error, so that the other groups can proceed."""
         try:
             await self._call("deregister_targets", group, own)
@@ -254,7 +258,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         raised immediately.
         """
         transient_error: AwsError | None = None
-        for target in (own, *self._others(own)):
+        for target in (own, *self._other_targets(own)):
             operation = "register_targets" if target == own else "deregister_targets"
             try:
                 await self._call(operation, group, target)
@@ -286,9 +290,9 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         except AwsError as error:
             health = Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown
             return health(f"{_name(group)}: {error}")
-        if mismatch := why_not(targets, own, self._others(own)):
+        if mismatch := describe_mismatch(targets, own, self._other_targets(own)):
             return self._settling[group].check(f"{_name(group)}: {mismatch}")
-        warning = targets[own].doubt
+        warning = targets[own].health_warning
         return Check.unknown(f"{_name(group)}: {warning}") if warning else Check.ok()
 
     async def _describe(self, group: str) -> dict[str, GroupTarget]:
@@ -297,7 +301,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         The request names no targets, because AWS would reject it if one of them were a terminated instance.
         """
         response = await self.tools.aws.call("elbv2", "describe_target_health", TargetGroupArn=group)
-        return read_targets(response, self.parameters.port)
+        return parse_targets(response, self.parameters.port)
 
 
 def _name(group: str) -> str:

@@ -11,7 +11,7 @@ from recovery_kits.contract import Aws, Finding
 
 
 @dataclass(frozen=True)
-class GroupAdvice:
+class TargetGroupValidator:
     """Validator that checks whether target groups can send traffic to a node in the given zone."""
 
     aws: Aws

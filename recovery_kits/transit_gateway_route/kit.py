@@ -18,10 +18,10 @@ from typing import Any, ClassVar
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
 from recovery_kits.aws import errors
-from recovery_kits.aws.consistency import Settling, worst
+from recovery_kits.aws.consistency import ChangeTracker, combine_errors
 from recovery_kits.contract import Check, Finding, Kit, KitError, NotShownYet, Permission, Tools
 from recovery_kits.transit_gateway_route.parameters import TransitGatewayRouteParameters
-from recovery_kits.transit_gateway_route.routes import Route, read_route, search, why_not
+from recovery_kits.transit_gateway_route.routes import Route, describe_mismatch, parse_route, search_arguments
 from recovery_kits.transit_gateway_route.validation import findings
 
 
@@ -38,7 +38,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
 
     def __init__(self, parameters: TransitGatewayRouteParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._settling = {table: Settling(self) for table in parameters.route_tables}
+        self._settling = {table: ChangeTracker(self) for table in parameters.route_tables}
 
     @classmethod
     def touches(cls, parameters: TransitGatewayRouteParameters) -> tuple[Thing, ...]:
@@ -84,7 +84,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         changes but does not show them yet.
         """
         tables = self.parameters.route_tables
-        outcomes = await asyncio.gather(*map(self._lead, tables), return_exceptions=True)
+        outcomes = await asyncio.gather(*map(self._update_route, tables), return_exceptions=True)
         failures: list[KitError] = []
         for table, outcome in zip(tables, outcomes, strict=True):
             if isinstance(outcome, KitError):
@@ -92,7 +92,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
             elif outcome is not None:
                 raise outcome
         if failures:
-            raise worst(self, "restore", failures)
+            raise combine_errors(self, "restore", failures)
 
     async def remove(self) -> None:
         """Do nothing, because the next owner replaces the routes."""
@@ -103,33 +103,35 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         The result is UNKNOWN if EC2 does not respond or a route is still pending.
         """
         checks = await asyncio.gather(*(self._check(table) for table in self.parameters.route_tables))
-        return errors.worst(checks)
+        return errors.combine_checks(checks)
 
     async def validate(self) -> list[Finding]:
         """Check that the tables and attachments exist and match, and that they can reach this node."""
         try:
             found = await findings(self.tools.aws, self.parameters)
             if not found:
-                await asyncio.gather(*(self._look(table) for table in self.parameters.route_tables))
+                await asyncio.gather(*(self._fetch_route(table) for table in self.parameters.route_tables))
         except AwsError as error:
-            return [errors.finding(error, "`route_tables` or `attachments`")]
+            return [errors.to_finding(error, "`route_tables` or `attachments`")]
         return found
 
-    async def _lead(self, table: str) -> None:
+    async def _update_route(self, table: str) -> None:
         """Point one table's route at this node's VPC attachment and verify it, or raise KitError."""
         attachment, route = self.parameters.attachment_of[table], None
 
         async def find_mismatch() -> str | None:
             nonlocal route
-            route = await self._look(table)
-            mismatch = why_not(route, attachment)
+            route = await self._fetch_route(table)
+            mismatch = describe_mismatch(route, attachment)
             if mismatch and route == Route((attachment,), "blackhole"):
                 # The route already has the correct attachment, so waiting cannot fix the blackhole.
                 raise self.error("restore", mismatch)
             return mismatch
 
         try:
-            await self._settling[table].settle("restore", lambda: self._point(table), find_mismatch)
+            await self._settling[table].apply_and_verify(
+                "restore", lambda: self._upsert_route(table), find_mismatch
+            )
         except NotShownYet:
             raise
         except KitError as error:
@@ -138,7 +140,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
                 raise self.unanswered("restore", f"an earlier change is pending; {error.reason}") from error
             raise
 
-    async def _point(self, table: str) -> None:
+    async def _upsert_route(self, table: str) -> None:
         """Replace the route in one table, or create it if it does not exist. Raises AwsError on failure."""
         try:
             await self._change("replace_transit_gateway_route", table)
@@ -168,19 +170,19 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
 
     async def _check(self, table: str) -> Check:
         try:
-            route = await self._look(table)
+            route = await self._fetch_route(table)
         except AwsError as error:
             certain = error.kind is AwsFault.NOT_FOUND
             return (Check.failed if certain else Check.unknown)(f"{table}: {error}")
-        mismatch = why_not(route, self.parameters.attachment_of[table])
+        mismatch = describe_mismatch(route, self.parameters.attachment_of[table])
         if mismatch is None:
             return Check.ok()
         if route is not None and route.state == "pending":
             return Check.unknown(f"{table} {mismatch}")
         return self._settling[table].check(f"{table} {mismatch}")
 
-    async def _look(self, table: str) -> Route | None:
+    async def _fetch_route(self, table: str) -> Route | None:
         """Fetch the table's static route to the destination, or None. Raises AwsError if the call fails."""
-        query = search(table, self.parameters.destination)
+        query = search_arguments(table, self.parameters.destination)
         role = self.parameters.role_arn
-        return read_route(await self.tools.aws.ec2("search_transit_gateway_routes", role=role, **query))
+        return parse_route(await self.tools.aws.ec2("search_transit_gateway_routes", role=role, **query))

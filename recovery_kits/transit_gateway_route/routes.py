@@ -8,7 +8,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
 Network = IPv4Network | IPv6Network
-GONE = frozenset({"deleting", "deleted"})
+DELETED_STATES = frozenset({"deleting", "deleted"})
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Route:
     state: str  # "active", "blackhole", or "pending" while AWS is applying a change.
 
 
-def why_not(route: Route | None, attachment: str) -> str | None:
+def describe_mismatch(route: Route | None, attachment: str) -> str | None:
     """Describe the problem with `route`, or return None if it is active and points at `attachment`."""
     if route is None:
         return "has no static route to the destination"
@@ -34,17 +34,17 @@ def why_not(route: Route | None, attachment: str) -> str | None:
     return None if route.state == "active" else f"has a route in state {route.state}"
 
 
-def search(table: str, destination: Network) -> dict[str, Any]:
+def search_arguments(table: str, destination: Network) -> dict[str, Any]:
     """Return the SearchTransitGatewayRoutes arguments that find the static route to `destination`."""
     wanted = {"route-search.exact-match": str(destination), "type": "static"}
     filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
     return {"TransitGatewayRouteTableId": table, "Filters": filters}
 
 
-def read_route(answer: Mapping[str, Any]) -> Route | None:
+def parse_route(response: Mapping[str, Any]) -> Route | None:
     """Return the first route in a SearchTransitGatewayRoutes response that is not being deleted, or None."""
-    for entry in answer.get("Routes", ()):
-        if entry["State"] not in GONE:
+    for entry in response.get("Routes", ()):
+        if entry["State"] not in DELETED_STATES:
             targets = entry.get("TransitGatewayAttachments", ())
             return Route(tuple(target["TransitGatewayAttachmentId"] for target in targets), entry["State"])
     return None

@@ -35,7 +35,7 @@ async def findings(aws: Aws, parameters: TransitGatewayRouteParameters) -> list[
                 found.append(Finding(problem, "list one attachment for each table, in the same order"))
     for attachment in sorted(set(attachment_of.values())):
         if attachment in attachments:
-            found += await _place_findings(aws, attachments[attachment])
+            found += await _attachment_findings(aws, attachments[attachment])
         else:
             problem = f"VPC attachment {attachment} does not exist in this region"
             remedy = (
@@ -61,7 +61,7 @@ async def _attachments(aws: Aws, ids: Collection[str], role: str | None) -> dict
     return {entry["TransitGatewayAttachmentId"]: entry for entry in response["TransitGatewayVpcAttachments"]}
 
 
-async def _place_findings(aws: Aws, attachment: Mapping[str, Any]) -> list[Finding]:
+async def _attachment_findings(aws: Aws, attachment: Mapping[str, Any]) -> list[Finding]:
     """Check that the attachment is available, is in this node's VPC, and has a subnet in this node's zone."""
     name, state = attachment["TransitGatewayAttachmentId"], attachment["State"]
     if state != "available":

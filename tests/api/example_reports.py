@@ -133,7 +133,7 @@ def status(
     )
 
 
-def moved(wanted: PlanWanted) -> PlanReport:
+def move_plan(wanted: PlanWanted) -> PlanReport:
     """Return a plan that moves groupware from db-01 to db-02, regardless of the requested event."""
     steps = [
         PlanStep(name="remove ip-vip", start_ms=0, length_ms=50, node="db-01", measured=0),

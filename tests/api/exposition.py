@@ -30,7 +30,7 @@ class Family:
         return self.samples[frozenset(labels.items())]
 
 
-def read(text: str) -> dict[str, Family]:
+def parse_exposition(text: str) -> dict[str, Family]:
     """Parse `text` and return the metric families by name. Raise ValueError if the text is malformed."""
     if not text.endswith("\n"):
         raise ValueError("the last line does not end with a newline")
@@ -47,7 +47,7 @@ def read(text: str) -> dict[str, Family]:
                 raise ValueError(f"{name} is a {kind}, but the suffix _total must mark exactly the counters")
             current, families[name] = name, Family(kind, last_help[1])
         else:
-            _add(families, current, line)
+            _add_sample(families, current, line)
     _compare_with_official_parser(text, families)
     return families
 
@@ -65,7 +65,7 @@ def _compare_with_official_parser(text: str, families: dict[str, Family]) -> Non
     assert official == ours
 
 
-def _add(families: dict[str, Family], current: str, line: str) -> None:
+def _add_sample(families: dict[str, Family], current: str, line: str) -> None:
     found = SAMPLE.fullmatch(line)
     if found is None or found[1] != current:
         raise ValueError(f"expected a sample of {current}: {line!r}")

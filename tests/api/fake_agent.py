@@ -31,18 +31,18 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.server import serve
-from agent.api.transport.caller import asker
-from agent.api.views.facade import Story
+from agent.api.transport.caller import current_caller
+from agent.api.views.facade import ClusterHistory
 from agent.api.views.services import Services
 from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
-from agent.pools.reports import Order, PoolShown, Watched
+from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
 from agent.runtime.result import Rejection, Result
 from agent.services.approvals import Task
 from agent.services.explain import Explanation
-from tests.api.example_reports import moved, status
+from tests.api.example_reports import move_plan, status
 
 TEXT = '[cluster]\nname = "garoon"\n'
 
@@ -53,78 +53,78 @@ class FakeAgent:
     Each call of `status()` returns the next item of `statuses`. The last item is repeated indefinitely.
     """
 
-    def __init__(self, *then: StatusReport) -> None:
-        self.then = list(then) or [status()]
-        self.events_kept: list[EventView] = []
-        self.watches = Watched()
-        self.timelines_kept: list[TimelineReport] = []
-        self.ready_kept: list[ReadyView] = []
-        self.tasks_kept: list[TaskView] = []
-        self.others: list[SourceView] = []  # The coverage of the event history of each peer.
+    def __init__(self, *statuses: StatusReport) -> None:
+        self.statuses = list(statuses) or [status()]
+        self.stored_events: list[EventView] = []
+        self.watched_state = MonitoringStatus()
+        self.stored_timelines: list[TimelineReport] = []
+        self.ready_views: list[ReadyView] = []
+        self.pending_tasks: list[TaskView] = []
+        self.peer_sources: list[SourceView] = []  # The coverage of the event history of each peer.
         self.commands: list[Command] = []
-        self.askers = list[str]()  # The user who sent each of `commands`.
+        self.callers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
         self.drills = list[PlanWanted]()
-        self.drilled = list[DrillReport]()
+        self.drill_reports = list[DrillReport]()
         self.reloads = list[str]()
         self.orders = list[Order]()
-        self.pools_run: list[list[PoolShown]] = [[]]  # Successive results; the last one is repeated.
-        self.together_kept = list[Together]()
+        self.pool_snapshots: list[list[PoolShown]] = [[]]  # Successive results; the last one is repeated.
+        self.start_order_items = list[Together]()
         self.applied = list[str]()  # The configuration texts that were applied.
-        self.asked: list[tuple[str, int, int]] = []
-        self.answer = AnswerReport(accepted=True, text="begun")
+        self.calls: list[tuple[str, int, int]] = []
+        self.response = AnswerReport(accepted=True, text="begun")
         self.details: dict[str, AnswerReport | None] = {}  # The kit's response by node; None hangs.
-        self.unknown = ""  # If set, `plan` raises LookupError with this text.
-        self.defect: Exception | None = None
-        self.silent = False  # If true, asynchronous calls never return.
-        self.thinking = threading.Event()  # Set when an asynchronous call has started.
+        self.plan_error = ""  # If set, `plan` raises LookupError with this text.
+        self.status_error: Exception | None = None
+        self.hangs = False  # If true, asynchronous calls never return.
+        self.call_started = threading.Event()  # Set when an asynchronous call has started.
         self.reports = self.core = self
         self.services = Services(
             reloader=_Reloader(self),
-            applying=_Applying(self),
+            config_coordinator=_ConfigCoordinator(self),
             pools=_Pools(self),
             tasks=_Tasks(self),
-            explaining=_Explaining(self),
+            explainer=_Explainer(self),
             drills=_Drills(self),
             **dict.fromkeys(("announcements", "only_cluster", "health", "planning")),  # No route uses these.
         )
 
     def status(self) -> StatusReport:
-        if self.defect:
-            raise self.defect
-        return self.then.pop(0) if len(self.then) > 1 else self.then[0]
+        if self.status_error:
+            raise self.status_error
+        return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
 
     def changes(self) -> object:
-        return id(self.then[0])
+        return id(self.statuses[0])
 
     async def events(self, limit: int, after: int) -> list[EventView]:
-        await self._think()
-        self.asked.append(("events", limit, after))
-        later = [event for event in self.events_kept if event.id > after]
+        await self._start_call()
+        self.calls.append(("events", limit, after))
+        later = [event for event in self.stored_events if event.id > after]
         return later[:limit] if after else later[-limit:]
 
     async def timelines(self, limit: int) -> list[TimelineReport]:
-        await self._think()
-        self.asked.append(("timelines", limit, 0))
-        return self.timelines_kept[:limit]
+        await self._start_call()
+        self.calls.append(("timelines", limit, 0))
+        return self.stored_timelines[:limit]
 
-    async def history(self, after: Mapping[str, int], *, here: bool) -> Story:
-        await self._think()
-        self.asked.append(("history", len(after), int(here)))
+    async def history(self, after: Mapping[str, int], *, here: bool) -> ClusterHistory:
+        await self._start_call()
+        self.calls.append(("history", len(after), int(here)))
         by_node = defaultdict[str, list[EventView]](list)
-        for event in self.events_kept:
+        for event in self.stored_events:
             if event.id > after.get(event.node, 0):
                 by_node[event.node].append(event)
-        return Story(by_node, [SourceView(node="db-01"), *([] if here else self.others)])
+        return ClusterHistory(by_node, [SourceView(node="db-01"), *([] if here else self.peer_sources)])
 
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
-        await self._think()
-        nodes = [SourceView(node="db-01"), *([] if here else self.others)]
-        return TimelinesReport(timelines=self.timelines_kept, nodes=nodes)
+        await self._start_call()
+        nodes = [SourceView(node="db-01"), *([] if here else self.peer_sources)]
+        return TimelinesReport(timelines=self.stored_timelines, nodes=nodes)
 
     async def ready(self) -> list[ReadyView]:
-        await self._think()
-        return self.ready_kept
+        await self._start_call()
+        return self.ready_views
 
     def config(self) -> ConfigReport:
         return ConfigReport(
@@ -142,43 +142,43 @@ class FakeAgent:
         )
 
     async def plan(self, wanted: PlanWanted) -> PlanReport:
-        await self._think()
-        if self.unknown:
-            raise LookupError(self.unknown)
-        return moved(wanted)
+        await self._start_call()
+        if self.plan_error:
+            raise LookupError(self.plan_error)
+        return move_plan(wanted)
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
-        await self._think()
+        await self._start_call()
         if "refuse" in text:
             return PlanReport(event="config-apply", name=name, refused=f"would: {text}", hierarchies=[])
-        report = moved(PlanWanted(event="in-service", name=name))
+        report = move_plan(PlanWanted(event="in-service", name=name))
         return replace(report, event="config-apply", remarks=[f"would: {text}"])
 
-    def watched(self) -> Watched:
-        return self.watches
+    def watched(self) -> MonitoringStatus:
+        return self.watched_state
 
     def depart(self) -> AnswerReport:
         self.departed = True
-        return self.answer
+        return self.response
 
     async def command(self, command: Command) -> AnswerReport:
-        await self._think()
+        await self._start_call()
         if isinstance(command, AskKit) and command.verb == DETAILS:
-            return await self._tell(command.node or "")
+            return await self._kit_details(command.node or "")
         self.commands.append(command)
-        self.askers.append(asker())
-        return self.answer
+        self.callers.append(current_caller())
+        return self.response
 
-    async def _tell(self, node: str) -> AnswerReport:
+    async def _kit_details(self, node: str) -> AnswerReport:
         answer = self.details.get(node, AnswerReport(accepted=False, text=f"{node} is lost"))
         if answer is None:
             await asyncio.Event().wait()
         assert answer is not None
         return answer
 
-    async def _think(self) -> None:
-        self.thinking.set()
-        if self.silent:
+    async def _start_call(self) -> None:
+        self.call_started.set()
+        if self.hangs:
             await asyncio.Event().wait()
 
 
@@ -189,9 +189,9 @@ class _Service:
         self._agent = agent
 
     async def _record(self, calls: list[Any], call: object) -> Result:
-        await self._agent._think()
+        await self._agent._start_call()
         calls.append(call)
-        return Result.from_answer(self._agent.answer.accepted, self._agent.answer.text)
+        return Result.from_answer(self._agent.response.accepted, self._agent.response.text)
 
 
 class _Reloader(_Service):
@@ -202,14 +202,14 @@ class _Reloader(_Service):
         return await self._record(self._agent.reloads, "dry run")
 
 
-class _Applying(_Service):
+class _ConfigCoordinator(_Service):
     def __init__(self, agent: FakeAgent) -> None:
         super().__init__(agent)
         self.versions = Versions(Path("/nowhere"))
         self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
 
     async def apply(self, text: str, *, dry_run: bool, instead_of: str, name: str, user: str) -> Result:
-        await self._agent._think()
+        await self._agent._start_call()
         self._agent.applied += [] if dry_run else [text]
         return Result.from_answer("refuse" not in text, f"{'would' if dry_run else 'did'}: {text}")
 
@@ -217,9 +217,9 @@ class _Applying(_Service):
         return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is called {node}")
 
 
-class _Explaining(_Service):
+class _Explainer(_Service):
     async def all(self, name: str) -> list[Explanation]:
-        await self._agent._think()
+        await self._agent._start_call()
         return [
             Explanation(node="db-01", owns=True, reason="owner-runs-it", why="this node owns it"),
             Explanation(node="db-02", reason="not-first", why="another node comes first", left_ms=1_500),
@@ -229,11 +229,11 @@ class _Explaining(_Service):
 
 class _Tasks(_Service):
     async def all(self) -> tuple[list[Task], dict[str, str]]:
-        await self._agent._think()
-        return [Task(**asdict(view)) for view in self._agent.tasks_kept], {}
+        await self._agent._start_call()
+        return [Task(**asdict(view)) for view in self._agent.pending_tasks], {}
 
     async def answer(self, number: int, *, accept: bool, user: str) -> Result:
-        return await self._record(self._agent.asked, ("accept" if accept else "deny", number, 0))
+        return await self._record(self._agent.calls, ("accept" if accept else "deny", number, 0))
 
 
 class _Drills(_Service):
@@ -242,37 +242,37 @@ class _Drills(_Service):
 
     async def keep(self, report: DrillReport, user: str) -> DrillReport:
         saved = replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg")
-        await self._record(self._agent.drilled, saved)
+        await self._record(self._agent.drill_reports, saved)
         return saved
 
     async def all(self) -> DrillsReport:
-        await self._agent._think()
-        return DrillsReport(drills=self._agent.drilled[::-1], silent={})
+        await self._agent._start_call()
+        return DrillsReport(drills=self._agent.drill_reports[::-1], silent={})
 
 
 class _Pools(_Service):
     async def show(self) -> list[PoolShown]:
-        await self._agent._think()
-        snapshots = self._agent.pools_run
+        await self._agent._start_call()
+        snapshots = self._agent.pool_snapshots
         return snapshots.pop(0) if len(snapshots) > 1 else snapshots[0]
 
     async def order(self, order: Order) -> Result:
         return await self._record(self._agent.orders, order)
 
     async def together(self, balancers: Collection[str]) -> list[Together]:
-        await self._agent._think()
-        return self._agent.together_kept
+        await self._agent._start_call()
+        return self._agent.start_order_items
 
 
 @contextlib.contextmanager
 def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
     """Serve the API of `agent` on a real Unix socket, in a separate thread, for the duration of the block."""
-    with running(serve(agent, socket_path), until_it_listens(socket_path)):
+    with server_thread(serve(agent, socket_path), wait_until_listening(socket_path)):
         yield
 
 
 @contextlib.contextmanager
-def running(
+def server_thread(
     serves: Coroutine[None, None, None], ready: Coroutine[None, None, None]
 ) -> Generator[None, None, None]:
     """Run the server coroutine `serves` in a separate thread. Enter the block once `ready` returns, and
@@ -297,7 +297,7 @@ def _run(loop: asyncio.AbstractEventLoop, serving: asyncio.Task[None]) -> None:
         loop.run_until_complete(serving)
 
 
-async def until_it_listens(socket_path: Path) -> None:
+async def wait_until_listening(socket_path: Path) -> None:
     """Wait up to 10 s until the Unix socket accepts connections."""
     async with asyncio.timeout(10):
         while True:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 
-def ask(path: Path, method: str, target: str, body: bytes | None = None) -> tuple[int, Any]:
+def api_request(path: Path, method: str, target: str, body: bytes | None = None) -> tuple[int, Any]:
     """Send one HTTP request to the Unix socket `path`, and return the status code and the decoded JSON
     body.
     """

@@ -15,23 +15,23 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, Unreachable
 from agent.api.reports import AnswerReport
-from agent.api.transport.listener import LARGEST_CROWD
+from agent.api.transport.listener import MAX_CONNECTIONS
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Confirm, Recover, TakeOutOfService
-from agent.system.instance_lock import only_agent, say_back_soon
+from agent.system.instance_lock import lock_directories, mark_restarting
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 
 
 def test_client_returns_reports_unchanged(agent: FakeAgent, socket_path: Path) -> None:
     client = AgentClient(socket_path)
-    agent.events_kept = [event(1), event(2)]
-    assert client.status() == judged(agent.status())
-    assert client.events(10) == agent.events_kept
+    agent.stored_events = [event(1), event(2)]
+    assert client.status() == with_verdicts(agent.status())
+    assert client.events(10) == agent.stored_events
     assert client.events(10, after=1) == [event(2)]
     assert client.timelines(3) == []
     assert client.config() == agent.config()
@@ -60,12 +60,12 @@ def test_client_sends_invoking_user_to_agent(
     AgentClient(socket_path).bring_in_service("groupware")
     monkeypatch.delenv("SUDO_USER")
     AgentClient(socket_path).bring_in_service("groupware")
-    assert agent.askers == ["m.sato", "root"]
+    assert agent.callers == ["m.sato", "root"]
 
 
 def test_rejection_is_returned_instead_of_raised(agent: FakeAgent, socket_path: Path) -> None:
-    agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
-    assert AgentClient(socket_path).reload_config() == agent.answer
+    agent.response = AnswerReport(accepted=False, text="db-02 is lost")
+    assert AgentClient(socket_path).reload_config() == agent.response
 
 
 def test_api_error_carries_text_and_hint_from_agent(agent: FakeAgent, socket_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_missing_agent_error_explains_how_to_start_it(socket_path: Path) -> None
 
 
 def test_restarting_agent_error_does_not_suggest_systemctl(socket_path: Path) -> None:
-    say_back_soon(socket_path.parent)
+    mark_restarting(socket_path.parent)
     with pytest.raises(Unreachable, match="is restarting to load a new configuration") as caught:
         AgentClient(socket_path).status()
     assert "systemctl" not in caught.value.hint
@@ -127,7 +127,7 @@ def as_nobody() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def answering(path: Path, answer: bytes | None) -> Iterator[None]:
+def canned_server(path: Path, answer: bytes | None) -> Iterator[None]:
     """Run a server that replies to one connection with the bytes `answer`, or never replies if `answer` is
     None.
     """
@@ -155,7 +155,7 @@ def answering(path: Path, answer: bytes | None) -> Iterator[None]:
         listener.close()
 
 
-def http(body: bytes, status: str = "200 OK") -> bytes:
+def http_response(body: bytes, status: str = "200 OK") -> bytes:
     return f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 
 
@@ -164,25 +164,25 @@ def http(body: bytes, status: str = "200 OK") -> bytes:
     [
         b"SSH-2.0-OpenSSH_9.2\r\n",
         b"\x00\xff" * 5_000,
-        http(b"<html>"),
-        http(b'{"cluster": "\xff"}'),
-        http(b"{}"),
-        http(b"[]"),
-        http(b'{"accepted": tru'),
-        http(b"Bad Gateway", "502 Bad Gateway"),
+        http_response(b"<html>"),
+        http_response(b'{"cluster": "\xff"}'),
+        http_response(b"{}"),
+        http_response(b"[]"),
+        http_response(b'{"accepted": tru'),
+        http_response(b"Bad Gateway", "502 Bad Gateway"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 20000000\r\n\r\n" + b" " * 17_000_000,
         b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{",
         b"HTTP/1.1 200 OK\r\nX: " + b"x" * 100_000 + b"\r\n\r\n",
     ],
 )
 def test_malformed_response_is_reported_as_protocol_error(socket_path: Path, answer: bytes) -> None:
-    with answering(socket_path, answer), pytest.raises(Unreachable, match="not an agent that this kage"):
+    with canned_server(socket_path, answer), pytest.raises(Unreachable, match="not an agent that this kage"):
         AgentClient(socket_path, timeout_s=10).status()
 
 
 def test_overloaded_agent_is_reported_with_retry_hint(agent: FakeAgent, socket_path: Path) -> None:
     with contextlib.ExitStack() as others:
-        for _ in range(LARGEST_CROWD):
+        for _ in range(MAX_CONNECTIONS):
             other = others.enter_context(socket.socket(socket.AF_UNIX))
             other.connect(str(socket_path))
         with pytest.raises(Unreachable, match="has too many open requests") as caught:
@@ -192,19 +192,19 @@ def test_overloaded_agent_is_reported_with_retry_hint(agent: FakeAgent, socket_p
 
 
 def test_connection_closed_without_response_raises_unreachable(socket_path: Path) -> None:
-    with answering(socket_path, b""), pytest.raises(Unreachable, match="broke off"):
+    with canned_server(socket_path, b""), pytest.raises(Unreachable, match="broke off"):
         AgentClient(socket_path).status()
 
 
 def test_rejection_during_upload_reports_reason(socket_path: Path) -> None:
-    refused = http(b'{"error": "may not", "hint": "ask"}', "403 Forbidden")
-    with answering(socket_path, refused), pytest.raises(ApiError, match="may not") as caught:
+    refused = http_response(b'{"error": "may not", "hint": "ask"}', "403 Forbidden")
+    with canned_server(socket_path, refused), pytest.raises(ApiError, match="may not") as caught:
         AgentClient(socket_path).apply_config("x" * 1_000_000, dry_run=True)
     assert not isinstance(caught.value, Unreachable)
 
 
 def test_request_times_out_without_response(socket_path: Path) -> None:
-    with answering(socket_path, None), pytest.raises(Unreachable, match=r"did not answer within 0\.1 s"):
+    with canned_server(socket_path, None), pytest.raises(Unreachable, match=r"did not answer within 0\.1 s"):
         AgentClient(socket_path, timeout_s=0.1).status()
 
 
@@ -215,13 +215,13 @@ def test_client_ignores_unknown_fields_from_newer_agent(
     newer["mirror_lag_bytes"] = 7
     newer["nodes"][0]["zone"] = "a"
     other = tmp_path / "newer.sock"
-    with answering(other, http(json.dumps(newer).encode())):
-        assert AgentClient(other).status() == judged(agent.status())
+    with canned_server(other, http_response(json.dumps(newer).encode())):
+        assert AgentClient(other).status() == with_verdicts(agent.status())
 
 
 def test_starting_agent_is_distinguished_from_missing_agent(tmp_path: Path) -> None:
     client = AgentClient(tmp_path / "agent.sock")
-    with only_agent([tmp_path]), pytest.raises(Unreachable, match="is running, but doesn't answer yet"):
+    with lock_directories([tmp_path]), pytest.raises(Unreachable, match="is running, but doesn't answer yet"):
         client.status()
     with pytest.raises(Unreachable, match="no agent answers at"):
         client.status()

@@ -15,32 +15,32 @@ import pytest
 from msgspec import structs
 
 from agent.api import server
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import AnswerReport, AuthorityView, StatusReport
 from agent.api.routes import cluster
 from agent.api.transport import listener
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import event, hierarchy, status
-from tests.api.fake_agent import FakeAgent, served, until_it_listens
-from tests.api.http_requests import ask
+from tests.api.fake_agent import FakeAgent, served, wait_until_listening
+from tests.api.http_requests import api_request
 
 
 def test_reports_are_served_unchanged(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(1), event(2)]
+    agent.stored_events = [event(1), event(2)]
     for target, report in (
-        ("/v1/status", judged(agent.status())),
+        ("/v1/status", with_verdicts(agent.status())),
         ("/v1/config", agent.config()),
-        ("/v1/events", agent.events_kept),
+        ("/v1/events", agent.stored_events),
         ("/v1/timelines", []),
     ):
-        assert ask(socket_path, "GET", target) == (200, msgspec.to_builtins(report))
+        assert api_request(socket_path, "GET", target) == (200, msgspec.to_builtins(report))
 
 
 def test_events_route_supports_limit_and_after(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(number) for number in range(1, 11)]
-    _, newest = ask(socket_path, "GET", "/v1/events?limit=2")
-    _, following = ask(socket_path, "GET", "/v1/events?limit=2&after=3")
+    agent.stored_events = [event(number) for number in range(1, 11)]
+    _, newest = api_request(socket_path, "GET", "/v1/events?limit=2")
+    _, following = api_request(socket_path, "GET", "/v1/events?limit=2&after=3")
     assert [each["id"] for each in newest] == [9, 10]
     assert [each["id"] for each in following] == [4, 5]
 
@@ -95,7 +95,7 @@ def test_events_route_supports_limit_and_after(agent: FakeAgent, socket_path: Pa
 def test_post_request_is_forwarded_as_core_command(
     agent: FakeAgent, socket_path: Path, target: str, body: bytes | None, command: object
 ) -> None:
-    assert ask(socket_path, "POST", target, body) == (200, {"accepted": True, "text": "begun"})
+    assert api_request(socket_path, "POST", target, body) == (200, {"accepted": True, "text": "begun"})
     assert agent.commands == [command]
 
 
@@ -103,7 +103,7 @@ def test_post_request_is_forwarded_as_core_command(
 def test_out_of_service_ignores_invalid_body_like_first_release(
     agent: FakeAgent, socket_path: Path, body: bytes
 ) -> None:
-    assert ask(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service", body)[0] == 200
+    assert api_request(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service", body)[0] == 200
     assert agent.commands == [TakeOutOfService(hierarchy=HierarchyId("groupware"))]
 
 
@@ -114,16 +114,16 @@ def test_out_of_service_ignores_invalid_body_like_first_release(
 def test_cluster_wide_stop_records_term_of_stopped_hierarchy(
     agent: FakeAgent, socket_path: Path, owner: str | None, authority: AuthorityView | None, later: int
 ) -> None:
-    agent.then = [status(structs.replace(hierarchy(owner), authority=authority))]
+    agent.statuses = [status(structs.replace(hierarchy(owner), authority=authority))]
     target = "/v1/hierarchies/groupware/out-of-service"
-    assert ask(socket_path, "POST", target, b'{"with_all": true}')[0] == 200
+    assert api_request(socket_path, "POST", target, b'{"with_all": true}')[0] == 200
     assert [each.term for each in agent.orders] == [hierarchy().term + later]
 
 
 def test_rejection_returns_409_with_reason(agent: FakeAgent, socket_path: Path) -> None:
-    agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
+    agent.response = AnswerReport(accepted=False, text="db-02 is lost")
     for target in ("/v1/hierarchies/groupware/in-service", "/v1/config/reload"):
-        assert ask(socket_path, "POST", target) == (409, {"accepted": False, "text": "db-02 is lost"})
+        assert api_request(socket_path, "POST", target) == (409, {"accepted": False, "text": "db-02 is lost"})
 
 
 @pytest.mark.parametrize(
@@ -166,37 +166,37 @@ def test_rejection_returns_409_with_reason(agent: FakeAgent, socket_path: Path) 
 def test_invalid_request_returns_error_without_reaching_core(
     agent: FakeAgent, socket_path: Path, method: str, target: str, body: bytes | None, status: int, error: str
 ) -> None:
-    answered, report = ask(socket_path, method, target, body)
+    answered, report = api_request(socket_path, method, target, body)
     assert answered == status
     assert set(report) == {"error", "hint"}
     assert report["error"].startswith(error)
     assert not agent.commands
-    assert not agent.asked
+    assert not agent.calls
 
 
 def test_plan_route_returns_plan_or_failure_reason(agent: FakeAgent, socket_path: Path) -> None:
     wanted = b'{"event": "in-service", "name": "ip-vip", "node": "db-02"}'
-    status, report = ask(socket_path, "POST", "/v1/plan", wanted)
+    status, report = api_request(socket_path, "POST", "/v1/plan", wanted)
     assert (status, report["name"], report["hierarchies"][0]["out_ms"]) == (200, "groupware", 400)
-    agent.unknown = "the state of db-02 isn't known: no answer within 2 s"
-    assert ask(socket_path, "POST", "/v1/plan", wanted)[1]["error"] == agent.unknown
+    agent.plan_error = "the state of db-02 isn't known: no answer within 2 s"
+    assert api_request(socket_path, "POST", "/v1/plan", wanted)[1]["error"] == agent.plan_error
     assert not agent.commands
 
 
 def test_internal_error_returns_json_500_and_server_continues(agent: FakeAgent, socket_path: Path) -> None:
-    agent.defect = ValueError("a secret detail")
-    status, report = ask(socket_path, "GET", "/v1/status")
+    agent.status_error = ValueError("a secret detail")
+    status, report = api_request(socket_path, "GET", "/v1/status")
     assert status == 500
     assert "secret" not in json.dumps(report)
-    agent.defect = None
-    assert ask(socket_path, "GET", "/v1/status")[0] == 200
+    agent.status_error = None
+    assert api_request(socket_path, "GET", "/v1/status")[0] == 200
 
 
 def test_hung_agent_returns_504(agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert cluster.ANSWER_WITHIN_S > listener.END_WITHIN_S
-    monkeypatch.setattr(cluster, "ANSWER_WITHIN_S", 0.05)
-    agent.silent = True
-    status, report = ask(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service")
+    assert cluster.REQUEST_TIMEOUT_S > listener.SHUTDOWN_TIMEOUT_S
+    monkeypatch.setattr(cluster, "REQUEST_TIMEOUT_S", 0.05)
+    agent.hangs = True
+    status, report = api_request(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service")
     assert (status, report["hint"]) == (504, "`kage status` shows the result")
 
 
@@ -220,7 +220,7 @@ def test_truncated_body_is_not_logged_as_error(
         connection.sendall(
             b"POST /v1/hierarchies/groupware/in-service HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{"
         )
-    assert ask(socket_path, "GET", "/v1/status")[0] == 200
+    assert api_request(socket_path, "GET", "/v1/status")[0] == 200
     assert not caplog.records
     assert not agent.commands
 
@@ -231,7 +231,7 @@ def test_non_http_input_returns_400_and_server_continues(agent: FakeAgent, socke
         connection.connect(str(socket_path))
         connection.sendall(bytes(range(256)) * 8 + b"\r\n\r\n")
         assert connection.recv(100).startswith(b"HTTP/1.1 400")
-    assert ask(socket_path, "GET", "/v1/status")[0] == 200
+    assert api_request(socket_path, "GET", "/v1/status")[0] == 200
 
 
 def test_socket_is_accessible_only_to_its_owner(agent: FakeAgent, socket_path: Path) -> None:
@@ -243,14 +243,14 @@ def test_server_replaces_stale_socket_and_removes_own_on_exit(socket_path: Path)
     dead.bind(str(socket_path))
     dead.close()
     with served(FakeAgent(), socket_path):
-        assert ask(socket_path, "GET", "/v1/status")[0] == 200
+        assert api_request(socket_path, "GET", "/v1/status")[0] == 200
     assert not socket_path.exists()
 
 
 def test_server_does_not_replace_socket_of_running_agent(agent: FakeAgent, socket_path: Path) -> None:
     with pytest.raises(OSError, match="another agent answers there"):
         asyncio.run(server.serve(FakeAgent(), socket_path))
-    assert ask(socket_path, "GET", "/v1/status")[0] == 200
+    assert api_request(socket_path, "GET", "/v1/status")[0] == 200
 
 
 def test_server_does_not_replace_regular_file(socket_path: Path) -> None:
@@ -262,13 +262,13 @@ def test_server_does_not_replace_regular_file(socket_path: Path) -> None:
 
 def test_shutdown_returns_504_to_pending_request(socket_path: Path) -> None:
     agent, answers = FakeAgent(), list[int]()
-    agent.silent = True
+    agent.hangs = True
     waiting = threading.Thread(
-        target=lambda: answers.append(ask(socket_path, "POST", "/v1/config/reload")[0])
+        target=lambda: answers.append(api_request(socket_path, "POST", "/v1/config/reload")[0])
     )
     with served(agent, socket_path):
         waiting.start()
-        assert agent.thinking.wait(10)
+        assert agent.call_started.wait(10)
     waiting.join(10)
     assert answers == [504]
 
@@ -280,18 +280,18 @@ def test_server_does_not_replace_signal_handlers(socket_path: Path) -> None:
     before = signal.getsignal(signal.SIGTERM)
     during: list[object] = []
 
-    class Looking(FakeAgent):
+    class RecordingAgent(FakeAgent):
         def status(self) -> StatusReport:
             during.append(signal.getsignal(signal.SIGTERM))
             return super().status()
 
-    async def look(path: Path) -> None:
-        serving = asyncio.create_task(server.serve(Looking(), path))
-        await until_it_listens(path)
-        await asyncio.to_thread(ask, path, "GET", "/v1/status")
+    async def serve_one_request(path: Path) -> None:
+        serving = asyncio.create_task(server.serve(RecordingAgent(), path))
+        await wait_until_listening(path)
+        await asyncio.to_thread(api_request, path, "GET", "/v1/status")
         serving.cancel()
         with pytest.raises(asyncio.CancelledError):
             await serving
 
-    asyncio.run(look(socket_path.with_name("other.sock")))
+    asyncio.run(serve_one_request(socket_path.with_name("other.sock")))
     assert during == [before]

@@ -20,17 +20,17 @@ from agent.api.reports import (
 from tests.api.example_reports import hierarchy, peer, resources, status
 
 BROKEN = {"fs-dir1": ResourceOnNode(state="OSF", why="exited with 1")}
-ALONE = {
+VIP_STOPPED = {
     **{each.tag: ResourceOnNode(state="ISP") for each in resources()},
     "ip-vip": ResourceOnNode(state="OSU", why="an operator stopped it alone"),
 }
 LOST, LEFT = peer("lost", "dead", []), peer("left", "dead", [])
 STOPPED = resources("OSU", "OSU")
 MIRRORED = [structs.replace(each, replicated=not each.depends_on) for each in STOPPED]
-UNMADE = hierarchy(None, ("stopped", "stopped"), why_not=("no copy", "no copy"), tree=MIRRORED)
-NIGHT = 1_795_000_090.0
-NIGHT_VALUE = "1795000090"  # `END_TIME` in the form of a message value.
-UPKEEP = MaintenanceView(until_time=NIGHT, since_time=NIGHT - 60, why="new disks")
+MIRROR_NOT_CREATED = hierarchy(None, ("stopped", "stopped"), why_not=("no copy", "no copy"), tree=MIRRORED)
+END_TIME = 1_795_000_090.0
+END_TIME_VALUE = "1795000090"  # `END_TIME` in the form of a message value.
+MAINTENANCE = MaintenanceView(until_time=END_TIME, since_time=END_TIME - 60, why="new disks")
 
 
 class Case(NamedTuple):
@@ -42,12 +42,12 @@ class Case(NamedTuple):
     commands: tuple[str, ...] = ()  # The commands that the advice recommends.
 
 
-def saying(id_: str, /, **values: str | list[str]) -> Saying:
+def verdict_message(id_: str, /, **values: str | list[str]) -> Saying:
     """Return one message of a verdict."""
     return Saying(id=id_, values=values)
 
 
-def waits(reason: str, **more: object) -> StatusReport:
+def waiting_status(reason: str, **more: object) -> StatusReport:
     """Return a status in which the owner db-02 is lost and db-01 waits to take over because of `reason`."""
     wait = WaitView(reason=reason, lost=["db-02"], **more)  # type: ignore[arg-type]  # WaitView fields
     phases, whys = ("stopped", "unknown"), ("", "it is lost")
@@ -60,7 +60,7 @@ def in_sync(view: HierarchyView, *nodes: str) -> HierarchyView:
     return structs.replace(view, in_sync=list(nodes))
 
 
-def reaching(*reached: int) -> HierarchyView:
+def with_reachability(*reached: int) -> HierarchyView:
     """Return a hierarchy in which each node reaches the given number of its three reachability targets."""
     view = hierarchy()
     nodes = {
@@ -70,7 +70,7 @@ def reaching(*reached: int) -> HierarchyView:
     return structs.replace(view, nodes=nodes)
 
 
-def batch(state: str, action: str | None = None, why: str = "") -> list[ResourceView]:
+def with_batch_resource(state: str, action: str | None = None, why: str = "") -> list[ResourceView]:
     """Return the reference resources with the additional resource `batch`, on which no other resource
     depends.
     """
@@ -81,10 +81,10 @@ def batch(state: str, action: str | None = None, why: str = "") -> list[Resource
     return [ResourceView(tag="batch", kit="generic", depends_on=["ip-vip"], nodes=nodes), *resources()]
 
 
-def drained(view: HierarchyView) -> StatusReport:
+def evacuating_status(view: HierarchyView) -> StatusReport:
     """Return a status in which db-01 is in maintenance and its hierarchies must move to other nodes."""
     report = status(view)
-    maintenance = structs.replace(UPKEEP, moves=True)
+    maintenance = structs.replace(MAINTENANCE, moves=True)
     nodes = [
         structs.replace(node, maintenance=maintenance if node.name == "db-01" else None)
         for node in report.nodes
@@ -94,31 +94,37 @@ def drained(view: HierarchyView) -> StatusReport:
 
 CASES = {
     "all is well": Case(
-        status(), "ok", [saying("in-service", node="db-01"), saying("standby", nodes=["db-02"])]
+        status(),
+        "ok",
+        [verdict_message("in-service", node="db-01"), verdict_message("standby", nodes=["db-02"])],
     ),
     "an operator stopped a resource alone": Case(
-        status(hierarchy(tree=resources(ALONE))),
+        status(hierarchy(tree=resources(VIP_STOPPED))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("stopped", tags=["ip-vip"]),
-            saying("standby", nodes=["db-02"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("stopped", tags=["ip-vip"]),
+            verdict_message("standby", nodes=["db-02"]),
         ],
         ("kage start ip-vip",),
     ),
     "a resource is being repaired": Case(
-        status(hierarchy(tree=batch("OSF", "recover"))),
+        status(hierarchy(tree=with_batch_resource("OSF", "recover"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("repairing", tags=["batch"]),
-            saying("standby", nodes=["db-02"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("repairing", tags=["batch"]),
+            verdict_message("standby", nodes=["db-02"]),
         ],
     ),
     "the standby that is asked doesn't reach the arbiter": Case(
         structs.replace(status(), node="db-02", arbiter=ArbiterView(kind="s3", trouble="slow", needed=True)),
         "warning",
-        [saying("in-service", node="db-01"), saying("no-standby"), saying("no-arbiter", node="db-02")],
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("no-arbiter", node="db-02"),
+        ],
         ("kage check",),
     ),
     "the standby has told the owner that it doesn't reach the arbiter": Case(
@@ -127,27 +133,39 @@ CASES = {
             arbiter=ArbiterView(kind="s3", needed=True),
         ),
         "warning",
-        [saying("in-service", node="db-01"), saying("no-standby"), saying("no-arbiter", node="db-02")],
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("no-arbiter", node="db-02"),
+        ],
         ("kage check",),
     ),
     "the other node is lost": Case(
         status(hierarchy(phases=("running", "unknown"), why_not=("", "it is lost")), LOST),
         "warning",
-        [saying("in-service", node="db-01"), saying("no-standby"), saying("lost", node="db-02")],
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("lost", node="db-02"),
+        ],
     ),
     "the other node's agent was stopped": Case(
         status(hierarchy(phases=("running", "unknown"), why_not=("", "its agent was stopped")), LEFT),
         "warning",
-        [saying("in-service", node="db-01"), saying("no-standby"), saying("left", node="db-02")],
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("left", node="db-02"),
+        ],
         ("systemctl start kagemusha",),
     ),
     "it failed on the other node": Case(
         status(hierarchy(why_not=("", "fs-dir1 failed there"), tree=resources("ISP", BROKEN))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("last-resort", node="db-02", owner="db-01"),
-            saying("failed-there", node="db-02", tags=["fs-dir1"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("last-resort", node="db-02", owner="db-01"),
+            verdict_message("failed-there", node="db-02", tags=["fs-dir1"]),
         ],
         ("kage recover fs-dir1",),
     ),
@@ -155,9 +173,9 @@ CASES = {
         status(in_sync(hierarchy(why_not=("", "its copy lacks writes")), "db-01")),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("no-standby"),
-            saying("lacks-writes", node="db-02", in_sync=["db-01"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("lacks-writes", node="db-02", in_sync=["db-01"]),
         ],
         ("kage mirror status",),
     ),
@@ -165,32 +183,34 @@ CASES = {
         status(hierarchy(why_not=("", "its machine is stopping"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("no-standby"),
-            saying("unfit", node="db-02", why="its machine is stopping"),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("unfit", node="db-02", why="its machine is stopping"),
         ],
         ("kage events --limit 100",),
     ),
     "the other node is cut off at its back": Case(
-        status(reaching(3, 0)),
+        status(with_reachability(3, 0)),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("standby", nodes=["db-02"]),
-            saying("reaches-less", node="db-02", reached="0", asked="3"),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("standby", nodes=["db-02"]),
+            verdict_message("reaches-less", node="db-02", reached="0", asked="3"),
         ],
         ("kage explain groupware",),
     ),
     "both nodes miss a target": Case(
-        status(reaching(2, 2)), "ok", [saying("in-service", node="db-01"), saying("standby", nodes=["db-02"])]
+        status(with_reachability(2, 2)),
+        "ok",
+        [verdict_message("in-service", node="db-01"), verdict_message("standby", nodes=["db-02"])],
     ),
     "it is in maintenance": Case(
-        status(structs.replace(hierarchy(), maintenance=UPKEEP)),
+        status(structs.replace(hierarchy(), maintenance=MAINTENANCE)),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("maintenance", until=NIGHT_VALUE),
-            saying("told", why="new disks"),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("maintenance", until=END_TIME_VALUE),
+            verdict_message("told", why="new disks"),
         ],
         ("kage maintenance off groupware",),
     ),
@@ -198,80 +218,84 @@ CASES = {
         status(
             structs.replace(
                 hierarchy(None, ("stopped", "stopped"), why_not=("stopped", "stopped"), tree=STOPPED),
-                maintenance=structs.replace(UPKEEP, stops=True, why=""),
+                maintenance=structs.replace(MAINTENANCE, stops=True, why=""),
             )
         ),
         "off",
-        [saying("not-in-service"), saying("maintenance", until=NIGHT_VALUE)],
+        [verdict_message("not-in-service"), verdict_message("maintenance", until=END_TIME_VALUE)],
         ("kage maintenance off groupware",),
     ),
     "its owner is lost in maintenance": Case(
-        status(structs.replace(waits("maintenance").hierarchies[0], maintenance=UPKEEP), LOST),
+        status(structs.replace(waiting_status("maintenance").hierarchies[0], maintenance=MAINTENANCE), LOST),
         "down",
         [
-            saying("not-in-service"),
-            saying("maintenance", until=NIGHT_VALUE),
-            saying("told", why="new disks"),
+            verdict_message("not-in-service"),
+            verdict_message("maintenance", until=END_TIME_VALUE),
+            verdict_message("told", why="new disks"),
         ],
         ("kage in-service groupware", "kage maintenance off groupware"),
     ),
     "the other node is in maintenance": Case(
-        status(hierarchy(why_not=("", "it is in maintenance")), structs.replace(peer(), maintenance=UPKEEP)),
+        status(
+            hierarchy(why_not=("", "it is in maintenance")), structs.replace(peer(), maintenance=MAINTENANCE)
+        ),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("no-standby"),
-            saying("node-maintenance", node="db-02", until=NIGHT_VALUE),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("node-maintenance", node="db-02", until=END_TIME_VALUE),
         ],
         ("kage maintenance off db-02",),
     ),
     "its node is in maintenance, and no other can take it yet": Case(
-        drained(hierarchy(why_not=("", "its disk is full"))),
+        evacuating_status(hierarchy(why_not=("", "its disk is full"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("no-standby"),
-            saying("unfit", node="db-02", why="its disk is full"),
-            saying("node-maintenance", node="db-01", until=NIGHT_VALUE),
-            saying("told", why="new disks"),
-            saying("to-move", node="db-01"),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("no-standby"),
+            verdict_message("unfit", node="db-02", why="its disk is full"),
+            verdict_message("node-maintenance", node="db-01", until=END_TIME_VALUE),
+            verdict_message("told", why="new disks"),
+            verdict_message("to-move", node="db-01"),
         ],
         ("kage events --limit 100", "kage maintenance off db-01"),
     ),
     "something isn't watched": Case(
-        status(hierarchy(tree=batch("ISU"))),
+        status(hierarchy(tree=with_batch_resource("ISU"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("unwatched", tags=["batch"]),
-            saying("standby", nodes=["db-02"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("unwatched", tags=["batch"]),
+            verdict_message("standby", nodes=["db-02"]),
         ],
     ),
     "a state isn't known": Case(
-        status(hierarchy(tree=batch("unknown"))),
+        status(hierarchy(tree=with_batch_resource("unknown"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("unsure", tags=["batch"]),
-            saying("standby", nodes=["db-02"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("unsure", tags=["batch"]),
+            verdict_message("standby", nodes=["db-02"]),
         ],
     ),
     "a new resource is being restored": Case(
-        status(hierarchy(tree=batch("unknown", "restore"))), "moving", [saying("starting", node="db-01")]
+        status(hierarchy(tree=with_batch_resource("unknown", "restore"))),
+        "moving",
+        [verdict_message("starting", node="db-01")],
     ),
     "a restore is repeated, since nobody knows how it ended": Case(
-        status(hierarchy(tree=batch("unknown", "restore", "EC2 doesn't answer"))),
+        status(hierarchy(tree=with_batch_resource("unknown", "restore", "EC2 doesn't answer"))),
         "warning",
         [
-            saying("in-service", node="db-01"),
-            saying("unsure", tags=["batch"]),
-            saying("standby", nodes=["db-02"]),
+            verdict_message("in-service", node="db-01"),
+            verdict_message("unsure", tags=["batch"]),
+            verdict_message("standby", nodes=["db-02"]),
         ],
     ),
     "what nothing else needs has failed": Case(
-        status(hierarchy(tree=batch("OSF"))),
+        status(hierarchy(tree=with_batch_resource("OSF"))),
         "warning",
-        [saying("damaged", node="db-01", tags=["batch"])],
+        [verdict_message("damaged", node="db-01", tags=["batch"])],
         ("kage recover batch",),
     ),
     "it failed with nowhere to go": Case(
@@ -280,37 +304,39 @@ CASES = {
             LOST,
         ),
         "down",
-        [saying("failed", node="db-01", tags=["fs-dir1"]), saying("lost", node="db-02")],
+        [verdict_message("failed", node="db-01", tags=["fs-dir1"]), verdict_message("lost", node="db-02")],
         ("kage recover fs-dir1",),
     ),
     "it can't be stopped": Case(
         status(hierarchy("db-01", ("stuck", "stopped"), tree=resources(BROKEN))),
         "down",
-        [saying("stuck", node="db-01", tags=["fs-dir1"])],
+        [verdict_message("stuck", node="db-01", tags=["fs-dir1"])],
         ("kage recover fs-dir1",),
     ),
     "it starts": Case(
         status(hierarchy("db-02", ("stopped", "starting"), tree=STOPPED)),
         "moving",
-        [saying("starting", node="db-02")],
+        [verdict_message("starting", node="db-02")],
     ),
     "it stops": Case(
-        status(hierarchy("db-01", ("stopping", "stopped"))), "moving", [saying("stopping", node="db-01")]
+        status(hierarchy("db-01", ("stopping", "stopped"))),
+        "moving",
+        [verdict_message("stopping", node="db-01")],
     ),
     "its owner begins soon": Case(
         status(hierarchy("db-01", ("stopped", "stopped"), tree=STOPPED)),
         "moving",
-        [saying("stopped", node="db-01")],
+        [verdict_message("stopped", node="db-01")],
     ),
     "its owner looks whether it runs": Case(
         status(hierarchy("db-01", ("probing", "stopped"), tree=STOPPED)),
         "moving",
-        [saying("probing", node="db-01")],
+        [verdict_message("probing", node="db-01")],
     ),
     "an operator stopped it": Case(
         status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)),
         "off",
-        [saying("held")],
+        [verdict_message("held")],
         ("kage in-service groupware",),
     ),
     "a worker without an instance of a pool": Case(
@@ -318,11 +344,13 @@ CASES = {
             status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)), pools=["groupware"]
         ),
         "off",
-        [saying("no-instance")],
+        [verdict_message("no-instance")],
         ("kage pools",),
     ),
     "nobody owns it yet": Case(
-        status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)), "moving", [saying("not-in-service")]
+        status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)),
+        "moving",
+        [verdict_message("not-in-service")],
     ),
     "nobody can own it": Case(
         status(
@@ -331,36 +359,36 @@ CASES = {
         ),
         "down",
         [
-            saying("not-in-service"),
-            saying("unfit", node="db-01", why="its disk is gone"),
-            saying("never-heard", node="db-02"),
+            verdict_message("not-in-service"),
+            verdict_message("unfit", node="db-01", why="its disk is gone"),
+            verdict_message("never-heard", node="db-02"),
         ],
         ("kage events --limit 100",),
     ),
     "its mirror hasn't been created": Case(
-        status(UNMADE),
+        status(MIRROR_NOT_CREATED),
         "down",
         [
-            saying("not-in-service"),
-            saying("unfit", node="db-01", why="no copy"),
-            saying("unfit", node="db-02", why="no copy"),
+            verdict_message("not-in-service"),
+            verdict_message("unfit", node="db-01", why="no copy"),
+            verdict_message("unfit", node="db-02", why="no copy"),
         ],
         ("kage mirror status",),
     ),
     "no copy is known, and a node that may have one isn't heard": Case(
-        status(UNMADE, peer("never-heard", "dead", [])),
+        status(MIRROR_NOT_CREATED, peer("never-heard", "dead", [])),
         "down",
         [
-            saying("not-in-service"),
-            saying("unfit", node="db-01", why="no copy"),
-            saying("never-heard", node="db-02"),
+            verdict_message("not-in-service"),
+            verdict_message("unfit", node="db-01", why="no copy"),
+            verdict_message("never-heard", node="db-02"),
         ],
         ("kage events --limit 100",),
     ),
     "its owner is lost": Case(
         status(hierarchy("db-02", ("stopped", "unknown"), why_not=("", "it is lost"), tree=STOPPED), LOST),
         "moving",
-        [saying("owner-lost", node="db-02")],
+        [verdict_message("owner-lost", node="db-02")],
     ),
     "its owner is lost, and nobody can take over": Case(
         status(
@@ -369,9 +397,9 @@ CASES = {
         ),
         "down",
         [
-            saying("silent", node="db-02"),
-            saying("lost", node="db-02"),
-            saying("lacks-writes", node="db-01", in_sync=["db-02"]),
+            verdict_message("silent", node="db-02"),
+            verdict_message("lost", node="db-02"),
+            verdict_message("lacks-writes", node="db-01", in_sync=["db-02"]),
         ],
         ("kage mirror status",),
     ),
@@ -380,88 +408,96 @@ CASES = {
             hierarchy("db-02", ("stopped", "unknown"), why_not=("", "?"), tree=STOPPED, unattended=True), LEFT
         ),
         "warning",
-        [saying("left-running", node="db-02")],
+        [verdict_message("left-running", node="db-02")],
         ("systemctl start kagemusha", "kage in-service groupware --owner-is-off db-02"),
     ),
     "its owner was removed": Case(
         status(hierarchy("db-03", ("stopped", "stopped"), tree=STOPPED)),
         "down",
-        [saying("owner-removed", node="db-03")],
+        [verdict_message("owner-removed", node="db-03")],
         ("kage in-service groupware --owner-is-off db-03",),
     ),
     "an operator is asked": Case(
-        waits("confirming"),
+        waiting_status("confirming"),
         "asks",
-        [saying("confirming", node="db-01", lost=["db-02"])],
+        [verdict_message("confirming", node="db-01", lost=["db-02"])],
         ("kage confirm groupware yes",),
     ),
     "an operator is asked, and db-01 takes over without an answer": Case(
-        waits("confirming", default=True, default_time=NIGHT),
+        waiting_status("confirming", default=True, default_time=END_TIME),
         "asks",
         [
-            saying("confirming", node="db-01", lost=["db-02"]),
-            saying("answer-yes", node="db-01", lost=["db-02"], at=NIGHT_VALUE),
+            verdict_message("confirming", node="db-01", lost=["db-02"]),
+            verdict_message("answer-yes", node="db-01", lost=["db-02"], at=END_TIME_VALUE),
         ],
         ("kage confirm groupware yes",),
     ),
     "an operator is asked, and without an answer nothing happens": Case(
-        waits("confirming", default=False, default_time=NIGHT),
+        waiting_status("confirming", default=False, default_time=END_TIME),
         "asks",
         [
-            saying("confirming", node="db-01", lost=["db-02"]),
-            saying("answer-no", node="db-01", lost=["db-02"], at=NIGHT_VALUE),
+            verdict_message("confirming", node="db-01", lost=["db-02"]),
+            verdict_message("answer-no", node="db-01", lost=["db-02"], at=END_TIME_VALUE),
         ],
         ("kage confirm groupware yes",),
     ),
     "an operator said no": Case(
-        waits("confirming", answered=False),
+        waiting_status("confirming", answered=False),
         "unknown",
-        [saying("silent", node="db-02"), saying("declined", node="db-01", lost=["db-02"])],
+        [verdict_message("silent", node="db-02"), verdict_message("declined", node="db-01", lost=["db-02"])],
         ("kage confirm groupware yes",),
     ),
     "an operator said yes": Case(
-        waits("confirming", answered=True), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
+        waiting_status("confirming", answered=True),
+        "moving",
+        [verdict_message("waiting", node="db-01", lost=["db-02"])],
     ),
     "the lost node is being fenced": Case(
-        waits("fencing"),
+        waiting_status("fencing"),
         "moving",
-        [saying("fencing", node="db-01", lost=["db-02"])],
+        [verdict_message("fencing", node="db-01", lost=["db-02"])],
         ("kage in-service groupware --owner-is-off db-02",),
     ),
     "fencing fails": Case(
-        waits("fencing", why="ec2: UnauthorizedOperation"),
+        waiting_status("fencing", why="ec2: UnauthorizedOperation"),
         "down",
-        [saying("fencing", node="db-01", lost=["db-02"]), saying("told", why="ec2: UnauthorizedOperation")],
+        [
+            verdict_message("fencing", node="db-01", lost=["db-02"]),
+            verdict_message("told", why="ec2: UnauthorizedOperation"),
+        ],
         ("kage in-service groupware --owner-is-off db-02",),
     ),
     "the next node is cut off": Case(
-        waits("isolated"),
+        waiting_status("isolated"),
         "unknown",
-        [saying("silent", node="db-02"), saying("isolated", node="db-01", lost=["db-02"])],
+        [verdict_message("silent", node="db-02"), verdict_message("isolated", node="db-01", lost=["db-02"])],
         ("kage check",),
     ),
     "too few voters are there": Case(
-        waits("votes", lack="unreached"),
+        waiting_status("votes", lack="unreached"),
         "unknown",
-        [saying("silent", node="db-02"), saying("unreached", node="db-01", lost=["db-02"])],
+        [verdict_message("silent", node="db-02"), verdict_message("unreached", node="db-01", lost=["db-02"])],
         ("kage explain groupware",),
     ),
     "a majority was asked, and votes for another": Case(
-        waits("votes"),
+        waiting_status("votes"),
         "unknown",
-        [saying("silent", node="db-02"), saying("votes", node="db-01", lost=["db-02"])],
+        [verdict_message("silent", node="db-02"), verdict_message("votes", node="db-01", lost=["db-02"])],
         ("kage explain groupware",),
     ),
     "the next node's vote is still promised": Case(
-        waits("promised"), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
+        waiting_status("promised"), "moving", [verdict_message("waiting", node="db-01", lost=["db-02"])]
     ),
     "the arbiter's vote is still the lost owner's": Case(
-        waits("votes", lack="arbiter_bound"),
+        waiting_status("votes", lack="arbiter_bound"),
         "unknown",
-        [saying("silent", node="db-02"), saying("arbiter_bound", node="db-01", lost=["db-02"])],
+        [
+            verdict_message("silent", node="db-02"),
+            verdict_message("arbiter_bound", node="db-01", lost=["db-02"]),
+        ],
         ("kage explain groupware",),
     ),
     "a newer agent waits for something new": Case(
-        waits("moonrise"), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
+        waiting_status("moonrise"), "moving", [verdict_message("waiting", node="db-01", lost=["db-02"])]
     ),
 }

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.arbiters.benches import Bench, DynamoDbBench, Opened, S3Bench, ScriptedBench
+from tests.arbiters.benches import ArbiterCache, Bench, DynamoDbBench, S3Bench, ScriptedBench
 from tests.aws_server import AwsServer
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 
@@ -19,23 +19,23 @@ def runner() -> Iterator[asyncio.Runner]:
 
 
 @pytest.fixture(scope="session")
-def opened(runner: asyncio.Runner) -> Iterator[Opened]:
+def opened(runner: asyncio.Runner) -> Iterator[ArbiterCache]:
     """Yield the cache of arbiter clients that all tests share."""
-    opened: Opened = {}
+    opened: ArbiterCache = {}
     yield opened
     for arbiter in opened.values():
         arbiter.close()
 
 
 @pytest.fixture
-def dynamodb(opened: Opened, aws_server: AwsServer) -> Iterator[DynamoDbBench]:
+def dynamodb(opened: ArbiterCache, aws_server: AwsServer) -> Iterator[DynamoDbBench]:
     bench = DynamoDbBench(aws_server, opened)
     yield bench
     bench.close()
 
 
 @pytest.fixture
-def s3(opened: Opened, aws_server: AwsServer) -> Iterator[S3Bench]:
+def s3(opened: ArbiterCache, aws_server: AwsServer) -> Iterator[S3Bench]:
     bench = S3Bench(aws_server, opened)
     yield bench
     bench.close()

@@ -10,14 +10,14 @@ from typing import Literal
 
 from agent.arbiters.conditional import ConditionalArbiter
 from agent.arbiters.contract import Version
-from agent.arbiters.store import Mismatch
+from agent.arbiters.store import VersionMismatchError
 from agent.aws.errors import AwsError, AwsFault
 
 Call = Literal["read", "write"]
-LIMIT_S = 1.5  # The default timeout of an arbiter call.
+CALL_TIMEOUT_S = 1.5  # The default timeout of an arbiter call.
 
 
-class Trouble(Enum):
+class StoreFault(Enum):
     """A fault that can be injected into one request to the arbiter's store."""
 
     THROTTLED = "refused: too many requests"
@@ -33,22 +33,22 @@ class Trouble(Enum):
 
 
 _RAISED = {
-    Trouble.THROTTLED: (AwsFault.THROTTLED, "Throttling"),
-    Trouble.BROKEN: (AwsFault.SERVER, "InternalError"),
-    Trouble.CONTENDED: (AwsFault.SERVER, "ConditionalRequestConflict"),
-    Trouble.LOST_BEFORE: (AwsFault.NETWORK, "ConnectionClosed"),
-    Trouble.LOST_AFTER: (AwsFault.NETWORK, "ConnectionClosed"),
-    Trouble.DENIED: (AwsFault.AUTH, "AccessDenied"),
-    Trouble.GONE: (AwsFault.NOT_FOUND, "NoSuchPlace"),
+    StoreFault.THROTTLED: (AwsFault.THROTTLED, "Throttling"),
+    StoreFault.BROKEN: (AwsFault.SERVER, "InternalError"),
+    StoreFault.CONTENDED: (AwsFault.SERVER, "ConditionalRequestConflict"),
+    StoreFault.LOST_BEFORE: (AwsFault.NETWORK, "ConnectionClosed"),
+    StoreFault.LOST_AFTER: (AwsFault.NETWORK, "ConnectionClosed"),
+    StoreFault.DENIED: (AwsFault.AUTH, "AccessDenied"),
+    StoreFault.GONE: (AwsFault.NOT_FOUND, "NoSuchPlace"),
 }
-_APPLIED = frozenset({Trouble.LOST_AFTER, Trouble.SLOW_ANSWER})
-SILENT = frozenset({Trouble.SLOW_ANSWER, Trouble.LATE, Trouble.HANG})
+_APPLIED = frozenset({StoreFault.LOST_AFTER, StoreFault.SLOW_ANSWER})
+TIMEOUT_FAULTS = frozenset({StoreFault.SLOW_ANSWER, StoreFault.LATE, StoreFault.HANG})
 
 
 @dataclass
 class _Entry:
     call: Call
-    trouble: Trouble
+    trouble: StoreFault
     left: int | None
 
 
@@ -62,17 +62,17 @@ class _Write:
 class ScriptedStore:
     """An in-memory `DocumentStore` whose requests fail as scripted with `inject_fault`."""
 
-    def __init__(self, *, keeps_conditions: bool = True) -> None:
+    def __init__(self, *, enforces_conditions: bool = True) -> None:
         self.documents = dict[str, bytes]()
         self.calls = list[Call]()  # oldest first
         self._script, self._late = list[_Entry](), list[_Write]()
-        self._keeps_conditions = keeps_conditions
+        self._enforces_conditions = enforces_conditions
 
-    def trouble(self, call: Call, trouble: Trouble, left: int | None = 1) -> None:
+    def inject_fault(self, call: Call, trouble: StoreFault, left: int | None = 1) -> None:
         """Inject a fault into the next `left` reads or writes, or into all of them if `left` is None."""
         self._script.append(_Entry(call, trouble, left))
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         """Remove all injected faults. Writes that have already been delayed remain pending."""
         self._script.clear()
 
@@ -82,13 +82,13 @@ class ScriptedStore:
         """
         arriving, self._late = self._late, []
         for write in arriving:
-            if self._fits(write):
+            if self._condition_holds(write):
                 self.documents[write.name] = write.content
 
     async def get(self, name: str) -> tuple[bytes, Version] | None:
         """Return the document and its version, or None if the document does not exist."""
-        trouble = self._begin("read")
-        await self._end(trouble)
+        trouble = self._start_request("read")
+        await self._finish_request(trouble)
         content = self.documents.get(name)
         return None if content is None else (content, _version(content))
 
@@ -96,22 +96,22 @@ class ScriptedStore:
         """Store the document if its current version is `expected`, and otherwise raise
         `VersionMismatchError`.
         """
-        write, trouble = _Write(name, content, expected), self._begin("write")
+        write, trouble = _Write(name, content, expected), self._start_request("write")
         await asyncio.sleep(0)  # Yield to the event loop so that concurrent writes can race.
-        if trouble is Trouble.LATE:
+        if trouble is StoreFault.LATE:
             self._late.append(write)
         if trouble is None or trouble in _APPLIED:
-            if not self._fits(write):
-                raise Mismatch
+            if not self._condition_holds(write):
+                raise VersionMismatchError
             self.documents[name] = content
-        await self._end(trouble)
+        await self._finish_request(trouble)
         return _version(content)
 
-    def place(self, name: str) -> str:
+    def location(self, name: str) -> str:
         """Return a description of the document's location for use in messages."""
         return f"the test's document {name}"
 
-    def step(self, error: AwsError) -> str:
+    def remedy(self, error: AwsError) -> str:
         """Return a placeholder remedy for `error`."""
         return f"mend the script: {error.code}"
 
@@ -121,12 +121,12 @@ class ScriptedStore:
     def close(self) -> None:
         """Do nothing, because this store holds no resources."""
 
-    def _fits(self, write: _Write) -> bool:
+    def _condition_holds(self, write: _Write) -> bool:
         current = self.documents.get(write.name)
         version = None if current is None else _version(current)
-        return version == write.expected or not self._keeps_conditions
+        return version == write.expected or not self._enforces_conditions
 
-    def _begin(self, call: Call) -> Trouble | None:
+    def _start_request(self, call: Call) -> StoreFault | None:
         self.calls.append(call)
         for entry in self._script:
             if entry.call == call and entry.left != 0:
@@ -135,8 +135,8 @@ class ScriptedStore:
                 return entry.trouble
         return None
 
-    async def _end(self, trouble: Trouble | None) -> None:
-        if trouble in SILENT:
+    async def _finish_request(self, trouble: StoreFault | None) -> None:
+        if trouble in TIMEOUT_FAULTS:
             await asyncio.Event().wait()  # Block until the caller's timeout cancels the request.
         if trouble is not None:
             kind, code = _RAISED[trouble]
@@ -146,9 +146,9 @@ class ScriptedStore:
 class ScriptedArbiter(ConditionalArbiter):
     """The real arbiter implementation on a `ScriptedStore`. Several arbiters can share one store."""
 
-    def __init__(self, store: ScriptedStore | None = None, *, limit_s: float = LIMIT_S) -> None:
+    def __init__(self, store: ScriptedStore | None = None, *, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self.store = store or ScriptedStore()
-        super().__init__(self.store, limit_s=limit_s)
+        super().__init__(self.store, timeout_s=timeout_s)
 
 
 def _version(content: bytes) -> Version:

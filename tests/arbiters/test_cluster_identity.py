@@ -9,28 +9,34 @@ from pathlib import Path
 
 import pytest
 
-from agent.arbiters.cluster_identity import ClusterMark, Marks, decode_marks, encode_marks, namesake
-from agent.arbiters.conditional import PROBE
-from agent.arbiters.contract import ArbiterUnanswered
+from agent.arbiters.cluster_identity import (
+    ClusterFingerprint,
+    Fingerprints,
+    decode_fingerprints,
+    encode_fingerprints,
+    find_name_collision,
+)
+from agent.arbiters.conditional import PROBE_DOCUMENT
+from agent.arbiters.contract import ArbiterUnavailableError
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import Instant
-from agent.core.phrases import Words
+from agent.core.phrases import Text
 from agent.i18n import in_english
 from agent.services import name_collision
-from agent.services.name_collision import SETTLED, OnlyCluster
+from agent.services.name_collision import SETTLED_POLLS, NameCollisionDetector
 from tests.arbiters.benches import Bench
-from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
-from tests.support.inside import ME, PEER, read_config, write_config
+from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, StoreFault
+from tests.support.in_process_agent import ME, PEER, read_config, write_config
 from tests.support.messages import fields
 from tests.support.services import make_context
 from tests.support.waiting import until
 
-BY_FIRST_RELEASE = b'{"kagemusha": "written by kage check"}'
-OLD, NEW, OTHERS = bytes([1] * KEY_BYTES), bytes([2] * KEY_BYTES), bytes([3] * KEY_BYTES)
+FIRST_RELEASE_DOCUMENT = b'{"kagemusha": "written by kage check"}'
+OLD_KEY, NEW_KEY, OTHER_CLUSTER_KEY = bytes([1] * KEY_BYTES), bytes([2] * KEY_BYTES), bytes([3] * KEY_BYTES)
 
 
-class Looker:
+class CollisionPoller:
     """One agent's name collision check, which polls the arbiter only when the test calls `poll`."""
 
     def __init__(self, home: Path, store: ScriptedStore, *keys: bytes, second: bool = False) -> None:
@@ -38,18 +44,20 @@ class Looker:
         config = read_config(write_config(home))
         self._keyring, self._arbiter, self.notices = Keyring(keys), ScriptedArbiter(store), list[Notice]()
         context = make_context(PEER if second else ME, config, emit=self._emit)
-        self._one = OnlyCluster(context, self._arbiter, asyncio.Event(), lambda: self._keyring.ids)
+        self._detector = NameCollisionDetector(
+            context, self._arbiter, asyncio.Event(), lambda: self._keyring.ids
+        )
 
-    def _emit(self, kind: Kind, severity: Severity, says: Words) -> None:
-        self.notices.append(notify(Instant(0), kind, severity, says).notice)
+    def _emit(self, kind: Kind, severity: Severity, text: Text) -> None:
+        self.notices.append(notify(Instant(0), kind, severity, text).notice)
 
-    def hold(self, *keys: bytes) -> None:
-        self._keyring.become(Keyring(keys))
+    def set_keys(self, *keys: bytes) -> None:
+        self._keyring.replace_keys(Keyring(keys))
 
-    async def look(self) -> str:
+    async def poll(self) -> str:
         """Poll the arbiter once and return the warning that `kage status` would show, or an empty string."""
-        await self._one.look(self._arbiter)
-        return in_english(self._one.namesake.warning) if self._one.namesake else ""
+        await self._detector.poll(self._arbiter)
+        return in_english(self._detector.collision.warning) if self._detector.collision else ""
 
 
 @pytest.fixture
@@ -58,22 +66,25 @@ def store() -> ScriptedStore:
 
 
 def test_name_collision_raises_alarm_on_both_running_clusters(tmp_path: Path, store: ScriptedStore) -> None:
-    store.documents[PROBE] = BY_FIRST_RELEASE
+    store.documents[PROBE_DOCUMENT] = FIRST_RELEASE_DOCUMENT
 
     async def scene() -> None:
-        ours, theirs = Looker(tmp_path / "1", store, OLD), Looker(tmp_path / "2", store, OTHERS)
-        assert [await ours.look() for _ in range(2)] == ["", ""]
-        assert await theirs.look() == ""  # The first cluster might no longer exist.
+        ours, theirs = (
+            CollisionPoller(tmp_path / "1", store, OLD_KEY),
+            CollisionPoller(tmp_path / "2", store, OTHER_CLUSTER_KEY),
+        )
+        assert [await ours.poll() for _ in range(2)] == ["", ""]
+        assert await theirs.poll() == ""  # The first cluster might no longer exist.
         for each in (ours, theirs, ours):
-            await each.look()
+            await each.poll()
         for each in (ours, theirs):
             (alarm,) = each.notices
-            assert in_english(alarm.phrase) == await each.look()
+            assert in_english(alarm.phrase) == await each.poll()
             assert fields(alarm, "namesake-runs")["name"] == "inside"
             assert in_english(alarm.phrase).count("a (127.92.1.1), b (127.92.1.2)") == 2
-        for _ in range(SETTLED + 3):  # The other cluster has been renamed and stops writing.
-            await ours.look()
-        assert await ours.look() == ""
+        for _ in range(SETTLED_POLLS + 3):  # The other cluster has been renamed and stops writing.
+            await ours.poll()
+        assert await ours.poll() == ""
         assert [each.severity.value for each in ours.notices] == ["alarm", "info"]
 
     asyncio.run(scene())
@@ -81,25 +92,25 @@ def test_name_collision_raises_alarm_on_both_running_clusters(tmp_path: Path, st
 
 def test_cluster_replacing_deleted_cluster_gets_no_warning(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
-        await Looker(tmp_path / "1", store, OTHERS).look()
-        nodes = [Looker(tmp_path / "2", store, OLD, second=second) for second in (False, True)]
-        for _ in range(SETTLED + 2):
-            assert [await each.look() for each in nodes] == ["", ""]
-        marks = decode_marks(store.documents[PROBE])
+        await CollisionPoller(tmp_path / "1", store, OTHER_CLUSTER_KEY).poll()
+        nodes = [CollisionPoller(tmp_path / "2", store, OLD_KEY, second=second) for second in (False, True)]
+        for _ in range(SETTLED_POLLS + 2):
+            assert [await each.poll() for each in nodes] == ["", ""]
+        marks = decode_fingerprints(store.documents[PROBE_DOCUMENT])
         assert marks.newest is not None
-        assert marks == Marks(newest=marks.newest)
+        assert marks == Fingerprints(newest=marks.newest)
 
     asyncio.run(scene())
 
 
 def test_key_rotation_is_not_reported_as_name_collision(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
-        nodes = [Looker(tmp_path / "1", store, OLD, second=second) for second in (False, True)]
-        for keys in ((OLD, NEW), (NEW, OLD), (NEW,)):
+        nodes = [CollisionPoller(tmp_path / "1", store, OLD_KEY, second=second) for second in (False, True)]
+        for keys in ((OLD_KEY, NEW_KEY), (NEW_KEY, OLD_KEY), (NEW_KEY,)):
             for each in nodes:
-                each.hold(*keys)
-                assert [await one.look() for one in nodes] == ["", ""]
-        assert decode_marks(store.documents[PROBE]).turns == 0
+                each.set_keys(*keys)
+                assert [await one.poll() for one in nodes] == ["", ""]
+        assert decode_fingerprints(store.documents[PROBE_DOCUMENT]).turns == 0
 
     asyncio.run(scene())
 
@@ -107,17 +118,17 @@ def test_key_rotation_is_not_reported_as_name_collision(tmp_path: Path, store: S
 def test_collision_check_keeps_polling_after_arbiter_errors(
     tmp_path: Path, store: ScriptedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(name_collision, "FIRST_S", 0)
-    monkeypatch.setattr(name_collision, "EVERY_S", 0.001)
-    store.trouble("read", Trouble.DENIED)
-    store.trouble("read", Trouble.THROTTLED)
+    monkeypatch.setattr(name_collision, "INITIAL_DELAY_S", 0)
+    monkeypatch.setattr(name_collision, "POLL_INTERVAL_S", 0.001)
+    store.inject_fault("read", StoreFault.DENIED)
+    store.inject_fault("read", StoreFault.THROTTLED)
 
     async def scene() -> None:
         context, warm = make_context(ME, read_config(write_config(tmp_path))), asyncio.Event()
         warm.set()
-        only = OnlyCluster(context, ScriptedArbiter(store), warm, lambda: Keyring([OLD]).ids)
+        only = NameCollisionDetector(context, ScriptedArbiter(store), warm, lambda: Keyring([OLD_KEY]).ids)
         looking = asyncio.create_task(only.run())
-        await until(lambda: PROBE in store.documents)
+        await until(lambda: PROBE_DOCUMENT in store.documents)
         looking.cancel()
 
     asyncio.run(scene())
@@ -126,43 +137,45 @@ def test_collision_check_keeps_polling_after_arbiter_errors(
 
 def test_single_cluster_writes_its_fingerprint_only_once(tmp_path: Path, store: ScriptedStore) -> None:
     async def scene() -> None:
-        one = Looker(tmp_path, store, OLD)
-        for _ in range(SETTLED + 3):
-            await one.look()
+        one = CollisionPoller(tmp_path, store, OLD_KEY)
+        for _ in range(SETTLED_POLLS + 3):
+            await one.poll()
         assert store.calls.count("write") == 1
-        store.trouble("read", Trouble.THROTTLED)
-        with pytest.raises(ArbiterUnanswered):
-            await one.look()
+        store.inject_fault("read", StoreFault.THROTTLED)
+        with pytest.raises(ArbiterUnavailableError):
+            await one.poll()
 
     asyncio.run(scene())
 
 
 def test_cloned_cluster_is_name_collision_but_replaced_node_is_not() -> None:
-    ours = ClusterMark(("aa",), {"a": ("10.0.1.1", "10.0.2.1"), "b": ("10.0.1.2",)})
-    replaced = ClusterMark(("aa",), {"a": ("10.0.1.9",), "b": ("10.0.1.2",)})
-    copy = ClusterMark(("aa",), {"a": ("10.9.1.1",), "b": ("10.9.1.2",)})
-    assert namesake("shop", ours, Marks(newest=replaced)) is None
-    found = namesake("shop", ours, Marks(newest=copy))
+    ours = ClusterFingerprint(("aa",), {"a": ("10.0.1.1", "10.0.2.1"), "b": ("10.0.1.2",)})
+    replaced = ClusterFingerprint(("aa",), {"a": ("10.0.1.9",), "b": ("10.0.1.2",)})
+    copy = ClusterFingerprint(("aa",), {"a": ("10.9.1.1",), "b": ("10.9.1.2",)})
+    assert find_name_collision("shop", ours, Fingerprints(newest=replaced)) is None
+    found = find_name_collision("shop", ours, Fingerprints(newest=copy))
     assert found is not None
-    assert not found.runs
+    assert not found.is_running
     assert "a (10.9.1.1), b (10.9.1.2)" in in_english(found.problem)
 
 
 def test_stored_fingerprints_survive_stale_write_and_validation(runner: asyncio.Runner, bench: Bench) -> None:
     async def scene() -> None:
         one = await bench.arbiter(0)
-        _, version = await one.marks()
-        mine = Marks(newest=ClusterMark(("aa",), {"a": ("10.0.1.1",)}))
-        await one.leave(mine, version)
-        await one.leave(Marks(), version)  # The version is stale, so this write has no effect.
-        assert (await one.marks())[0] == mine
+        _, version = await one.read_fingerprints()
+        mine = Fingerprints(newest=ClusterFingerprint(("aa",), {"a": ("10.0.1.1",)}))
+        await one.write_fingerprints(mine, version)
+        await one.write_fingerprints(
+            Fingerprints(), version
+        )  # The version is stale, so this write has no effect.
+        assert (await one.read_fingerprints())[0] == mine
         assert await one.validate() == []
-        assert (await one.marks())[0] == mine
+        assert (await one.read_fingerprints())[0] == mine
 
     runner.run(scene())
 
 
-@pytest.mark.parametrize("content", [b"", b"[]", b'{"newest": 1}', b"\xff", BY_FIRST_RELEASE])
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"newest": 1}', b"\xff", FIRST_RELEASE_DOCUMENT])
 def test_unreadable_fingerprint_document_decodes_as_empty(content: bytes) -> None:
-    assert decode_marks(content) == Marks()
-    assert decode_marks(encode_marks(Marks())) == Marks()
+    assert decode_fingerprints(content) == Fingerprints()
+    assert decode_fingerprints(encode_fingerprints(Fingerprints())) == Fingerprints()

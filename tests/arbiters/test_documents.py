@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from agent.arbiters.contract import Record
-from agent.arbiters.documents import RecordOfLaterVersion, UnreadableRecord, decode, encode
+from agent.arbiters.documents import UnreadableRecordError, UnsupportedFormatError, decode, encode
 from agent.core.messages import Register
 from tests.arbiters.records import HIERARCHY, NODE_A, NODE_B
 
@@ -45,7 +45,7 @@ def test_decode_rejects_record_with_missing_vote_field(missing: bytes) -> None:
     """A missing vote field must not be interpreted as a released vote."""
     assert missing in STORED
     cut = b'"nonce"' if missing.endswith(b'"nonce"') else b""
-    with pytest.raises(UnreadableRecord, match="missing required field"):
+    with pytest.raises(UnreadableRecordError, match="missing required field"):
         decode(STORED.replace(missing, cut), HIERARCHY)
 
 
@@ -58,10 +58,10 @@ def test_record_with_long_lease_uses_extended_format() -> None:
 
 def test_newer_format_is_reported_as_unsupported_not_corrupt() -> None:
     text = "it has format 3, and this version of kage reads formats 1 and 2"
-    with pytest.raises(RecordOfLaterVersion, match=text):
+    with pytest.raises(UnsupportedFormatError, match=text):
         decode(STORED.replace(b'"kagemusha":1', b'"kagemusha":3'), HIERARCHY)
 
 
 def test_decode_rejects_invalid_utf8() -> None:
-    with pytest.raises(UnreadableRecord):
+    with pytest.raises(UnreadableRecordError):
         decode(STORED.replace(b"5f1d", b"\xff\xfe"), HIERARCHY)

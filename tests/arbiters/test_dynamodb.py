@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from agent.arbiters.contract import ArbiterRefused, ArbiterUnanswered
+from agent.arbiters.contract import ArbiterRefusedError, ArbiterUnavailableError
 from tests.arbiters.benches import CLUSTER, TABLE, DynamoDbBench
 from tests.arbiters.records import HIERARCHY, record
 from tests.aws_server import AwsServer, Rule
@@ -25,7 +25,7 @@ def test_dynamodb_read_requests_strong_consistency(
         aws_server.control.set_faults(
             Rule(operation=dynamodb.read, body='"ConsistentRead": true', fault="error")
         )
-        with pytest.raises(ArbiterUnanswered):
+        with pytest.raises(ArbiterUnavailableError):
             await arbiter.read(HIERARCHY)
 
     runner.run(scene())
@@ -48,7 +48,7 @@ def test_read_rejects_manually_edited_item(
                 UpdateExpression="SET document = :document",
                 ExpressionAttributeValues={":document": {"S": "{}"}},
             )
-        with pytest.raises(ArbiterRefused, match="its version doesn't match its document"):
+        with pytest.raises(ArbiterRefusedError, match="its version doesn't match its document"):
             await arbiter.read(HIERARCHY)
 
     runner.run(scene())

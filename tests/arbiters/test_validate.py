@@ -11,8 +11,8 @@ from contextlib import closing
 
 import pytest
 
-from agent.arbiters.contract import ArbiterRefused, ArbiterUnanswered
-from agent.arbiters.factory import limit_s, open_arbiter
+from agent.arbiters.contract import ArbiterRefusedError, ArbiterUnavailableError
+from agent.arbiters.factory import call_timeout_s, open_arbiter
 from agent.config.schema.arbiter import DynamoDbParameters, S3Parameters
 from tests.arbiters.benches import (
     BUCKET,
@@ -21,7 +21,7 @@ from tests.arbiters.benches import (
     AwsBench,
     Bench,
 )
-from tests.arbiters.fake import Call, ScriptedArbiter, ScriptedStore, Trouble
+from tests.arbiters.fake import Call, ScriptedArbiter, ScriptedStore, StoreFault
 from tests.arbiters.records import HIERARCHY, record
 from tests.aws_server import REGION, AwsServer
 
@@ -47,17 +47,17 @@ def test_validate_detects_store_that_ignores_write_conditions(runner: asyncio.Ru
     """On such a store, for example an older S3-compatible service, two nodes could both believe that they
     hold the vote.
     """
-    [finding] = runner.run(ScriptedArbiter(ScriptedStore(keeps_conditions=False)).validate())
+    [finding] = runner.run(ScriptedArbiter(ScriptedStore(enforces_conditions=False)).validate())
     assert "against the condition" in finding.problem
 
 
 @pytest.mark.parametrize("call", ["read", "write"])
-@pytest.mark.parametrize("trouble", list(Trouble), ids=lambda each: each.name)
+@pytest.mark.parametrize("trouble", list(StoreFault), ids=lambda each: each.name)
 def test_validate_reports_each_fault_as_finding_without_raising(
-    runner: asyncio.Runner, call: Call, trouble: Trouble
+    runner: asyncio.Runner, call: Call, trouble: StoreFault
 ) -> None:
-    arbiter = ScriptedArbiter(limit_s=0.05)
-    arbiter.store.trouble(call, trouble, None)
+    arbiter = ScriptedArbiter(timeout_s=0.05)
+    arbiter.store.inject_fault(call, trouble, None)
     [finding] = runner.run(arbiter.validate())
     assert finding.problem
     assert finding.remedy
@@ -81,10 +81,10 @@ def test_remedy_names_missing_iam_permission(
 ) -> None:
     async def scene(bench: AwsBench) -> None:
         arbiter = await bench.arbiter()
-        bench.trouble(call, Trouble.DENIED, None)
-        with pytest.raises(ArbiterRefused, match="AccessDenied") as caught:
+        bench.inject_fault(call, StoreFault.DENIED, None)
+        with pytest.raises(ArbiterRefusedError, match="AccessDenied") as caught:
             await (arbiter.read(HIERARCHY) if call == "read" else arbiter.write(HIERARCHY, record(), None))
-        assert caught.value.step == says
+        assert caught.value.remedy == says
         [finding] = await arbiter.validate()
         assert finding.remedy == says
 
@@ -105,9 +105,9 @@ def test_remedy_names_missing_table_or_bucket(
     async def scene() -> None:
         with closing(open_arbiter(parameters, CLUSTER, region=REGION, dead_after_ms=30_000)) as arbiter:
             for attempt in (arbiter.read(HIERARCHY), arbiter.write(HIERARCHY, record(), None)):
-                with pytest.raises(ArbiterRefused) as caught:
+                with pytest.raises(ArbiterRefusedError) as caught:
                     await attempt
-                assert says in caught.value.step
+                assert says in caught.value.remedy
             [finding] = await arbiter.validate()
             assert says in finding.remedy
 
@@ -123,12 +123,12 @@ def test_vote_requests_run_in_dedicated_threads(runner: asyncio.Runner, aws_serv
             CLUSTER,
             region=REGION,
             dead_after_ms=30_000,
-            precede=lambda: preceding.append(threading.current_thread().name),
+            thread_setup=lambda: preceding.append(threading.current_thread().name),
         )
         with closing(opened) as arbiter:
             await arbiter.warm_up()
             assert preceding == []  # Client creation is not urgent, so it does not use the vote threads.
-            with pytest.raises(ArbiterRefused):
+            with pytest.raises(ArbiterRefusedError):
                 await arbiter.read(HIERARCHY)
 
     runner.run(scene())
@@ -139,7 +139,7 @@ def test_vote_requests_run_in_dedicated_threads(runner: asyncio.Runner, aws_serv
     ("dead_after_ms", "seconds"), [(300, 0.2), (2_000, 2 / 3), (10_000, 10 / 3), (60_000, 5)]
 )
 def test_call_timeout_is_third_of_dead_after_within_bounds(dead_after_ms: int, seconds: float) -> None:
-    assert limit_s(dead_after_ms) == pytest.approx(seconds)
+    assert call_timeout_s(dead_after_ms) == pytest.approx(seconds)
 
 
 def test_validate_detects_table_with_wrong_partition_key(
@@ -178,7 +178,7 @@ def test_refused_connection_reports_arbiter_unavailable(
     async def scene() -> None:
         with closing(open_arbiter(parameters, CLUSTER, region=REGION, dead_after_ms=30_000)) as arbiter:
             for attempt in (arbiter.read(HIERARCHY), arbiter.write(HIERARCHY, record(), None)):
-                with pytest.raises(ArbiterUnanswered):
+                with pytest.raises(ArbiterUnavailableError):
                     await attempt
             [finding] = await arbiter.validate()
             assert "doesn't answer" in finding.problem

@@ -15,7 +15,7 @@ from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, wo
 __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
 
 # Generous timeouts for sessions whose calls should get a response, because the test host may be busy.
-PATIENCE: dict[str, Any] = {"connect_timeout_ms": 30_000, "read_timeout_ms": 30_000}
+LONG_TIMEOUTS: dict[str, Any] = {"connect_timeout_ms": 30_000, "read_timeout_ms": 30_000}
 LOOPBACK_MAC = "00:00:00:00:00:00"  # The MAC address of `lo`, which exists on every host.
 
 
@@ -30,7 +30,7 @@ def session(aws_server: AwsServer) -> Iterator[AwsSession]:
     """Yield an AWS session that calls the fake AWS server, unless the test overrides the endpoint before its
     first call.
     """
-    with closing(AwsSession(REGION, **PATIENCE)) as session:
+    with closing(AwsSession(REGION, **LONG_TIMEOUTS)) as session:
         yield session
 
 
@@ -43,7 +43,7 @@ def imds(only_loopback: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Metad
         interfaces={LOOPBACK_MAC: "eni-0a", "02:00:00:00:00:0b": "eni-0b"},
     )
     monkeypatch.setattr(session_module, "METADATA_TIMEOUT_S", 10.0)
-    monkeypatch.setattr(session_module, "METADATA_LIMIT_S", 30.0)
+    monkeypatch.setattr(session_module, "METADATA_TOTAL_TIMEOUT_S", 30.0)
     with MetadataServer(profile) as server:
         monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", server.url)
         yield server

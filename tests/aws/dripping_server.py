@@ -7,19 +7,19 @@ import threading
 from contextlib import closing, suppress
 
 
-class Dripping:
+class DrippingServer:
     """A TCP server that sends a fixed response on each connection, one byte every `every_s` seconds.
 
     Use it as a context manager.
     """
 
-    def __init__(self, answer: bytes, every_s: float) -> None:
-        self._answer, self._every_s, self._stop = answer, every_s, threading.Event()
+    def __init__(self, response: bytes, every_s: float) -> None:
+        self._response, self._every_s, self._stop = response, every_s, threading.Event()
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=64)
         self._threads = [threading.Thread(target=self._accept)]
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
 
-    def __enter__(self) -> Dripping:
+    def __enter__(self) -> DrippingServer:
         self._threads[0].start()
         return self
 
@@ -40,7 +40,7 @@ class Dripping:
     def _drip(self, connection: socket.socket) -> None:
         with closing(connection), suppress(OSError):
             connection.recv(65_536)
-            for byte in self._answer:
+            for byte in self._response:
                 if self._stop.wait(self._every_s):
                     return
                 connection.send(bytes([byte]))

@@ -12,11 +12,11 @@ import pytest
 from botocore.credentials import Credentials, RefreshableCredentials
 from botocore.exceptions import MetadataRetrievalError
 
-from agent.aws.credentials import RENEW_BEFORE_S, KeptCredentials
+from agent.aws.credentials import RENEW_BEFORE_S, CachedCredentials
 from agent.aws.errors import AwsError, AwsFault
 
-BEGIN = datetime(2026, 11, 22, tzinfo=UTC)
-LIFE_S = 3_600
+START_TIME = datetime(2026, 11, 22, tzinfo=UTC)
+LIFETIME_S = 3_600
 
 
 class Issuer:
@@ -27,18 +27,18 @@ class Issuer:
     """
 
     def __init__(self) -> None:
-        self.now, self.issued, self.away, self.refusing = BEGIN, 0, False, False
+        self.now, self.issued, self.unreachable, self.refusing = START_TIME, 0, False, False
 
-    def wait(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self.now += timedelta(seconds=seconds)
 
     def load(self) -> Credentials | None:
-        if self.away:
+        if self.unreachable:
             raise MetadataRetrievalError(error_msg="timed out")
         if self.refusing:
             return None
         self.issued += 1
-        end = self.now + timedelta(seconds=LIFE_S)
+        end = self.now + timedelta(seconds=LIFETIME_S)
         return RefreshableCredentials(
             f"AKIA{self.issued}", "hush", "hush", end, _never, "test", time_fetcher=lambda: self.now
         )
@@ -54,66 +54,70 @@ def issuer() -> Issuer:
 
 
 @pytest.fixture
-def kept(issuer: Issuer) -> KeptCredentials:
-    return KeptCredentials(issuer.load)
+def kept(issuer: Issuer) -> CachedCredentials:
+    return CachedCredentials(issuer.load)
 
 
-def key(kept: KeptCredentials) -> str:
+def access_key(kept: CachedCredentials) -> str:
     """Return the access key ID that a call would be signed with."""
     return str(kept.get_frozen_credentials().access_key)
 
 
-def due(kept: KeptCredentials) -> bool:
+def needs_refresh(kept: CachedCredentials) -> bool:
     """Return whether the credentials need renewal. A function call keeps mypy from narrowing the changing
     property.
     """
-    return kept.due
+    return kept.needs_refresh
 
 
-def test_calls_use_cached_credentials_until_expiry(issuer: Issuer, kept: KeptCredentials) -> None:
-    assert key(kept) == "AKIA1"
-    issuer.wait(LIFE_S - 1)
-    issuer.away = True
-    assert (key(kept), issuer.issued) == ("AKIA1", 1)
+def test_calls_use_cached_credentials_until_expiry(issuer: Issuer, kept: CachedCredentials) -> None:
+    assert access_key(kept) == "AKIA1"
+    issuer.advance(LIFETIME_S - 1)
+    issuer.unreachable = True
+    assert (access_key(kept), issuer.issued) == ("AKIA1", 1)
 
 
-def test_credentials_are_renewed_once_15_minutes_before_expiry(issuer: Issuer, kept: KeptCredentials) -> None:
-    assert not due(kept), "nobody has wanted any yet"
-    key(kept)
-    issuer.wait(LIFE_S - RENEW_BEFORE_S - 1)
-    assert not due(kept)
-    issuer.wait(2)
-    assert due(kept)
+def test_credentials_are_renewed_once_15_minutes_before_expiry(
+    issuer: Issuer, kept: CachedCredentials
+) -> None:
+    assert not needs_refresh(kept), "nobody has wanted any yet"
+    access_key(kept)
+    issuer.advance(LIFETIME_S - RENEW_BEFORE_S - 1)
+    assert not needs_refresh(kept)
+    issuer.advance(2)
+    assert needs_refresh(kept)
     kept.renew()
     kept.renew()
-    assert (key(kept), issuer.issued, due(kept)) == ("AKIA2", 2, False)
+    assert (access_key(kept), issuer.issued, needs_refresh(kept)) == ("AKIA2", 2, False)
 
 
-def away(issuer: Issuer) -> None:
-    issuer.away = True
+def make_unreachable(issuer: Issuer) -> None:
+    issuer.unreachable = True
 
 
-def refusing(issuer: Issuer) -> None:
+def make_refusing(issuer: Issuer) -> None:
     issuer.refusing = True
 
 
-@pytest.mark.parametrize(("trouble", "kind"), [(away, AwsFault.NETWORK), (refusing, AwsFault.AUTH)])
+@pytest.mark.parametrize(
+    ("trouble", "kind"), [(make_unreachable, AwsFault.NETWORK), (make_refusing, AwsFault.AUTH)]
+)
 def test_cached_credentials_are_used_until_expiry_while_renewal_fails(
-    issuer: Issuer, kept: KeptCredentials, trouble: Callable[[Issuer], None], kind: AwsFault
+    issuer: Issuer, kept: CachedCredentials, trouble: Callable[[Issuer], None], kind: AwsFault
 ) -> None:
-    key(kept)
-    issuer.wait(LIFE_S - 60)
+    access_key(kept)
+    issuer.advance(LIFETIME_S - 60)
     trouble(issuer)
     with pytest.raises(AwsError) as caught:
         kept.renew()
     assert caught.value.kind is kind
-    assert (key(kept), due(kept)) == ("AKIA1", True)
-    issuer.wait(61)
+    assert (access_key(kept), needs_refresh(kept)) == ("AKIA1", True)
+    issuer.advance(61)
     with pytest.raises(AwsError) as caught:
-        key(kept)
+        access_key(kept)
     assert caught.value.kind is kind
-    issuer.away = issuer.refusing = False
-    assert key(kept) == "AKIA2"
+    issuer.unreachable = issuer.refusing = False
+    assert access_key(kept) == "AKIA2"
 
 
 def test_already_expired_new_credentials_raise_inconclusive_aws_error(issuer: Issuer) -> None:
@@ -122,13 +126,13 @@ def test_already_expired_new_credentials_raise_inconclusive_aws_error(issuer: Is
     """
 
     def refresh() -> dict[str, str]:
-        return {"access_key": "a", "secret_key": "b", "token": "c", "expiry_time": BEGIN.isoformat()}
+        return {"access_key": "a", "secret_key": "b", "token": "c", "expiry_time": START_TIME.isoformat()}
 
     old = RefreshableCredentials(
-        "a", "b", "c", BEGIN, refresh, "test", time_fetcher=lambda: BEGIN + timedelta(hours=1)
+        "a", "b", "c", START_TIME, refresh, "test", time_fetcher=lambda: START_TIME + timedelta(hours=1)
     )
     with pytest.raises(AwsError, match="clock") as caught:
-        KeptCredentials(lambda: old).renew()
+        CachedCredentials(lambda: old).renew()
     assert caught.value.unanswered
 
 
@@ -148,22 +152,22 @@ def test_only_instance_role_credentials_are_reloaded_after_five_minutes(
         return issuer.now.timestamp()
 
     monkeypatch.setattr("agent.aws.credentials.time", SimpleNamespace(monotonic=now_s))
-    kept = KeptCredentials(issuer.load, role)
-    key(kept)
-    issuer.wait(299)
-    assert not due(kept)
-    issuer.wait(1)
-    assert key(kept) == "AKIA1", "no call waits for it"
+    kept = CachedCredentials(issuer.load, role)
+    access_key(kept)
+    issuer.advance(299)
+    assert not needs_refresh(kept)
+    issuer.advance(1)
+    assert access_key(kept) == "AKIA1", "no call waits for it"
     kept.renew()
-    assert (key(kept), due(kept)) == (then, False)
+    assert (access_key(kept), needs_refresh(kept)) == (then, False)
 
 
 def test_static_credentials_do_not_need_refresh() -> None:
-    kept = KeptCredentials(lambda: Credentials("AKIA", "hush"))
-    assert key(kept) == "AKIA"
-    assert not due(kept)
+    kept = CachedCredentials(lambda: Credentials("AKIA", "hush"))
+    assert access_key(kept) == "AKIA"
+    assert not needs_refresh(kept)
 
 
-def test_credentials_repr_hides_secret(issuer: Issuer, kept: KeptCredentials) -> None:
-    key(kept)
+def test_credentials_repr_hides_secret(issuer: Issuer, kept: CachedCredentials) -> None:
+    access_key(kept)
     assert "hush" not in repr(kept)

@@ -19,7 +19,7 @@ from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from recovery_kits.contract import ALWAYS, Service
 from tests.aws_server import REGION, AwsServer, World
 
-PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 
 
 class Proxy(ThreadingHTTPServer):
@@ -31,9 +31,9 @@ class Proxy(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Proxying)
+        super().__init__(("127.0.0.1", 0), _ProxyHandler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self._thread = threading.Thread(target=self.serve_forever, kwargs={"poll_interval": 0.05})
 
     def __enter__(self) -> Proxy:
@@ -46,16 +46,16 @@ class Proxy(ThreadingHTTPServer):
         self.server_close()
 
 
-class _Proxying(BaseHTTPRequestHandler):
+class _ProxyHandler(BaseHTTPRequestHandler):
     server: Proxy
 
     def do_CONNECT(self) -> None:
-        self.server.asked.append(f"CONNECT {self.path}")
+        self.server.requests.append(f"CONNECT {self.path}")
         self.send_error(403)
 
     def do_POST(self) -> None:
         target = urlsplit(self.path)
-        self.server.asked.append(f"POST {target.netloc}")
+        self.server.requests.append(f"POST {target.netloc}")
         body = self.rfile.read(int(self.headers["Content-Length"]))
         with closing(HTTPConnection(target.netloc, timeout=10)) as onward:
             onward.request("POST", target.path, body, dict(self.headers))
@@ -73,7 +73,7 @@ class _Proxying(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
-    for name in PROXIES:
+    for name in PROXY_VARIABLES:
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)
     with Proxy() as server:
@@ -101,7 +101,7 @@ def test_mutating_call_reaches_aws_through_http_proxy(
         NetworkInterfaceId=world.node("db-02").interfaces[0].id,
     )
     assert runner.run(change)["ResponseMetadata"]["HTTPStatusCode"] == 200
-    assert proxy.asked == [f"POST 127.0.0.1:{aws_server.port}"]
+    assert proxy.requests == [f"POST 127.0.0.1:{aws_server.port}"]
     assert len(aws_server.control.journal("ec2:ReplaceRoute")) == 1
 
 
@@ -113,7 +113,7 @@ def test_rejected_https_proxy_tunnel_is_network_error(
     with pytest.raises(AwsError, match="ProxyConnectionError") as caught:
         runner.run(session.ec2("describe_vpcs"))
     assert caught.value.kind is AwsFault.NETWORK
-    assert proxy.asked == [f"CONNECT ec2.{REGION}.amazonaws.com:443"]
+    assert proxy.requests == [f"CONNECT ec2.{REGION}.amazonaws.com:443"]
 
 
 def test_host_listed_in_no_proxy_bypasses_proxy(
@@ -126,7 +126,7 @@ def test_host_listed_in_no_proxy_bypasses_proxy(
     monkeypatch.setenv("HTTP_PROXY", proxy.url)
     monkeypatch.setenv("NO_PROXY", "169.254.169.254,127.0.0.1")
     runner.run(session.ec2("describe_vpcs"))
-    assert proxy.asked == []
+    assert proxy.requests == []
     assert len(aws_server.control.journal("ec2:DescribeVpcs")) == 1
 
 

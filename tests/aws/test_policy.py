@@ -9,20 +9,22 @@ from typing import Any
 
 import pytest
 
-from agent.aws.policy import Home, document, size
+from agent.aws.policy import ArnScope, build_policy, policy_size
 from recovery_kits.contract import Permission
 
-HOME = Home(region="cn-north-1", account="123456789012")
+SCOPE = ArnScope(region="cn-north-1", account="123456789012")
 MOVE = Permission(
     why="Move", actions=("ec2:B", "ec2:A"), resources=("arn:{partition}:x:{region}:{account}:r/2",)
 )
 MORE = Permission(why="Move", actions=("ec2:A",), resources=("arn:{partition}:x:{region}:{account}:r/1",))
-SEE = Permission(why="See", actions=("ec2:DescribeB", "ec2:DescribeA"))
-LOOK = Permission(why="Look", actions=("route53:GetChange", "ec2:DescribeA"))
-IF = Permission(why="If", actions=("ec2:A",), conditions={"StringEquals": {"k": ("b", "a"), "j": "c"}})
+DESCRIBE = Permission(why="See", actions=("ec2:DescribeB", "ec2:DescribeA"))
+READ_ONLY = Permission(why="Look", actions=("route53:GetChange", "ec2:DescribeA"))
+CONDITIONAL = Permission(
+    why="If", actions=("ec2:A",), conditions={"StringEquals": {"k": ("b", "a"), "j": "c"}}
+)
 
 
-def pairs(policy: dict[str, Any]) -> set[tuple[str, str]]:
+def unconditional_grants(policy: dict[str, Any]) -> set[tuple[str, str]]:
     return {
         (action, arn)
         for each in policy["Statement"]
@@ -47,12 +49,12 @@ def pairs(policy: dict[str, Any]) -> set[tuple[str, str]]:
     ],
 )
 def test_arn_uses_partition_of_region(region: str, partition: str) -> None:
-    assert Home(region=region).fill("arn:{partition}:s3:::b") == f"arn:{partition}:s3:::b"
+    assert ArnScope(region=region).fill("arn:{partition}:s3:::b") == f"arn:{partition}:s3:::b"
 
 
 def test_merging_permissions_grants_no_extra_action_resource_pairs() -> None:
     start = "arn:aws-cn:x:cn-north-1:123456789012:r/"
-    assert pairs(document([MOVE, MORE], HOME)) == {
+    assert unconditional_grants(build_policy([MOVE, MORE], SCOPE)) == {
         ("ec2:A", f"{start}1"),
         ("ec2:A", f"{start}2"),
         ("ec2:B", f"{start}2"),
@@ -61,19 +63,19 @@ def test_merging_permissions_grants_no_extra_action_resource_pairs() -> None:
 
 def test_wildcard_resource_subsumes_specific_resources() -> None:
     anywhere = Permission(why="All", actions=("ec2:A",))
-    assert pairs(document([MORE, anywhere], HOME)) == {("ec2:A", "*")}
+    assert unconditional_grants(build_policy([MORE, anywhere], SCOPE)) == {("ec2:A", "*")}
 
 
 def test_read_only_permissions_merge_into_one_statement() -> None:
-    (statement,) = document([SEE, LOOK], HOME)["Statement"]
+    (statement,) = build_policy([DESCRIBE, READ_ONLY], SCOPE)["Statement"]
     actions = ["ec2:DescribeA", "ec2:DescribeB", "route53:GetChange"]
     assert statement == {"Sid": "Look", "Effect": "Allow", "Action": actions, "Resource": ["*"]}
 
 
 def test_conditional_permission_gets_separate_statement() -> None:
-    first, second = document([IF, Permission(why="If", actions=("ec2:A",), resources=("arn:r",))], HOME)[
-        "Statement"
-    ]
+    first, second = build_policy(
+        [CONDITIONAL, Permission(why="If", actions=("ec2:A",), resources=("arn:r",))], SCOPE
+    )["Statement"]
     condition = {"StringEquals": {"j": "c", "k": ["a", "b"]}}
     assert (first["Resource"], first["Condition"]) == (["*"], condition)
     assert (second["Resource"], "Condition" in second) == (["arn:r"], False)
@@ -81,9 +83,14 @@ def test_conditional_permission_gets_separate_statement() -> None:
 
 
 def test_policy_is_independent_of_permission_order() -> None:
-    every = [document(each, HOME) for each in itertools.permutations((MOVE, MORE, SEE, LOOK, IF))]
+    every = [
+        build_policy(each, SCOPE)
+        for each in itertools.permutations((MOVE, MORE, DESCRIBE, READ_ONLY, CONDITIONAL))
+    ]
     assert all(each == every[0] for each in every)
 
 
 def test_policy_size_excludes_whitespace() -> None:
-    assert size({"Version": "2012-10-17", "Statement": []}) == len('{"Version":"2012-10-17","Statement":[]}')
+    assert policy_size({"Version": "2012-10-17", "Statement": []}) == len(
+        '{"Version":"2012-10-17","Statement":[]}'
+    )

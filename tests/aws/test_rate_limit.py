@@ -11,9 +11,9 @@ from contextlib import closing
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
-from agent.aws.rate_limit import ROUTE53, Bucket, Rate
+from agent.aws.rate_limit import ROUTE53, Rate, TokenBucket
 from recovery_kits.contract import ALWAYS
-from tests.aws.conftest import PATIENCE
+from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, World
 
 SLOW = Rate(burst=3, per_s=0.1)  # The fourth call would have to wait for ten seconds.
@@ -28,20 +28,20 @@ class Clock:
 
 
 def test_token_bucket_allows_burst_then_paces_calls() -> None:
-    bucket = Bucket(Rate(burst=2, per_s=4.0), clock := Clock())
+    bucket = TokenBucket(Rate(burst=2, per_s=4.0), clock := Clock())
     assert [bucket.take(2.0) for _ in range(5)] == [0.0, 0.0, 0.25, 0.5, 0.75]
     clock.at_s += 1.0
     assert bucket.take(2.0) == 0.0
 
 
 def test_token_bucket_refills_only_up_to_burst_size() -> None:
-    bucket = Bucket(Rate(burst=2, per_s=4.0), clock := Clock())
+    bucket = TokenBucket(Rate(burst=2, per_s=4.0), clock := Clock())
     clock.at_s += 3_600.0
     assert [bucket.take(0.0) for _ in range(3)] == [0.0, 0.0, None]
 
 
 def test_rejected_take_consumes_no_token() -> None:
-    bucket = Bucket(Rate(burst=1, per_s=1.0), clock := Clock())
+    bucket = TokenBucket(Rate(burst=1, per_s=1.0), clock := Clock())
     bucket.take(0.0)
     assert [bucket.take(0.5) for _ in range(100)] == [None] * 100
     clock.at_s += 1.0
@@ -50,7 +50,7 @@ def test_rejected_take_consumes_no_token() -> None:
 
 @pytest.fixture
 def session(aws_server: AwsServer) -> Iterator[AwsSession]:
-    with closing(AwsSession(REGION, reads=SLOW, **PATIENCE)) as session:
+    with closing(AwsSession(REGION, reads=SLOW, **LONG_TIMEOUTS)) as session:
         yield session
 
 
@@ -79,7 +79,7 @@ def test_excess_reads_are_throttled_locally_without_blocking_writes(
 
 def test_route53_reads_and_writes_share_one_rate_limit(runner: asyncio.Runner, aws_server: AwsServer) -> None:
     assert ROUTE53.per_s <= 10 / 5  # All nodes of all clusters in the account share ten calls per second.
-    with closing(AwsSession(REGION, route53=SLOW, **PATIENCE)) as session:
+    with closing(AwsSession(REGION, route53=SLOW, **LONG_TIMEOUTS)) as session:
         for _ in range(3):
             runner.run(session.call("route53", "list_hosted_zones"))
         with pytest.raises(AwsError, match="this agent's own limit"):
@@ -111,7 +111,7 @@ def test_call_waits_for_token_when_delay_is_short(
         for _ in range(5):
             await quick.ec2("describe_vpcs")
 
-    with closing(AwsSession(REGION, reads=Rate(burst=1, per_s=20.0), **PATIENCE)) as quick:
+    with closing(AwsSession(REGION, reads=Rate(burst=1, per_s=20.0), **LONG_TIMEOUTS)) as quick:
         runner.run(scene(quick))
     calls = [call.at_s for call in aws_server.control.journal("ec2:DescribeVpcs")]
     assert len(calls) == 5

@@ -17,11 +17,11 @@ from agent.aws import AwsError, AwsSession
 from agent.aws import credentials as credentials_module
 from agent.aws import refresh as upkeep_module
 from agent.aws import session as session_module
-from tests.aws.conftest import PATIENCE
+from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, MetadataServer
 from tests.support.waiting import until
 
-LIMIT_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @pytest.fixture
@@ -31,24 +31,24 @@ def session(
     """Yield a session that polls every 20 ms and whose credentials come from IMDS and always need renewal."""
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    monkeypatch.setattr(upkeep_module, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(upkeep_module, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(credentials_module, "RENEW_BEFORE_S", 10 * 365 * 86_400)
-    issue(imds, "ASIA1")
-    with closing(AwsSession(REGION, **PATIENCE)) as session:
+    issue_credentials(imds, "ASIA1")
+    with closing(AwsSession(REGION, **LONG_TIMEOUTS)) as session:
         yield session
     # A leftover thread would otherwise query an IMDS endpoint other than this test's fake.
-    for threads in {session._threads, session._callers}:
+    for threads in {session._threads, session._call_threads}:
         threads.shutdown(wait=True)
 
 
-def issue(imds: MetadataServer, key: str) -> None:
+def issue_credentials(imds: MetadataServer, key: str) -> None:
     secret = {"AccessKeyId": key, "SecretAccessKey": "hush", "Token": "hush"}
     life = {"Code": "Success", "Type": "AWS-HMAC", "Expiration": "2030-01-01T00:00:00Z"}
     imds.profile = replace(imds.profile, credentials=secret | life)
 
 
 async def calls_until_signed_by(session: AwsSession, aws_server: AwsServer, key: str) -> None:
-    async with asyncio.timeout(LIMIT_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             await session.ec2("describe_vpcs")
             if aws_server.control.journal()[-1].key == key:
@@ -62,7 +62,7 @@ def test_credentials_are_renewed_while_idle_and_used_by_later_calls(
     async def scene() -> None:
         await session.ec2("describe_vpcs")
         assert aws_server.control.journal()[-1].key == "ASIA1"
-        issue(imds, "ASIA2")
+        issue_credentials(imds, "ASIA2")
         asked = imds.requests
         await until(lambda: imds.requests > asked + 6)
         await calls_until_signed_by(session, aws_server, "ASIA2")
@@ -86,7 +86,7 @@ def test_imds_outage_keeps_cached_credentials_and_logs_one_warning(
         await until(lambda: imds.requests > asked + 5)
         await session.ec2("describe_vpcs")
         assert aws_server.control.journal()[-1].key == "ASIA1"
-        issue(imds, "ASIA2")
+        issue_credentials(imds, "ASIA2")
         imds.down = False
         await calls_until_signed_by(session, aws_server, "ASIA2")
 
@@ -102,7 +102,7 @@ def test_newly_attached_interface_is_detected_without_restart(
 ) -> None:
     """The interface is found even if IMDS lists it later than the kernel does."""
     links = frozenset({"00:00:00:00:00:00"})
-    monkeypatch.setattr(session_module, "links", lambda: links)
+    monkeypatch.setattr(session_module, "local_mac_addresses", lambda: links)
 
     async def scene() -> None:
         nonlocal links
@@ -128,8 +128,8 @@ def test_identity_is_not_reread_while_links_are_unchanged(
         looks += 1
         return frozenset({"00:00:00:00:00:00"})
 
-    monkeypatch.setattr(upkeep_module, "LOOK_EVERY_S", 0.02)
-    monkeypatch.setattr(session_module, "links", links)
+    monkeypatch.setattr(upkeep_module, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(session_module, "local_mac_addresses", links)
 
     async def scene(session: AwsSession) -> None:
         await session.warm_up()

@@ -9,35 +9,35 @@ from contextlib import closing
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
-from tests.aws.conftest import PATIENCE
+from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import KEY
 
-NETWORK = "arn:aws:iam::123456789012:role/network"
-DNS = "arn:aws:iam::210987654321:role/dns"
+NETWORK_ROLE = "arn:aws:iam::123456789012:role/network"
+DNS_ROLE = "arn:aws:iam::210987654321:role/dns"
 
 
 @pytest.fixture
 def session(aws_server: AwsServer) -> Iterator[AwsSession]:
-    with closing(AwsSession(REGION, name="demo cluster/db-01", **PATIENCE)) as session:
+    with closing(AwsSession(REGION, name="demo cluster/db-01", **LONG_TIMEOUTS)) as session:
         yield session
 
 
-def look(runner: asyncio.Runner, session: AwsSession, role: str | None) -> None:
+def describe_route_tables(runner: asyncio.Runner, session: AwsSession, role: str | None) -> None:
     runner.run(session.ec2("describe_route_tables", role=role))
 
 
-def failure(runner: asyncio.Runner, session: AwsSession) -> AwsError:
+def expect_error(runner: asyncio.Runner, session: AwsSession) -> AwsError:
     with pytest.raises(AwsError) as caught:
-        look(runner, session, NETWORK)
+        describe_route_tables(runner, session, NETWORK_ROLE)
     return caught.value
 
 
 def test_role_is_assumed_once_and_its_credentials_sign_calls(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
-    for role in (NETWORK, NETWORK, None, DNS):
-        look(runner, session, role)
+    for role in (NETWORK_ROLE, NETWORK_ROLE, None, DNS_ROLE):
+        describe_route_tables(runner, session, role)
     calls = aws_server.control.journal()
     assert [call.operation for call in calls if call.key == KEY] == [
         "sts:AssumeRole",
@@ -51,7 +51,7 @@ def test_role_is_assumed_once_and_its_credentials_sign_calls(
 def test_role_session_name_identifies_cluster_and_node(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
-    who = runner.run(session.call("sts", "get_caller_identity", role=NETWORK))
+    who = runner.run(session.call("sts", "get_caller_identity", role=NETWORK_ROLE))
     assert who["Arn"] == "arn:aws:sts::123456789012:assumed-role/network/demo-cluster-db-01"
 
 
@@ -61,11 +61,13 @@ def test_denied_assume_role_error_names_role_and_remedy(
     aws_server.control.set_faults(
         Rule(operation="sts:*", fault="error", status=403, code="AccessDenied", left=1)
     )
-    error = failure(runner, session)
-    assert (error.kind, error.operation, error.role) == (AwsFault.AUTH, "AssumeRole", NETWORK)
-    assert f"AssumeRole as {NETWORK}: AccessDenied" in str(error)
+    error = expect_error(runner, session)
+    assert (error.kind, error.operation, error.role) == (AwsFault.AUTH, "AssumeRole", NETWORK_ROLE)
+    assert f"AssumeRole as {NETWORK_ROLE}: AccessDenied" in str(error)
     assert "sts:AssumeRole on that role" in error.step
-    look(runner, session, NETWORK)  # The call succeeds once the permission has been granted.
+    describe_route_tables(
+        runner, session, NETWORK_ROLE
+    )  # The call succeeds once the permission has been granted.
 
 
 def test_permission_error_recommends_granting_action_to_assumed_role(
@@ -74,9 +76,9 @@ def test_permission_error_recommends_granting_action_to_assumed_role(
     aws_server.control.set_faults(
         Rule(operation="ec2:*", fault="error", status=403, code="UnauthorizedOperation")
     )
-    error = failure(runner, session)
-    assert error.step == f"give {NETWORK} ec2:DescribeRouteTables"
-    assert f"DescribeRouteTables as {NETWORK}: " in str(error)
+    error = expect_error(runner, session)
+    assert error.step == f"give {NETWORK_ROLE} ec2:DescribeRouteTables"
+    assert f"DescribeRouteTables as {NETWORK_ROLE}: " in str(error)
 
 
 @pytest.mark.parametrize(
@@ -91,5 +93,5 @@ def test_sts_outage_is_transient_error(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, rule: Rule, kind: AwsFault
 ) -> None:
     aws_server.control.set_faults(rule)
-    error = failure(runner, session)
-    assert (error.kind, error.role, error.passing) == (kind, NETWORK, True)
+    error = expect_error(runner, session)
+    assert (error.kind, error.role, error.passing) == (kind, NETWORK_ROLE, True)

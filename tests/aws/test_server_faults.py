@@ -30,7 +30,7 @@ DESTINATION = "10.1.0.10/32"
 
 
 @contextmanager
-def eager_threads() -> Iterator[None]:
+def frequent_thread_switches() -> Iterator[None]:
     """Make the interpreter switch threads a thousand times more often than usual, to provoke races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(5e-6)
@@ -45,20 +45,20 @@ def session() -> boto3.Session:
     return boto3.Session(region_name=REGION)
 
 
-def impatient(session: boto3.Session, server: AwsServer) -> EC2Client:
+def short_timeout_client(session: boto3.Session, server: AwsServer) -> EC2Client:
     """Return an EC2 client with a read timeout of 0.3 s and no retries."""
     config = Config(read_timeout=0.3, retries={"total_max_attempts": 1})
     return session.client("ec2", endpoint_url=server.url, config=config)
 
 
-def until_it_came(server: AwsServer, operation: str) -> None:
+def wait_for_call(server: AwsServer, operation: str) -> None:
     """Wait until `operation` is in the journal. On a busy host, the client may time out before the request
     arrives.
     """
     wait_until(lambda: server.control.journal(operation))
 
 
-def target_of(server: AwsServer, table: str) -> str | None:
+def route_target(server: AwsServer, table: str) -> str | None:
     with closing(server.ec2()) as client:
         routes = client.describe_route_tables(RouteTableIds=[table])["RouteTables"][0]["Routes"]
     found = [each for each in routes if each.get("DestinationCidrBlock") == DESTINATION]
@@ -66,7 +66,7 @@ def target_of(server: AwsServer, table: str) -> str | None:
 
 
 def test_concurrent_conditional_writes_have_exactly_one_winner(aws_server: AwsServer) -> None:
-    with closing(aws_server.dynamodb()) as client, ThreadPoolExecutor(2) as pool, eager_threads():
+    with closing(aws_server.dynamodb()) as client, ThreadPoolExecutor(2) as pool, frequent_thread_switches():
         client.create_table(
             TableName="votes",
             KeySchema=[{"AttributeName": "k", "KeyType": "HASH"}],
@@ -131,15 +131,15 @@ def test_fault_type_determines_whether_unanswered_call_is_applied(
     aws_server.control.set_faults(rule)
     never_answered = error is ReadTimeoutError
     with (
-        closing(impatient(session, aws_server) if never_answered else aws_server.ec2()) as client,
+        closing(short_timeout_client(session, aws_server) if never_answered else aws_server.ec2()) as client,
         pytest.raises(error),
     ):
         client.delete_route(RouteTableId=world.route_tables[0], DestinationCidrBlock=world.destination)
-    until_it_came(aws_server, "ec2:DeleteRoute")
+    wait_for_call(aws_server, "ec2:DeleteRoute")
     if applied:
-        wait_until(lambda: target_of(aws_server, world.route_tables[0]) is None)
+        wait_until(lambda: route_target(aws_server, world.route_tables[0]) is None)
     else:
-        assert target_of(aws_server, world.route_tables[0]) is not None
+        assert route_target(aws_server, world.route_tables[0]) is not None
     assert [call.fault for call in aws_server.control.journal("ec2:DeleteRoute")] == [rule.fault]
 
 
@@ -147,23 +147,23 @@ def test_late_call_is_applied_only_after_release(
     aws_server: AwsServer, world: World, session: boto3.Session
 ) -> None:
     aws_server.control.set_faults(Rule(operation="ec2:DeleteRoute", fault="late"))
-    with closing(impatient(session, aws_server)) as client, pytest.raises(ReadTimeoutError):
+    with closing(short_timeout_client(session, aws_server)) as client, pytest.raises(ReadTimeoutError):
         client.delete_route(RouteTableId=world.route_tables[0], DestinationCidrBlock=world.destination)
-    until_it_came(aws_server, "ec2:DeleteRoute")
-    assert target_of(aws_server, world.route_tables[0]) is not None
+    wait_for_call(aws_server, "ec2:DeleteRoute")
+    assert route_target(aws_server, world.route_tables[0]) is not None
     aws_server.control.release_late()
-    wait_until(lambda: target_of(aws_server, world.route_tables[0]) is None)
+    wait_until(lambda: route_target(aws_server, world.route_tables[0]) is None)
 
 
 def test_hanging_call_does_not_block_other_calls(aws_server: AwsServer, session: boto3.Session) -> None:
     aws_server.control.set_faults(Rule(operation="ec2:DescribeVpcs", fault="hang"))
     with (
-        closing(impatient(session, aws_server)) as client,
+        closing(short_timeout_client(session, aws_server)) as client,
         closing(aws_server.ec2()) as other,
         ThreadPoolExecutor(1) as pool,
     ):
         hanging = pool.submit(client.describe_vpcs)
-        until_it_came(aws_server, "ec2:DescribeVpcs")
+        wait_for_call(aws_server, "ec2:DescribeVpcs")
         other.describe_subnets()
         with pytest.raises(ReadTimeoutError):
             hanging.result()
@@ -208,7 +208,7 @@ def test_create_route_rejects_duplicate_destination(aws_server: AwsServer, world
             DestinationCidrBlock=world.destination,
             NetworkInterfaceId=second,
         )
-    assert target_of(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
+    assert route_target(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
 
 
 def test_replace_route_with_unknown_eni_leaves_route_unchanged(aws_server: AwsServer, world: World) -> None:
@@ -218,7 +218,7 @@ def test_replace_route_with_unknown_eni_leaves_route_unchanged(aws_server: AwsSe
             DestinationCidrBlock=world.destination,
             NetworkInterfaceId="eni-0123456789abcdef0",
         )
-    assert target_of(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
+    assert route_target(aws_server, world.route_tables[0]) == world.node("db-01").interfaces[0].id
 
 
 def test_route_to_stopped_instance_is_blackhole(aws_server: AwsServer, world: World) -> None:
@@ -267,16 +267,16 @@ def set_iam(server: AwsServer, calls_until_enforced: str) -> None:
 
 def test_stale_fault_serves_read_from_snapshot(aws_server: AwsServer, world: World) -> None:
     table = world.route_tables[0]
-    before = target_of(aws_server, table)
+    before = route_target(aws_server, table)
     with closing(aws_server.ec2()) as client:
-        aws_server.control.mark()
+        aws_server.control.take_stale_snapshot()
         client.replace_route(
             RouteTableId=table,
             DestinationCidrBlock=world.destination,
             NetworkInterfaceId=world.node("db-02").interfaces[0].id,
         )
     aws_server.control.set_faults(Rule(operation="ec2:Describe*", fault="stale", left=1))
-    assert target_of(aws_server, table) == before
-    assert target_of(aws_server, table) == world.node("db-02").interfaces[0].id
+    assert route_target(aws_server, table) == before
+    assert route_target(aws_server, table) == world.node("db-02").interfaces[0].id
     aws_server.control.set_faults(Rule(operation="ec2:Describe*", fault="stale"))
-    assert target_of(aws_server, world.route_tables[1]) == before
+    assert route_target(aws_server, world.route_tables[1]) == before

@@ -31,12 +31,12 @@ def subnet(ec2: EC2Client) -> str:
     return made["Subnet"]["SubnetId"]
 
 
-def group_of(ec2: EC2Client, subnet: str, name: str) -> str:
+def create_security_group(ec2: EC2Client, subnet: str, name: str) -> str:
     (found,) = ec2.describe_subnets(SubnetIds=[subnet])["Subnets"]
     return ec2.create_security_group(GroupName=name, Description=name, VpcId=found["VpcId"])["GroupId"]
 
 
-def run(ec2: EC2Client, *interfaces: InstanceNetworkInterfaceSpecificationTypeDef) -> str:
+def run_instance(ec2: EC2Client, *interfaces: InstanceNetworkInterfaceSpecificationTypeDef) -> str:
     made = ec2.run_instances(
         ImageId=IMAGE,
         InstanceType="t3.medium",
@@ -50,22 +50,22 @@ def run(ec2: EC2Client, *interfaces: InstanceNetworkInterfaceSpecificationTypeDe
 def test_instance_shares_security_groups_and_source_dest_check_with_primary_eni(
     ec2: EC2Client, subnet: str
 ) -> None:
-    one, two, three = (group_of(ec2, subnet, name) for name in ("one", "two", "three"))
-    instance = run(ec2, {"SubnetId": subnet, "Groups": [one]})
+    one, two, three = (create_security_group(ec2, subnet, name) for name in ("one", "two", "three"))
+    instance = run_instance(ec2, {"SubnetId": subnet, "Groups": [one]})
     second = ec2.create_network_interface(SubnetId=subnet, Groups=[two])["NetworkInterface"]
     ec2.attach_network_interface(
         NetworkInterfaceId=second["NetworkInterfaceId"], InstanceId=instance, DeviceIndex=1
     )
 
-    def told() -> tuple[object, ...]:
+    def describe() -> tuple[object, ...]:
         (found,) = ec2.describe_instances(InstanceIds=[instance])["Reservations"][0]["Instances"]
         told = [found["SecurityGroups"], *(each["Groups"] for each in found["NetworkInterfaces"])]
         return *([each["GroupId"] for each in groups] for groups in told), found["SourceDestCheck"]
 
-    assert told() == ([one], [one], [two], True)
+    assert describe() == ([one], [one], [two], True)
     ec2.modify_instance_attribute(InstanceId=instance, Groups=[three])
     ec2.modify_instance_attribute(InstanceId=instance, SourceDestCheck={"Value": False})
-    assert told() == ([three], [three], [two], False)
+    assert describe() == ([three], [three], [two], False)
 
 
 def test_new_enis_get_unique_unreserved_addresses(ec2: EC2Client, subnet: str) -> None:
@@ -76,7 +76,7 @@ def test_new_enis_get_unique_unreserved_addresses(ec2: EC2Client, subnet: str) -
 
 
 def test_only_implicitly_created_enis_are_deleted_with_their_owner(ec2: EC2Client, subnet: str) -> None:
-    instance = run(ec2, {"SubnetId": subnet, "Groups": [group_of(ec2, subnet, "one")]})
+    instance = run_instance(ec2, {"SubnetId": subnet, "Groups": [create_security_group(ec2, subnet, "one")]})
     second = ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"]["NetworkInterfaceId"]
     ec2.attach_network_interface(NetworkInterfaceId=second, InstanceId=instance, DeviceIndex=1)
     address = ec2.allocate_address(Domain="vpc")["AllocationId"]
@@ -91,7 +91,7 @@ def test_only_implicitly_created_enis_are_deleted_with_their_owner(ec2: EC2Clien
 def test_preexisting_enis_become_available_after_instance_terminates(ec2: EC2Client, subnet: str) -> None:
     given = [ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"] for _ in range(2)]
     one, two = (each["NetworkInterfaceId"] for each in given)
-    instance = run(ec2, {"NetworkInterfaceId": one}, {"NetworkInterfaceId": two})
+    instance = run_instance(ec2, {"NetworkInterfaceId": one}, {"NetworkInterfaceId": two})
     ec2.terminate_instances(InstanceIds=[instance])
     left = ec2.describe_network_interfaces()["NetworkInterfaces"]
     assert len(left) == len(given)

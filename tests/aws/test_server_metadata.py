@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.aws_server import AwsServer, MetadataServer, Profile, World
-from tests.aws_server.metadata import LEFT
+from tests.aws_server.metadata import DETACHED_MAC
 
 PROFILE = Profile(
     instance_id="i-1",
@@ -27,46 +27,51 @@ def imds() -> Iterator[MetadataServer]:
         yield server
 
 
-def ask(imds: MetadataServer, path: str, method: str = "GET", **headers: str) -> str:
+def fetch(imds: MetadataServer, path: str, method: str = "GET", **headers: str) -> str:
     named = {f"X-aws-ec2-metadata-{name.replace('_', '-')}": value for name, value in headers.items()}
     with urlopen(Request(f"{imds.url}{path}", method=method, headers=named), timeout=5) as answer:
         return str(answer.read().decode())
 
 
-def status(imds: MetadataServer, path: str, method: str = "GET", **headers: str) -> int:
+def error_status(imds: MetadataServer, path: str, method: str = "GET", **headers: str) -> int:
     with pytest.raises(HTTPError) as refusal:
-        ask(imds, path, method, **headers)
+        fetch(imds, path, method, **headers)
     with closing(refusal.value) as answer:
         return answer.code
 
 
 def test_imds_rejects_request_without_valid_token(imds: MetadataServer) -> None:
-    assert status(imds, "/latest/meta-data/instance-id") == 401
-    assert status(imds, "/latest/meta-data/instance-id", token="made up") == 401
+    assert error_status(imds, "/latest/meta-data/instance-id") == 401
+    assert error_status(imds, "/latest/meta-data/instance-id", token="made up") == 401
 
 
 @pytest.mark.parametrize("ttl", ["", "0", "21601", "soon"])
 def test_imds_rejects_invalid_token_ttl(imds: MetadataServer, ttl: str) -> None:
-    assert status(imds, "/latest/api/token", "PUT", token_ttl_seconds=ttl) == 400
+    assert error_status(imds, "/latest/api/token", "PUT", token_ttl_seconds=ttl) == 400
 
 
 def test_imds_serves_interfaces_and_role_credentials(imds: MetadataServer) -> None:
-    token = ask(imds, "/latest/api/token", "PUT", token_ttl_seconds="60")
-    macs = ask(imds, "/latest/meta-data/network/interfaces/macs/", token=token).split()
-    assert macs == ["02:00:00:00:00:01/", "02:00:00:00:00:02/", f"{LEFT}/"]
-    assert status(imds, f"/latest/meta-data/network/interfaces/macs/{LEFT}/interface-id", token=token) == 404
+    token = fetch(imds, "/latest/api/token", "PUT", token_ttl_seconds="60")
+    macs = fetch(imds, "/latest/meta-data/network/interfaces/macs/", token=token).split()
+    assert macs == ["02:00:00:00:00:01/", "02:00:00:00:00:02/", f"{DETACHED_MAC}/"]
+    assert (
+        error_status(
+            imds, f"/latest/meta-data/network/interfaces/macs/{DETACHED_MAC}/interface-id", token=token
+        )
+        == 404
+    )
     last = f"/latest/meta-data/network/interfaces/macs/{macs[1]}interface-id"
-    assert ask(imds, last, token=token) == "eni-2"
-    role = ask(imds, "/latest/meta-data/iam/security-credentials/", token=token)
-    credentials = ask(imds, f"/latest/meta-data/iam/security-credentials/{role}", token=token)
+    assert fetch(imds, last, token=token) == "eni-2"
+    role = fetch(imds, "/latest/meta-data/iam/security-credentials/", token=token)
+    credentials = fetch(imds, f"/latest/meta-data/iam/security-credentials/{role}", token=token)
     assert "AKIA1" in credentials
-    assert status(imds, "/latest/meta-data/spot", token=token) == 404
+    assert error_status(imds, "/latest/meta-data/spot", token=token) == 404
 
 
 def test_imds_outage_affects_one_node_and_is_reversible(aws_server: AwsServer, world: World) -> None:
     first, second = (aws_server.add_metadata(world.profile(name)) for name in ("db-01", "db-02"))
     aws_server.control.metadata_down(first.profile.instance_id, down=True)
-    assert status(first, "/latest/api/token", "PUT", token_ttl_seconds="60") == 503
-    assert ask(second, "/latest/api/token", "PUT", token_ttl_seconds="60")
+    assert error_status(first, "/latest/api/token", "PUT", token_ttl_seconds="60") == 503
+    assert fetch(second, "/latest/api/token", "PUT", token_ttl_seconds="60")
     aws_server.control.metadata_down(first.profile.instance_id, down=False)
-    assert ask(first, "/latest/api/token", "PUT", token_ttl_seconds="60")
+    assert fetch(first, "/latest/api/token", "PUT", token_ttl_seconds="60")

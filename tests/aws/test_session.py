@@ -19,18 +19,18 @@ import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from agent.aws.client import Client
-from agent.aws.pagination import whole
-from agent.aws.session import Caller
+from agent.aws.pagination import fetch_all_pages
+from agent.aws.session import ClientKey
 from recovery_kits.contract import ALWAYS, Aws, Identity
-from tests.aws.dripping_server import Dripping
-from tests.aws_server import REGION, AwsServer, Habits, MetadataServer, Rule, World
+from tests.aws.dripping_server import DrippingServer
+from tests.aws_server import REGION, ApiBehavior, AwsServer, MetadataServer, Rule, World
 from tests.aws_server.fixtures import KEY
 from tests.support.ports import free_port
 
 IMDS_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 
 
-def failure(
+def expect_error(
     runner: asyncio.Runner, session: AwsSession, operation: str = "describe_route_tables"
 ) -> AwsError:
     with pytest.raises(AwsError) as caught:
@@ -56,9 +56,9 @@ def test_slow_client_is_created_once_despite_caller_timeouts(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a slow host, a new load for every caller that timed out would eventually occupy all threads."""
-    load, may_end, made = session._load, threading.Event(), list[Caller]()
+    load, may_end, made = session._load, threading.Event(), list[ClientKey]()
 
-    def slow(caller: Caller, region: str) -> Client:
+    def slow(caller: ClientKey, region: str) -> Client:
         made.append(caller)
         assert may_end.wait(30)
         return load(caller, region)
@@ -131,7 +131,7 @@ def test_ec2_failures_are_classified_by_fault_kind(
     says: str,
 ) -> None:
     aws_server.control.set_faults(rule)
-    error = failure(runner, impatient if rule.fault == "hang" else session)
+    error = expect_error(runner, impatient if rule.fault == "hang" else session)
     assert (error.kind, error.unanswered) == (kind, unanswered)
     assert error.operation == "DescribeRouteTables"
     assert says in str(error)
@@ -141,13 +141,13 @@ def test_session_does_not_retry_throttled_call(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
 ) -> None:
     aws_server.control.set_faults(Rule(fault="error"))
-    failure(runner, session)
+    expect_error(runner, session)
     assert len(aws_server.control.journal()) == 1
 
 
 def test_unparsable_error_response_is_server_fault(runner: asyncio.Runner, session: AwsSession) -> None:
     """moto responds to an unimplemented operation with an HTML page, as a broken proxy would."""
-    error = failure(runner, session, "describe_route_servers")
+    error = expect_error(runner, session, "describe_route_servers")
     assert (error.kind, error.unanswered) == (AwsFault.SERVER, True)
 
 
@@ -164,7 +164,7 @@ def test_refused_connection_is_network_fault(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")
-    assert failure(runner, session).kind is AwsFault.NETWORK
+    assert expect_error(runner, session).kind is AwsFault.NETWORK
 
 
 def test_missing_credentials_raise_auth_error_until_imds_provides_them(
@@ -176,7 +176,7 @@ def test_missing_credentials_raise_auth_error_until_imds_provides_them(
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    error = failure(runner, session)
+    error = expect_error(runner, session)
     assert (error.kind, error.code) == (AwsFault.AUTH, "NoCredentialsError")
     assert "instance profile" in str(error)
     imds.profile = replace(
@@ -211,9 +211,9 @@ def test_missing_role_is_auth_fault_only_if_imds_returns_404(
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    imds.failing = failing
+    imds.failing_prefix = failing
     with closing(AwsSession(REGION)) as session:
-        assert failure(runner, session).kind is kind
+        assert expect_error(runner, session).kind is kind
 
 
 @pytest.mark.parametrize("endpoint", ["ec2.example.com", "http://[::1"])
@@ -222,7 +222,7 @@ def test_invalid_endpoint_url_raises_inconclusive_aws_error(
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_EC2", endpoint)
     with closing(AwsSession(REGION)) as session:
-        error = failure(runner, session)
+        error = expect_error(runner, session)
     assert error.unanswered
     assert endpoint in str(error) or "URL" in str(error)
 
@@ -230,7 +230,7 @@ def test_invalid_endpoint_url_raises_inconclusive_aws_error(
 def test_session_fetches_all_pages_of_ec2_list(
     runner: asyncio.Runner, aws_server: AwsServer, world: World, session: AwsSession
 ) -> None:
-    aws_server.control.set_habits(Habits(page_length=1, many_interfaces=True))
+    aws_server.control.set_behavior(ApiBehavior(page_length=1, many_interfaces=True))
     by_vpc = [{"Name": "vpc-id", "Values": [world.vpc_id]}]
     answer = runner.run(session.ec2("describe_network_interfaces", Filters=by_vpc))
     own = {each.id for node in world.nodes for each in node.interfaces}
@@ -244,7 +244,7 @@ def test_endless_pagination_fails_with_hint() -> None:
         return {"RouteTables": [1], "NextToken": parameters.get("NextToken", "") + "x"}
 
     with pytest.raises(AwsError, match="limit the search, by a tag"):
-        asyncio.run(whole((), {}, ask))
+        asyncio.run(fetch_all_pages((), {}, ask))
 
 
 def test_device_missing_from_imds_is_not_found_only_after_grace_period(
@@ -258,7 +258,7 @@ def test_device_missing_from_imds_is_not_found_only_after_grace_period(
     with pytest.raises(AwsError) as caught:
         runner.run(session.refresh_identity()).interface("eth1")
     assert caught.value.unanswered
-    monkeypatch.setattr("agent.aws.session.LISTED_WITHIN_S", 0.0)
+    monkeypatch.setattr("agent.aws.session.MAX_IMDS_LAG_S", 0.0)
     with pytest.raises(AwsError) as caught:
         runner.run(session.refresh_identity()).interface("eth1")
     assert caught.value.kind is AwsFault.NOT_FOUND
@@ -314,7 +314,7 @@ def test_interface_lookup_fails_for_missing_or_non_eni_device(
 def test_malformed_imds_response_is_inconclusive_error(
     runner: asyncio.Runner, session: AwsSession, monkeypatch: pytest.MonkeyPatch, answer: bytes
 ) -> None:
-    with Dripping(answer, every_s=0.0) as server:
+    with DrippingServer(answer, every_s=0.0) as server:
         monkeypatch.setenv(IMDS_VARIABLE, server.url)
         with pytest.raises(AwsError) as caught:
             runner.run(session.identity())
@@ -324,7 +324,9 @@ def test_malformed_imds_response_is_inconclusive_error(
 def test_imds_status_429_is_classified_as_throttled(
     only_loopback: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Dripping(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n", every_s=0.0) as server:
+    with DrippingServer(
+        b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n", every_s=0.0
+    ) as server:
         monkeypatch.setenv(IMDS_VARIABLE, server.url)
         with pytest.raises(AwsError) as caught:
             metadata.read_machine(timeout_s=30.0)
@@ -336,5 +338,5 @@ def test_aws_error_does_not_contain_secret_key(
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hush-hush")
     aws_server.control.set_faults(Rule(fault="error", status=403, code="SignatureDoesNotMatch"))
-    error = failure(runner, session)
+    error = expect_error(runner, session)
     assert "hush-hush" not in json.dumps([str(error), repr(error), error.step])

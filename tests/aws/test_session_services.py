@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
-from agent.aws.client import LONGEST_BODY, Client
-from agent.aws.credentials import KeptCredentials
+from agent.aws.client import MAX_BODY_BYTES, Client
+from agent.aws.credentials import CachedCredentials
 from agent.aws.setup import CallLimits
 from recovery_kits.contract import Service
 from tests.aws_server import REGION, AwsServer, Rule
@@ -30,7 +30,7 @@ def session(runner: asyncio.Runner, session: AwsSession) -> AwsSession:
     return session
 
 
-def failure(runner: asyncio.Runner, session: AwsSession, service: Service) -> AwsError:
+def expect_error(runner: asyncio.Runner, session: AwsSession, service: Service) -> AwsError:
     with pytest.raises(AwsError) as caught:
         runner.run(session.call(service, **READ[service]))
     return caught.value
@@ -41,7 +41,7 @@ def test_dynamodb_and_s3_calls_are_not_retried(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, service: Service
 ) -> None:
     aws_server.control.set_faults(Rule(fault="error", status=500, code="InternalServerError"))
-    assert failure(runner, session, service).kind is AwsFault.SERVER
+    assert expect_error(runner, session, service).kind is AwsFault.SERVER
     assert len(aws_server.control.journal()) == 1
 
 
@@ -77,11 +77,11 @@ def test_dynamodb_and_s3_errors_are_classified_by_fault_kind(
     kind: AwsFault,
 ) -> None:
     aws_server.control.set_faults(Rule(fault="error", status=status, code=code))
-    error = failure(runner, session, service)
+    error = expect_error(runner, session, service)
     assert (error.kind, error.code) == (kind, code)
 
 
-@pytest.mark.parametrize("length", [0, 5, LONGEST_BODY, LONGEST_BODY + 1])
+@pytest.mark.parametrize("length", [0, 5, MAX_BODY_BYTES, MAX_BODY_BYTES + 1])
 def test_s3_body_is_returned_as_bytes_truncated_to_maximum(
     runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession, length: int
 ) -> None:
@@ -92,7 +92,7 @@ def test_s3_body_is_returned_as_bytes_truncated_to_maximum(
         client.put_object(Bucket=BUCKET, Key=KEY, Body=b"x" * length)
     for _ in range(2):  # The second call shows that the connection is still usable.
         answer = runner.run(session.call("s3", **READ["s3"]))
-        assert answer["Body"] == b"x" * min(length, LONGEST_BODY)
+        assert answer["Body"] == b"x" * min(length, MAX_BODY_BYTES)
 
 
 def test_client_created_after_caller_timeout_is_reused(
@@ -105,7 +105,7 @@ def test_client_created_after_caller_timeout_is_reused(
     begin = Client.__init__
 
     def slowly(
-        self: Client, service: str, region: str, credentials: KeptCredentials, limits: CallLimits
+        self: Client, service: str, region: str, credentials: CachedCredentials, limits: CallLimits
     ) -> None:
         loads.append(service)
         time.sleep(0.2)

@@ -15,7 +15,7 @@ import pytest
 
 from agent.aws import AwsError, AwsSession
 from recovery_kits.contract import ALWAYS
-from tests.aws.conftest import PATIENCE
+from tests.aws.conftest import LONG_TIMEOUTS
 from tests.aws_server import REGION
 from tests.notify.servers import make_certificate, server_context
 
@@ -50,7 +50,7 @@ def certificate(only_loopback: None, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 async def replace_routes(tables: int) -> None:
-    with closing(AwsSession(REGION, **PATIENCE)) as aws:
+    with closing(AwsSession(REGION, **LONG_TIMEOUTS)) as aws:
         await asyncio.gather(
             *(aws.ec2("replace_route", authority=ALWAYS, RouteTableId=f"rtb-{n}") for n in range(tables))
         )

@@ -12,11 +12,13 @@ from typing import Any
 from recovery_kits.contract import Check, Kit, KitError, Unanswered
 from tests.aws_server import AwsServer, Rule
 from tests.aws_server.fixtures import KEY
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 
-PATIENT_S = 30.0  # The read timeout while no fault is injected.
-LIMIT_MS = 700  # The read timeout for slow and hanging calls. Garbage collection alone can take 0.4 s.
-ACTION_S = 120.0  # An action that takes longer is considered hung.
+LONG_READ_TIMEOUT_S = 30.0  # The read timeout while no fault is injected.
+SHORT_READ_TIMEOUT_MS = (
+    700  # The read timeout for slow and hanging calls. Garbage collection alone can take 0.4 s.
+)
+ACTION_TIMEOUT_S = 120.0  # An action that takes longer is considered hung.
 READS = ("*:Describe*", "*:Search*", "*:Get*", "route53:GET *")
 CHANGES = {
     "ebs": "ec2:*Volume",
@@ -30,18 +32,18 @@ CHANGES = {
 }
 
 
-class Patience:
+class ReadTimeoutSwitch:
     """A switch for the read timeout of an agent's AWS session.
 
     Tests use a long timeout while no fault is injected, because the test host may be busy.
     """
 
     def __init__(self, agent: Agent) -> None:
-        self._aws, self.own_s = agent.aws, agent.aws._read_s
+        self._aws, self.original_s = agent.aws, agent.aws._read_s
         # Cached per timeout, because a client's timeout is fixed.
-        self._clients = {self.own_s: agent.aws._clients}
+        self._clients = {self.original_s: agent.aws._clients}
 
-    def have(self, read_s: float) -> None:
+    def set(self, read_s: float) -> None:
         """Use the read timeout `read_s` for all subsequent calls."""
         self._aws._read_s, self._aws._clients = read_s, self._clients.setdefault(read_s, {})
 
@@ -49,9 +51,9 @@ class Patience:
         """Restore the session's original timeout, and close the clients that were created for other
         timeouts.
         """
-        self.have(self.own_s)
+        self.set(self.original_s)
         for read_s, clients in self._clients.items():
-            for client in clients.values() if read_s != self.own_s else ():
+            for client in clients.values() if read_s != self.original_s else ():
                 client.close()
 
 
@@ -62,14 +64,14 @@ class Bench:
     agent: Agent
     server: AwsServer
     kit: Kit[Any]
-    patience: Patience
+    read_timeout: ReadTimeoutSwitch
 
-    def meet(self, *rules: Rule) -> None:
+    def inject_faults(self, *rules: Rule) -> None:
         """Apply the fault `rules` to the kit's calls only. Without arguments, disable fault injection."""
         for rule in rules:
             rule.key = KEY
         self.server.control.set_faults(*rules)
-        self.patience.have(self.patience.own_s if rules else PATIENT_S)
+        self.read_timeout.set(self.read_timeout.original_s if rules else LONG_READ_TIMEOUT_S)
 
     def outcome(self, action: str) -> str:
         """Run a kit action and return its outcome as the agent would classify it: "OK", "FAILED" or
@@ -84,7 +86,7 @@ class Bench:
 
 async def _outcome(action: Coroutine[Any, Any, Check | None]) -> str:
     try:
-        async with asyncio.timeout(ACTION_S):
+        async with asyncio.timeout(ACTION_TIMEOUT_S):
             check = await action
     except Unanswered:
         return "UNKNOWN"

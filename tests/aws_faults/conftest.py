@@ -12,13 +12,13 @@ import pytest
 
 from recovery_kits.aws import retry as patience
 from recovery_kits.route53 import kit as route53
-from tests.aws_faults.bench import LIMIT_MS, PATIENT_S, Bench, Patience
+from tests.aws_faults.bench import LONG_READ_TIMEOUT_S, SHORT_READ_TIMEOUT_MS, Bench, ReadTimeoutSwitch
 from tests.aws_server import AwsServer, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
-from tests.kits.acting import Agent, agent, agents
-from tests.kits.attachment.card import Card
 from tests.kits.attachment.conftest import zone
-from tests.kits.attachment.disk import Disk
+from tests.kits.attachment.fake_interface import FakeInterface
+from tests.kits.attachment.fake_volume import FakeVolume
+from tests.kits.aws_harness import Agent, agent, agents
 from tests.kits.moved_address import elastic_ip, private_ip
 from tests.kits.route.harness import Node as RouteNode
 from tests.kits.route53.harness import Node as RecordNode
@@ -44,24 +44,24 @@ __all__ = [
 def read_timeout_ms(request: pytest.FixtureRequest) -> int:
     """Return the AWS read timeout, which is short only in tests whose responses are slow or never arrive."""
     parameters: dict[str, Any] = request.node.callspec.params
-    return LIMIT_MS if parameters.get("fault") in {"slow", "hangs"} else 30_000
+    return SHORT_READ_TIMEOUT_MS if parameters.get("fault") in {"slow", "hangs"} else 30_000
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the retry backoff and the Route 53 poll interval."""
     monkeypatch.setattr(patience, "BACKOFF_S", 0.01)
-    monkeypatch.setattr(route53, "POLL_S", 0.01)
+    monkeypatch.setattr(route53, "POLL_INTERVAL_S", 0.01)
 
 
 @pytest.fixture(scope="session")
-def patience_of() -> Iterator[Callable[[Agent], Patience]]:
+def patience_of() -> Iterator[Callable[[Agent], ReadTimeoutSwitch]]:
     """Yield a function that returns an agent's `ReadTimeoutSwitch`.
 
     The switches last for the whole test session, because creating an AWS client takes longer than most tests.
     """
-    switches = dict[Agent, Patience]()
-    yield lambda agent: switches.setdefault(agent, Patience(agent))
+    switches = dict[Agent, ReadTimeoutSwitch]()
+    yield lambda agent: switches.setdefault(agent, ReadTimeoutSwitch(agent))
     for switch in switches.values():
         switch.close()
 
@@ -72,17 +72,17 @@ def bench(
     kind: str,
     aws_server: AwsServer,
     agent: Agent,
-    patience_of: Callable[[Agent], Patience],
+    patience_of: Callable[[Agent], ReadTimeoutSwitch],
 ) -> Iterator[Bench]:
     """Set up the kit of type `kind` on the node that is about to take over, while another node holds the
     resource.
     """
     patience = patience_of(agent)
-    patience.have(PATIENT_S)
-    made = MAKERS[kind](request, agent)
-    aws_server.forget_calls()
+    patience.set(LONG_READ_TIMEOUT_S)
+    made = KIT_FACTORIES[kind](request, agent)
+    aws_server.clear_calls_and_faults()
     yield Bench(agent, aws_server, made, patience)
-    agent.runner.run(agent.until_idle())
+    agent.runner.run(agent.wait_until_idle())
 
 
 def _route(request: pytest.FixtureRequest, agent: Agent) -> Any:
@@ -98,11 +98,11 @@ def _private_ip(request: pytest.FixtureRequest, agent: Agent) -> Any:
 
 
 def _ebs(request: pytest.FixtureRequest, _agent: Agent) -> Any:
-    return Disk(request.getfixturevalue("zone"), _folder(request)).kit("db-03")
+    return FakeVolume(request.getfixturevalue("zone"), _folder(request)).kit("db-03")
 
 
 def _eni(request: pytest.FixtureRequest, _agent: Agent) -> Any:
-    return Card(request.getfixturevalue("zone"), _folder(request)).kit("db-03")
+    return FakeInterface(request.getfixturevalue("zone"), _folder(request)).kit("db-03")
 
 
 def _route53(request: pytest.FixtureRequest, agent: Agent) -> Any:
@@ -125,7 +125,7 @@ def _transit_gateway_route(request: pytest.FixtureRequest, agent: Agent) -> Any:
     return TransitNode(agent, gateway, "db-02").kit()
 
 
-MAKERS: dict[str, Callable[[pytest.FixtureRequest, Agent], Any]] = {
+KIT_FACTORIES: dict[str, Callable[[pytest.FixtureRequest, Agent], Any]] = {
     "ebs": _ebs,
     "elastic-ip": _elastic_ip,
     "eni": _eni,

@@ -5,9 +5,9 @@ cannot inject faults, and it treats every EC2 resource as "*" when IAM is enforc
 """
 
 from tests.aws_server import _models  # noqa: F401 (must be imported before moto)
+from tests.aws_server.api_behavior import REAL, ApiBehavior
 from tests.aws_server.control import Control
 from tests.aws_server.faults import Call, Rule, latency, throttle
-from tests.aws_server.habits import REAL, Habits
 from tests.aws_server.metadata import MetadataServer, Profile
 from tests.aws_server.server import AwsServer
 from tests.aws_server.world import REGION, World, reference_world
@@ -15,10 +15,10 @@ from tests.aws_server.world import REGION, World, reference_world
 __all__ = [
     "REAL",
     "REGION",
+    "ApiBehavior",
     "AwsServer",
     "Call",
     "Control",
-    "Habits",
     "MetadataServer",
     "Profile",
     "Rule",

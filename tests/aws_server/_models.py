@@ -6,6 +6,6 @@ The package must import this module first, because moto creates its first botoco
 
 from botocore.loaders import Loader
 
-from agent.aws.setup import ModelFiles
+from agent.aws.setup import ModelFileLoader
 
-Loader.FILE_LOADER_CLASS = ModelFiles
+Loader.FILE_LOADER_CLASS = ModelFileLoader

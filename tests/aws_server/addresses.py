@@ -29,7 +29,7 @@ def patches() -> Iterator[tuple[type, str, Callable[..., Any] | property]]:
     """Yield the class, the attribute name and the replacement for each moto patch."""
     yield ElasticNetworkInterfaces, "assign_private_ip_addresses", _assign
     yield NetworkInterfaceBackend, "create_network_interface", _create
-    yield NetworkInterfaceBackend, "get_all_network_interfaces", _enis
+    yield NetworkInterfaceBackend, "get_all_network_interfaces", _list_enis
     yield ElasticIPAddresses, "associate_address", _associate
     yield ElasticAddress, "private_ip_address", property(_private_address)
 
@@ -79,7 +79,7 @@ def _assign(response: Any) -> Any:
     return _moto_assign(response)
 
 
-def _enis(backend: Any, eni_ids: Any = None, filters: Any = None) -> Any:
+def _list_enis(backend: Any, eni_ids: Any = None, filters: Any = None) -> Any:
     """List ENIs, matching the address filter against all their addresses, and add each address's Elastic
     IP.
     """

@@ -27,18 +27,18 @@ from moto.ec2.models import ec2_backends
 from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.test import Client
 
-from tests.aws_server.cbor import FromCbor
-from tests.aws_server.faults import Faults, Plan, Rule
-from tests.aws_server.fidelity import install
-from tests.aws_server.habits import SCENE, Habits, Late, page, refusal
+from tests.aws_server.api_behavior import SETUP_KEY, ApiBehavior, StaleReads, list_rejection_code, paginate
+from tests.aws_server.cbor import CborMiddleware
+from tests.aws_server.faults import FaultPlan, Faults, Rule
 from tests.aws_server.http import Environ, StartResponse, read_body, reply, reply_json
 from tests.aws_server.iam import enforce
-from tests.aws_server.past import Past
+from tests.aws_server.moto_patches import install
+from tests.aws_server.state_snapshot import StateSnapshot
 
-HANG_LIMIT_S = 300.0  # A hanging call ends after this time, at the next reset, or when the server stops.
+MAX_HANG_S = 300.0  # A hanging call ends after this time, at the next reset, or when the server stops.
 JSON_SERVICES = frozenset({"dynamodb", "logs", "secretsmanager", "ssm"})
 SIGNED_BY = re.compile(r"Credential=([^/]+)/\d+/[^/]+/([^/]+)/")
-Answer = tuple[str, list[tuple[str, str]], bytes]  # status, headers, body
+Response = tuple[str, list[tuple[str, str]], bytes]  # status, headers, body
 Request = tuple[str, str, bytes]  # operation, query, body
 # Maps the body of a control request to a response that can be encoded as JSON.
 Control = Callable[[bytes], Any]
@@ -54,13 +54,15 @@ class AwsApp:
         self.faults = Faults()
         self.stopping = threading.Event()
         self._release = threading.Event()  # Set to let the calls held by a "late" fault proceed.
-        self._over = threading.Event()  # Set to end the calls held by a "hang" fault.
-        self._moto = FromCbor(DomainDispatcherApplication(create_backend_app))
-        self._one_at_a_time = threading.Lock()
+        self._hang_ended = threading.Event()  # Set to end the calls held by a "hang" fault.
+        self._moto = CborMiddleware(DomainDispatcherApplication(create_backend_app))
+        self._moto_lock = threading.Lock()
         self._resets = 0
-        self._late = Late()
-        self._marked: Past | None = None  # The snapshot from which calls with a "stale" fault are served.
-        self._paged = set[Request]()  # The page requests that have already been throttled once.
+        self._stale_reads = StaleReads()
+        self._stale_snapshot: StateSnapshot | None = (
+            None  # The snapshot from which calls with a "stale" fault are served.
+        )
+        self._throttled_pages = set[Request]()  # The page requests that have already been throttled once.
         # A hook that is called with the operation name after moto has handled a call, in the call's thread.
         self.applied: Callable[[str], None] = lambda _operation: None
         self._controls = controls | {
@@ -70,8 +72,8 @@ class AwsApp:
             "/_test/iam": lambda body: enforce(on=bool(json.loads(body)["enforced"])),
             "/_test/release-late": lambda _body: self.release_late(),
             "/_test/mark": lambda _body: self._mark(),
-            "/_test/habits": self._habits,
-            "/_test/catch-up": lambda _body: self._late.forget(),
+            "/_test/habits": self._behavior,
+            "/_test/catch-up": lambda _body: self._stale_reads.clear(),
         }
 
     def __call__(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
@@ -82,7 +84,7 @@ class AwsApp:
         environ |= {"wsgi.input": io.BytesIO(body), "CONTENT_LENGTH": str(len(body))}
         environ.pop("HTTP_TRANSFER_ENCODING", None)  # `read_body` has already joined the chunks.
         # Capture these before the call appears in the journal, because a test may react to the entry at once.
-        resets, release, hang_ended = self._resets, self._release, self._over
+        resets, release, hang_ended = self._resets, self._release, self._hang_ended
         key, service, operation = identify(environ, body)
         plan = self.faults.plan(operation, key, body.decode("latin1"))
         self.stopping.wait(plan.delay_before_s)
@@ -93,24 +95,24 @@ class AwsApp:
                 return reply(start, plan.status, *error_response)
             case "hang":
                 if not self.stopping.is_set():
-                    hang_ended.wait(HANG_LIMIT_S)
-                hang_up(environ)
+                    hang_ended.wait(MAX_HANG_S)
+                drop_connection(environ)
             case "drop-before":
-                hang_up(environ)
+                drop_connection(environ)
             case "late" if not self.stopping.is_set():
-                release.wait(HANG_LIMIT_S)
+                release.wait(MAX_HANG_S)
         request = (operation, environ.get("QUERY_STRING", ""), body)
         parameters = parse_qs(body.decode("latin1")) if service == "ec2" else {}
-        if code := self._refusal(request, parameters, key):
-            return reply(start, 503, *error_reply(Plan(code=code), service))
-        snapshot = self._marked if plan.fault == "stale" else None
+        if code := self._rejection_code(request, parameters, key):
+            return reply(start, 503, *error_reply(FaultPlan(code=code), service))
+        snapshot = self._stale_snapshot if plan.fault == "stale" else None
         status, headers, content = self._apply(environ, request, resets, key, snapshot)
-        content = page(self._late.habits, parameters, content) if key != SCENE else content
+        content = paginate(self._stale_reads.behavior, parameters, content) if key != SETUP_KEY else content
         headers = [(name, value) for name, value in headers if name.lower() != "content-length"]
         headers.append(("Content-Length", str(len(content))))
         self.applied(operation)
         if plan.fault == "drop-after":
-            hang_up(environ)
+            drop_connection(environ)
         self.stopping.wait(plan.delay_after_s)
         start(status, headers)
         return [content]
@@ -122,41 +124,43 @@ class AwsApp:
 
     def end_hanging(self) -> None:
         """Close the connections of the calls that are held by a "hang" fault."""
-        over, self._over = self._over, threading.Event()
+        over, self._hang_ended = self._hang_ended, threading.Event()
         over.set()
 
-    def kept_ec2(self, region: str) -> bytes:
+    def dump_ec2(self, region: str) -> bytes:
         """Return moto's pickled EC2 state for `region`, which `restore_ec2` can restore."""
-        with self._one_at_a_time:
+        with self._moto_lock:
             return pickle.dumps(ec2_backends[DEFAULT_ACCOUNT_ID][region])
 
-    def lay_ec2(self, region: str, kept: bytes) -> None:
+    def restore_ec2(self, region: str, state: bytes) -> None:
         """Replace moto's EC2 state for `region` with the result of `dump_ec2`. This takes about a
         millisecond.
         """
-        with self._one_at_a_time:
-            ec2_backends[DEFAULT_ACCOUNT_ID][region] = pickle.loads(kept)
+        with self._moto_lock:
+            ec2_backends[DEFAULT_ACCOUNT_ID][region] = pickle.loads(state)
 
     def _mark(self) -> None:
-        with self._one_at_a_time:
-            self._marked = Past()
+        with self._moto_lock:
+            self._stale_snapshot = StateSnapshot()
 
-    def _habits(self, body: bytes) -> object:
+    def _behavior(self, body: bytes) -> object:
         if body:
-            self._late.habits = Habits(**json.loads(body))
-        return asdict(self._late.habits)
+            self._stale_reads.behavior = ApiBehavior(**json.loads(body))
+        return asdict(self._stale_reads.behavior)
 
-    def _refusal(self, request: Request, asked: dict[str, list[str]], key: str) -> str | None:
+    def _rejection_code(self, request: Request, parameters: dict[str, list[str]], key: str) -> str | None:
         """Return the error code with which the configured API behavior rejects this EC2 list request, or
         None.
         """
-        habits = self._late.habits
-        if habits.throttles_pages and "NextToken" in asked and request not in self._paged:
-            self._paged.add(request)
+        habits = self._stale_reads.behavior
+        if habits.throttles_pages and "NextToken" in parameters and request not in self._throttled_pages:
+            self._throttled_pages.add(request)
             return "RequestLimitExceeded"
-        return refusal(habits, request[0], asked, key)
+        return list_rejection_code(habits, request[0], parameters, key)
 
-    def _apply(self, environ: Environ, request: Request, resets: int, key: str, past: Past | None) -> Answer:
+    def _apply(
+        self, environ: Environ, request: Request, resets: int, key: str, snapshot: StateSnapshot | None
+    ) -> Response:
         """Forward the request to moto under the lock and return the response, serving it from a snapshot if
         one applies.
 
@@ -167,11 +171,11 @@ class AwsApp:
         def start(status: str, headers: list[tuple[str, str]], _error: object = None) -> None:
             heads.append((status, headers))
 
-        with self._one_at_a_time:
+        with self._moto_lock:
             if resets != self._resets:
-                hang_up(environ)
-            past = self._late.past(request[0], key, request) or past
-            with past.shown() if past else nullcontext():
+                drop_connection(environ)
+            snapshot = self._stale_reads.snapshot_for(request[0], key, request) or snapshot
+            with snapshot.activated() if snapshot else nullcontext():
                 content = b"".join(self._moto(environ, start))
         return *heads[0], content
 
@@ -190,14 +194,14 @@ class AwsApp:
         return [asdict(rule) for rule in self.faults.rules()]
 
     def _reset(self, _body: bytes) -> object:
-        self.faults.forget()
+        self.faults.clear()
         enforce(on=False)
-        with self._one_at_a_time:
+        with self._moto_lock:
             self._resets += 1
-            self._late.forget()
-            self._late.habits = Habits()
-            self._marked = None
-            self._paged.clear()
+            self._stale_reads.clear()
+            self._stale_reads.behavior = ApiBehavior()
+            self._stale_snapshot = None
+            self._throttled_pages.clear()
             Client(self._moto).post("/moto-api/reset").close()
         self.end_hanging()
         self.release_late()  # The released calls see that a reset has happened and drop their connections.
@@ -216,7 +220,7 @@ def identify(environ: Environ, body: bytes) -> tuple[str, str, str]:
     return key, service, f"{service}:{action}"
 
 
-def error_reply(plan: Plan, service: str) -> tuple[bytes, str]:
+def error_reply(plan: FaultPlan, service: str) -> tuple[bytes, str]:
     """Return the body and content type of an error response with the plan's error code, in the format of
     `service`.
     """
@@ -228,7 +232,7 @@ def error_reply(plan: Plan, service: str) -> tuple[bytes, str]:
     return envelopes.get(service, "<ErrorResponse>{}</ErrorResponse>").format(error).encode(), "text/xml"
 
 
-def hang_up(environ: Environ) -> None:
+def drop_connection(environ: Environ) -> None:
     """Close the connection without a response and raise `ConnectionAbortedError`."""
     environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
     raise ConnectionAbortedError("a fault rule drops this call")

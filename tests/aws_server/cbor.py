@@ -20,7 +20,7 @@ from tests.aws_server.http import App, Environ, StartResponse
 PROTOCOL = "rpc-v2-cbor"
 
 
-class FromCbor:
+class CborMiddleware:
     """WSGI middleware that translates CloudWatch CBOR requests and responses, and passes other requests
     through.
     """

@@ -73,7 +73,7 @@ class Call:
 
 
 @dataclass(frozen=True)
-class Plan:
+class FaultPlan:
     """The fault and the delays to inject into one call, combined from all matching rules."""
 
     fault: Fault = "none"
@@ -106,13 +106,13 @@ class Faults:
         with self._lock:
             return list(self._journal)
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Delete all fault rules and journal entries."""
         with self._lock:
             self._rules.clear()
             self._journal.clear()
 
-    def plan(self, operation: str, key: str, body: str) -> Plan:
+    def plan(self, operation: str, key: str, body: str) -> FaultPlan:
         """Record a call in the journal, count it against the matching rules, and return the fault and delays
         to inject.
         """
@@ -123,7 +123,7 @@ class Faults:
                     rule.left -= 1
             fault_rule = next((rule for rule in matching if rule.fault != "none"), Rule(status=200, code=""))
             self._journal.append(Call(time.time(), key, operation, fault_rule.fault))
-            return Plan(
+            return FaultPlan(
                 fault=fault_rule.fault,
                 status=fault_rule.status,
                 code=fault_rule.code,

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agent.aws.setup import ModelFiles
+from agent.aws.setup import ModelFileLoader
 from tests.aws_server import AwsServer, World
 
 KEY = "AKIANODE"
@@ -28,21 +28,21 @@ def aws_process() -> Iterator[AwsServer]:
     All AWS sessions share the decoded service models, because decoding the EC2 model takes longer than most
     tests.
     """
-    load_file = ModelFiles.load_file
+    load_file = ModelFileLoader.load_file
 
     @cache
     def load_once(file_path: str) -> Any:
-        model = load_file(ModelFiles(), file_path)
+        model = load_file(ModelFileLoader(), file_path)
         gc.freeze()  # Exempt the model's 100,000 long-lived objects from garbage collection.
         return model
 
     # Only service models are shared, because botocore modifies the other files after loading them.
-    def load(files: ModelFiles, file_path: str) -> Any:
+    def load(files: ModelFileLoader, file_path: str) -> Any:
         return load_once(file_path) if file_path.endswith("/service-2") else load_file(files, file_path)
 
     with AwsServer() as server, pytest.MonkeyPatch.context() as patch:
         gc.freeze()  # Exempt moto's long-lived objects from garbage collection too.
-        patch.setattr(ModelFiles, "load_file", load)
+        patch.setattr(ModelFileLoader, "load_file", load)
         yield server
 
 
@@ -70,7 +70,7 @@ def aws_server(
 @pytest.fixture
 def world(aws_server: AwsServer) -> World:
     """Create the AWS resources of the reference cluster, without leaving the setup calls in the journal."""
-    return aws_server.lay_world()
+    return aws_server.load_reference_cluster()
 
 
 @pytest.fixture

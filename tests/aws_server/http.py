@@ -46,7 +46,7 @@ class _Server(ThreadedWSGIServer):
             self._open.discard(request)
         super().shutdown_request(request)
 
-    def hang_up(self) -> None:
+    def close_connections(self) -> None:
         """Shut down all open connections, so that their handler threads exit."""
         with self._open_lock:
             for connection in self._open:
@@ -76,7 +76,7 @@ class Listener:
         """Stop listening and wait until every server thread has exited."""
         threading.Thread(target=self._server.shutdown).start()
         while self._thread.is_alive():  # Repeat, because the server may accept another connection meanwhile.
-            self._server.hang_up()
+            self._server.close_connections()
             self._thread.join(0.05)
 
     def __enter__(self) -> Self:

@@ -54,8 +54,8 @@ def patches() -> Iterator[tuple[type, str, object]]:
     yield SNSResponse, "_determine_resource", _sns
     yield EmailResponse, "_determine_resource", _ses
     yield SimpleSystemManagerResponse, "_determine_resource", _ssm
-    yield IAMRequestBase, "check_action_permitted", _check_each
-    yield IAMRequestBase, "check_signature", _check_signature_of
+    yield IAMRequestBase, "check_action_permitted", _check_all_resources
+    yield IAMRequestBase, "check_signature", _check_signature_except_route53
 
 
 def enforce(*, on: bool) -> None:
@@ -65,7 +65,7 @@ def enforce(*, on: bool) -> None:
     denied.clear()
 
 
-def _check_each(request: Any, resource: str) -> None:
+def _check_all_resources(request: Any, resource: str) -> None:
     """Raise an access error unless the action is permitted on every ARN in the space-separated `resource`."""
     # CloudWatch requests are signed with the service name "monitoring".
     request._action = re.sub("^monitoring:", "cloudwatch:", request._action)
@@ -80,7 +80,7 @@ def _check_each(request: Any, resource: str) -> None:
         raise
 
 
-def _check_signature_of(request: Any) -> None:
+def _check_signature_except_route53(request: Any) -> None:
     """Check the request signature, except for Route 53, for whose GET requests moto computes a wrong
     signature.
     """
@@ -99,12 +99,12 @@ def _ec2(response: Any) -> str:
         if (parameter := key.partition(".")[0]) in types
     ]
     if attachment := response.querystring.get("AttachmentId"):
-        named += _attached(response.ec2_backend, attachment[0])
+        named += _attachment_resources(response.ec2_backend, attachment[0])
     start = f"arn:aws:ec2:{response.region}:{response.current_account}:"
     return " ".join(f"{start}{kind}/{name}" for kind, name in named) or ALL
 
 
-def _attached(backend: Any, attachment: str) -> Iterator[tuple[str, str]]:
+def _attachment_resources(backend: Any, attachment: str) -> Iterator[tuple[str, str]]:
     """Yield the resource type and ID of the ENI that has this attachment, and of the ENI's instance."""
     for interface in backend.enis.values():
         if interface.attachment_id == attachment:

@@ -19,7 +19,7 @@ from moto.ec2.models.instances import Instance
 from moto.ec2.models.nat_gateways import NatGatewayBackend
 from moto.ec2.responses.instances import InstanceResponse
 
-from tests.aws_server.launch_templates import interfaces_of
+from tests.aws_server.launch_templates import template_interfaces
 
 _moto_delete_nat = NatGatewayBackend.delete_nat_gateway
 _moto_parameter = InstanceResponse._get_param
@@ -30,8 +30,8 @@ _moto_terminate = Instance.terminate
 def patches() -> Iterator[tuple[type, str, object]]:
     """Yield the class, the attribute name and the replacement for each moto patch."""
     yield Instance, "security_groups", property(_groups, _set_groups)
-    yield Instance, "source_dest_check", property(_checks, _set_check)
-    yield Instance, "prep_nics", _prepare
+    yield Instance, "source_dest_check", property(_source_dest_check, _set_source_dest_check)
+    yield Instance, "prep_nics", _prepare_nics
     yield Instance, "terminate", _terminate
     yield InstanceResponse, "_get_param", _parameter
     yield NatGatewayBackend, "delete_nat_gateway", _delete_nat
@@ -46,8 +46,8 @@ def _parameter(response: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     return None if name == "NextToken" and str(value).isdigit() else value
 
 
-def _prepare(instance: Any, wanted: list[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
-    wanted = wanted or interfaces_of(instance)
+def _prepare_nics(instance: Any, wanted: list[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
+    wanted = wanted or template_interfaces(instance)
     _moto_prepare(instance, wanted, *args, **kwargs)
     retained = {
         int(spec["DeviceIndex"])
@@ -73,30 +73,30 @@ def _delete_nat(backend: Any, name: str) -> Any:
     return gateway
 
 
-def _first(instance: Any) -> Any:
+def _primary_eni(instance: Any) -> Any:
     """Return the instance's primary ENI (device index 0), or None while the instance is being created."""
     return vars(instance).get("nics", {}).get(0)
 
 
 def _groups(instance: Any) -> list[Any]:
-    first = _first(instance)
+    first = _primary_eni(instance)
     return list(first.group_set) if first else vars(instance).get("first_groups", [])
 
 
 def _set_groups(instance: Any, groups: list[Any]) -> None:
-    first = _first(instance)
+    first = _primary_eni(instance)
     if first:
         first._group_set = groups
     else:
         instance.first_groups = groups
 
 
-def _checks(instance: Any) -> bool:
-    first = _first(instance)
+def _source_dest_check(instance: Any) -> bool:
+    first = _primary_eni(instance)
     return bool(first.source_dest_check) if first else True
 
 
-def _set_check(instance: Any, value: object) -> None:
-    first = _first(instance)
+def _set_source_dest_check(instance: Any, value: object) -> None:
+    first = _primary_eni(instance)
     if first:
         first.source_dest_check = str(value).lower() == "true"  # The request passes the value as a string.

@@ -21,7 +21,7 @@ def patches() -> Iterator[tuple[type, str, object]]:
     yield LaunchTemplateBackend, "create_launch_template", _create
 
 
-def interfaces_of(instance: Any) -> list[dict[str, Any]]:
+def template_interfaces(instance: Any) -> list[dict[str, Any]]:
     """Return the network interface specifications of the instance's launch template, if it has a template."""
     tags = {tag["key"]: tag["value"] for tag in instance.get_tags()}
     if template := tags.get("aws:ec2launchtemplate:id"):

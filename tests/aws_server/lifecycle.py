@@ -30,7 +30,7 @@ def _terminate(backend: Any, instance_id: str, should_decrement: bool) -> Any:
     state.waits_for = {hook.name for hook in hooks if hook.lifecycle_transition == TERMINATING}
     state.instance.autoscaling_group, size = group, group.desired_capacity
     group.desired_capacity -= should_decrement
-    _end_if_free(backend, instance_id)
+    _terminate_if_no_hook_pending(backend, instance_id)
     return TerminateInstanceActivity(state.instance, size)
 
 
@@ -41,11 +41,11 @@ def _complete(response: Any) -> Any:
         raise ValidationError(f"No active Lifecycle Action found with instance ID {instance_id}")
     should_continue = response._get_param("LifecycleActionResult") == "CONTINUE"
     state.waits_for = state.waits_for - {hook} if should_continue else set()
-    _end_if_free(backend, instance_id)
+    _terminate_if_no_hook_pending(backend, instance_id)
     return EmptyResult()
 
 
-def _end_if_free(backend: Any, instance_id: str) -> None:
+def _terminate_if_no_hook_pending(backend: Any, instance_id: str) -> None:
     group, state = _find(backend, instance_id)
     if not state.waits_for:
         group.instance_states.remove(state)

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 
 from tests.aws_server.http import Environ, Listener, StartResponse, reply
 
-LONGEST_TOKEN_S = 21_600
+MAX_TOKEN_TTL_S = 21_600
 # The MAC address of a detached ENI. IMDS keeps listing such an address for minutes, without any entries below
 # it.
-LEFT = "0a:00:00:00:00:0f"
+DETACHED_MAC = "0a:00:00:00:00:0f"
 ROLE_PATH = "/latest/meta-data/iam/security-credentials"
 
 
@@ -27,7 +27,7 @@ class Profile:
     availability_zone: str
     region: str
     interfaces: Mapping[str, str]  # MAC address -> ENI id
-    left: Sequence[str] = (LEFT,)  # The MAC addresses of detached ENIs that are still listed.
+    left: Sequence[str] = (DETACHED_MAC,)  # The MAC addresses of detached ENIs that are still listed.
     role: str = "kagemusha-node"
     account: str = "123456789012"  # moto's default account.
     # Additional content, by path below meta-data/.
@@ -62,29 +62,29 @@ class MetadataServer(Listener):
 
     def __init__(self, profile: Profile, host: str = "127.0.0.1", port: int = 0) -> None:
         self.profile, self.down = profile, False
-        self.failing = "none"
+        self.failing_prefix = "none"
         self.requests = 0  # The number of requests received, including rejected requests.
         self._tokens: dict[str, float] = {}  # token -> monotonic expiry time
-        super().__init__(host, port, self._answer)
+        super().__init__(host, port, self._handle_request)
 
-    def _answer(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
+    def _handle_request(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
         self.requests += 1
         if self.down:
             return reply(start, 503, b"")
         if environ["REQUEST_METHOD"] == "PUT":
-            return self._token(environ, start)
+            return self._issue_token(environ, start)
         if self._tokens.get(environ.get("HTTP_X_AWS_EC2_METADATA_TOKEN", ""), 0.0) < time.monotonic():
             return reply(start, 401, b"")
-        if environ["PATH_INFO"].startswith(self.failing):
+        if environ["PATH_INFO"].startswith(self.failing_prefix):
             return reply(start, 503, b"")
         page = self.profile.pages().get(environ["PATH_INFO"].rstrip("/"))
         return reply(start, 404, b"") if page is None else reply(start, 200, page.encode())
 
-    def _token(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
+    def _issue_token(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
         ttl = environ.get("HTTP_X_AWS_EC2_METADATA_TOKEN_TTL_SECONDS", "")
         if environ["PATH_INFO"] != "/latest/api/token" or not ttl.isdigit():
             return reply(start, 400, b"")
-        if not 1 <= int(ttl) <= LONGEST_TOKEN_S:
+        if not 1 <= int(ttl) <= MAX_TOKEN_TTL_S:
             return reply(start, 400, b"")
         token = secrets.token_urlsafe(16)
         self._tokens[token] = time.monotonic() + int(ttl)

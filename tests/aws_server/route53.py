@@ -21,14 +21,14 @@ _moto_create_zone = Route53.create_hosted_zone
 _moto_get_zone = Route53.get_hosted_zone
 _moto_zone_id = HostedZoneIdentifier.generate
 _numbers = itertools.count(1)
-_asked: set[str] = set()  # The IDs of the changes that GetChange has been called for.
+_polled_changes: set[str] = set()  # The IDs of the changes that GetChange has been called for.
 
 
 def patches() -> tuple[tuple[type, str, object], ...]:
     """Return the class, the attribute name and the replacement for each moto patch."""
     return (
         (Route53Backend, "change_resource_record_sets", _change_records),
-        (Route53, "change_resource_record_sets", _answer_change),
+        (Route53, "change_resource_record_sets", _handle_change_request),
         (Route53, "get_change", _get_change),
         (Route53, "create_hosted_zone", _create_zone),
         (Route53, "get_hosted_zone", _get_zone),
@@ -58,7 +58,7 @@ def _get_zone(response: Any) -> ActionResult:
     return ActionResult(zone.result)
 
 
-def _answer_change(response: Any) -> ActionResult:
+def _handle_change_request(response: Any) -> ActionResult:
     response.backend.change_resource_record_sets(
         response._get_param("HostedZoneId"), response._get_param("ChangeBatch.Changes")
     )
@@ -67,8 +67,8 @@ def _answer_change(response: Any) -> ActionResult:
 
 def _get_change(response: Any) -> ActionResult:
     name = response._get_param("Id")
-    status = "INSYNC" if name in _asked else "PENDING"
-    _asked.add(name)
+    status = "INSYNC" if name in _polled_changes else "PENDING"
+    _polled_changes.add(name)
     return _change_info(name, status)
 
 
@@ -93,32 +93,38 @@ def _change_records(backend: Any, zone_id: str, changes: list[dict[str, Any]]) -
 def _apply(action: str, wanted: Any, records: dict[Any, Any], zone: str) -> None:
     key, description = _key(wanted), f"[name='{wanted.name}', type='{wanted.type}']"
     if not f".{wanted.name}".endswith(f".{zone}"):
-        raise _refusal(f"RRSet with DNS name {wanted.name} is not permitted in zone {zone}")
+        raise _invalid_batch_error(f"RRSet with DNS name {wanted.name} is not permitted in zone {zone}")
     present = records.get(key)
     match action:
         case "DELETE":
             if present is None:
-                raise _refusal(f"Tried to delete resource record set {description} but it was not found")
+                raise _invalid_batch_error(
+                    f"Tried to delete resource record set {description} but it was not found"
+                )
             if _content(present) != _content(wanted):
                 text = "but the values provided do not match the current values"
-                raise _refusal(f"Tried to delete resource record set {description} {text}")
+                raise _invalid_batch_error(f"Tried to delete resource record set {description} {text}")
             del records[key]
         case "CREATE":
             if present is not None:
-                raise _refusal(f"Tried to create resource record set {description} but it already exists")
-            _refuse_beside_cname(wanted, records, description)
+                raise _invalid_batch_error(
+                    f"Tried to create resource record set {description} but it already exists"
+                )
+            _reject_cname_conflict(wanted, records, description)
             records[key] = wanted
         case "UPSERT":
             records[key] = wanted
 
 
-def _refuse_beside_cname(wanted: Any, records: Mapping[Any, Any], what: str) -> None:
+def _reject_cname_conflict(wanted: Any, records: Mapping[Any, Any], description: str) -> None:
     types = {record.type for record in records.values() if record.name == wanted.name}
     if "CNAME" in types or (wanted.type == "CNAME" and types):
-        raise _refusal(f"RRSet of type {wanted.type} with DNS name {what} conflicts with a CNAME")
+        raise _invalid_batch_error(
+            f"RRSet of type {wanted.type} with DNS name {description} conflicts with a CNAME"
+        )
 
 
-def _refusal(text: str) -> Route53ClientError:
+def _invalid_batch_error(text: str) -> Route53ClientError:
     return Route53ClientError("InvalidChangeBatch", f"[{text}]")
 
 

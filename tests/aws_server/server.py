@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Self, cast
 import boto3
 from botocore.config import Config
 
+from tests.aws_server.api_behavior import SETUP_KEY
 from tests.aws_server.app import AwsApp
 from tests.aws_server.control import Control
-from tests.aws_server.habits import SCENE
 from tests.aws_server.http import Listener
 from tests.aws_server.metadata import MetadataServer, Profile
 from tests.aws_server.world import REGION, World, reference_world
@@ -48,31 +48,31 @@ class AwsServer:
             client = self._client(service)
             getattr(client, WARM_UP[service])()
             client.close()
-        self.forget_calls()
+        self.clear_calls_and_faults()
 
-    def ec2(self, key: str = SCENE) -> EC2Client:
+    def ec2(self, key: str = SETUP_KEY) -> EC2Client:
         """Return a shared EC2 client for test setup. Close it after use; it reconnects for the next
         caller.
         """
         return cast("EC2Client", self._client("ec2", key))
 
-    def dynamodb(self, key: str = SCENE) -> DynamoDBClient:
+    def dynamodb(self, key: str = SETUP_KEY) -> DynamoDBClient:
         """Return a shared DynamoDB client for test setup. Close it after use; it reconnects for the next
         caller.
         """
         return cast("DynamoDBClient", self._client("dynamodb", key))
 
-    def s3(self, key: str = SCENE) -> S3Client:
+    def s3(self, key: str = SETUP_KEY) -> S3Client:
         """Return a shared S3 client for test setup. Close it after use; it reconnects for the next caller."""
         return cast("S3Client", self._client("s3", key))
 
-    def elbv2(self, key: str = SCENE) -> ElasticLoadBalancingv2Client:
+    def elbv2(self, key: str = SETUP_KEY) -> ElasticLoadBalancingv2Client:
         """Return a shared ELBv2 client for test setup. Close it after use; it reconnects for the next
         caller.
         """
         return cast("ElasticLoadBalancingv2Client", self._client("elbv2", key))
 
-    def lay_world(self) -> World:
+    def load_reference_cluster(self) -> World:
         """Replace the EC2 state with the reference cluster and return the cluster's description.
 
         The first call expects an empty EC2 and creates the cluster through the API. Later calls restore a
@@ -81,10 +81,10 @@ class AwsServer:
         if self._world is None:
             with closing(self.ec2()) as client:
                 world = reference_world(client)
-            self._world = world, self._app.kept_ec2(REGION)
-            self.forget_calls()
+            self._world = world, self._app.dump_ec2(REGION)
+            self.clear_calls_and_faults()
         world, ec2_state = self._world
-        self._app.lay_ec2(REGION, ec2_state)
+        self._app.restore_ec2(REGION, ec2_state)
         return world
 
     def add_metadata(self, profile: Profile, host: str = "127.0.0.1", port: int = 0) -> MetadataServer:
@@ -93,9 +93,9 @@ class AwsServer:
         self._metadata.append(server)
         return server
 
-    def forget_calls(self) -> None:
+    def clear_calls_and_faults(self) -> None:
         """Clear the journal and the fault rules, but keep the AWS resources."""
-        self._app.faults.forget()
+        self._app.faults.clear()
 
     def close(self) -> None:
         """Abort hanging calls and stop all server threads."""
@@ -113,7 +113,7 @@ class AwsServer:
     ) -> None:
         self.close()
 
-    def _client(self, service: str, key: str = SCENE) -> Any:
+    def _client(self, service: str, key: str = SETUP_KEY) -> Any:
         if (service, key) not in self._clients:
             self._clients[service, key] = self._session.client(  # type: ignore[call-overload]
                 service,

@@ -15,8 +15,20 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from tests.bench import console, cost, crowd, growth, members, mirror, outages, peers, route_flip, stress, web
-from tests.bench.figures import HEAD, Figure
+from tests.bench import (
+    backend_faults,
+    console,
+    cost,
+    large_cluster,
+    manager_comparison,
+    mirror,
+    outages,
+    route_flip,
+    scaling,
+    stress,
+    web,
+)
+from tests.bench.figures import TABLE_HEADER, Figure
 from tests.machines.machine import PROJECT
 
 OUTPUT = PROJECT / "build/bench.json"
@@ -27,7 +39,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="use fewer repetitions, for development")
     parser.add_argument("--strict", action="store_true", help="exit with 1 if a result misses its budget")
-    parser.add_argument("part", nargs="*", help="run only these benchmarks: " + ", ".join(_parts(quick=True)))
+    parser.add_argument(
+        "part", nargs="*", help="run only these benchmarks: " + ", ".join(_benchmarks(quick=True))
+    )
     parser.add_argument(
         "--row",
         action="append",
@@ -35,18 +49,18 @@ def main() -> int:
         help="measure only this row of the `mirror` benchmark; may be repeated",
     )
     options = parser.parse_args()
-    parts = _parts(quick=options.quick, mirror_rows=options.row or mirror.ROWS)
+    parts = _benchmarks(quick=options.quick, mirror_rows=options.row or mirror.ROWS)
     if unknown := [name for name in options.part if name not in parts]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
 
     started_at, figures = time.monotonic(), list[Figure]()
-    print(f"{_machine()}\n\n{HEAD}", flush=True)
+    print(f"{_describe_host()}\n\n{TABLE_HEADER}", flush=True)
     for name in options.part or parts:
         for figure in parts[name]():
             figures.append(figure)
             print(figure.line(), flush=True)
-    _write(OUTPUT, figures)
-    over = sum(figure.over for figure in figures)
+    _write_results(OUTPUT, figures)
+    over = sum(figure.misses_budget for figure in figures)
     took_s = time.monotonic() - started_at
     print(
         f"\n{over} of {len(figures)} results missed their budget. Final load: {os.getloadavg()[0]:.1f}. "
@@ -55,7 +69,7 @@ def main() -> int:
     return int(options.strict and over > 0)
 
 
-def _parts(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callable[[], Iterator[Figure]]]:
+def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callable[[], Iterator[Figure]]]:
     times = 3 if quick else 10
     return {
         "balanced": lambda: outages.outages("balanced", times),
@@ -67,21 +81,21 @@ def _parts(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callabl
         "idle": lambda: cost.idle(5 if quick else 30),
         "memory": cost.memory_without_aws,
         "status": lambda: cost.status(times),
-        "crowd": lambda: crowd.figures("balanced", 30 if quick else 60),
-        "crowd-conservative": lambda: crowd.figures("conservative", 30 if quick else 60),
-        "growth": lambda: growth.growth(quick=quick),
+        "crowd": lambda: large_cluster.figures("balanced", 30 if quick else 60),
+        "crowd-conservative": lambda: large_cluster.figures("conservative", 30 if quick else 60),
+        "growth": lambda: scaling.growth(quick=quick),
         "console": lambda: console.heartbeats(15 if quick else 60),
         "route-flip": lambda: route_flip.figures(times),
         "mirror": lambda: mirror.figures(mirror_rows, 3 if quick else 8),
-        "peers": lambda: peers.figures(times, 15 if quick else 60),
+        "peers": lambda: manager_comparison.figures(times, 15 if quick else 60),
         "web": lambda: web.figures(3 if quick else 7, 20 if quick else 60),
-        "members": lambda: members.figures(times),
+        "members": lambda: backend_faults.figures(times),
         "stress-balanced": lambda: stress.false_failovers("balanced", 60 if quick else 600),
         "stress-fast": lambda: stress.false_failovers("fast", 60 if quick else 600),
     }
 
 
-def _machine() -> str:
+def _describe_host() -> str:
     """Describe the host on which the benchmarks run: cores, kernel, Python version and current load."""
     load = os.getloadavg()[0]
     return (
@@ -90,9 +104,9 @@ def _machine() -> str:
     )
 
 
-def _write(path: Path, figures: list[Figure]) -> None:
+def _write_results(path: Path, figures: list[Figure]) -> None:
     path.parent.mkdir(exist_ok=True)
-    content = {"machine": _machine(), "figures": [figure.as_json() for figure in figures]}
+    content = {"machine": _describe_host(), "figures": [figure.as_json() for figure in figures]}
     path.write_text(json.dumps(content, indent=2) + "\n")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.bench import pairs, rivals
+from tests.bench import other_managers, pairs
 from tests.bench.pairs import ADDRESS, APPLICATION_PORT, CLIENT, DEVICE, ENGINE
 from tests.machines.lab import VIRTUAL_ADDRESS
 
@@ -47,15 +47,15 @@ class Kagemusha(pairs.Kagemusha):
         self.vpc.run("sh", "-ec", START_MEMBER)
 
 
-class Keepalived(rivals.Keepalived):
+class Keepalived(other_managers.Keepalived):
     """A keepalived cluster in which HAProxy runs on both nodes and keepalived checks that it is running."""
 
     def _build(self) -> None:
         super()._build()
         self.vpc.run("sh", "-ec", START_MEMBER)
 
-    def begin(self, node: str) -> None:
+    def start_daemons(self, node: str) -> None:
         """Install HAProxy as the tracked application, then start it and keepalived on `node`."""
-        self._put(node, "haproxy.cfg", CONFIGURATION, 0o644)
-        self._put(node, "application", SCRIPT, 0o755)
-        super().begin(node)
+        self._write_file(node, "haproxy.cfg", CONFIGURATION, 0o644)
+        self._write_file(node, "application", SCRIPT, 0o755)
+        super().start_daemons(node)

@@ -14,15 +14,15 @@ from agent.api.client import AgentClient
 from agent.api.transport import tokens
 from agent.console import ports
 from tests.bench.figures import Figure
-from tests.bench.stress import INTERVAL_MS, read, wait_connected, watched
+from tests.bench.stress import INTERVAL_MS, capturing_heartbeats, read_capture, wait_connected
 from tests.demo.consoles import Consoles
 from tests.machines.lab import ClusterLab
 
-LATER_MS = 5.0
-KILLED_EVERY_S = 5.0
-WITHIN_S = 20.0
-TURNS = 4
-CROWD = 60  # The number of concurrent connections. The console accepts 64.
+DELAY_BUDGET_MS = 5.0
+KILL_INTERVAL_S = 5.0
+TIMEOUT_S = 20.0
+ROUNDS = 4
+FLOOD_CONNECTIONS = 60  # The number of concurrent connections. The console accepts 64.
 FLOOD = """
 import http.client, os, signal, sys, threading
 port, token, begun = int(sys.argv[1]), sys.argv[2], threading.Event()
@@ -59,30 +59,36 @@ def heartbeats(seconds: float) -> Iterator[Figure]:
         cases: dict[str, Callable[[Consoles, str], AbstractContextManager[None]]] = {
             "flooded by a guest": _flooded,
             "that hangs": _hanging,
-            "killed every 5 s": _killed,
+            "killed every 5 s": _killed_repeatedly,
         }
         with Consoles(lab) as consoles:
             settings = AgentClient(lab.machines["db-01"].path("/run/kagemusha/agent.sock")).console()
-            token = tokens.write(tokens.make("session", "bench", "guest"), bytes.fromhex(settings.secrets[0]))
+            token = tokens.encode_token(
+                tokens.issue_token("session", "bench", "guest"), bytes.fromhex(settings.secrets[0])
+            )
             for label, case in cases.items():
                 baseline, disturbed = list[float](), list[float]()
-                for _ in range(TURNS):
-                    baseline += _late_ms(lab, seconds / TURNS, nullcontext())
-                    disturbed += _late_ms(lab, seconds / TURNS, case(consoles, token))
+                for _ in range(ROUNDS):
+                    baseline += _heartbeat_delays_ms(lab, seconds / ROUNDS, nullcontext())
+                    disturbed += _heartbeat_delays_ms(lab, seconds / ROUNDS, case(consoles, token))
                 yield Figure("heartbeat late by, without a console, p99", "ms", (_p99(baseline),))
                 increase_ms = _p99(disturbed) - _p99(baseline)
-                yield Figure(f"heartbeats later, with a console {label}", "ms", (increase_ms,), LATER_MS)
+                yield Figure(
+                    f"heartbeats later, with a console {label}", "ms", (increase_ms,), DELAY_BUDGET_MS
+                )
 
 
 def _p99(late_ms: list[float]) -> float:
     return sorted(late_ms)[round(0.99 * (len(late_ms) - 1))]
 
 
-def _late_ms(lab: ClusterLab, seconds: float, beside: AbstractContextManager[None]) -> list[float]:
+def _heartbeat_delays_ms(
+    lab: ClusterLab, seconds: float, disturbance: AbstractContextManager[None]
+) -> list[float]:
     capture_file = lab.directory / f"heartbeats-{time.monotonic_ns()}"
-    with beside, watched(lab, capture_file):
+    with disturbance, capturing_heartbeats(lab, capture_file):
         time.sleep(seconds)
-        return read(capture_file, INTERVAL_MS["balanced"])[0]
+        return read_capture(capture_file, INTERVAL_MS["balanced"])[0]
 
 
 @contextmanager
@@ -96,7 +102,7 @@ def _flooded(consoles: Consoles, token: str) -> Iterator[None]:
         FLOOD,
         str(ports.FIRST_PORT),
         f"Bearer {token}",
-        str(CROWD),
+        str(FLOOD_CONNECTIONS),
     )
     # This process simulates clients on other hosts.
     flood = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
@@ -106,7 +112,7 @@ def _flooded(consoles: Consoles, token: str) -> Iterator[None]:
         yield
     finally:
         flood.terminate()
-        flood.communicate(timeout=WITHIN_S)
+        flood.communicate(timeout=TIMEOUT_S)
 
 
 @contextmanager
@@ -122,13 +128,13 @@ def _hanging(consoles: Consoles, token: str) -> Iterator[None]:
 
 
 @contextmanager
-def _killed(consoles: Consoles, _token: str) -> Iterator[None]:
+def _killed_repeatedly(consoles: Consoles, _token: str) -> Iterator[None]:
     """Kill and restart the console every 5 s, which is the delay with which systemd would restart it."""
     stop = Event()
 
     def kill() -> None:
-        while not stop.wait(KILLED_EVERY_S):
-            consoles.end("db-01")
+        while not stop.wait(KILL_INTERVAL_S):
+            consoles.kill("db-01")
             consoles.start("db-01")
 
     killer = Thread(target=kill)

@@ -77,14 +77,14 @@ def crashes(times: int) -> Iterator[Figure]:
         yield Figure(
             "kill -9 of the active's agent: heartbeats back",
             "s",
-            tuple(_crash(lab) for _ in range(times)),
+            tuple(_crash_recovery_s(lab) for _ in range(times)),
             1.0,
         )
         lost = lab.events("db-02", "peer-lost")
         assert not lost, lost
 
 
-def _crash(lab: ClusterLab) -> float:
+def _crash_recovery_s(lab: ClusterLab) -> float:
     lab.agents["db-01"].signal(signal.SIGKILL)
     killed_at = time.monotonic()
     time.sleep(0.05)  # Let the heartbeats that are in flight arrive.

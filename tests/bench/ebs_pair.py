@@ -81,7 +81,7 @@ class EbsPair:
 
     def write(self, device: str, options: str) -> None:
         """Run fio on the source."""
-        self.source.run(*_FIO, f"--filename={device}", *options.split(), within_s=TIMEOUT_S)
+        self.source.run(*_FIO, f"--filename={device}", *options.split(), timeout_s=TIMEOUT_S)
 
     def measure_writes(
         self, device: str, options: str, ramp_s: int, seconds: int

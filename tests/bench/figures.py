@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-HEAD = f"{'':58}{'n':>4}{'min':>9}{'median':>9}{'max':>9}{'budget':>9}"
+TABLE_HEADER = f"{'':58}{'n':>4}{'min':>9}{'median':>9}{'max':>9}{'budget':>9}"
 
 
 @dataclass(frozen=True)
@@ -17,22 +17,22 @@ class Figure:
     The result meets its budget only if every value does.
     """
 
-    what: str
+    label: str
     unit: str  # For example "s", "MB" or "% of a core". A ratio has the unit "of it".
     values: tuple[float, ...]
     budget: float | None = None  # None if the result is reported only for comparison.
-    where: str = ""  # Details for a second line, such as the median duration of each step.
+    details: str = ""  # Details for a second line, such as the median duration of each step.
     at_least: bool = False  # Whether the budget is a lower bound instead of an upper bound.
 
     @property
-    def over(self) -> bool:
+    def misses_budget(self) -> bool:
         """Return whether any value misses the budget."""
         if self.budget is None:
             return False
         return min(self.values) < self.budget if self.at_least else max(self.values) > self.budget
 
     @property
-    def _missed(self) -> str:
+    def _miss_verdict(self) -> str:
         return "UNDER" if self.at_least else "OVER"
 
     def line(self) -> str:
@@ -43,22 +43,22 @@ class Figure:
         )
         budget, verdict = f"{'-':>9}", ""
         if self.budget is not None:
-            budget, verdict = f"{self.budget:9.{digits}f}", self._missed if self.over else "ok"
-        line = f"{self.what:58}{len(self.values):4}{numbers}{budget} {self.unit} {verdict}".rstrip()
-        return f"{line}\n    {self.where}" if self.where else line
+            budget, verdict = f"{self.budget:9.{digits}f}", self._miss_verdict if self.misses_budget else "ok"
+        line = f"{self.label:58}{len(self.values):4}{numbers}{budget} {self.unit} {verdict}".rstrip()
+        return f"{line}\n    {self.details}" if self.details else line
 
     def as_json(self) -> dict[str, Any]:
         """Return the result in the format of build/bench.json."""
         return {
-            "what": self.what,
+            "what": self.label,
             "unit": self.unit,
             "min": round(min(self.values), 4),
             "median": round(median(self.values), 4),
             "max": round(max(self.values), 4),
             "budget": self.budget,
-            "over": self.over,
+            "over": self.misses_budget,
             "values": [round(value, 4) for value in self.values],
-            "where": self.where,
+            "where": self.details,
         }
 
 

@@ -1,6 +1,6 @@
 """Compare the write performance of the mirror with DRBD protocol C and the bare disk, on a model of EBS.
 
-docs/benchmarks.md describes the method. Each device is measured in a new pair of guests, one pair at a time.
+docs/reference/benchmarks.md describes the method. Each device is measured in a new pair of guests, one pair at a time.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
     """Measure the named rows of the result table, running each workload on each device for `seconds`."""
     try:
         _require_tools()
-    except image.NotBuilt as reason:
+    except image.LabUnavailableError as reason:
         print(f"mirror: not measured: {reason}")
         return
     devices, modes = list[Comparison](), list[Comparison]()
@@ -91,7 +91,9 @@ def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
 def _require_tools() -> None:
     image.require()
     if missing := [program for program in ("fio", "drbdadm") if not shutil.which(program)]:
-        raise image.NotBuilt(f"{' and '.join(missing)} not found: run `requirements/bootstrap.sh bench`")
+        raise image.LabUnavailableError(
+            f"{' and '.join(missing)} not found: run `requirements/bootstrap.sh bench`"
+        )
 
 
 def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int) -> list[Comparison]:
@@ -106,7 +108,7 @@ def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int)
                     rate, observation = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
                     cells[workload][device.name] = Cell(rate * workload.per_write, observation.cpu)
                 elif not isinstance(device, BareDisk):
-                    cells[workload][device.name] = _measure_copy(device, seconds)
+                    cells[workload][device.name] = _measure_full_resync(device, seconds)
     return [
         Comparison(workload.title, workload.unit, row, Mirror.name, Drbd.name, workload.min_ratio)
         for workload, row in cells.items()
@@ -130,8 +132,8 @@ def _measure_writes(device: Device, options: str, ramp_s: int, seconds: int) -> 
     return result
 
 
-def _measure_copy(device: Drbd | Mirror, seconds: int) -> Cell:
-    with device.full_copy():
+def _measure_full_resync(device: Drbd | Mirror, seconds: int) -> Cell:
+    with device.full_resync():
         # A resync writes in bursts, so observe it for twice as long.
         observation = device.pair.observe(device.pair.target, 2 * RAMP_S, 2 * seconds)
     return Cell(observation.target_bytes_per_s / 1e6, observation.cpu)

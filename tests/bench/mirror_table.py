@@ -1,4 +1,4 @@
-"""Results of the mirror benchmark, as `Figure` objects and as a Markdown table for docs/benchmarks.md."""
+"""Results of the mirror benchmark, as `Figure` objects and as a Markdown table for docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Comparison:
     def figures(self) -> Iterator[Figure]:
         """Yield each rate, and then the ratio with its budget."""
         for name, cell in self.cells.items():
-            yield Figure(f"{name}: {self.title}", self.unit, (cell.rate,), where=str(cell.cpu))
+            yield Figure(f"{name}: {self.title}", self.unit, (cell.rate,), details=str(cell.cpu))
         title = f"{self.subject}, of {self.baseline}: {self.title}"
         yield Figure(title, "of it", (self.ratio,), self.min_ratio, at_least=True)
 

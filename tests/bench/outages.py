@@ -11,10 +11,10 @@ from tests.machines.client import Client, now_s
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, PORT, ClusterLab
 from tests.machines.settings import Settings
 
-CALM_S = 0.5  # How long the client must be served before and after each measurement.
-WITHIN_S = 30.0
+STABLE_S = 0.5  # How long the client must be served before and after each measurement.
+TIMEOUT_S = 30.0
 # The time for a restarted node to vote again. Until then the owner counts as alone; see `arbiter_silence`.
-VOTES_AGAIN_S = 3.0
+REJOIN_VOTE_DELAY_S = 3.0
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 ADDRESS_AND_ROUTE: Settings = {
     f"{RESOURCE}.cyss_cbgrn": None,
@@ -30,7 +30,7 @@ def outages(preset: str, times: int) -> Iterator[Figure]:
     one.
     """
     with ClusterLab({"cluster.preset": preset}) as lab:
-        client = _started(lab)
+        client = _start_cluster(lab)
         samples = [_switchover(lab, client) for _ in range(times)]
         yield _figure(f"switchover, {preset}", samples, 0.3)
         samples = [_failover(lab, client) for _ in range(times)]
@@ -44,7 +44,7 @@ def address_and_route(times: int) -> Iterator[Figure]:
     nodes.
     """
     with ClusterLab(ADDRESS_AND_ROUTE) as lab:
-        client = _started(lab, ENGINE)
+        client = _start_cluster(lab, ENGINE)
         samples = [_switchover(lab, client) for _ in range(times)]
         yield _figure("switchover of address and route only, balanced", samples, 0.05)
 
@@ -55,7 +55,7 @@ def address_beside_route(times: int) -> Iterator[Figure]:
     The result has no budget. It is reported for comparison with `address_and_route`.
     """
     with ClusterLab({**ADDRESS_AND_ROUTE, f"{RESOURCE}.ip-vip.depends_on": []}) as lab:
-        client = _started(lab, ENGINE)
+        client = _start_cluster(lab, ENGINE)
         samples = [_switchover(lab, client) for _ in range(times)]
         yield _figure("the same, address beside route", samples, None)
 
@@ -78,39 +78,39 @@ def removal(times: int) -> Iterator[Figure]:
         yield Figure("remove of address and route, no network", "s", tuple(seconds), 0.2)
 
 
-def _started(lab: ClusterLab, application: tuple[str, ...] | None = None) -> Client:
+def _start_cluster(lab: ClusterLab, application: tuple[str, ...] | None = None) -> Client:
     lab.start()
     for node in NODES:
         if application:
             lab.machines[node].run(*application)
     lab.begin_on("db-01")
     client = lab.start_client()
-    _ready(lab, client)
+    _wait_until_ready(lab, client)
     return client
 
 
-def _ready(lab: ClusterLab, client: Client) -> None:
+def _wait_until_ready(lab: ClusterLab, client: Client) -> None:
     """Wait until both nodes are eligible, all comm paths are up and the client is being served."""
     lab.wait_until(
         lambda: (
             all(status.eligible for node in NODES for status in lab.hierarchy(node).nodes.values())
             and all(peer.comm == "up" for node in NODES for peer in lab.status(node).nodes)
         ),
-        WITHIN_S,
+        TIMEOUT_S,
         "both nodes are eligible to run the hierarchy",
     )
-    stable_at = now_s() + CALM_S
-    lab.wait_until(lambda: client.working_since(stable_at), WITHIN_S, "the client is served")
+    stable_at = now_s() + STABLE_S
+    lab.wait_until(lambda: client.working_since(stable_at), TIMEOUT_S, "the client is served")
 
 
 def _failover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]:
     active, standby = _roles(lab)
     since = now_s()
     lab.power_off(active)
-    sample = _after(lab, client, since, standby)
+    sample = _measure_outage(lab, client, since, standby)
     lab.start(active)
-    _ready(lab, client)
-    time.sleep(VOTES_AGAIN_S)
+    _wait_until_ready(lab, client)
+    time.sleep(REJOIN_VOTE_DELAY_S)
     return sample
 
 
@@ -118,21 +118,23 @@ def _switchover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]
     active, standby = _roles(lab)
     since = now_s()
     lab.api(active).bring_in_service(HIERARCHY, standby)
-    sample = _after(lab, client, since, standby)
-    _ready(lab, client)
+    sample = _measure_outage(lab, client, since, standby)
+    _wait_until_ready(lab, client)
     return sample
 
 
-def _after(lab: ClusterLab, client: Client, since: float, new: str) -> tuple[float, TimelineReport]:
+def _measure_outage(
+    lab: ClusterLab, client: Client, since: float, new_owner: str
+) -> tuple[float, TimelineReport]:
     """Wait until node `new_owner` serves the client steadily, and return the longest outage and the move's
     timeline.
 
     Only outages after the time `since` count.
     """
-    lab.wait_in_service(new)
-    stable_at = now_s() + CALM_S
-    lab.wait_until(lambda: client.working_since(stable_at), WITHIN_S, "the client is served again")
-    return client.outage_s(since, stable_at), lab.timelines(new)[0]
+    lab.wait_in_service(new_owner)
+    stable_at = now_s() + STABLE_S
+    lab.wait_until(lambda: client.working_since(stable_at), TIMEOUT_S, "the client is served again")
+    return client.outage_s(since, stable_at), lab.timelines(new_owner)[0]
 
 
 def _roles(lab: ClusterLab) -> tuple[str, str]:
@@ -140,8 +142,9 @@ def _roles(lab: ClusterLab) -> tuple[str, str]:
     return active, next(node for node in NODES if node != active)
 
 
-def _figure(what: str, seen: list[tuple[float, TimelineReport]], budget_s: float | None) -> Figure:
+def _figure(label: str, samples: list[tuple[float, TimelineReport]], budget_s: float | None) -> Figure:
     steps = [
-        [(step.name.partition(" of ")[0], step.length_ms) for step in timeline.steps] for _, timeline in seen
+        [(step.name.partition(" of ")[0], step.length_ms) for step in timeline.steps]
+        for _, timeline in samples
     ]
-    return Figure(f"{what}: outage", "s", tuple(outage for outage, _ in seen), budget_s, medians(steps))
+    return Figure(f"{label}: outage", "s", tuple(outage for outage, _ in samples), budget_s, medians(steps))

@@ -24,20 +24,23 @@ ADDRESS_PORT, APPLICATION_PORT = 3771, 3770
 # The application's control script, used by the `generic` kit, by keepalived and as an LSB init script.
 APPLICATION = "/mnt/disk/application"
 ENGINE = f"python3 -BES {EXAMPLE}/apps/cyde.py start"
-RUNNING = Path("/run/application")  # The application's pid file.
-ITS_OWN = {"python3", "sh"}  # Processes of the benchmark itself: the engines and the substitute for systemd.
-CALM_S, WITHIN_S = 0.5, 60.0
+PID_FILE = Path("/run/application")  # The application's pid file.
+HARNESS_PROCESSES = {
+    "python3",
+    "sh",
+}  # Processes of the benchmark itself: the engines and the substitute for systemd.
+STABLE_S, TIMEOUT_S = 0.5, 60.0
 TICKS_PER_S, PAGE_BYTES = os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
 
 
-def application_script(port: int, running: Path) -> str:
+def application_script(port: int, pid_file: Path) -> str:
     """Return a shell script that starts, stops and checks the application, whose pid is stored in
     `pid_file`.
     """
     return f"""#!/bin/sh
-alive() {{ read -r pid <{running} && kill -0 "$pid"; }} 2>/dev/null
+alive() {{ read -r pid <{pid_file} && kill -0 "$pid"; }} 2>/dev/null
 case ${{KAGE_ACTION:-$1}} in
-restore | recover | start) alive || {ENGINE} {port} {running}.data {running} ;;
+restore | recover | start) alive || {ENGINE} {port} {pid_file}.data {pid_file} ;;
 remove | stop)
     ! alive || kill "$pid"
     while alive; do sleep 0.01; done ;;
@@ -46,7 +49,7 @@ esac
 """
 
 
-def protected(check_interval: str | None) -> Settings:
+def protected_resources(check_interval: str | None) -> Settings:
     """Return Kagemusha's resource settings for the virtual IP address and the application that depends on
     it.
     """
@@ -72,18 +75,18 @@ class Pair(ClusterLab):
     # Operations that each cluster manager implements differently
 
     @abstractmethod
-    def begin(self, node: str) -> None:
+    def start_daemons(self, node: str) -> None:
         """Start the cluster manager's daemons on a node that has just booted."""
 
     @abstractmethod
-    def whole(self, active: str, standby: str) -> bool:
+    def is_ready_for_takeover(self, active: str, standby: str) -> bool:
         """Return whether the standby could take over immediately."""
 
     @abstractmethod
     def move(self, active: str, standby: str) -> None:
         """Switch the address and the application over from the active node to the standby."""
 
-    def mend(self, node: str) -> None:
+    def reset_node(self, node: str) -> None:
         """Make a running node eligible again after a switchover or after its application was killed."""
 
     # Operations that all cluster managers share
@@ -109,10 +112,10 @@ class Pair(ClusterLab):
                     "sh", "-ec", f"ip address add 10.1.0.{number}/24 dev {DEVICE}; ip link set {DEVICE} up"
                 )
                 node.run("sh", "-ec", f"{ENGINE} {ADDRESS_PORT} /run/address.data /run/address")
-                self._put(name, "application", application_script(APPLICATION_PORT, RUNNING), 0o755)
-                self.begin(name)
+                self._write_file(name, "application", application_script(APPLICATION_PORT, PID_FILE), 0o755)
+                self.start_daemons(name)
 
-    def start_anew(self, node: str) -> None:
+    def power_cycle(self, node: str) -> None:
         """Power off `node` and start it again."""
         self.power_off(node)
         self.start(node)
@@ -128,11 +131,11 @@ class Pair(ClusterLab):
             for node in NODES:
                 if not self.machines[node].on:
                     print(f"    {self.title}: {node} self-fenced; restarting it", flush=True)
-                    self.start_anew(node)
+                    self.power_cycle(node)
             found[:] = [order for order in (NODES, NODES[::-1]) if self.has_address(order[0])]
-            return len(found) == 1 and self.whole(*found[0])
+            return len(found) == 1 and self.is_ready_for_takeover(*found[0])
 
-        self.wait_until(settled, 2 * WITHIN_S, f"{self.title}: both nodes are healthy")
+        self.wait_until(settled, 2 * TIMEOUT_S, f"{self.title}: both nodes are healthy")
         return found[0]
 
     def has_address(self, node: str) -> bool:
@@ -157,9 +160,9 @@ class Pair(ClusterLab):
 
     def kill_application(self, active: str, _standby: str) -> None:
         """Kill only the application on the active node."""
-        self.machines[active].run("sh", "-c", f"kill -9 $(cat {RUNNING})")
+        self.machines[active].run("sh", "-c", f"kill -9 $(cat {PID_FILE})")
 
-    def costs(self, node: str) -> tuple[float, float]:
+    def resource_usage(self, node: str) -> tuple[float, float]:
         """Return the CPU seconds and the resident memory in MB of the cluster manager's processes on `node`.
 
         The CPU time includes the child processes that they have reaped.
@@ -168,36 +171,38 @@ class Pair(ClusterLab):
         for pid in self.machines[node].processes():
             with suppress(FileNotFoundError, ProcessLookupError):  # The process may have exited.
                 name, _, rest = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
-                if name not in ITS_OWN:
+                if name not in HARNESS_PROCESSES:
                     fields = rest.split()
                     cpu_s += sum(map(int, fields[11:15])) / TICKS_PER_S
                     memory_mb += int(fields[21]) * PAGE_BYTES / 2**20
         return cpu_s, memory_mb
 
-    def outage_s(self, port: int, harm: Callable[[str, str], None]) -> float:
+    def outage_s(self, port: int, fault: Callable[[str, str], None]) -> float:
         """Inject `fault`, and return the longest time without a response on `port` until service is stable
         again.
         """
         active, standby = self.roles()
         client = Client(self.vpc, VIRTUAL_ADDRESS, port, (CLIENT,))
-        self._served(client)
+        self._wait_until_served(client)
         since = now_s()
-        harm(active, standby)
+        fault(active, standby)
         if port == ADDRESS_PORT:
-            wait_until(lambda: self.has_address(standby), WITHIN_S, f"{self.title}: {standby} took over", 0.1)
-        outage = client.outage_s(since, self._served(client))
+            wait_until(
+                lambda: self.has_address(standby), TIMEOUT_S, f"{self.title}: {standby} took over", 0.1
+            )
+        outage = client.outage_s(since, self._wait_until_served(client))
         client.stop()
         return outage
 
-    def _served(self, client: Client) -> float:
+    def _wait_until_served(self, client: Client) -> float:
         """Wait until the client has been served for `STABLE_S`, and return the time at which that period
         ended.
         """
         started_at = now_s()
-        wait_until(lambda: client.working_since(started_at), WITHIN_S, f"{self.title}: the client is served")
-        stable_at = now_s() + CALM_S
+        wait_until(lambda: client.working_since(started_at), TIMEOUT_S, f"{self.title}: the client is served")
+        stable_at = now_s() + STABLE_S
         wait_until(
-            lambda: client.working_since(stable_at), WITHIN_S, f"{self.title}: the client is served steadily"
+            lambda: client.working_since(stable_at), TIMEOUT_S, f"{self.title}: the client is served steadily"
         )
         return stable_at
 
@@ -205,9 +210,11 @@ class Pair(ClusterLab):
 class Kagemusha(Pair):
     """A two-node Kagemusha cluster with an arbiter as the third vote."""
 
-    def __init__(self, preset: str, resources: Settings, more: Settings | None = None) -> None:
+    def __init__(self, preset: str, resources: Settings, extra_settings: Settings | None = None) -> None:
         hierarchy = {f"hierarchy.{HIERARCHY}.resource": resources}
-        super().__init__("Kagemusha", preset, {"cluster.preset": preset, **hierarchy, **(more or {})})
+        super().__init__(
+            "Kagemusha", preset, {"cluster.preset": preset, **hierarchy, **(extra_settings or {})}
+        )
 
     def _build(self) -> None:
         super()._build()
@@ -216,11 +223,11 @@ class Kagemusha(Pair):
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.sched_setscheduler(int(thread.name), os.SCHED_RR, os.sched_param(20))
 
-    def begin(self, node: str) -> None:
+    def start_daemons(self, node: str) -> None:
         """Start the agent on `node`. The agent cannot reset the host that runs the benchmark."""
         self.agents[node].start()
 
-    def whole(self, active: str, standby: str) -> bool:
+    def is_ready_for_takeover(self, active: str, standby: str) -> bool:
         """Return whether the hierarchy is in service, and both nodes see an eligible standby and all comm
         paths up.
         """

@@ -62,10 +62,10 @@ class Drbd:
         assert "cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C" in status, status
 
     @contextmanager
-    def full_copy(self) -> Iterator[None]:
+    def full_resync(self) -> Iterator[None]:
         """Start a full resync to the target, and apply the EBS model for the duration of the block."""
         with self.pair.modelled():
-            self.pair.source.run("drbdadm", "invalidate-remote", "bench", within_s=TIMEOUT_S)
+            self.pair.source.run("drbdadm", "invalidate-remote", "bench", timeout_s=TIMEOUT_S)
             yield
 
 
@@ -77,19 +77,19 @@ class Mirror:
     def __init__(self, pair: EbsPair, **parameters: Any) -> None:
         self.pair, self.kit = pair, MirrorLab(pair.lab, tls=True, **parameters)
         self.kit.dead_after_ms = _DEAD_AFTER_MS * pair.scale
-        self.kit.begin_without_copy()
-        self._agreements = len(self.kit.asked(SOURCE))
+        self.kit.set_up_without_resync()
+        self._agreements = len(self.kit.requested_sets(SOURCE))
         self.region_bytes = int(self._in_sysfs("cat bitmap/chunksize"))
         self._scale_timers()
 
     def require_in_sync(self) -> None:
         """Fail unless the target has been in sync since the start."""
-        leg, agreements = self.kit.leg(SOURCE), self.kit.asked(SOURCE)[self._agreements :]
+        leg, agreements = self.kit.leg(SOURCE), self.kit.requested_sets(SOURCE)[self._agreements :]
         assert leg["state"] in {"in-sync", "waiting"}, leg
         assert all(nodes == list(NODES) for nodes in agreements), f"the target was dropped: {agreements}"
 
     @contextmanager
-    def full_copy(self) -> Iterator[None]:
+    def full_resync(self) -> Iterator[None]:
         """Start a full resync to the target, and apply the EBS model and scaled speed limits during the
         block.
 
@@ -117,7 +117,7 @@ class Mirror:
         copy.
         """
         leg = read_image(self.pair.source.data.image)
-        assert leg.bitmap is not None, leg.why
+        assert leg.bitmap is not None, leg.problem
         return len(leg.bitmap.dirty) * leg.bitmap.header.chunk_bytes
 
     def _scale_timers(self) -> None:

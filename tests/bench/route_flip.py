@@ -33,7 +33,7 @@ TABLES = (1, 2, 6, 10)
 BUDGETS_S = {0.2: 0.8, 1.0: 2.5}  # Maps the API latency to the budget, both in seconds.
 DESTINATION = ip_network("10.1.0.10/32")
 BY_TAG = "tag:bench=found"
-START_LIMIT_S = 30
+STOP_TIMEOUT_S = 30
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIABENCH", "AWS_SECRET_ACCESS_KEY": "secret"}
 
 
@@ -47,7 +47,7 @@ def running_server() -> Iterator[dict[str, Any]]:
             yield json.loads(server.stdout.readline())
         finally:
             server.terminate()
-            server.wait(START_LIMIT_S)
+            server.wait(STOP_TIMEOUT_S)
 
 
 def make_tables(url: str, vpc: str, interface: str, count: int) -> tuple[str, ...]:
@@ -70,11 +70,11 @@ async def no_command(*argv: str, env: object = None, log: object = None) -> NoRe
     raise AssertionError(argv)
 
 
-async def flip(interface: str, **which: Any) -> float:
+async def flip(interface: str, **table_selection: Any) -> float:
     """Return the duration in seconds of one `restore` by a new kit instance that has only run one quick
     check.
     """
-    parameters = RouteParameters(destination=DESTINATION, interface=interface, **which)
+    parameters = RouteParameters(destination=DESTINATION, interface=interface, **table_selection)
     with tempfile.TemporaryDirectory() as state_dir, closing(AwsSession(REGION)) as aws:
         site = Site(state_dir=Path(state_dir))
         kit = RouteKit(parameters, Tools(tag="route", node="bench", run=no_command, aws=aws, site=site))

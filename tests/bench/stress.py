@@ -21,7 +21,7 @@ INTERVAL_MS = {"balanced": 250, "fast": 37}
 DEAD_AFTER_MS = {"balanced": 2_000, "fast": 300}
 PORT = 7400
 SPIN = "while True: pass"
-MOVES = ("ownership-taken", "failover-begun", "fencing-myself")
+FAILOVER_EVENTS = ("ownership-taken", "failover-begun", "fencing-myself")
 
 
 def false_failovers(preset: str, seconds: float) -> Iterator[Figure]:
@@ -32,16 +32,16 @@ def false_failovers(preset: str, seconds: float) -> Iterator[Figure]:
         wait_connected(lab)
         started_at_ms = round(time.time() * 1_000)
         capture_file = lab.directory / "heartbeats"
-        with watched(lab, capture_file), _busy(4 * (os.cpu_count() or 1)):
+        with capturing_heartbeats(lab, capture_file), _busy(4 * (os.cpu_count() or 1)):
             time.sleep(seconds)
         # A node that has self-fenced does not respond.
-        alive = [node for node in NODES if _answers(lab, node)]
+        alive = [node for node in NODES if _responds(lab, node)]
         events = [event for node in alive for event in lab.events(node) if event.at_ms >= started_at_ms]
         owner = ", ".join(node for node in NODES if lab.in_service(node)) or "no node"
-        gaps_ms, stalls_ms = read(capture_file, INTERVAL_MS[preset])
+        gaps_ms, stalls_ms = read_capture(capture_file, INTERVAL_MS[preset])
     losses = [event for event in events if event.kind == "peer-lost"]
-    moves = [event for event in events if event.kind in MOVES]
-    paused_ms = [event.took_ms or _told_ms(event.text) for event in events if event.kind == "paused"]
+    moves = [event for event in events if event.kind in FAILOVER_EVENTS]
+    paused_ms = [event.took_ms or _parse_pause_ms(event.text) for event in events if event.kind == "paused"]
     stall_ms = max([*stalls_ms, *paused_ms], default=0)
     failovers = len(moves) + len(NODES) - len(alive)
     label = f"{preset}: all cores busy fourfold for {seconds:.0f} s:"
@@ -56,7 +56,7 @@ def false_failovers(preset: str, seconds: float) -> Iterator[Figure]:
         yield Figure(f"{label} heartbeat late by, {name}", "ms", (late_ms,))
 
 
-def _answers(lab: ClusterLab, node: str) -> bool:
+def _responds(lab: ClusterLab, node: str) -> bool:
     try:
         lab.status(node)
     except ApiError:
@@ -74,12 +74,21 @@ def wait_connected(lab: ClusterLab) -> None:
 
 
 @contextmanager
-def watched(lab: ClusterLab, seen: Path) -> Iterator[None]:
+def capturing_heartbeats(lab: ClusterLab, capture_file: Path) -> Iterator[None]:
     """Record the timestamps of db-01's heartbeats on one comm path in `capture_file` during the block."""
-    argv = (sys.executable, "-m", "tests.bench.pulse", str(seen), "db-01-eth0.p", str(PORT))
+    argv = (
+        sys.executable,
+        "-m",
+        "tests.bench.heartbeat_capture",
+        str(capture_file),
+        "db-01-eth0.p",
+        str(PORT),
+    )
     pulse = lab.vpc.spawn(*argv, log="pulse.log")
     try:
-        wait_until(lambda: seen.exists() and seen.stat().st_size > 0, 10, "heartbeats are seen")
+        wait_until(
+            lambda: capture_file.exists() and capture_file.stat().st_size > 0, 10, "heartbeats are seen"
+        )
         yield
     finally:
         pulse.stop()
@@ -96,18 +105,20 @@ def _busy(processes: int) -> Iterator[None]:
             process.wait()
 
 
-def read(seen: Path, interval_ms: int) -> tuple[list[float], list[float]]:
+def read_capture(capture_file: Path, interval_ms: int) -> tuple[list[float], list[float]]:
     """Parse a heartbeat capture, and return the sorted heartbeat delays and the host's stalls, both in ms.
 
     A delay is the time by which the gap between two consecutive heartbeats exceeded `interval_ms`.
     """
-    lines = [line.split() for line in seen.read_text().splitlines() if line.endswith(tuple("0123456789"))]
+    lines = [
+        line.split() for line in capture_file.read_text().splitlines() if line.endswith(tuple("0123456789"))
+    ]
     sent = [int(line[0]) / 1_000_000 for line in lines if len(line) == 1]
     gaps = sorted(max(0.0, after - before - interval_ms) for before, after in pairwise(sent))
     return gaps, [float(line[2]) for line in lines if line[0] == "stall" and len(line) == 3]
 
 
-def _told_ms(text: str) -> int:
+def _parse_pause_ms(text: str) -> int:
     """Extract the milliseconds from the text of a `paused` event, such as "The agent was stalled for 612
     ms".
     """

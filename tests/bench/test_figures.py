@@ -7,25 +7,25 @@ from tests.bench.figures import Figure, medians
 
 def test_figure_misses_budget_if_any_value_exceeds_it() -> None:
     figure = Figure("failover", "s", (2.1, 2.5, 2.2), budget=2.4)
-    assert figure.over
+    assert figure.misses_budget
     assert figure.line().split() == ["failover", "3", "2.100", "2.200", "2.500", "2.400", "s", "OVER"]
 
 
 def test_figure_meets_budget_when_maximum_equals_it() -> None:
     figure = Figure("CPU", "% of a core", (0.5, 1.0), budget=1.0)
-    assert not figure.over
+    assert not figure.misses_budget
     assert figure.line().endswith("ok")
 
 
 def test_figure_below_lower_bound_is_marked_under() -> None:
     figure = Figure("mirror, of md", "of it", (0.96,), budget=0.97, at_least=True)
-    assert figure.over
+    assert figure.misses_budget
     assert figure.line().endswith("0.960    0.960    0.960    0.970 of it UNDER")
 
 
 def test_figure_without_budget_has_no_verdict() -> None:
     figure = Figure("memory", "MB", (40.0,))
-    assert not figure.over
+    assert not figure.misses_budget
     assert figure.line().endswith("- MB")
 
 

@@ -14,27 +14,30 @@ from tests.bench.balancers import Kagemusha, Keepalived
 from tests.bench.figures import Figure
 from tests.bench.pairs import APPLICATION_PORT
 from tests.docs import overload
-from tests.machines.balanced import BALANCED, MEMBER_PORT, MEMBERS, WEB_PORT, Members
 from tests.machines.client import now_s
 from tests.machines.lab import CLIENTS, VIRTUAL_ADDRESS, ClusterLab
+from tests.machines.load_balancers import BACKEND_PORT, BACKENDS, BALANCER_SETTINGS, WEB_PORT, Backends
 from tests.machines.machine import PATH, PROJECT, Machine
 from tests.machines.settings import Settings
-from tests.machines.visitors import Visit, Visitors
+from tests.machines.visitors import LoadGenerator, RequestResult
 
 PROGRAMS = ("haproxy", "keepalived", "wrk")
-AT_ONCE, TAKES_MS = 5, 100  # With these values, three backends serve 150 requests per second.
+BACKEND_CONCURRENCY, SERVICE_TIME_MS = (
+    5,
+    100,
+)  # With these values, three backends serve 150 requests per second.
 RATE = 300.0
 QUEUE = 375  # The number of requests that the backends serve in 2.5 s.
 ROUNDS = 4
-CALM_S = 4.0  # The time for the queue to reach its maximum length.
+WARM_UP_S = 4.0  # The time for the queue to reach its maximum length.
 PATHS = {"platinum": "/orders/1", "gold": "/basket/1", "others": "/"}
-ASKED = [
+REQUEST_MIX = [
     PATHS[name] for name in ("platinum", *("gold", "others", "others") * 2, "platinum", "gold", "others")
 ]
 GOALS_S = {"platinum": 1.25, "gold": 3.0}
 QUEUED: Settings = {
-    **BALANCED,
-    "pool.shop.requests_at_once": AT_ONCE,
+    **BALANCER_SETTINGS,
+    "pool.shop.requests_at_once": BACKEND_CONCURRENCY,
     "pool.shop.queue_most": QUEUE,
 }
 CLASSES: Settings = {
@@ -57,13 +60,13 @@ frontend plain
     default_backend plain
 backend plain
     balance leastconn
-""" + "".join(f"    server {name} {address}:{MEMBER_PORT} check\n" for name, address in MEMBERS.items())
+""" + "".join(f"    server {name} {address}:{BACKEND_PORT} check\n" for name, address in BACKENDS.items())
 FAST_MEMBER = f"""
 defaults
     mode http
     timeout client 60s
 frontend member
-    bind :{MEMBER_PORT}
+    bind :{BACKEND_PORT}
     http-request return status 200 content-type text/plain string ready
 """
 
@@ -80,7 +83,7 @@ def figures(times: int, seconds: float) -> Iterator[Figure]:
 
 
 def _overload(seconds: float) -> Iterator[Figure]:
-    results = dict[str, Mapping[str, overload.Served]]()
+    results = dict[str, Mapping[str, overload.ClassResult]]()
     for variant, classes in (("without classes", {}), ("with classes", CLASSES)):
         with ClusterLab({**QUEUED, **classes}) as lab:
             visits = _visits(lab, seconds)
@@ -95,27 +98,27 @@ def _overload(seconds: float) -> Iterator[Figure]:
     build = PROJECT / "build"
     build.mkdir(exist_ok=True)
     (build / "overload.svg").write_text(overload.draw(results, GOALS_S))
-    print("\nFor recovery_kits/haproxy/README.md, with build/overload.svg as docs/overload.svg:\n")
+    print("\nFor recovery_kits/haproxy/README.md, with build/overload.svg as docs/images/overload.svg:\n")
     print(overload.table(results), end="\n\n")
 
 
-def _visits(lab: ClusterLab, seconds: float) -> list[Visit]:
+def _visits(lab: ClusterLab, seconds: float) -> list[RequestResult]:
     """Overload the load balancer, and return the requests that were due during `seconds` with a full
     queue.
     """
-    Members(lab.vpc, AT_ONCE, TAKES_MS)
+    Backends(lab.vpc, BACKEND_CONCURRENCY, SERVICE_TIME_MS)
     lab.start()
     lab.begin_on("db-01")
-    visitors = Visitors(lab.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE, ASKED)
-    lab.wait_until(visitors.visits, 30, "a visitor is answered")
-    prefer(lab.vpc)
-    time.sleep(CALM_S)
+    visitors = LoadGenerator(lab.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE, REQUEST_MIX)
+    lab.wait_until(visitors.results, 30, "a visitor is answered")
+    set_realtime_priority(lab.vpc)
+    time.sleep(WARM_UP_S)
     since_s = now_s()
     time.sleep(seconds + 10)  # The extra 10 s let the last requests complete.
-    return [visit for visit in visitors.visits(since_s) if visit.due_s < since_s + seconds]
+    return [visit for visit in visitors.results(since_s) if visit.due_s < since_s + seconds]
 
 
-def prefer(vpc: Machine) -> None:
+def set_realtime_priority(vpc: Machine) -> None:
     """Give all processes of the lab real-time priority, so that other load on the host does not slow them
     down.
     """
@@ -124,13 +127,13 @@ def prefer(vpc: Machine) -> None:
             os.sched_setscheduler(int(thread.name), os.SCHED_RR, os.sched_param(20))
 
 
-def _served(path: str, visits: list[Visit]) -> overload.Served:
+def _served(path: str, visits: list[RequestResult]) -> overload.ClassResult:
     class_visits = [visit for visit in visits if visit.path == path]
     took_s = sorted(visit.took_ms / 1_000 for visit in class_visits if visit.status == 200)
     succeeded = [visit for visit in visits if visit.status == 200]
     if not took_s:
-        return overload.Served((0.0, 0.0, 0.0), 100.0, 0.0)
-    return overload.Served(
+        return overload.ClassResult((0.0, 0.0, 0.0), 100.0, 0.0)
+    return overload.ClassResult(
         took_s=(took_s[len(took_s) // 20], median(took_s), took_s[len(took_s) * 95 // 100]),
         refused_percent=100 * (1 - len(took_s) / len(class_visits)),
         share_percent=100 * len(took_s) / len(succeeded),
@@ -141,8 +144,8 @@ def _throughput(times: int) -> Iterator[Figure]:
     """Measure the throughput of the kit's HAProxy and of a manually configured one, alternating on the same
     node.
     """
-    with ClusterLab(BALANCED) as lab:
-        for address in MEMBERS.values():
+    with ClusterLab(BALANCER_SETTINGS) as lab:
+        for address in BACKENDS.values():
             lab.vpc.run("ip", "address", "replace", f"{address}/32", "dev", "lo")
         _run_haproxy(lab.vpc, FAST_MEMBER)
         lab.start()
@@ -173,7 +176,7 @@ def _wrk(vpc: Machine, port: int, seconds: int) -> tuple[float, float]:
     """
     url = f"http://{VIRTUAL_ADDRESS}:{port}/"
     output = vpc.run(
-        "wrk", "-t1", "-c32", f"-d{seconds}s", "--latency", url, within_s=seconds + 20, check=False
+        "wrk", "-t1", "-c32", f"-d{seconds}s", "--latency", url, timeout_s=seconds + 20, check=False
     )
     rate, p99 = re.search(r"Requests/sec: +([\d.]+)", output), re.search(r"99% +([\d.]+)(us|ms|s)", output)
     if rate is None or p99 is None or "Non-2xx" in output:
@@ -192,5 +195,5 @@ def _takeovers(times: int) -> Iterator[Figure]:
             for _ in range(times):
                 active, _standby = pair.roles()
                 outages_s.append(pair.outage_s(APPLICATION_PORT, pair.cut_off))
-                pair.start_anew(active)
+                pair.power_cycle(active)
             yield Figure(f"{pair.title}, HAProxy: node cut off", "s", tuple(outages_s))

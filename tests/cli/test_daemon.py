@@ -23,12 +23,12 @@ from agent import daemon
 from agent.runtime.agent import Agent
 from tests.support.loopback import (
     AS_NOBODY,
+    EXIT_TIMEOUT_S,
     KAGE,
-    LIMIT_S,
     NOBODY,
     AgentProcess,
     Loopback,
-    give_to_nobody,
+    chown_to_nobody,
     is_alive,
     loopback,
 )
@@ -42,39 +42,39 @@ def cluster(tmp_path: Path) -> Iterator[Loopback]:
         yield made
 
 
-def told(agent: AgentProcess) -> str:
+def exit_log(agent: AgentProcess) -> str:
     """Wait for an agent that cannot start to exit, and return its log. Fail if the log contains a
     traceback.
     """
-    agent.process.wait(LIMIT_S)
+    agent.process.wait(EXIT_TIMEOUT_S)
     text = agent.log.read_text()
     assert "Traceback" not in text, text
     return text
 
 
-def refused(agent: AgentProcess) -> str:
+def startup_error(agent: AgentProcess) -> str:
     """Return the single error line of an agent that exits with code 2.
 
     Ignore warnings about features that the test host does not permit, such as scheduling priority.
     """
-    text = told(agent)
+    text = exit_log(agent)
     assert agent.process.returncode == 2, text
     lines = [line for line in text.splitlines() if not re.search("running without |at its next check", line)]
     assert len(lines) == 1, text
     return lines[0]
 
 
-def drain(heard: socket.socket) -> None:
+def drain(sock: socket.socket) -> None:
     """Discard all datagrams that the socket has received so far."""
-    heard.setblocking(False)
+    sock.setblocking(False)
     with contextlib.suppress(BlockingIOError):
         while True:
-            heard.recv(100)
+            sock.recv(100)
 
 
-def running(cluster: Loopback, node: str = "a", **environment: str) -> AgentProcess:
+def start_in_service(cluster: Loopback, node: str = "a", **environment: str) -> AgentProcess:
     agent = cluster.start(node, **environment)
-    wait_until(lambda: agent.sees(node, "ISP", "ISP"))
+    wait_until(lambda: agent.reports_states(node, "ISP", "ISP"))
     return agent
 
 
@@ -82,14 +82,14 @@ def running(cluster: Loopback, node: str = "a", **environment: str) -> AgentProc
 def test_signal_stops_agent_cleanly_and_leaves_applications_running(
     cluster: Loopback, number: signal.Signals
 ) -> None:
-    agent = running(cluster)
+    agent = start_in_service(cluster)
     daemon = cluster.daemon("a")
     agent.process.send_signal(number)
     assert agent.process.wait(10) == 0
     assert is_alive(daemon)
     assert not cluster.calls("quick-check", "restore")
     assert not (agent.runtime / "agent.sock").exists()
-    again = running(cluster)
+    again = start_in_service(cluster)
     wait_until(lambda: again.events("adopted"))
     assert cluster.daemon("a") == daemon
 
@@ -102,7 +102,7 @@ def test_agent_exits_promptly_while_script_hangs(cluster: Loopback) -> None:
     assert agent.process.wait(10) == 0
 
 
-STUBBORN = """
+IGNORES_CANCELLATION = """
 import asyncio, sys
 from agent.cli.main import main
 from recovery_kits.generic import GenericKit
@@ -120,7 +120,7 @@ sys.exit(main(sys.argv[1:]))
 
 
 def test_agent_exits_promptly_when_kit_ignores_cancellation(cluster: Loopback) -> None:
-    agent = cluster.start("a", program=(sys.executable, "-c", STUBBORN))
+    agent = cluster.start("a", program=(sys.executable, "-c", IGNORES_CANCELLATION))
     wait_until(lambda: "ownership-taken" in agent.log.read_text())
     agent.process.terminate()
     assert agent.process.wait(12) in {0, 1}
@@ -129,7 +129,7 @@ def test_agent_exits_promptly_when_kit_ignores_cancellation(cluster: Loopback) -
 def test_signal_during_startup_stops_agent(cluster: Loopback) -> None:
     agent = cluster.start("a")
     wait_until(lambda: (agent.state / "state.db").exists() or agent.process.poll() is not None)
-    assert agent.end() in {0, -signal.SIGTERM}
+    assert agent.stop() in {0, -signal.SIGTERM}
 
 
 SLOW_TO_LOAD = """
@@ -149,7 +149,7 @@ sys.exit(main(sys.argv[1:]))
 def test_agent_exits_cleanly_while_api_is_still_loading(cluster: Loopback) -> None:
     agent = cluster.start("a", program=(sys.executable, "-c", SLOW_TO_LOAD))
     wait_until(lambda: "it loads" in agent.log.read_text())
-    assert agent.end() == 0, agent.log.read_text()
+    assert agent.stop() == 0, agent.log.read_text()
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_startup_error_is_reported_in_one_line(cluster: Loopback, harm: str, why
             case "port in use":
                 other.bind(("127.91.1.1", port))
                 other.listen()
-        line = refused(cluster.start(node))
+        line = startup_error(cluster.start(node))
     assert why.replace("{pid}", str(os.getpid())) in line
     assert "secret" not in line
 
@@ -203,36 +203,36 @@ def test_startup_reports_all_config_errors_together(cluster: Loopback) -> None:
         {'name = "loopback"': 'nane = "loopback"', 'depends_on = ["db"]': 'depends_on = ["dc"]'}
     )
     agent = cluster.start("a")
-    lines = told(agent).splitlines()
+    lines = exit_log(agent).splitlines()
     assert agent.process.returncode == 2
     assert len(lines) == 3
     assert all(line.startswith(f"{cluster.home}/cluster.toml:") for line in lines)
 
 
 def test_second_agent_is_rejected_and_first_keeps_running(cluster: Loopback) -> None:
-    first = running(cluster)
-    line = refused(cluster.start("a"))
+    first = start_in_service(cluster)
+    line = startup_error(cluster.start("a"))
     assert f"{first.state} is in use by another agent" in line
-    assert first.sees("a", "ISP", "ISP")
+    assert first.reports_states("a", "ISP", "ISP")
 
 
 def test_second_agent_with_own_state_dir_cannot_take_socket(cluster: Loopback) -> None:
     """The lock on the runtime directory also protects a socket that is bound but not yet listening."""
-    first = running(cluster)
-    line = refused(cluster.start("a", "--state-dir", f"{cluster.home}/other"))
+    first = start_in_service(cluster)
+    line = startup_error(cluster.start("a", "--state-dir", f"{cluster.home}/other"))
     assert f"{first.runtime} is in use by another agent" in line
-    assert first.sees("a", "ISP", "ISP")
+    assert first.reports_states("a", "ISP", "ISP")
 
 
 def test_agent_restarts_immediately_after_being_killed(cluster: Loopback) -> None:
-    first = running(cluster)
+    first = start_in_service(cluster)
     first.kill()
     assert (first.runtime / "agent.sock").exists()
-    running(cluster)
+    start_in_service(cluster)
 
 
 def test_sighup_reloads_valid_config_and_rejects_invalid_one(cluster: Loopback) -> None:
-    agent = running(cluster)
+    agent = start_in_service(cluster)
     before = agent.api.config()
     cluster.configure({'name = "loopback"': 'name = ""'})
     agent.process.send_signal(signal.SIGHUP)
@@ -248,7 +248,7 @@ def test_sighup_reloads_valid_config_and_rejects_invalid_one(cluster: Loopback) 
 def test_agent_sends_ready_watchdog_and_stopping_to_systemd(cluster: Loopback) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(cluster.home / "notify"))
-        heard.settimeout(LIMIT_S)
+        heard.settimeout(EXIT_TIMEOUT_S)
         agent = cluster.start("a", NOTIFY_SOCKET=str(cluster.home / "notify"), WATCHDOG_USEC="300000")
         assert heard.recv(100) == b"READY=1"
         assert agent.log.read_text().count("Traceback") == 0
@@ -260,13 +260,13 @@ def test_agent_sends_ready_watchdog_and_stopping_to_systemd(cluster: Loopback) -
         with pytest.raises(TimeoutError):
             heard.recv(100)
         agent.process.send_signal(signal.SIGCONT)
-        heard.settimeout(LIMIT_S)
+        heard.settimeout(EXIT_TIMEOUT_S)
         assert heard.recv(100) == b"WATCHDOG=1"
         agent.process.terminate()
         last = b""
         while last != b"STOPPING=1":
             last = heard.recv(100)
-        assert agent.process.wait(LIMIT_S) == 0
+        assert agent.process.wait(EXIT_TIMEOUT_S) == 0
 
 
 @on_loop
@@ -274,7 +274,7 @@ async def test_ready_notification_waits_for_arbiter_client(monkeypatch: pytest.M
     said, running, warm = list[str](), asyncio.Event(), asyncio.Event()
     monkeypatch.setattr(daemon.sd_notify, "notify", said.append)
     agent = SimpleNamespace(running=running, outside=SimpleNamespace(warm=warm), works=True)
-    telling = asyncio.create_task(daemon._tell_systemd(cast("Agent", agent)))
+    telling = asyncio.create_task(daemon._notify_systemd(cast("Agent", agent)))
     running.set()
     await asyncio.sleep(0.05)
     assert not said, "an owner that can't ask the arbiter yet would end itself if its peer's agent stopped"
@@ -289,12 +289,12 @@ def test_failed_startup_sends_no_ready_notification(cluster: Loopback) -> None:
         heard.setblocking(False)
         other.bind(("127.91.1.1", int(str(cluster.settings["port"]))))
         other.listen()
-        refused(cluster.start("a", NOTIFY_SOCKET=str(cluster.home / "notify")))
+        startup_error(cluster.start("a", NOTIFY_SOCKET=str(cluster.home / "notify")))
         with pytest.raises(BlockingIOError):
             heard.recv(100)
 
 
-BROKEN = """
+CRASHES_IN_SERVICE = """
 import asyncio, sys, time
 from agent.cli.main import main
 from agent.core.node import Node
@@ -314,8 +314,8 @@ sys.exit(main(sys.argv[1:]))
 
 
 def test_internal_error_exits_1_and_leaves_applications_running(cluster: Loopback) -> None:
-    agent = cluster.start("a", program=(sys.executable, "-c", BROKEN))
-    assert agent.process.wait(LIMIT_S) == 1
+    agent = cluster.start("a", program=(sys.executable, "-c", CRASHES_IN_SERVICE))
+    assert agent.process.wait(EXIT_TIMEOUT_S) == 1
     log = agent.log.read_text()
     assert "the agent ends: our own mistake" in log
     assert log.count("Traceback") == 1
@@ -328,20 +328,20 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become nob
 
 @as_root
 def test_agent_runs_as_unprivileged_user(cluster: Loopback) -> None:
-    give_to_nobody(cluster.home)
+    chown_to_nobody(cluster.home)
     agent = cluster.start("a", program=(*AS_NOBODY, *KAGE))
-    wait_until(lambda: agent.sees("a", "ISP", "ISP"))
+    wait_until(lambda: agent.reports_states("a", "ISP", "ISP"))
     assert agent.state.stat().st_uid == NOBODY
-    assert agent.end() == 0
+    assert agent.stop() == 0
 
 
 @as_root
 @pytest.mark.parametrize("which", ["state", "run"])
 def test_unwritable_directory_is_reported_at_startup(cluster: Loopback, which: str) -> None:
-    give_to_nobody(cluster.home)
+    chown_to_nobody(cluster.home)
     (cluster.home / "a").mkdir(mode=0o755)
     for name in {"state", "run"} - {which}:
         (cluster.home / "a" / name).mkdir()
-        give_to_nobody(cluster.home / "a" / name)
-    line = refused(cluster.start("a", program=(*AS_NOBODY, *KAGE)))
+        chown_to_nobody(cluster.home / "a" / name)
+    line = startup_error(cluster.start("a", program=(*AS_NOBODY, *KAGE)))
     assert line == f"{cluster.home}/a/{which}: Permission denied"

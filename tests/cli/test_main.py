@@ -21,25 +21,25 @@ from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.support.small_cluster import cluster_toml
 
-ISSUE_VERBS = {
+REQUIRED_SUBCOMMANDS = {
     *("agent", "check", "status", "nodes", "in-service", "out-of-service", "recover", "events"),
     *("timeline", "config", "keygen", "replay", "version", "confirm"),
     *("mirror", "metrics"),
 }
 
 
-def parsers(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser]]:
+def iter_subparsers(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser]]:
     """Yield the name and parser of every subcommand, including nested ones."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, inner in action.choices.items():
                 yield name, inner
-                yield from parsers(inner)
+                yield from iter_subparsers(inner)
 
 
 def test_every_subcommand_has_importable_handler() -> None:
-    found = dict(parsers(build_parser()))
-    assert set(found) >= ISSUE_VERBS
+    found = dict(iter_subparsers(build_parser()))
+    assert set(found) >= REQUIRED_SUBCOMMANDS
     for name, parser in found.items():
         if name not in {"config", "mirror"}:
             module, _, function = parser.get_default("run").partition(":")
@@ -72,7 +72,7 @@ def test_invalid_command_line_exits_2(argv: list[str], said: str, capsys: pytest
 
 
 def test_help_of_every_subcommand_lists_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    for _, parser in parsers(build_parser()):
+    for _, parser in iter_subparsers(build_parser()):
         if "run" in parser._defaults:
             assert "exit codes" in " ".join(parser.format_help().split())
 
@@ -100,7 +100,7 @@ def test_keygen_creates_key_and_does_not_overwrite_it(
     said = capsys.readouterr()
     first, second = said.out.splitlines()
     assert first == f"{key}: a new key, mode 0400; copy it securely to every node"
-    assert second == f"seals with {keys.load(key).newest.hex()}"
+    assert second == f"seals with {keys.load(key).active_id.hex()}"
     assert said.err.startswith(f"kage: {key}: exists already")
     assert secret not in said.out + said.err
     assert key.read_text().strip() == secret
@@ -118,7 +118,7 @@ def test_keygen_rotates_key_and_prints_only_key_ids(
 ) -> None:
     key = tmp_path / "cluster.key"
     assert main(["keygen", str(key)]) == 0
-    old = keys.load(key).newest.hex()
+    old = keys.load(key).active_id.hex()
     capsys.readouterr()
     shown = []
     for step in ("--add", "--promote", "--drop-old"):
@@ -127,7 +127,7 @@ def test_keygen_rotates_key_and_prints_only_key_ids(
         said = capsys.readouterr().out
         assert not any(secret in said for secret in secrets)
         shown.append(json.loads(said)["keys"])
-    new = keys.load(key).newest.hex()
+    new = keys.load(key).active_id.hex()
     assert shown == [[old, new], [new, old], [new]]
     assert main(["keygen", str(key), "--promote"]) == 1
     assert "holds one key" in capsys.readouterr().err
@@ -137,7 +137,7 @@ def test_keygen_drop_old_without_promote_names_deleted_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     key = tmp_path / "cluster.key"
-    leaked = keys.generate(key).newest.hex()
+    leaked = keys.generate(key).active_id.hex()
     fresh = keys.add(key).ids[1].hex()
     assert main(["keygen", str(key), "--drop-old"]) == 0
     assert capsys.readouterr().out == f"{key}: deleted key {fresh}\nseals with {leaked}\n"

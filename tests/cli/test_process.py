@@ -20,7 +20,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.support.messages import english
 
 ROOT = Path(__file__).parents[2]
-LIMIT_S = 20
+TIMEOUT_S = 20
 
 
 def command(*argv: str) -> list[str]:
@@ -43,19 +43,19 @@ class Terminal:
         )
         os.close(theirs)
 
-    def read_until(self, seen: Callable[[str], bool]) -> None:
-        until = time.monotonic() + LIMIT_S
-        while not seen(self.text):
+    def read_until(self, condition: Callable[[str], bool]) -> None:
+        until = time.monotonic() + TIMEOUT_S
+        while not condition(self.text):
             assert self._read(), self.text
             assert time.monotonic() < until, self.text
 
-    def end(self) -> int:
+    def wait(self) -> int:
         """Read until the process closes the terminal, and return its exit code."""
         try:
-            until = time.monotonic() + LIMIT_S
+            until = time.monotonic() + TIMEOUT_S
             while self._read():
                 assert time.monotonic() < until, self.text
-            return self.process.wait(LIMIT_S)
+            return self.process.wait(TIMEOUT_S)
         finally:
             self.close()
 
@@ -74,12 +74,12 @@ class Terminal:
             self._ours = -1
         if self.process.poll() is None:
             self.process.kill()
-            self.process.wait(LIMIT_S)
+            self.process.wait(TIMEOUT_S)
 
 
 def test_status_on_terminal_has_colours_icons_and_tree(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--socket", str(socket_path))
-    assert terminal.end() == 0
+    assert terminal.wait() == 0
     assert "\x1b[32mISP" in terminal.text
     assert "●" in terminal.text
     assert "└─ route-vip" in terminal.text
@@ -90,14 +90,14 @@ def test_no_color_and_dumb_terminals_get_no_escapes(
     agent: FakeAgent, socket_path: Path, quiet: dict[str, str]
 ) -> None:
     terminal = Terminal("status", "--socket", str(socket_path), **quiet)
-    assert terminal.end() == 0
+    assert terminal.wait() == 0
     assert "ISP" in terminal.text
     assert "\x1b" not in terminal.text
 
 
 def test_status_works_on_ascii_terminal(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--socket", str(socket_path), PYTHONIOENCODING="ascii")
-    assert terminal.end() == 0
+    assert terminal.wait() == 0
     assert "route-vip" in terminal.text
 
 
@@ -105,12 +105,12 @@ def test_watch_shows_updates_and_exits_cleanly_on_ctrl_c(agent: FakeAgent, socke
     terminal = Terminal("status", "--watch", "--socket", str(socket_path))
     try:
         terminal.read_until(lambda text: english("headline.in-service", node="db-01") in text)
-        agent.then = [status(hierarchy("db-02", ("stopped", "running")))]
+        agent.statuses = [status(hierarchy("db-02", ("stopped", "running")))]
         terminal.read_until(lambda text: english("headline.in-service", node="db-02") in text)
-        agent.defect = ValueError()
+        agent.status_error = ValueError()
         terminal.read_until(lambda text: "a defect" in text)
         terminal.process.send_signal(signal.SIGINT)
-        assert terminal.end() == 0
+        assert terminal.wait() == 0
     finally:
         terminal.close()
     assert "Traceback" not in terminal.text
@@ -119,12 +119,12 @@ def test_watch_shows_updates_and_exits_cleanly_on_ctrl_c(agent: FakeAgent, socke
 
 
 def test_progress_line_is_shown_while_waiting_and_then_cleared(agent: FakeAgent, socket_path: Path) -> None:
-    agent.then = [status(hierarchy("db-02", ("stopped", "starting")))]
+    agent.statuses = [status(hierarchy("db-02", ("stopped", "starting")))]
     terminal = Terminal("in-service", "groupware", "--node", "db-02", "--socket", str(socket_path))
     try:
         terminal.read_until(lambda text: "groupware is starting on db-02" in text)
-        agent.then = [status(hierarchy("db-02", ("stopped", "running")))]
-        assert terminal.end() == 0
+        agent.statuses = [status(hierarchy("db-02", ("stopped", "running")))]
+        assert terminal.wait() == 0
     finally:
         terminal.close()
     last = terminal.text.rpartition("\x1b[K")[2]
@@ -134,12 +134,12 @@ def test_progress_line_is_shown_while_waiting_and_then_cleared(agent: FakeAgent,
 def test_ctrl_c_while_waiting_exits_130_and_reports_that_agents_continue(
     agent: FakeAgent, socket_path: Path
 ) -> None:
-    agent.then = [status(hierarchy("db-02", ("stopped", "starting")))]
+    agent.statuses = [status(hierarchy("db-02", ("stopped", "starting")))]
     terminal = Terminal("in-service", "groupware", "--node", "db-02", "--socket", str(socket_path))
     try:
         terminal.read_until(lambda text: "groupware is starting on db-02" in text)
         terminal.process.send_signal(signal.SIGINT)
-        assert terminal.end() == 130
+        assert terminal.wait() == 130
     finally:
         terminal.close()
     assert "stopped waiting; the agents continue" in terminal.text
@@ -147,7 +147,7 @@ def test_ctrl_c_while_waiting_exits_130_and_reports_that_agents_continue(
 
 
 def test_events_follow_flushes_each_line_to_pipe(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(1)]
+    agent.stored_events = [event(1)]
     follow = command("events", "--follow", "--json", "--socket", str(socket_path))
     with subprocess.Popen(
         follow, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()
@@ -155,15 +155,15 @@ def test_events_follow_flushes_each_line_to_pipe(agent: FakeAgent, socket_path: 
         assert process.stdout is not None
         assert process.stderr is not None
         assert json.loads(process.stdout.readline())["id"] == 1
-        agent.events_kept = [event(1), event(2)]
+        agent.stored_events = [event(1), event(2)]
         assert json.loads(process.stdout.readline())["id"] == 2
         process.send_signal(signal.SIGINT)
-        assert process.wait(LIMIT_S) == 130
+        assert process.wait(TIMEOUT_S) == 130
         assert process.stderr.read() == b""
 
 
 def test_broken_pipe_exits_141_without_traceback(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(number, text="x" * 1_000) for number in range(1, 1_000)]
+    agent.stored_events = [event(number, text="x" * 1_000) for number in range(1, 1_000)]
     events = command("events", "--limit", "999", "--socket", str(socket_path))
     with subprocess.Popen(
         events, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()
@@ -173,7 +173,7 @@ def test_broken_pipe_exits_141_without_traceback(agent: FakeAgent, socket_path: 
         assert process.stdout.readline().startswith(b"2026-11-18")
         process.stdout.close()
         assert process.stderr.read() == b""
-        assert process.wait(LIMIT_S) == 141
+        assert process.wait(TIMEOUT_S) == 141
 
 
 def test_full_disk_on_stdout_is_reported(agent: FakeAgent, socket_path: Path) -> None:
@@ -183,7 +183,7 @@ def test_full_disk_on_stdout_is_reported(agent: FakeAgent, socket_path: Path) ->
             stdout=full,
             stderr=subprocess.PIPE,
             env=environment(),
-            timeout=LIMIT_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
     assert ended.returncode == 1
@@ -202,7 +202,7 @@ def test_simple_commands_do_not_import_heavy_modules() -> None:
             capture_output=True,
             text=True,
             env=environment(),
-            timeout=LIMIT_S,
+            timeout=TIMEOUT_S,
             check=True,
         )
         assert ended.stderr.endswith(code)

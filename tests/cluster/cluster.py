@@ -14,19 +14,19 @@ from tests.aws_server import Call
 from tests.machines.client import Client
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, ClusterLab
 from tests.machines.settings import Settings
-from tests.machines.supervisor import ForkedSupervised
+from tests.machines.supervisor import ForkedAgent
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 TAGS = ("fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # In restore order, children first.
 APPLICATIONS = {"cyde_5_0": "cyde", "cyss_cbgrn": "cyss"}  # Maps a resource tag to its id.
 SCRIPT = "/mnt/disk/etc/script.sh"
 GRANT_MS, MARGIN_MS = 2_000, 500
-TOUCHING = ("restore", "remove", "force-remove", "recover")
-READY_WITHIN_S = 40.0  # Twice the agent's own startup timeout.
+MUTATING_ACTIONS = ("restore", "remove", "force-remove", "recover")
+READY_TIMEOUT_S = 40.0  # Twice the agent's own startup timeout.
 # The longest client outage that is attributed to a busy host. Tests check separately that no agent ran an
 # action on the service.
-STANDSTILL_S = 5.0
-WITHIN_S = 20.0  # For operations that take a second or two on an idle host.
+MAX_OUTAGE_S = 5.0
+TIMEOUT_S = 20.0  # For operations that take a second or two on an idle host.
 
 
 def _scripts(tag: str) -> Settings:
@@ -47,22 +47,25 @@ SETTINGS: Settings = {
 }
 
 # For tests in which a killed agent must restart before it is declared lost, which is slow on a busy host.
-PATIENT_MS = 8_000
-PATIENT: Settings = {"cluster.dead_after": f"{PATIENT_MS}ms"}
+LONG_DEAD_AFTER_MS = 8_000
+LONG_DEAD_AFTER: Settings = {"cluster.dead_after": f"{LONG_DEAD_AFTER_MS}ms"}
 
 
 class Cluster(ClusterLab):
     """A `ClusterLab` with frequent quick checks and the default `dead_after` of two seconds."""
 
-    SUPERVISED = ForkedSupervised
-    LOOK_EVERY_S, WRITE_EVERY_S = 0.08, 0.04  # Tests measure in seconds, and each poll costs the agent 2 ms.
+    SUPERVISOR_CLASS = ForkedAgent
+    POLL_INTERVAL_S, CLIENT_INTERVAL_S = (
+        0.08,
+        0.04,
+    )  # Tests measure in seconds, and each poll costs the agent 2 ms.
 
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__({**SETTINGS, **(settings or {})})
 
-    def renew(self, settings: Settings) -> None:
+    def reset(self, settings: Settings) -> None:
         """Reset the lab for another test, with `settings` applied on top of this module's SETTINGS."""
-        super().renew({**SETTINGS, **settings})
+        super().reset({**SETTINGS, **settings})
 
     def _prepare(self) -> None:
         super()._prepare()
@@ -86,16 +89,16 @@ class Cluster(ClusterLab):
                 path = self.machines[node].path("/run/notify")
                 path.unlink(missing_ok=True)
                 listener.bind(str(path))
-                listener.settimeout(READY_WITHIN_S)
+                listener.settimeout(READY_TIMEOUT_S)
                 self.agents[node].start(NOTIFY_SOCKET="/run/notify")
             for listener in ready:
                 assert listener.recv(100) == b"READY=1"
 
-    def sabotage(self, node: str, tag: str, action: str, shell: str) -> None:
+    def inject_fault(self, node: str, tag: str, action: str, shell: str) -> None:
         """Inject a fault: run `shell`, e.g. "exit 1", before the script of an action. "" injects nothing."""
         (self.disk(node) / f"faults/{tag}.{action}").write_text(shell + "\n")
 
-    def mend(self) -> None:
+    def clear_faults(self) -> None:
         """Remove all faults that were injected into resource scripts."""
         for fault in self.faults():
             fault.unlink()
@@ -114,57 +117,57 @@ class Cluster(ClusterLab):
         """Return the script calls on `node`, e.g. "cyde_5_0 restore", limited to `actions` if any are
         given.
         """
-        return [call for _, call in self.dated_calls(node, *actions)]
+        return [call for _, call in self.timed_calls(node, *actions)]
 
-    def dated_calls(self, node: str, *actions: str) -> list[tuple[int, str]]:
+    def timed_calls(self, node: str, *actions: str) -> list[tuple[int, str]]:
         """Return the script calls on `node` with their start times in milliseconds, rounded down to 10 ms."""
         path = self.disk(node) / "calls"
         lines = path.read_text().splitlines() if path.exists() else []
         dated = ((int(at), call) for at, _, call in (line.partition(" ") for line in lines))
         return [(at, call) for at, call in dated if not actions or call.partition(" ")[2] in actions]
 
-    def touched(self) -> list[str]:
+    def mutations(self) -> list[str]:
         """Return the state-changing script calls of all nodes, and the current routes.
 
         Tests compare two such snapshots to verify that no resource was started, stopped or moved in between.
         """
-        scripts = [f"{node}: {call}" for node in NODES for call in self.calls(node, *TOUCHING)]
+        scripts = [f"{node}: {call}" for node in NODES for call in self.calls(node, *MUTATING_ACTIONS)]
         return [*scripts, f"routes: {self.cloud.routes()}"]
 
     def actions(self, mark: int) -> list[EventView]:
         """Return the resource actions that finished on running nodes since `mark`, excluding checks."""
         on = [node for node in NODES if self.machines[node].on]
-        finished = [event for node in on for event in self.since(mark, node, "action-finished")]
+        finished = [event for node in on for event in self.events_since(mark, node, "action-finished")]
         return [event for event in finished if event.tag in TAGS]
 
     def first_restore_ms(self, since_ms: int, node: str) -> int:
         """Return the time of the first restore on `node` since `since_ms`, from its events or its script
         log.
         """
-        scripts = [at for at, _ in self.dated_calls(node, "restore") if at >= since_ms]
+        scripts = [at for at, _ in self.timed_calls(node, "restore") if at >= since_ms]
         return min([super().first_restore_ms(since_ms, node), *scripts])
 
     def wait_off(self, node: str) -> None:
         """Wait until `node` is powered off."""
-        self.wait_until(lambda: not self.machines[node].on, WITHIN_S, f"{node} is off")
+        self.wait_until(lambda: not self.machines[node].on, TIMEOUT_S, f"{node} is off")
 
     def wait_past(self, at_ms: int) -> None:
         """Wait until the boot-time clock has passed `at_ms`."""
-        self.wait_until(lambda: now_ms() > at_ms, WITHIN_S + (at_ms - now_ms()) / 1_000, "time passes")
+        self.wait_until(lambda: now_ms() > at_ms, TIMEOUT_S + (at_ms - now_ms()) / 1_000, "time passes")
 
     def arbiter_writes(self) -> list[Call]:
         """Return all write requests that the arbiter's DynamoDB table has received."""
         return self.cloud.journal("dynamodb:PutItem")
 
-    def wait_arbiter_rests(self) -> None:
+    def wait_arbiter_idle(self) -> None:
         """Wait until the arbiter has had no write for one lease duration, which spans three renewals."""
 
-        def rests() -> bool:
+        def is_idle() -> bool:
             return all(time.time() - call.at_s > GRANT_MS / 1_000 for call in self.arbiter_writes())
 
-        self.wait_until(rests, WITHIN_S, "no node writes to the arbiter")
+        self.wait_until(is_idle, TIMEOUT_S, "no node writes to the arbiter")
 
-    def since(self, mark: int, node: str, *kinds: str) -> list[EventView]:
+    def events_since(self, mark: int, node: str, *kinds: str) -> list[EventView]:
         """Return the events of `node` since the time `mark`, oldest first, limited to `kinds` if any are
         given.
         """
@@ -172,8 +175,8 @@ class Cluster(ClusterLab):
             event for event in self.events(node) if event.at_ms >= mark and (not kinds or event.kind in kinds)
         ]
 
-    def wait_for(
-        self, mark: int, node: str, kind: str, *, within_s: float = WITHIN_S, **about: str
+    def wait_for_event(
+        self, mark: int, node: str, kind: str, *, within_s: float = TIMEOUT_S, **about: str
     ) -> EventView:
         """Wait for the first event of a kind on `node` since the time `mark`, and return it.
 
@@ -183,7 +186,7 @@ class Cluster(ClusterLab):
         def found() -> list[EventView]:
             return [
                 event
-                for event in self.since(mark, node, kind)
+                for event in self.events_since(mark, node, kind)
                 if all(getattr(event, name) == value for name, value in about.items())
             ]
 
@@ -191,17 +194,17 @@ class Cluster(ClusterLab):
         return found()[0]
 
     def peer(self, seen_by: str) -> NodeView:
-        """Return the status of the other node, as the node `seen_by` reports it."""
+        """Return the status of the other node, as the node `config_for_node` reports it."""
         return next(node for node in self.status(seen_by).nodes if node.name != seen_by)
 
     def path_states(self, seen_by: str) -> Mapping[str, str]:
-        """Return the state of each comm path, "up" or "down", as the node `seen_by` reports it."""
+        """Return the state of each comm path, "up" or "down", as the node `config_for_node` reports it."""
         return {path.name: path.state for path in self.peer(seen_by).paths}
 
     def wait_connected(self, *nodes: str) -> None:
         """Wait until all comm paths are up on the given nodes, or on both nodes if none is given."""
         self.wait_until(
-            lambda: all(self.peer(node).comm == "up" for node in nodes or NODES), WITHIN_S, "all paths up"
+            lambda: all(self.peer(node).comm == "up" for node in nodes or NODES), TIMEOUT_S, "all paths up"
         )
 
     def wait_heartbeats(self, node: str, count: int) -> None:
@@ -211,7 +214,7 @@ class Cluster(ClusterLab):
         before = self.status(node).counters.heartbeats_heard
         self.wait_until(
             lambda: self.status(node).counters.heartbeats_heard >= before + count,
-            WITHIN_S,
+            TIMEOUT_S,
             f"{node} receives {count} more heartbeats",
         )
 
@@ -220,7 +223,7 @@ class Cluster(ClusterLab):
         before = self.calls(node, "quick-check").count(f"{tag} quick-check")
         self.wait_until(
             lambda: self.calls(node, "quick-check").count(f"{tag} quick-check") >= before + times,
-            WITHIN_S,
+            TIMEOUT_S,
             f"{node} checks {tag} {times} times",
         )
 
@@ -228,22 +231,22 @@ class Cluster(ClusterLab):
         """Wait until both nodes report that `node` is eligible to take over the hierarchy."""
         self.wait_until(
             lambda: all(self.hierarchy(seen_by).nodes[node].eligible for seen_by in NODES),
-            WITHIN_S,
+            TIMEOUT_S,
             f"{node} eligible",
         )
 
-    def wait_remembered(self, node: str) -> None:
+    def wait_vote_persisted(self, node: str) -> None:
         """Wait until `node` has persisted its initial vote state.
 
         A node announces its vote only after that, so this method waits for the peer to report the vote.
         """
         other = next(name for name in NODES if name != node)
 
-        def told() -> bool:
+        def is_announced() -> bool:
             authority = self.hierarchy(other).authority
             return authority is not None and node in authority.votes
 
-        self.wait_until(told, WITHIN_S, f"{node} announces its vote")
+        self.wait_until(is_announced, TIMEOUT_S, f"{node} announces its vote")
 
     def wait_voted(self, owner: str) -> None:
         """Wait until both nodes vote for `owner` in the current term.
@@ -258,7 +261,7 @@ class Cluster(ClusterLab):
             cast = {node: (vote.candidate, vote.term) for node, vote in seen.authority.votes.items()}
             return all(cast.get(node) == (owner, seen.term) for node in NODES)
 
-        self.wait_until(voted, WITHIN_S, f"all vote for {owner}")
+        self.wait_until(voted, TIMEOUT_S, f"all vote for {owner}")
 
     def wait_settled(self, owner: str) -> None:
         """Wait until both nodes vote for `owner`, and report it as active and the other node as eligible."""
@@ -271,7 +274,7 @@ class Cluster(ClusterLab):
 
         self.wait_connected()
         self.wait_voted(owner)
-        self.wait_until(lambda: all(map(is_known, NODES)), WITHIN_S, f"both know that {owner} runs it")
+        self.wait_until(lambda: all(map(is_known, NODES)), TIMEOUT_S, f"both know that {owner} runs it")
 
     def wait_down(self, node: str, seen_by: str | None = None) -> None:
         """Wait until all resources on `node` are known to be out of service."""
@@ -280,7 +283,7 @@ class Cluster(ClusterLab):
                 self.hierarchy(seen_by or node).nodes[node].phase == "stopped"
                 and self.states(node, seen_by) <= {"OSU", "OSF"}
             ),
-            WITHIN_S,
+            TIMEOUT_S,
             f"{node} has removed everything",
         )
 
@@ -300,25 +303,25 @@ class Cluster(ClusterLab):
     def wait_served(self, client: Client, for_s: float = 0.5) -> None:
         """Wait until the client completes a write at least `for_s` seconds from now."""
         until = now_ms() / 1_000 + for_s
-        self.wait_until(lambda: client.working_since(until), WITHIN_S + for_s, "the client is served")
+        self.wait_until(lambda: client.working_since(until), TIMEOUT_S + for_s, "the client is served")
 
     @property
-    def as_new(self) -> bool:
+    def is_reusable(self) -> bool:
         """Return whether earlier tests have left no trace, so that another test can reuse the cluster."""
         if self.network.faults or self.cloud.faults() or self.faults():
             return False
         if not all(machine.on for machine in self.machines.values()) or not self.in_service("db-01"):
             return False
-        return all(self._untroubled(node) for node in NODES)
+        return all(self._is_node_clean(node) for node in NODES)
 
-    def _untroubled(self, node: str) -> bool:
+    def _is_node_clean(self, node: str) -> bool:
         lasting_events = ("resource-failed", "ownership-lost", "config-loaded", "store-failed")
         if self.status(node).config_refused is not None:
             return False
         if self.api(node).config().text != (self.disk(node) / "etc/cluster.toml").read_text():
             return False  # The agent has not noticed the changed file yet.
         eligible = all(view.eligible for view in self.hierarchy(node).nodes.values())
-        return eligible and self.peer(node).comm == "up" and not self.since(0, node, *lasting_events)
+        return eligible and self.peer(node).comm == "up" and not self.events_since(0, node, *lasting_events)
 
 
 def now_ms() -> int:

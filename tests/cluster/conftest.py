@@ -12,27 +12,27 @@ from tests.machines.settings import Settings
 from tests.support.logs import LOGS
 
 
-class Kept:
+class ClusterCache:
     """Caches one lab between tests, together with the settings that its cluster was created with."""
 
     def __init__(self) -> None:
         self._cluster: Cluster | None = None
         self._settings: Settings | None = None  # None if the cluster must not be reused.
 
-    def take(self, settings: Settings) -> Cluster:
+    def get_running(self, settings: Settings) -> Cluster:
         """Return a running cluster with `settings` that is in service on db-01, reusing the last if
         possible.
         """
         cluster = self._cluster
-        if cluster is None or self._settings != settings or not _is_as_new(cluster):
-            cluster = self.make(settings)
+        if cluster is None or self._settings != settings or not _is_reusable(cluster):
+            cluster = self.create_stopped(settings)
             cluster.start()
             cluster.begin_on("db-01")
             self._settings = settings
         cluster.wait_settled("db-01")
         return cluster
 
-    def make(self, settings: Settings) -> Cluster:
+    def create_stopped(self, settings: Settings) -> Cluster:
         """Return a fresh cluster whose nodes are all powered off.
 
         The cluster is not reused, so the test may change its configuration file.
@@ -41,7 +41,7 @@ class Kept:
         if self._cluster is None:
             self._cluster = Cluster(settings).__enter__()
         else:
-            self._cluster.renew(settings)
+            self._cluster.reset(settings)
         return self._cluster
 
     def log_tails(self) -> str:
@@ -55,32 +55,32 @@ class Kept:
             self._cluster = None
 
 
-def _is_as_new(cluster: Cluster) -> bool:
+def _is_reusable(cluster: Cluster) -> bool:
     try:
-        return cluster.as_new
+        return cluster.is_reusable
     except ApiError:
         return False
 
 
 @pytest.fixture(scope="package")  # Shut down after this package, to free the host for later tests.
-def kept() -> Iterator[Kept]:
-    clusters = Kept()
+def kept() -> Iterator[ClusterCache]:
+    clusters = ClusterCache()
     yield clusters
     clusters.close()
 
 
 @pytest.fixture
-def cluster(kept: Kept, request: pytest.FixtureRequest) -> Cluster:
+def cluster(kept: ClusterCache, request: pytest.FixtureRequest) -> Cluster:
     """Provide a running two-node cluster that is in service on db-01.
 
     Parametrize this fixture indirectly to override settings.
     """
     request.node.stash[LOGS] = kept.log_tails
-    return kept.take(getattr(request, "param", {}))
+    return kept.get_running(getattr(request, "param", {}))
 
 
 @pytest.fixture
-def dark(kept: Kept, request: pytest.FixtureRequest) -> Cluster:
+def dark(kept: ClusterCache, request: pytest.FixtureRequest) -> Cluster:
     """Provide a cluster whose nodes are all still powered off."""
     request.node.stash[LOGS] = kept.log_tails
-    return kept.make(getattr(request, "param", {}))
+    return kept.create_stopped(getattr(request, "param", {}))

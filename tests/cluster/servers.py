@@ -20,7 +20,7 @@ from tests.machines.machine import PROJECT
 
 TREE = PROJECT / "build/servers"
 PACKAGES = ("nginx", "bind9", "bind9-host")
-PLACE = "/mnt/DIR1/server"  # On the protected filesystem.
+SERVER_DIR = "/mnt/DIR1/server"  # On the protected filesystem.
 POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql/15/bin"))
 FETCH = """
 mkdir -p "$1/debs/partial"
@@ -30,7 +30,7 @@ for each in "$1"/debs/*.deb; do dpkg-deb -x "$each" "$1"; done
 rm -r "$1/debs"
 """
 # Overlays the unpacked packages on /etc, /usr and /var. Later writes to these do not reach the host.
-LAYERS = """
+OVERLAY_SCRIPT = """
 for each in etc usr var; do
     below=/$each
     [ ! -d "$1/$each" ] || below=$1/$each:/$each
@@ -50,15 +50,15 @@ class Server:
     user: str
     config: str  # Path of the configuration file, relative to the server's directory.
     text: str  # Contents of the configuration file.
-    ask: str  # Client command that queries the server through the virtual IP address.
-    wrong: str  # Configuration line that prevents the server from starting.
-    said: str  # Error text that the invalid line is expected to put in the failover reason.
+    query_command: str  # Client command that queries the server through the virtual IP address.
+    invalid_line: str  # Configuration line that prevents the server from starting.
+    expected_error: str  # Error text that the invalid line is expected to put in the failover reason.
     process: str  # Name of the server's processes.
-    hold: Sequence[str] = ()  # Database client command that keeps a connection open.
-    make: Sequence[str] = ()  # Command that initializes the data. It runs as `user`.
+    hold_command: Sequence[str] = ()  # Database client command that keeps a connection open.
+    init_command: Sequence[str] = ()  # Command that initializes the data. It runs as `user`.
     files: Mapping[str, str] = field(default_factory=dict)
     links: Mapping[str, str] = field(default_factory=dict)
-    folder: str = ""  # Directory under /run that the package would create at boot.
+    run_dir: str = ""  # Directory under /run that the package would create at boot.
 
 
 def ocf(agent: str, **parameters: str) -> Mapping[str, Any]:
@@ -68,7 +68,7 @@ def ocf(agent: str, **parameters: str) -> Mapping[str, Any]:
 
 SERVERS = {
     "nginx": Server(
-        table=ocf("nginx", httpd="/usr/sbin/nginx", configfile=f"{PLACE}/nginx.conf"),
+        table=ocf("nginx", httpd="/usr/sbin/nginx", configfile=f"{SERVER_DIR}/nginx.conf"),
         user="root",
         config="nginx.conf",
         text="""
@@ -77,13 +77,13 @@ error_log PLACE/error.log;
 events {}
 http { access_log off; server { listen 80; location / { return 200 "it serves"; } } }
 """,
-        ask="curl --silent --fail --max-time 2 http://10.1.0.10/",
-        wrong="nonsense on;",
-        said='unknown directive "nonsense"',
+        query_command="curl --silent --fail --max-time 2 http://10.1.0.10/",
+        invalid_line="nonsense on;",
+        expected_error='unknown directive "nonsense"',
         process="nginx",
     ),
     "apache": Server(
-        table=ocf("apache", httpd="/usr/sbin/apache2", configfile=f"{PLACE}/apache.conf")
+        table=ocf("apache", httpd="/usr/sbin/apache2", configfile=f"{SERVER_DIR}/apache.conf")
         | {"limits": {"restore": "20s", "recover": "20s"}},
         user="root",
         config="apache.conf",
@@ -102,16 +102,16 @@ SetHandler server-status
 </Location>
 """,
         files={"page": "it serves"},
-        ask="curl --silent --fail --max-time 2 http://10.1.0.10/page",
-        wrong="Nonsense on",
-        said="Invalid command 'Nonsense'",
+        query_command="curl --silent --fail --max-time 2 http://10.1.0.10/page",
+        invalid_line="Nonsense on",
+        expected_error="Invalid command 'Nonsense'",
         process="apache2",
     ),
     "redis": Server(
         table=ocf(
             "redis",
-            bin=f"{PLACE}/redis-server",
-            config=f"{PLACE}/redis.conf",
+            bin=f"{SERVER_DIR}/redis-server",
+            config=f"{SERVER_DIR}/redis.conf",
             user="nobody",
             rundir="/run/redis",
         )
@@ -125,42 +125,42 @@ dir PLACE
 pidfile /run/redis/redis-server.pid
 daemonize yes
 """,
-        ask="redis-cli -h 10.1.0.10 INCR asked",
-        wrong="nonsense on",
-        said="Bad directive or wrong number of arguments",
+        query_command="redis-cli -h 10.1.0.10 INCR asked",
+        invalid_line="nonsense on",
+        expected_error="Bad directive or wrong number of arguments",
         process="redis-server",
         links={"redis-server": "/usr/bin/redis-check-rdb"},  # One binary with several names.
-        folder="redis",
+        run_dir="redis",
     ),
     "named": Server(
-        table=ocf("named", named_user="nobody", named_config=f"{PLACE}/named.conf"),
+        table=ocf("named", named_user="nobody", named_config=f"{SERVER_DIR}/named.conf"),
         user="nobody",
         config="named.conf",
         text="""
 options { directory "PLACE"; pid-file "/run/named/named.pid"; listen-on { any; }; recursion no; };
 zone "localhost" { type primary; file "/etc/bind/db.local"; };
 """,
-        ask="host -W 2 localhost 10.1.0.10",
-        wrong="nonsense;",
-        said="named failed to start",  # named logs the details only to syslog.
+        query_command="host -W 2 localhost 10.1.0.10",
+        invalid_line="nonsense;",
+        expected_error="named failed to start",  # named logs the details only to syslog.
         process="named",
-        folder="named",
+        run_dir="named",
     ),
     "postgresql": Server(
-        table={"kit": "postgresql", "data": f"{PLACE}/data"},
+        table={"kit": "postgresql", "data": f"{SERVER_DIR}/data"},
         user="postgres",
         config="data/postgresql.conf",
         text="listen_addresses = '*'\nshared_buffers = 16MB\nmax_connections = 8\n",
-        make=(f"{POSTGRESQL}/initdb", "--auth=trust", "--no-sync", "--pgdata=PLACE/data"),
+        init_command=(f"{POSTGRESQL}/initdb", "--auth=trust", "--no-sync", "--pgdata=PLACE/data"),
         files={"data/pg_hba.conf": "local all all trust\nhost all all 10.0.0.0/8 trust\n"},
-        ask="psql -h 10.1.0.10 -U postgres -XAtc 'CREATE TABLE asked ()' -c 'DROP TABLE asked'",
-        wrong="shared_buffers = lots",
-        said='invalid value for parameter "shared_buffers": "lots"',
+        query_command="psql -h 10.1.0.10 -U postgres -XAtc 'CREATE TABLE asked ()' -c 'DROP TABLE asked'",
+        invalid_line="shared_buffers = lots",
+        expected_error='invalid value for parameter "shared_buffers": "lots"',
         process="postgres",
-        hold=("psql", "-h", "10.1.0.10", "-U", "postgres", "-XAtc", "SELECT pg_sleep(600)"),
+        hold_command=("psql", "-h", "10.1.0.10", "-U", "postgres", "-XAtc", "SELECT pg_sleep(600)"),
     ),
     "mariadb": Server(
-        table={"kit": "mariadb", "data": f"{PLACE}/data"},
+        table={"kit": "mariadb", "data": f"{SERVER_DIR}/data"},
         user="nobody",
         config="data/my.cnf",
         text="""[mariadbd]
@@ -171,18 +171,18 @@ bind-address = 0.0.0.0
 skip-name-resolve
 max-connections = 10
 """,
-        make=(
+        init_command=(
             "mariadb-install-db",
             "--no-defaults",
             "--skip-test-db",
             "--innodb-log-file-size=16M",
             "--datadir=PLACE/data",
         ),
-        ask="mariadb --no-defaults --host=10.1.0.10 -e 'SELECT 1'",
-        wrong="no-such-thing = 1",
-        said="unknown variable 'no-such-thing=1'",
+        query_command="mariadb --no-defaults --host=10.1.0.10 -e 'SELECT 1'",
+        invalid_line="no-such-thing = 1",
+        expected_error="unknown variable 'no-such-thing=1'",
         process="mariadbd",
-        hold=("mariadb", "--no-defaults", "--host=10.1.0.10", "-e", "SELECT sleep(600)"),
+        hold_command=("mariadb", "--no-defaults", "--host=10.1.0.10", "-e", "SELECT sleep(600)"),
     ),
 }
 
@@ -193,14 +193,14 @@ def prepare(server: Server, *folders: Path) -> None:
         folder = Path(made)
         folder.chmod(0o755)
         shutil.chown(folder, server.user)
-        if server.make:
-            argv = [argument.replace("PLACE", made) for argument in server.make]
+        if server.init_command:
+            argv = [argument.replace("PLACE", made) for argument in server.init_command]
             subprocess.run(
                 [*as_user(server.user), *argv], check=True, capture_output=True, timeout=120, cwd="/"
             )
         for name, text in {server.config: server.text, **server.files}.items():
             with (folder / name).open("a" if name == server.config else "w") as file:
-                file.write(text.replace("PLACE", PLACE))
+                file.write(text.replace("PLACE", SERVER_DIR))
             shutil.chown(folder / name, server.user)
         for name, target in server.links.items():
             (folder / name).symlink_to(target)

@@ -17,20 +17,20 @@ from pathlib import Path
 _INCARNATION = slice(34, 42)  # The position of the incarnation in the datagram header.
 
 
-def hostile(genuine: list[bytes], chance: random.Random) -> Iterator[bytes]:
+def invalid_variants(genuine: list[bytes], rng: random.Random) -> Iterator[bytes]:
     for datagram in genuine:
         yield datagram
-        yield datagram[: chance.randrange(len(datagram))]
+        yield datagram[: rng.randrange(len(datagram))]
         flipped = bytearray(datagram)
-        flipped[chance.randrange(len(flipped))] ^= 1 << chance.randrange(8)
+        flipped[rng.randrange(len(flipped))] ^= 1 << rng.randrange(8)
         yield bytes(flipped)
         forged = bytearray(datagram)
-        forged[_INCARNATION] = chance.randbytes(8)
+        forged[_INCARNATION] = rng.randbytes(8)
         yield bytes(forged)
-        yield chance.randbytes(chance.randrange(1_500))
+        yield rng.randbytes(rng.randrange(1_500))
 
 
-def read(path: Path) -> list[bytes]:
+def read_capture(path: Path) -> list[bytes]:
     data, datagrams = path.read_bytes(), []
     while data:
         length = int.from_bytes(data[:2], "big")
@@ -41,7 +41,7 @@ def read(path: Path) -> list[bytes]:
 
 def main() -> None:
     seconds, path, port, *addresses = sys.argv[1:]
-    datagrams = list(hostile(read(Path(path)), random.Random(1)))
+    datagrams = list(invalid_variants(read_capture(Path(path)), random.Random(1)))
     sent, end = 0, time.monotonic() + float(seconds)
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         while time.monotonic() < end:

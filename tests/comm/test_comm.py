@@ -27,25 +27,25 @@ from agent.core.messages import (
     Reply,
     TrustReplica,
 )
-from tests.comm.world import (
-    BRISK,
+from tests.comm.harness import (
     ENI_0,
     ENI_1,
     FORWARD,
     HEARTBEAT,
+    MEDIUM_DEAD_AFTER,
     OTHER_KEYRING,
-    PATIENT,
     QUIET,
+    SHORT_DEAD_AFTER,
     A,
     Agent,
-    AwakeClock,
     B,
     C,
+    StallFreeClock,
     address,
     clock_ms,
+    live_paths,
     on_loop,
     pair,
-    paths_heard,
     redirected,
     relaying,
     report,
@@ -60,8 +60,8 @@ from tests.support.waiting import until
 async def test_heartbeats_are_accepted_on_every_path_in_both_directions() -> None:
     a, b = pair()
     async with running(a, b):
-        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
-        heard = a.got(HeartbeatHeard)[-1]
+        await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
+        heard = a.received(HeartbeatHeard)[-1]
         assert heard.peer == B
         assert heard.incarnation == b.comm.incarnation
         assert heard.answers is not None
@@ -90,16 +90,16 @@ async def test_older_peer_with_same_file_receives_text_digest() -> None:
 async def test_report_embedded_in_many_heartbeats_is_delivered_once() -> None:
     a, b = pair()
     async with running(a, b):
-        await until(lambda: paths_heard(b))
+        await until(lambda: live_paths(b))
         a.comm.publish(report(1))
-        await until(lambda: b.got(ReportHeard))
-        await until(lambda: b.got(HeartbeatHeard)[-1].revision == report(1).revision)
-        counted = len(b.got(HeartbeatHeard))
-        await until(lambda: len(b.got(HeartbeatHeard)) > counted + 6)
-        (heard,) = b.got(ReportHeard)
+        await until(lambda: b.received(ReportHeard))
+        await until(lambda: b.received(HeartbeatHeard)[-1].revision == report(1).revision)
+        counted = len(b.received(HeartbeatHeard))
+        await until(lambda: len(b.received(HeartbeatHeard)) > counted + 6)
+        (heard,) = b.received(ReportHeard)
         assert (heard.peer, heard.incarnation, heard.report) == (A, a.comm.incarnation, report(1))
         a.comm.publish(report(2))
-        await until(lambda: len(b.got(ReportHeard)) == 2)
+        await until(lambda: len(b.received(ReportHeard)) == 2)
 
 
 @on_loop
@@ -107,26 +107,26 @@ async def test_published_report_is_sent_before_next_heartbeat_interval() -> None
     a, b = pair(QUIET)
     async with running(a, b):
         # Peers reply immediately to a new incarnation, so the paths come up without periodic heartbeats.
-        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
+        await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
         a.comm.publish(report(1))
-        await until(lambda: b.got(ReportHeard))
+        await until(lambda: b.received(ReportHeard))
 
 
 @on_loop
 async def test_large_report_uses_tcp_and_is_resent_after_peer_restart() -> None:
-    a, b = pair(BRISK)
+    a, b = pair(SHORT_DEAD_AFTER)
     long = report(7, resources=400)
-    again = Agent(B, b.paths, heartbeat=BRISK)
+    again = Agent(B, b.paths, heartbeat=SHORT_DEAD_AFTER)
     a.comm.publish(long)
     async with running(a):
         async with running(b):
-            await until(lambda: b.got(ReportHeard))
+            await until(lambda: b.received(ReportHeard))
             a.comm.publish(report(8, resources=300))
-            await until(lambda: len(b.got(ReportHeard)) == 2)
-            assert [event.report for event in b.got(ReportHeard)] == [long, report(8, resources=300)]
+            await until(lambda: len(b.received(ReportHeard)) == 2)
+            assert [event.report for event in b.received(ReportHeard)] == [long, report(8, resources=300)]
         async with running(again):
-            await until(lambda: again.got(ReportHeard))
-            assert again.got(ReportHeard)[0].report == report(8, resources=300)
+            await until(lambda: again.received(ReportHeard))
+            assert again.received(ReportHeard)[0].report == report(8, resources=300)
 
 
 @on_loop
@@ -160,11 +160,11 @@ async def test_all_command_types_arrive_in_order_among_three_nodes() -> None:
             a.comm.send(B, message)
             c.comm.send(B, message)
             b.comm.send(C, message)
-        await until(lambda: len(b.got(MessageHeard)) == 2 * len(messages))
-        assert [event.message for event in b.got(MessageHeard) if event.peer == A] == messages
-        assert [event.message for event in b.got(MessageHeard) if event.peer == C] == messages
-        await until(lambda: len(c.got(MessageHeard)) == len(messages))
-        assert {event.peer for event in c.got(MessageHeard)} == {B}
+        await until(lambda: len(b.received(MessageHeard)) == 2 * len(messages))
+        assert [event.message for event in b.received(MessageHeard) if event.peer == A] == messages
+        assert [event.message for event in b.received(MessageHeard) if event.peer == C] == messages
+        await until(lambda: len(c.received(MessageHeard)) == len(messages))
+        assert {event.peer for event in c.received(MessageHeard)} == {B}
 
 
 @on_loop
@@ -189,9 +189,9 @@ async def test_message_uses_next_path_when_connection_is_refused() -> None:
     paths, relay_at = two_paths(port), "127.10.0.9"  # The relay forwards UDP but does not listen for TCP.
     a, b = Agent(A, redirected(paths, ENI_0, B, relay_at)), Agent(B, paths)
     async with relaying(relay_at, address(B, ENI_0), port), running(a, b):
-        await until(lambda: paths_heard(a) == {ENI_0, ENI_1})
+        await until(lambda: live_paths(a) == {ENI_0, ENI_1})
         a.comm.send(B, FORWARD)
-        await until(lambda: b.got(MessageHeard))
+        await until(lambda: b.received(MessageHeard))
         assert a.dropped("undelivered") == 0
 
 
@@ -200,26 +200,26 @@ async def test_message_with_lost_acknowledgement_is_resent_but_delivered_once() 
     port = free_port()
     paths, relay_at = two_paths(port), "127.10.0.9"
     a, b = (
-        Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=PATIENT),
-        Agent(B, paths, heartbeat=PATIENT),
+        Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=MEDIUM_DEAD_AFTER),
+        Agent(B, paths, heartbeat=MEDIUM_DEAD_AFTER),
     )
     async with (
         relaying(relay_at, address(B, ENI_0), port),
-        swallowing_answers(relay_at, address(B, ENI_0), port) as passed_on,
+        relay_dropping_responses(relay_at, address(B, ENI_0), port) as passed_on,
         running(a, b),
     ):
-        await until(lambda: paths_heard(a) == {ENI_0, ENI_1})
+        await until(lambda: live_paths(a) == {ENI_0, ENI_1})
         a.comm.send(B, FORWARD)
-        await until(lambda: b.got(MessageHeard))
+        await until(lambda: b.received(MessageHeard))
         assert passed_on
         reply = Reply(request=RequestId("r9"), accepted=True, text="")
         a.comm.send(B, reply)
-        await until(lambda: len(b.got(MessageHeard)) >= 2)
-        assert [event.message for event in b.got(MessageHeard)] == [FORWARD, reply]
+        await until(lambda: len(b.received(MessageHeard)) >= 2)
+        assert [event.message for event in b.received(MessageHeard)] == [FORWARD, reply]
 
 
 @contextlib.asynccontextmanager
-async def swallowing_answers(at: str, to: str, port: int) -> AsyncIterator[list[bytes]]:
+async def relay_dropping_responses(at: str, to: str, port: int) -> AsyncIterator[list[bytes]]:
     """Run a TCP relay that forwards the client's data and the server's greeting, but drops all later server
     data.
     """
@@ -247,18 +247,18 @@ async def test_goodbye_emits_one_peer_left_event_and_ends_incarnation() -> None:
     a, b = pair()
     async with running(a):
         async with running(b):
-            await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
+            await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
             await b.comm.goodbye()
-            await until(lambda: a.got(PeerLeft))
-        left = a.events.index(a.got(PeerLeft)[0])
-        assert a.got(PeerLeft) == [PeerLeft(a.got(PeerLeft)[0].at, B, b.comm.incarnation)]
+            await until(lambda: a.received(PeerLeft))
+        left = a.events.index(a.received(PeerLeft)[0])
+        assert a.received(PeerLeft) == [PeerLeft(a.received(PeerLeft)[0].at, B, b.comm.incarnation)]
         heard = [event for event in a.events[left + 1 :] if isinstance(event, HeartbeatHeard)]
         assert not [event for event in heard if event.answers is not None]
         a.comm.send(B, FORWARD)
         await until(lambda: a.dropped("no-path") == 1)
         again = Agent(B, b.paths)
         async with running(again):
-            await until(lambda: a.got(HeartbeatHeard)[-1].incarnation == again.comm.incarnation)
+            await until(lambda: a.received(HeartbeatHeard)[-1].incarnation == again.comm.incarnation)
 
 
 @on_loop
@@ -267,39 +267,40 @@ async def test_report_of_restarted_peer_is_accepted_despite_lower_revision() -> 
     async with running(a):
         async with running(b):
             b.comm.publish(report(9))
-            await until(lambda: a.got(ReportHeard))
+            await until(lambda: a.received(ReportHeard))
         again = Agent(B, b.paths)
         async with running(again):
             again.comm.publish(report(1))
-            await until(lambda: len(a.got(ReportHeard)) == 2)
-            assert a.got(ReportHeard)[1].report == report(1)
-            assert a.got(ReportHeard)[1].incarnation == again.comm.incarnation
-            assert a.got(HeartbeatHeard)[-1].incarnation == again.comm.incarnation
+            await until(lambda: len(a.received(ReportHeard)) == 2)
+            assert a.received(ReportHeard)[1].report == report(1)
+            assert a.received(ReportHeard)[1].incarnation == again.comm.incarnation
+            assert a.received(HeartbeatHeard)[-1].incarnation == again.comm.incarnation
 
 
 @on_loop
 async def test_one_way_link_is_treated_as_down_until_repaired() -> None:
     port = free_port()
-    paths, relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
-    a = Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
-    b = Agent(B, paths, heartbeat=BRISK, clock=clock)
+    paths, relay_at, clock = two_paths(port), "127.10.0.9", StallFreeClock()
+    a = Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=SHORT_DEAD_AFTER, clock=clock)
+    b = Agent(B, paths, heartbeat=SHORT_DEAD_AFTER, clock=clock)
     async with relaying(relay_at, address(B, ENI_0), port) as relay, running(a, b):
-        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
+        await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
         relay.cut = True  # a -> b on eni-0; b -> a still arrives
         cut_at = clock()
-        await until(lambda: clock() > cut_at + 2 * BRISK.dead_after_ms)
+        await until(lambda: clock() > cut_at + 2 * SHORT_DEAD_AFTER.dead_after_ms)
         assert (
-            max(e.at for e in a.got(HeartbeatHeard) if e.path == ENI_0) <= cut_at + 1.5 * BRISK.dead_after_ms
+            max(e.at for e in a.received(HeartbeatHeard) if e.path == ENI_0)
+            <= cut_at + 1.5 * SHORT_DEAD_AFTER.dead_after_ms
         )
-        assert a.got(HeartbeatHeard)[-1].path == ENI_1
+        assert a.received(HeartbeatHeard)[-1].path == ENI_1
         assert a.dropped("unanswered") > 2
-        assert {each.path for each in a.uncounted() if each.at > cut_at} == {ENI_0}
+        assert {each.path for each in a.unaccepted_heartbeats() if each.at > cut_at} == {ENI_0}
         loss = a.comm.path_stats()[B][0].loss_percent
         assert loss is not None
         assert loss > 0
         relay.cut = False
         healed_at = clock()
-        await until(lambda: any(e.path == ENI_0 and e.at > healed_at for e in a.got(HeartbeatHeard)))
+        await until(lambda: any(e.path == ENI_0 and e.at > healed_at for e in a.received(HeartbeatHeard)))
 
 
 @on_loop
@@ -308,9 +309,9 @@ async def test_path_with_missing_local_address_does_not_affect_other_path() -> N
     paths = redirected(two_paths(port), ENI_0, A, "192.0.2.1")  # No interface has this address.
     a, b = Agent(A, paths), Agent(B, paths)
     async with running(a, b):
-        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_1})
+        await until(lambda: live_paths(a) == live_paths(b) == {ENI_1})
         a.comm.send(B, FORWARD)
-        await until(lambda: b.got(MessageHeard))
+        await until(lambda: b.received(MessageHeard))
 
 
 @on_loop
@@ -326,7 +327,7 @@ async def test_heartbeats_with_another_cluster_key_are_dropped() -> None:
 async def test_stalled_event_loop_does_not_send_missed_heartbeats() -> None:
     a, b = pair()
     async with running(a, b):
-        await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
+        await until(lambda: live_paths(a) == live_paths(b) == {ENI_0, ENI_1})
         sent = a.comm.counters().heartbeats_sent
         time.sleep(HEARTBEAT.interval_ms * 20.5 / 1_000)  # noqa: ASYNC251 - the loop is blocked on purpose
         late = clock_ms()
@@ -342,22 +343,22 @@ async def test_stalled_event_loop_does_not_send_missed_heartbeats() -> None:
 @on_loop
 async def test_message_to_unresponsive_peer_is_dropped_after_dead_after() -> None:
     port = free_port()
-    (path, _), relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
-    a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
-    b = Agent(B, [path], heartbeat=BRISK, clock=clock)
+    (path, _), relay_at, clock = two_paths(port), "127.10.0.9", StallFreeClock()
+    a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=SHORT_DEAD_AFTER, clock=clock)
+    b = Agent(B, [path], heartbeat=SHORT_DEAD_AFTER, clock=clock)
     accepted: list[asyncio.StreamWriter] = []
     async with relaying(relay_at, address(B, ENI_0), port), running(a, b):
         server = await asyncio.start_server(lambda _, writer: accepted.append(writer), relay_at, port)
-        await until(lambda: paths_heard(a))
+        await until(lambda: live_paths(a))
         begun = clock_ms()
         a.comm.send(B, FORWARD)
         await until(lambda: a.dropped("undelivered") == 1)
-        assert clock_ms() - begun >= BRISK.dead_after_ms - 1
+        assert clock_ms() - begun >= SHORT_DEAD_AFTER.dead_after_ms - 1
         server.close()
         await server.wait_closed()
         for writer in accepted:
             writer.transport.abort()
-        assert b.got(MessageHeard) == []
+        assert b.received(MessageHeard) == []
 
 
 @on_loop

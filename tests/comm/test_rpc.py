@@ -25,37 +25,37 @@ from agent.comm.rpc import (
     json_of,
 )
 from agent.core.ids import NodeId
-from agent.core.messages import Aside, Question, Told
+from agent.core.messages import RpcMessage, RpcRequest, RpcResponse
 from tests.support.services import FakeClock, reraise
 from tests.support.waiting import on_loop, until
 
 A, B = NodeId("a"), NodeId("")
-WORD = Method("word", TEXT, TEXT, 20.0)
+TEXT_METHOD = Method("word", TEXT, TEXT, 20.0)
 
 
-class Wire:
+class LossyComm:
     """A fake of the RPC part of one node's `Comm`. It drops each message for which `should_drop` returns
     true.
     """
 
     def __init__(self, me: NodeId) -> None:
-        self._me, self.other, self.said = me, self, 0
-        self.on_aside: Callable[[NodeId, Aside], None] = lambda _sender, _aside: None
-        self.loses: Callable[[Aside], bool] = lambda _aside: False
+        self._me, self.other, self.sent = me, self, 0
+        self.on_aside: Callable[[NodeId, RpcMessage], None] = lambda _sender, _aside: None
+        self.should_drop: Callable[[RpcMessage], bool] = lambda _aside: False
 
     def why_no_aside(self, _peer: NodeId) -> str:
         return ""
 
-    def say_aside(self, _peer: NodeId, aside: Aside) -> None:
-        self.said += 1
-        if not self.loses(aside):
+    def say_aside(self, _peer: NodeId, aside: RpcMessage) -> None:
+        self.sent += 1
+        if not self.should_drop(aside):
             asyncio.get_running_loop().call_soon(self.other.on_aside, self._me, aside)
 
 
 @asynccontextmanager
-async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
+async def connected_pair() -> AsyncIterator[tuple[LossyComm, PeerRpc, LossyComm, PeerRpc]]:
     """Run `PeerRpc` on two connected nodes, and yield each node's fake `Comm` and `PeerRpc`."""
-    wires = Wire(A), Wire(B)
+    wires = LossyComm(A), LossyComm(B)
     wires[0].other, wires[1].other = wires[1], wires[0]
     a, b = (PeerRpc(cast(Comm, wire), reraise) for wire in wires)
     tasks = [asyncio.create_task(each.run()) for each in (a, b)]
@@ -67,11 +67,11 @@ async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
             task.cancel()
 
 
-def once(kind: type[Aside]) -> Callable[[Aside], bool]:
+def drop_first(kind: type[RpcMessage]) -> Callable[[RpcMessage], bool]:
     """Return a predicate that is true only for the first message of type `kind`."""
-    lost = list[Aside]()
+    lost = list[RpcMessage]()
 
-    def loses(aside: Aside) -> bool:
+    def loses(aside: RpcMessage) -> bool:
         if isinstance(aside, kind) and not lost:
             lost.append(aside)
             return True
@@ -80,23 +80,23 @@ def once(kind: type[Aside]) -> Callable[[Aside], bool]:
     return loses
 
 
-@pytest.mark.parametrize("kind", [Question, Told])
+@pytest.mark.parametrize("kind", [RpcRequest, RpcResponse])
 @on_loop
 async def test_lost_request_or_reply_is_retransmitted_and_handled_once(
-    kind: type[Aside], monkeypatch: pytest.MonkeyPatch
+    kind: type[RpcMessage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
-    async with two() as (one, a, other, b):
-        one.loses = other.loses = once(kind)
+    async with connected_pair() as (one, a, other, b):
+        one.should_drop = other.should_drop = drop_first(kind)
 
         asked = list[str]()
 
-        async def tell(body: str) -> str:
+        async def handle(body: str) -> str:
             asked.append(body)
             return body.upper()
 
-        b.register(WORD, tell)
-        assert await a.call(B, WORD, "x") == "X"
+        b.register(TEXT_METHOD, handle)
+        assert await a.call(B, TEXT_METHOD, "x") == "X"
         assert asked == ["x"], "it is done once"
 
 
@@ -105,32 +105,32 @@ async def test_slow_handler_runs_once_despite_retransmissions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
-    async with two() as (one, a, _, b):
+    async with connected_pair() as (one, a, _, b):
         begun = list[str]()
 
-        async def tell(body: str) -> str:
+        async def handle(body: str) -> str:
             begun.append(body)
-            await until(lambda: one.said >= 2)
+            await until(lambda: one.sent >= 2)
             return "done"
 
-        b.register(WORD, tell)
-        assert await a.call(B, WORD, "x") == "done"
+        b.register(TEXT_METHOD, handle)
+        assert await a.call(B, TEXT_METHOD, "x") == "done"
         assert begun == ["x"]
 
 
 @on_loop
 async def test_call_to_unresponsive_peer_times_out() -> None:
-    async with two() as (one, a, _, _):
-        one.loses = lambda _aside: True
+    async with connected_pair() as (one, a, _, _):
+        one.should_drop = lambda _aside: True
         with pytest.raises(PeerUnavailableError, match=r"no answer within 0\.1 s"):
-            await a.call(B, WORD, "x", timeout_s=0.1)
+            await a.call(B, TEXT_METHOD, "x", timeout_s=0.1)
 
 
 @on_loop
 async def test_unknown_method_error_mentions_both_startup_and_version_mismatch() -> None:
-    async with two() as (_, a, _, _):
+    async with connected_pair() as (_, a, _, _):
         with pytest.raises(PeerUnavailableError, match="it has just started, or is another version"):
-            await a.call(B, WORD, "x", timeout_s=5)
+            await a.call(B, TEXT_METHOD, "x", timeout_s=5)
 
 
 async def upper(text: str) -> str:
@@ -148,14 +148,14 @@ async def test_lost_reply_is_retained_while_many_other_calls_complete(
         handled.append(text)
         return text
 
-    async with two() as (_, a, wire, b):
-        b.register(WORD, record)
-        wire.loses = lambda reply: reply.body == b"commit"
-        commit = asyncio.create_task(a.call(B, WORD, "commit"))
+    async with connected_pair() as (_, a, wire, b):
+        b.register(TEXT_METHOD, record)
+        wire.should_drop = lambda reply: reply.body == b"commit"
+        commit = asyncio.create_task(a.call(B, TEXT_METHOD, "commit"))
         await until(lambda: handled)
         for _ in range(100):
-            await a.call(B, WORD, "status")
-        wire.loses = lambda _reply: False
+            await a.call(B, TEXT_METHOD, "status")
+        wire.should_drop = lambda _reply: False
         assert await commit == "commit"
     assert handled.count("commit") == 1
 
@@ -170,7 +170,7 @@ def retained(cache: rpc._ReplyCache, count: int) -> list[int]:
 def test_reply_cache_drops_oldest_replies_beyond_its_bounds(size: int, expected: int) -> None:
     cache, count, body = rpc._ReplyCache(), expected + 3, bytes(size)
     for number in range(count):
-        cache.add(Told(number=number, body=body), deadline=float("inf"))
+        cache.add(RpcResponse(number=number, body=body), deadline=float("inf"))
     assert retained(cache, count) == list(range(3, count))
 
 
@@ -178,25 +178,25 @@ def test_reply_cache_drops_expired_replies_except_the_newest(monkeypatch: pytest
     monkeypatch.setattr(rpc, "time", FakeClock(lambda: 100.0))
     cache = rpc._ReplyCache()
     for number in range(20):
-        cache.add(Told(number=number, body=b""), deadline=101.0 if number == 2 else 99.0)
+        cache.add(RpcResponse(number=number, body=b""), deadline=101.0 if number == 2 else 99.0)
     assert retained(cache, 20) == [2, *range(20 - rpc.MIN_RETAINED_REPLIES, 20)]
 
 
 @pytest.mark.parametrize("codec", [json_of(int), compressed(json_of(int), 100)])
 @on_loop
 async def test_undecodable_reply_raises_unreadable_reply_error(codec: Codec[object]) -> None:
-    async with two() as (_, a, _, b):
-        b.register(WORD, upper)
+    async with connected_pair() as (_, a, _, b):
+        b.register(TEXT_METHOD, upper)
         with pytest.raises(UnreadableReplyError):
-            await a.call(B, replace(WORD, response=codec), "x")
+            await a.call(B, replace(TEXT_METHOD, response=codec), "x")
 
 
 @on_loop
 async def test_call_all_separates_responses_from_failures() -> None:
     unreachable = NodeId("c")
-    async with two() as (wire, a, _, b):
+    async with connected_pair() as (wire, a, _, b):
         wire.why_no_aside = lambda peer: "it isn't heard" if peer == unreachable else ""
-        b.register(WORD, upper)
-        replies, failures = await a.call_all([unreachable, B], WORD, "x")
+        b.register(TEXT_METHOD, upper)
+        replies, failures = await a.call_all([unreachable, B], TEXT_METHOD, "x")
     assert replies == {B: "X"}
     assert {peer: str(failure) for peer, failure in failures.items()} == {unreachable: "it isn't heard"}

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 import pytest
 
 from agent.comm import codec
-from agent.comm.keys import KEY_BYTES, WIRE, Keyring
+from agent.comm.keys import KEY_BYTES, WIRE_VERSIONS, Keyring
 from agent.core.events import HeartbeatHeard, MessageHeard
 from agent.core.ids import RequestId
 from agent.core.messages import BringInService, Forward, Reply, TakeOutOfService
-from agent.core.protocol_version import NEWEST
-from tests.comm.world import (
+from agent.core.protocol_version import CURRENT_VERSION
+from tests.comm.harness import (
     FORWARD,
-    PATIENT,
+    MEDIUM_DEAD_AFTER,
     A,
     Agent,
     B,
@@ -29,8 +29,8 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 
 KEY = bytes(range(KEY_BYTES))
-FIRST_WIRE = WIRE
-SECOND_WIRE = {**WIRE, 2: b"kagemusha 2"}
+FIRST_WIRE = WIRE_VERSIONS
+SECOND_WIRE = {**WIRE_VERSIONS, 2: b"kagemusha 2"}
 THIRD_WIRE = {2: b"kagemusha 2", 3: b"kagemusha 3"}  # This release no longer accepts wire version 1.
 
 
@@ -44,7 +44,7 @@ def test_wire_version_upgrade_and_downgrade_cause_no_heartbeat_gap(
     paths = two_paths(free_port())
 
     def agent(name: str, wire: Mapping[int, bytes]) -> Agent:
-        return Agent(A if name == A else B, paths, Keyring([KEY], wire), PATIENT)
+        return Agent(A if name == A else B, paths, Keyring([KEY], wire), MEDIUM_DEAD_AFTER)
 
     async def restart(stays: Agent, name: str, wire: Mapping[int, bytes]) -> None:
         """Start node `name` with other wire versions, and assert that `stays` accepts it before `dead_after`
@@ -53,15 +53,15 @@ def test_wire_version_upgrade_and_downgrade_cause_no_heartbeat_gap(
         other = agent(name, wire)
         async with running(other):
             session = stays.comm._peers[other.comm.me].session
-            while session.incarnation != other.comm.incarnation or not other.got(HeartbeatHeard):
+            while session.incarnation != other.comm.incarnation or not other.received(HeartbeatHeard):
                 assert session.incarnation is None or session.routes(clock_ms()), "a gap"
                 await asyncio.sleep(0.005)
             for one, to in ((stays, other), (other, stays)):
-                heard = len(to.got(MessageHeard))
+                heard = len(to.received(MessageHeard))
                 one.comm.send(to.comm.me, FORWARD)
-                await until(lambda to=to, heard=heard: len(to.got(MessageHeard)) > heard)
+                await until(lambda to=to, heard=heard: len(to.received(MessageHeard)) > heard)
             newest = max(set(stays.comm.keyring.wire) & set(wire))
-            assert stays.comm.keyring.version_for(session.opens) == newest
+            assert stays.comm.keyring.version_for(session.wire_version) == newest
 
     @on_loop
     async def upgrade() -> None:
@@ -83,8 +83,8 @@ def test_wire_version_upgrade_and_downgrade_cause_no_heartbeat_gap(
 async def test_heartbeat_carries_protocol_version_of_sender() -> None:
     a, b = pair()
     async with running(a, b):
-        await until(lambda: b.got(HeartbeatHeard))
-    assert b.got(HeartbeatHeard)[0].vocabulary == NEWEST
+        await until(lambda: b.received(HeartbeatHeard))
+    assert b.received(HeartbeatHeard)[0].vocabulary == CURRENT_VERSION
 
 
 def test_unknown_command_is_rejected_without_losing_other_messages(
@@ -97,17 +97,17 @@ def test_unknown_command_is_rejected_without_losing_other_messages(
     async def ask() -> None:
         a, b = pair()
         async with running(a, b):
-            await until(lambda: a.got(HeartbeatHeard) and b.got(HeartbeatHeard))
+            await until(lambda: a.received(HeartbeatHeard) and b.received(HeartbeatHeard))
             a.comm.send(B, known)
-            await until(lambda: b.got(MessageHeard))
-            (connection,) = b.comm._inbox._proven.values()
+            await until(lambda: b.received(MessageHeard))
+            (connection,) = b.comm._inbox._authenticated.values()
             a.comm.send(B, FORWARD)
             a.comm.send(B, known)
-            await until(lambda: a.got(MessageHeard) and len(b.got(MessageHeard)) == 2)
-            assert list(b.comm._inbox._proven.values()) == [connection]
-        assert [each.message for each in b.got(MessageHeard)] == [known, known]
+            await until(lambda: a.received(MessageHeard) and len(b.received(MessageHeard)) == 2)
+            assert list(b.comm._inbox._authenticated.values()) == [connection]
+        assert [each.message for each in b.received(MessageHeard)] == [known, known]
         text = "db-02's agent (version 0.1.0) can't do this: install the same version"
-        assert [each.message for each in a.got(MessageHeard)] == [
+        assert [each.message for each in a.received(MessageHeard)] == [
             Reply(request=FORWARD.request, accepted=False, text=text)
         ]
         assert b.dropped("unreadable") == 1

@@ -14,7 +14,7 @@ BAD_FILES = sorted((Path(__file__).parent / "bad").glob("*.toml"))
 EXPECT = "# expect: "
 
 
-def shown(problem: Problem) -> str:
+def format_problem(problem: Problem) -> str:
     return ": ".join(part for part in (str(problem.line), problem.key, problem.message) if part)
 
 
@@ -29,6 +29,6 @@ def test_invalid_file_is_rejected_with_all_expected_problems(path: Path) -> None
     assert expected, "a wrong file says what is wrong with it"
     with pytest.raises(ConfigError) as refused:
         parse(text, path, KITS)
-    assert [shown(problem) for problem in refused.value.problems] == expected
+    assert [format_problem(problem) for problem in refused.value.problems] == expected
     line = expected[0].split(": ")[0]
     assert str(refused.value).startswith(f"{path}: " if line == "0" else f"{path}:{line}: ")

@@ -13,15 +13,15 @@ from tests.config.parsing import parsed
 
 NODE = NodeId("db-01")
 RESTART = "restart the agent: systemctl restart kagemusha; applications keep running"
-ALL_ALIKE = (
+RESTART_ALL_REMEDY = (
     "nodes that differ in it could both have a majority: undo the change, apply it to all nodes "
     "(kage config apply FILE), or take every hierarchy out of service, then restart all agents"
 )
-WAY_OUT = (
+STOP_REMEDY = (
     "undo the change, or stop {0} for it: kage out-of-service {0}, "
     "then kage config apply FILE (or kage config reload on every node)"
 )
-NOTHING = Plan((), (), (), (), (), (), ())
+EMPTY_PLAN = Plan((), (), (), (), (), (), ())
 ARBITER = '\n[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
 STOP = 'on_authority_lost = "stop"\nstop_within = "10min"'
 FENCING = """
@@ -50,7 +50,7 @@ nodes = ["db-01", "db-02"]
 {MAIL}"""
 
 
-def compared(old: Config, new: Config, *tags: str) -> Plan:
+def plan_change(old: Config, new: Config, *tags: str) -> Plan:
     """Plan the change from `old` to `new` while the resources `tags` are in service on db-01."""
     running = {
         each.name: InService(NODE, here)
@@ -61,7 +61,7 @@ def compared(old: Config, new: Config, *tags: str) -> Plan:
 
 
 def test_identical_configuration_gives_empty_plan() -> None:
-    assert compared(parsed(), parsed(), "vip", "server") == NOTHING
+    assert plan_change(parsed(), parsed(), "vip", "server") == EMPTY_PLAN
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_identical_configuration_gives_empty_plan() -> None:
     ],
 )
 def test_policies_change_while_resources_are_in_service(old: str, new: str) -> None:
-    assert compared(parsed(), parsed((old, new)), "vip", "server") == NOTHING
+    assert plan_change(parsed(), parsed((old, new)), "vip", "server") == EMPTY_PLAN
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_policies_change_while_resources_are_in_service(old: str, new: str) -> N
     ],
 )
 def test_settings_read_at_startup_require_agent_restart(old: str, new: str, reason: str) -> None:
-    found = compared(parsed(), parsed((old, new)))
+    found = plan_change(parsed(), parsed((old, new)))
     assert f"{reason}; {RESTART}" in found.restarts
     assert found.stops == ()
 
@@ -134,20 +134,20 @@ def test_settings_that_leases_depend_on_require_restart_of_all_agents(
     old: str, new: str, reason: str
 ) -> None:
     before, after = parsed(), parsed((old, new))
-    assert f"{reason}; {ALL_ALIKE}" in compared(before, after).stops
-    assert f"{reason}; {ALL_ALIKE}" in compared(after, before).stops
+    assert f"{reason}; {RESTART_ALL_REMEDY}" in plan_change(before, after).stops
+    assert f"{reason}; {RESTART_ALL_REMEDY}" in plan_change(after, before).stops
 
 
 def test_dead_after_change_without_quorum_needs_only_agent_restart() -> None:
     alone = (ARBITER, 'quorum = "none"\n')
     faster = parsed(alone, ('name = "shop"', 'name = "shop"\ndead_after = "1s"'))
-    assert compared(parsed(alone), faster).restarts == (f"cluster.dead_after changed; {RESTART}",)
+    assert plan_change(parsed(alone), faster).restarts == (f"cluster.dead_after changed; {RESTART}",)
 
 
 def test_cluster_rename_without_arbiter_needs_only_agent_restart() -> None:
     alone = (ARBITER, 'quorum = "none"\n')
     renamed = parsed(alone, ('name = "shop"', 'name = "store"'))
-    assert compared(parsed(alone), renamed).restarts == (f"cluster.name changed; {RESTART}",)
+    assert plan_change(parsed(alone), renamed).restarts == (f"cluster.name changed; {RESTART}",)
 
 
 def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
@@ -155,36 +155,36 @@ def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
     deleted.
     """
     start = f", then kage in-service {then}" if then else ""
-    return f"{what} is in service on db-01, and {why}", f"{WAY_OUT.format(hierarchy)}{start}"
+    return f"{what} is in service on db-01, and {why}", f"{STOP_REMEDY.format(hierarchy)}{start}"
 
 
 def test_deleting_hierarchy_in_service_is_rejected() -> None:
     before = parsed(append=WEB)
     why = "the new configuration doesn't have it"
-    assert compared(before, parsed(), "mail").refusals == refusal("web", why, "web", "")
-    assert compared(before, parsed(), "vip", "server") == NOTHING
+    assert plan_change(before, parsed(), "mail").refusals == refusal("web", why, "web", "")
+    assert plan_change(before, parsed(), "vip", "server") == EMPTY_PLAN
 
 
 def test_renaming_hierarchy_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("hierarchy.web", "hierarchy.post").replace("mail", "letters"))
     why = "the new configuration calls it post: a hierarchy keeps its name while it runs"
-    assert compared(parsed(append=WEB), renamed, "mail").refusals == refusal("web", why, "web", "post")
-    assert compared(parsed(append=WEB), renamed, "vip") == NOTHING
+    assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("web", why, "web", "post")
+    assert plan_change(parsed(append=WEB), renamed, "vip") == EMPTY_PLAN
 
 
 def test_renaming_resource_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("resource.mail", "resource.letters"))
     why = "the new configuration calls it letters: a resource keeps its tag while it runs"
-    assert compared(parsed(append=WEB), renamed, "mail").refusals == refusal("mail", why, "web", "web")
-    assert compared(parsed(append=WEB), renamed) == NOTHING
+    assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("mail", why, "web", "web")
+    assert plan_change(parsed(append=WEB), renamed) == EMPTY_PLAN
 
 
 def test_moving_resource_in_service_to_other_hierarchy_is_rejected() -> None:
     before = parsed(append=WEB + OTHER)
     moved = parsed(append=WEB.replace(MAIL, "") + OTHER + MAIL.replace("hierarchy.web", "hierarchy.app"))
     why = "moves from hierarchy web to app"
-    assert compared(before, moved, "mail").refusals == refusal("mail", why, "web", "web")
-    assert compared(before, moved, "vip", "server") == NOTHING
+    assert plan_change(before, moved, "mail").refusals == refusal("mail", why, "web", "web")
+    assert plan_change(before, moved, "vip", "server") == EMPTY_PLAN
 
 
 @pytest.mark.parametrize("stays", ["", ('address = "10.1.0.11/32"', 'address = "10.1.0.12/32"')])
@@ -196,8 +196,8 @@ def test_moving_managed_object_in_service_to_other_hierarchy_is_rejected(
     before = parsed(append=WEB + web)
     after = parsed(append=WEB + (web.replace(*stays) if stays else "") + app)
     why = "address 10.1.0.11 goes from hierarchy web to app"
-    assert compared(before, after, "mail", "web-ip").refusals == refusal("web-ip", why, "web", "web")
-    assert compared(before, after, "mail", "vip", "server").refusals == (), "it isn't in service"
+    assert plan_change(before, after, "mail", "web-ip").refusals == refusal("web-ip", why, "web", "web")
+    assert plan_change(before, after, "mail", "vip", "server").refusals == (), "it isn't in service"
 
 
 def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
@@ -207,11 +207,11 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     both, nodes = parsed(append=WEB), 'nodes = ["db-01", "db-02"]'
     first, second = (parsed(append=WEB.replace(nodes, f'nodes = ["{each}"]')) for each in ("db-01", "db-02"))
     why = "db-01 may not run it any more"
-    assert compared(both, second, "mail").refusals == (
+    assert plan_change(both, second, "mail").refusals == (
         f"web is in service on db-01, and {why}",
         "undo the change, or move web first: kage in-service web --node db-02; then make the change again",
     )
-    assert compared(first, second, "mail").refusals == refusal("web", why, "web", "web")
+    assert plan_change(first, second, "mail").refusals == refusal("web", why, "web", "web")
 
 
 @pytest.mark.parametrize(
@@ -222,58 +222,58 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     ],
 )
 def test_resource_is_replaced_when_its_managed_objects_change(old: str, new: str) -> None:
-    found = compared(parsed(append=WEB), parsed(append=WEB.replace(old, new)), "mail")
+    found = plan_change(parsed(append=WEB), parsed(append=WEB.replace(old, new)), "mail")
     assert (found.replaced, found.retiring, found.changed) == ((Tag("mail"),),) * 3
     assert found.refusals == ()
 
 
 def test_resource_keeps_running_when_managed_objects_are_unchanged() -> None:
     other = parsed(append=WEB.replace('remove = "/stop"', 'remove = "/halt"'))
-    found = compared(parsed(append=WEB), other, "mail")
+    found = plan_change(parsed(append=WEB), other, "mail")
     assert found.retuned == (Tag("mail"),)
     assert found.retiring == ()
 
 
 def test_parameter_change_for_standby_only_gives_empty_plan() -> None:
     other = parsed(append=WEB.replace('remove = "/stop"', 'remove = "/stop"\nnode.db-02.restore = "/begin"'))
-    assert compared(parsed(append=WEB), other, "mail") == NOTHING
+    assert plan_change(parsed(append=WEB), other, "mail") == EMPTY_PLAN
 
 
 def test_replacing_dependency_of_unchanged_running_resource_is_rejected() -> None:
     other = parsed(('restore = "/opt/server/restore"', 'restore = "/opt/server/begin"'))
     why = "it changes, and vip would have to stop for that"
-    assert compared(parsed(), other, "vip", "server").refusals == refusal("server", why, "app", "app")
-    assert compared(parsed(), other, "server").refusals == ()
+    assert plan_change(parsed(), other, "vip", "server").refusals == refusal("server", why, "app", "app")
+    assert plan_change(parsed(), other, "server").refusals == ()
     both = parsed(
         ('restore = "/opt/server/restore"', 'restore = "/opt/server/begin"'), ("10.1.0.10", "10.1.0.11")
     )
-    found = compared(parsed(), both, "vip", "server")
+    found = plan_change(parsed(), both, "vip", "server")
     assert (found.refusals, found.replaced) == ((), (Tag("server"), Tag("vip")))
 
 
 def test_deleting_dependency_is_rejected_with_two_step_remedy() -> None:
     more = MAIL.replace("hierarchy.web", "hierarchy.app")
     below = parsed(('depends_on = ["server"]', 'depends_on = ["server", "mail"]'), append=more)
-    refusals = compared(below, parsed(), "vip", "server", "mail").refusals
+    refusals = plan_change(below, parsed(), "vip", "server", "mail").refusals
     assert "vip would have to stop for that" in refusals[0]
     assert "to avoid the stop: keep mail in the file, but remove it from every depends_on" in refusals[1]
-    assert compared(below, parsed(append=more), "vip", "server", "mail") == NOTHING
-    assert compared(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
+    assert plan_change(below, parsed(append=more), "vip", "server", "mail") == EMPTY_PLAN
+    assert plan_change(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
 
 
 def test_preset_change_is_reported_as_single_reason() -> None:
-    found = compared(parsed(), parsed(('name = "shop"', 'name = "shop"\npreset = "conservative"')))
+    found = plan_change(parsed(), parsed(('name = "shop"', 'name = "shop"\npreset = "conservative"')))
     assert found.restarts == ()
-    assert found.stops == (f"cluster.preset changed; {ALL_ALIKE}",)
+    assert found.stops == (f"cluster.preset changed; {RESTART_ALL_REMEDY}",)
 
 
 def test_deleted_resource_is_removed_without_stopping_others() -> None:
     more = MAIL.replace("hierarchy.web", "hierarchy.app")
-    assert compared(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
-    assert compared(parsed(append=more), parsed(), "vip", "server") == NOTHING, "it never started"
+    assert plan_change(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
+    assert plan_change(parsed(append=more), parsed(), "vip", "server") == EMPTY_PLAN, "it never started"
 
 
 def test_resources_and_nodes_may_be_added() -> None:
     one_node = parsed(append=WEB.replace('nodes = ["db-01", "db-02"]\n# web', 'nodes = ["db-01"]'))
-    assert compared(parsed(), parsed(append=WEB), "vip", "server") == NOTHING
-    assert compared(one_node, parsed(append=WEB), "mail") == NOTHING
+    assert plan_change(parsed(), parsed(append=WEB), "vip", "server") == EMPTY_PLAN
+    assert plan_change(one_node, parsed(append=WEB), "mail") == EMPTY_PLAN

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from agent.config.edit import (
     ConfigEditError,
-    own_settings,
+    node_overrides,
     with_former_arbiter,
-    with_machine,
     with_node,
+    with_node_overrides,
     with_nodes,
-    with_own_settings,
+    with_replacement_host,
     without_former_arbiter,
     without_node,
 )
@@ -55,11 +55,11 @@ def test_missing_nodes_key_is_added() -> None:
 def test_replacing_host_updates_addresses_and_marks_node_replaced() -> None:
     paths = '[comm_path.one]\na = "10.0.1.1" # old\n"b" = \'10.0.1.2\'\n[comm_path.two]\nb = "10.0.2.2"\n'
     text = TEXT + paths
-    new = with_machine(text, "b", {"one": "10.0.1.9"})
+    new = with_replacement_host(text, "b", {"one": "10.0.1.9"})
     assert new == text.replace("'10.0.1.2'", '"10.0.1.9"').replace(
         "# a comment\n", '# a comment\nreplaced = ["b"]\n'
     )
-    assert 'replaced = ["b", "a"]' in with_machine(new, "a", {})
+    assert 'replaced = ["b", "a"]' in with_replacement_host(new, "a", {})
 
 
 def test_adding_and_removing_node_preserves_other_text() -> None:
@@ -90,26 +90,26 @@ instance = "i-2"
 
 
 def test_per_node_settings_are_updated_in_place_or_appended() -> None:
-    assert own_settings(OWN, "b") == {"data.disk": "/dev/two", "stop.instance": "i-2"}
-    new = with_own_settings(OWN, "b", {"data.disk": "/dev/new", "stop.instance": "i-9"})
+    assert node_overrides(OWN, "b") == {"data.disk": "/dev/two", "stop.instance": "i-2"}
+    new = with_node_overrides(OWN, "b", {"data.disk": "/dev/new", "stop.instance": "i-9"})
     assert new == OWN.replace("/dev/two", "/dev/new").replace("i-2", "i-9")
-    new = with_own_settings(OWN, "c", {"data.disk": "/dev/three", "stop.instance": "i-3"})
-    assert own_settings(new, "c") == {"data.disk": "/dev/three", "stop.instance": "i-3"}
+    new = with_node_overrides(OWN, "c", {"data.disk": "/dev/three", "stop.instance": "i-3"})
+    assert node_overrides(new, "c") == {"data.disk": "/dev/three", "stop.instance": "i-3"}
     assert "".join(row for row in new.splitlines(keepends=True) if not row.startswith("node.c.")) == OWN
-    assert with_own_settings(OWN, "b", {"stop.action": "reboot"}).endswith(
+    assert with_node_overrides(OWN, "b", {"stop.action": "reboot"}).endswith(
         'node.b]\ninstance = "i-2"\naction = "reboot"\n'
     )
     with pytest.raises(ConfigEditError, match=r"dta\.disk: name one .* there are: data, stop"):
-        with_own_settings(OWN, "b", {"dta.disk": "/dev/new"})
+        with_node_overrides(OWN, "b", {"dta.disk": "/dev/new"})
 
 
 def test_removing_node_deletes_its_per_node_settings() -> None:
-    assert own_settings(with_nodes(OWN, "app", ["a"]), "b") == {"stop.instance": "i-2"}
+    assert node_overrides(with_nodes(OWN, "app", ["a"]), "b") == {"stop.instance": "i-2"}
     left = without_node(OWN, "b")
-    assert own_settings(left, "b") == {}
+    assert node_overrides(left, "b") == {}
     assert left.endswith('# a mirror\nnode.a.disk = "/dev/one"\n[fencing.level.stop]\nkind = "ec2"\n')
     inline = OWN.replace('[fencing.level.stop.node.b]\ninstance = "i-2"', "node = {a = {x = 1}, b = {x = 2}}")
-    assert own_settings(without_node(inline, "b"), "b") == {}
+    assert node_overrides(without_node(inline, "b"), "b") == {}
 
 
 VALUES = {
@@ -131,9 +131,9 @@ EDITS = (
     lambda text: with_nodes(text, "app", ["c", "a"]),
     lambda text: with_nodes(text, "the web", ["a"]),
     lambda text: with_node(text, "d", {"one": "10.0.1.4"}),
-    lambda text: with_machine(text, "b", {"one": "10.0.1.9"}),
-    lambda text: with_own_settings(text, "c", {"data.disk": "/dev/c", "web.id": "w"}),
-    lambda text: with_own_settings(text, "b", {"data.disk": "/dev/z", "ip.label": "l"}),
+    lambda text: with_replacement_host(text, "b", {"one": "10.0.1.9"}),
+    lambda text: with_node_overrides(text, "c", {"data.disk": "/dev/c", "web.id": "w"}),
+    lambda text: with_node_overrides(text, "b", {"data.disk": "/dev/z", "ip.label": "l"}),
     lambda text: without_node(text, "b"),
     lambda text: without_node(text, "c"),
     lambda text: with_former_arbiter(text, '[arbiter]\nkind = "s3"\nbucket = "old"\n', "eu-west-1"),
@@ -141,7 +141,7 @@ EDITS = (
 )
 
 
-def spell(values: dict, chance: random.Random) -> str:
+def random_toml(values: dict, chance: random.Random) -> str:
     """Write the values with a random mix of headers, dotted keys, inline tables, quotes and comments."""
 
     def key(*path: str) -> str:
@@ -173,7 +173,7 @@ def spell(values: dict, chance: random.Random) -> str:
 def test_edits_work_in_every_spelling_and_keep_comments_and_line_endings(seed: int) -> None:
     chance = random.Random(seed)
     ending = chance.choice(["\n", "\r\n"])
-    text, other = spell(VALUES, chance).replace("\n", ending), spell(VALUES, chance)
+    text, other = random_toml(VALUES, chance).replace("\n", ending), random_toml(VALUES, chance)
     assert tomllib.loads(text) == VALUES
     for edit in EDITS:
         edited = edit(text)

@@ -34,7 +34,7 @@ VALUES = st.sampled_from(
 )
 
 
-def answer(text: str) -> Config | ConfigError:
+def try_parse(text: str) -> Config | ConfigError:
     try:
         return parse(text, SOURCE, KITS)
     except ConfigError as error:
@@ -45,7 +45,7 @@ def check(text: str) -> None:
     """Assert that parsing `text` succeeds or raises a well-formed `ConfigError`. Other exceptions fail the
     test.
     """
-    result = answer(text)
+    result = try_parse(text)
     if isinstance(result, ConfigError):
         assert result.problems
         assert list(result.problems) == sorted(set(result.problems))

@@ -13,7 +13,7 @@ import pytest
 
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse
-from agent.config.toml.values import MANY
+from agent.config.toml.values import MANY_PROBLEMS
 from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
 
@@ -75,7 +75,7 @@ def test_all_unknown_names_are_reported_but_suggestions_are_capped() -> None:
         parse(_cluster_of(2, 1) + "".join(map(table.format, range(200))), SOURCE, kits())
     told = [each.message for each in refused.value.problems]
     assert len(told) == 200
-    assert sum("did you mean" in each for each in told) == MANY
+    assert sum("did you mean" in each for each in told) == MANY_PROBLEMS
 
 
 @pytest.mark.parametrize(("workers", "refused"), [("", True), ('workers = ["n32"]', False)])

@@ -20,11 +20,11 @@ from agent.api.server import serve_console
 from agent.api.transport import passwords, tokens
 from agent.console import ports as places
 from agent.console import server
-from tests.api.fake_agent import FakeAgent, running, until_it_listens
+from tests.api.fake_agent import FakeAgent, server_thread, wait_until_listening
 from tests.notify.servers import make_certificate
 from tests.support.ports import free_port
 
-SECRET, RIGHTS = bytes.fromhex("5a" * 32), bytes.fromhex("6b" * 32)  # The keys of `FakeAgent.console`.
+SECRET, ADMIN_SECRET = bytes.fromhex("5a" * 32), bytes.fromhex("6b" * 32)  # The keys of `FakeAgent.console`.
 
 
 class Node:
@@ -35,33 +35,37 @@ class Node:
         self.directory = directory / name
         report = self.agent.console()
         self.agent.console = lambda: structs.replace(report, node=name)  # type: ignore[method-assign]
-        self.port = places.port_of(report.nodes, name)
+        self.port = places.console_port(report.nodes, name)
         self.url = f"http://{places.HOST}:{self.port}"
         self._agent, self._console = ExitStack(), ExitStack()
 
     def start(self) -> None:
         """Start the agent's console socket and the console server."""
         path = self.directory / "agent.sock"
-        self._agent.enter_context(running(serve_console(self.agent, self.directory), until_it_listens(path)))
-        self._console.enter_context(running(server.serve(path), _until_open(self.port)))
+        self._agent.enter_context(
+            server_thread(serve_console(self.agent, self.directory), wait_until_listening(path))
+        )
+        self._console.enter_context(server_thread(server.serve(path), _wait_until_listening(self.port)))
 
-    def end_agent(self) -> None:
+    def stop_agent(self) -> None:
         """Stop only the agent, as if it had crashed. The console keeps running."""
         self._agent.close()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the console and the agent."""
         self._console.close()
         self._agent.close()
 
     def link(self, role: tokens.Role = "operator") -> str:
         """Return the token of a sign-in link for `role`, like the one that `kage console` prints."""
-        claims = tokens.make("right", "m.sato", "administrator")
-        admin_token = tokens.write(claims, RIGHTS) if role == "administrator" else ""
-        return tokens.write(tokens.make("link", "m.sato", role, node=self.name, right=admin_token), SECRET)
+        claims = tokens.issue_token("right", "m.sato", "administrator")
+        admin_token = tokens.encode_token(claims, ADMIN_SECRET) if role == "administrator" else ""
+        return tokens.encode_token(
+            tokens.issue_token("link", "m.sato", role, node=self.name, right=admin_token), SECRET
+        )
 
 
-async def _until_open(port: int) -> None:
+async def _wait_until_listening(port: int) -> None:
     async with asyncio.timeout(20):
         while True:
             with socket.socket() as probe:
@@ -73,20 +77,20 @@ async def _until_open(port: int) -> None:
 @pytest.fixture
 def ports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reserve two consecutive ports for the consoles of two nodes."""
-    monkeypatch.setattr(places, "FIRST_PORT", free_port(in_a_row=2))
+    monkeypatch.setattr(places, "FIRST_PORT", free_port(consecutive=2))
 
 
 @pytest.fixture(autouse=True)
 def _told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream, "LOOK_EVERY_S", 0.05)
-    monkeypatch.setattr(server, "process_began", time.time)  # Each console acts as a new process.
+    monkeypatch.setattr(stream, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(server, "process_start_time", time.time)  # Each console acts as a new process.
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    from tests.console.windows import launched
+    from tests.console.browser_pages import launch_browser
 
-    with launched() as browser:
+    with launch_browser() as browser:
         yield browser
 
 
@@ -95,16 +99,16 @@ def node(tmp_path: Path, ports: None) -> Iterator[Node]:
     instance = Node(tmp_path, "db-01")
     instance.start()
     yield instance
-    instance.end()
+    instance.stop()
 
 
 PASSWORD = "correct horse battery"
-GUEST = ConsoleUser(name="m.sato", role="guest", password=passwords.written(PASSWORD))
+GUEST = ConsoleUser(name="m.sato", role="guest", password=passwords.hash_password(PASSWORD))
 OPERATOR = structs.replace(GUEST, name="k.mori", role="operator")
 ADMINISTRATOR = structs.replace(GUEST, name="a.abe", role="administrator")
 
 
-class Secured(Node):
+class TlsNode(Node):
     """A node whose console uses TLS and password login. Unlike in production, it listens only on
     127.0.0.1.
     """
@@ -123,10 +127,12 @@ class Secured(Node):
             )
 
         monkeypatch.setattr(self.agent, "console", console)
-        monkeypatch.setattr(server, "_listening", lambda _: socket.create_server((places.HOST, self.port)))
-        monkeypatch.setattr(server, "SETTINGS_EVERY_S", 0.05)
+        monkeypatch.setattr(
+            server, "_create_listener", lambda _: socket.create_server((places.HOST, self.port))
+        )
+        monkeypatch.setattr(server, "SETTINGS_REFRESH_INTERVAL_S", 0.05)
 
-    def ask(self, target: str, body: object, token: str = "") -> tuple[int, Any]:
+    def post(self, target: str, body: object, token: str = "") -> tuple[int, Any]:
         """POST `body` as JSON over TLS, and return the status code and the decoded response."""
         trusted = ssl.create_default_context(cafile=self.certificate)
         connection = http.client.HTTPSConnection(places.HOST, self.port, timeout=20, context=trusted)
@@ -140,8 +146,8 @@ class Secured(Node):
 
 
 @pytest.fixture
-def secured(tmp_path: Path, ports: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Secured]:
-    instance = Secured(tmp_path, monkeypatch)
+def secured(tmp_path: Path, ports: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[TlsNode]:
+    instance = TlsNode(tmp_path, monkeypatch)
     instance.start()
     yield instance
-    instance.end()
+    instance.stop()

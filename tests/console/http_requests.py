@@ -11,7 +11,7 @@ from agent.console import ports
 from tests.console.conftest import SECRET, Node
 
 
-class Answer:
+class ConsoleResponse:
     """An HTTP response from the console, with its body already read."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
@@ -22,18 +22,18 @@ class Answer:
         return json.loads(self.body)
 
 
-def ask(
+def console_request(
     node: Node, method: str, target: str, token: str = "", body: bytes | None = None, **headers: str
-) -> Answer:
+) -> ConsoleResponse:
     connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
     if token:
         headers["Authorization"] = f"Bearer {token}"
     try:
         connection.request(method, target, body, headers)
-        return Answer(connection.getresponse())
+        return ConsoleResponse(connection.getresponse())
     finally:
         connection.close()
 
 
-def session(role: tokens.Role) -> str:
-    return tokens.write(tokens.make("session", "m.sato", role), SECRET)
+def session_token(role: tokens.Role) -> str:
+    return tokens.encode_token(tokens.issue_token("session", "m.sato", role), SECRET)

@@ -10,32 +10,32 @@ import pytest
 
 from agent.api.transport.responses import HttpError
 from agent.console import login
-from agent.console.login import MOST_FAILURES, Credentials, LoginLimiter
-from tests.console.conftest import GUEST, PASSWORD, Node, Secured
-from tests.console.windows import opened
+from agent.console.login import MAX_FAILURES, Credentials, LoginLimiter
+from tests.console.browser_pages import open_page
+from tests.console.conftest import GUEST, PASSWORD, Node, TlsNode
 
 pytestmark = pytest.mark.slow
 
 
-def test_password_login_grants_configured_role_until_user_is_removed(secured: Secured) -> None:
+def test_password_login_grants_configured_role_until_user_is_removed(secured: TlsNode) -> None:
     move = "/v1/hierarchies/groupware/in-service"
-    assert secured.ask("/v1/session", {"user": "m.sato", "password": "guessed"})[0] == 401
-    _, guest = secured.ask("/v1/session", {"user": "m.sato", "password": PASSWORD})
-    _, operator = secured.ask("/v1/session", {"user": "k.mori", "password": PASSWORD})
+    assert secured.post("/v1/session", {"user": "m.sato", "password": "guessed"})[0] == 401
+    _, guest = secured.post("/v1/session", {"user": "m.sato", "password": PASSWORD})
+    _, operator = secured.post("/v1/session", {"user": "k.mori", "password": PASSWORD})
     assert (guest["role"], operator["role"]) == ("guest", "operator")
-    assert secured.ask(move, {"node": "db-02"}, guest["token"])[0] == 403
+    assert secured.post(move, {"node": "db-02"}, guest["token"])[0] == 403
     assert not secured.agent.commands
-    assert secured.ask(move, {"node": "db-02"}, operator["token"])[0] == 200
+    assert secured.post(move, {"node": "db-02"}, operator["token"])[0] == 200
     assert len(secured.agent.commands) == 1
 
     apply, text = "/v1/config/apply", {"text": "x", "dry_run": True}
-    _, administrator = secured.ask("/v1/session", {"user": "a.abe", "password": PASSWORD})
-    assert secured.ask(apply, text, operator["token"])[0] == 403
-    assert secured.ask(apply, text, administrator["token"])[0] == 200
+    _, administrator = secured.post("/v1/session", {"user": "a.abe", "password": PASSWORD})
+    assert secured.post(apply, text, operator["token"])[0] == 403
+    assert secured.post(apply, text, administrator["token"])[0] == 200
 
     secured.users = [GUEST]  # A configuration change removes the other users.
     until = time.monotonic() + 20
-    while secured.ask(move, {"node": "db-02"}, operator["token"])[0] != 401:
+    while secured.post(move, {"node": "db-02"}, operator["token"])[0] != 401:
         assert time.monotonic() < until, "who is gone from the configuration is out"
 
 
@@ -45,23 +45,23 @@ def test_failed_logins_are_rate_limited_per_client_address(
     async def tries() -> list[int]:
         keeper, found = LoginLimiter(), list[int]()
         guesses = [
-            keeper.admit(Credentials(user=f"u{n}", password="x"), [GUEST], "10.0.0.9")
-            for n in range(2 * MOST_FAILURES)
+            keeper.authenticate(Credentials(user=f"u{n}", password="x"), [GUEST], "10.0.0.9")
+            for n in range(2 * MAX_FAILURES)
         ]
         for each in await asyncio.gather(*guesses, return_exceptions=True):
             assert isinstance(each, HttpError)
             found.append(each.status)
         right = Credentials(user=GUEST.name, password=PASSWORD)
-        assert await keeper.admit(right, [GUEST], "10.0.0.8") == GUEST
-        monkeypatch.setattr(login, "WITHIN_S", 0.0)
-        assert await keeper.admit(right, [GUEST], "10.0.0.9") == GUEST
+        assert await keeper.authenticate(right, [GUEST], "10.0.0.8") == GUEST
+        monkeypatch.setattr(login, "FAILURE_WINDOW_S", 0.0)
+        assert await keeper.authenticate(right, [GUEST], "10.0.0.9") == GUEST
         return found
 
-    assert sorted(asyncio.run(tries())) == [401] * MOST_FAILURES + [429] * MOST_FAILURES
+    assert sorted(asyncio.run(tries())) == [401] * MAX_FAILURES + [429] * MAX_FAILURES
 
 
-def test_login_form_accepts_only_correct_password(secured: Secured, browser: Any) -> None:
-    page = opened(browser, secured.url, ignore_https_errors=True)
+def test_login_form_accepts_only_correct_password(secured: TlsNode, browser: Any) -> None:
+    page = open_page(browser, secured.url, ignore_https_errors=True)
     page.get_by_label("User").fill("m.sato")
     page.get_by_label("Password").fill("guessed")
     page.get_by_role("button", name="Sign in").click()
@@ -73,6 +73,6 @@ def test_login_form_accepts_only_correct_password(secured: Secured, browser: Any
 
 
 def test_page_without_session_explains_how_to_sign_in(node: Node, browser: Any) -> None:
-    page = opened(browser, node.url)
+    page = open_page(browser, node.url)
     page.get_by_text("kage console").wait_for()
     page.close()

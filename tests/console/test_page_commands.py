@@ -10,17 +10,17 @@ from msgspec import structs
 from agent.api.reports import TaskView
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
-from tests.api.mirrored import IN_SYNC, copy, mirrored, source, target
-from tests.api.pooled import run_pool
+from tests.api.mirror_reports import IN_SYNC, mirrored, replica_view, source_details, target_details
+from tests.api.pool_reports import managed_pool
+from tests.console.browser_pages import ConsolePage, open_page
 from tests.console.conftest import Node
-from tests.console.windows import Page, opened
 from tests.support.messages import english
 
 pytestmark = pytest.mark.slow
 
 
 def test_switchover_can_be_cancelled_and_confirmed_by_keyboard(node: Node, browser: Any) -> None:
-    window = Page(browser, node)
+    window = ConsolePage(browser, node)
     keys = window.page.keyboard
 
     def focused() -> str:
@@ -48,17 +48,17 @@ def test_switchover_can_be_cancelled_and_confirmed_by_keyboard(node: Node, brows
     window.wait_for("begun")
     window.page.close()
     assert [type(each) for each in node.agent.commands] == [BringInService]
-    assert window.complaints == []
+    assert window.errors == []
 
 
 def test_switchover_is_rejected_after_concurrent_move(node: Node, browser: Any) -> None:
-    window = Page(browser, node)
+    window = ConsolePage(browser, node)
     window.page.get_by_text("Move to db-02…").click()
     window.wait_for(english("page.steps"))
 
     def move(request: Any) -> None:
         """Change the term while the request is in flight, so that the page cannot have seen the change."""
-        node.agent.then = [status(structs.replace(hierarchy(), term=9))]
+        node.agent.statuses = [status(structs.replace(hierarchy(), term=9))]
         request.continue_()
 
     window.page.route("**/in-service", move)
@@ -69,29 +69,29 @@ def test_switchover_is_rejected_after_concurrent_move(node: Node, browser: Any) 
 
 
 def test_replication_is_paused_after_confirmation_and_resumed(node: Node, browser: Any) -> None:
-    node.agent.then = [mirrored("db-01", "db-02")]
-    node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
-    window = Page(browser, node)
+    node.agent.statuses = [mirrored("db-01", "db-02")]
+    node.agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
+    window = ConsolePage(browser, node)
     window.page.evaluate("location.hash = '#/data'")
     window.page.get_by_text("Pause…").click()
     window.wait_for("db-02 can't take over")
     window.page.get_by_role("button", name="Pause", exact=True).click()
     window.wait_for("begun")
-    node.agent.details["db-01"] = source(state="paused")
+    node.agent.details["db-01"] = source_details(state="paused")
     with window.page.expect_response("**/resume"):
         window.page.get_by_text("Resume").click()
     window.page.close()
     assert [each.verb for each in node.agent.commands if isinstance(each, AskKit)] == ["pause", "resume"]
-    assert window.complaints == []
+    assert window.errors == []
 
 
 def test_operator_can_accept_task_and_start_instance(node: Node, browser: Any) -> None:
     question = "shop: starts on app-03: fewer than the least number run. Do that?"
-    node.agent.tasks_kept = [
+    node.agent.pending_tasks = [
         TaskView(number=4711, node="db-01", question=question, default=False, default_time=1_795_000_000.0)
     ]
-    node.agent.pools_run = [[run_pool()]]
-    window = Page(browser, node)
+    node.agent.pool_snapshots = [[managed_pool()]]
+    window = ConsolePage(browser, node)
     window.wait_for(question)
     with window.page.expect_response("**/tasks/4711"):
         window.page.get_by_role("button", name=f"Yes {question}").click()
@@ -104,12 +104,12 @@ def test_operator_can_accept_task_and_start_instance(node: Node, browser: Any) -
         window.page.locator("dialog .main").click()
     window.page.close()
     assert [(each.do, each.node) for each in node.agent.orders] == [("start", "app-03")]
-    assert ("accept", 4711, 0) in node.agent.asked
-    assert window.complaints == []
+    assert ("accept", 4711, 0) in node.agent.calls
+    assert window.errors == []
 
 
 def test_administrator_stops_service_after_confirmation(node: Node, browser: Any) -> None:
-    page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
+    page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text(english("page.stop-it")).click()
     page.get_by_text("no node starts it automatically").wait_for()
     page.get_by_text(english("page.stop-now")).click()
@@ -119,9 +119,11 @@ def test_administrator_stops_service_after_confirmation(node: Node, browser: Any
 
 
 def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, browser: Any) -> None:
-    node.agent.then = [mirrored("db-01", "db-02", holds={"db-01": copy("whole"), "db-02": copy("whole")})]
-    node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
-    page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
+    node.agent.statuses = [
+        mirrored("db-01", "db-02", holds={"db-01": replica_view("whole"), "db-02": replica_view("whole")})
+    ]
+    node.agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
+    page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text("live from db-01").wait_for()
     page.evaluate("location.hash = '#/data'")
     page.get_by_role("button", name="Wipe… db-02").click()
@@ -145,8 +147,8 @@ def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, 
 
 
 def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> None:
-    node.agent.then = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
-    page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
+    node.agent.statuses = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
+    page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text("live from db-01").wait_for()
     page.evaluate("location.hash = '#/nodes'")
     page.get_by_role("button", name="If db-02 is lost…").click()
@@ -161,7 +163,7 @@ def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> N
 
 
 def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
-    page = opened(browser, f"{node.url}/#token={node.link('guest')}")
+    page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
     page.get_by_text("live from db-01").wait_for()
     names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")
     page.close()

@@ -15,13 +15,13 @@ import pytest
 from agent.api.reports import ConsoleReport, ConsoleWeb
 from agent.api.transport import tokens
 from agent.console import ports, server, upstream
-from agent.console.server import process_began
+from agent.console.server import process_start_time
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
-from tests.api.mirrored import mirrored
-from tests.console.conftest import RIGHTS, SECRET, Node
-from tests.console.http_requests import ask, session
+from tests.api.mirror_reports import mirrored
+from tests.console.conftest import ADMIN_SECRET, SECRET, Node
+from tests.console.http_requests import console_request, session_token
 
 STATIC = Path(server.__file__).with_name("static")
 LOADED = time.time()
@@ -51,8 +51,8 @@ MOVE = "/v1/hierarchies/groupware/in-service"
     ],
 )
 def test_request_without_valid_token_returns_401(node: Node, method: str, target: str) -> None:
-    for token in ("", "x", node.link() if target != "/v1/session" else session("operator")):
-        assert ask(node, method, target, token).status == 401
+    for token in ("", "x", node.link() if target != "/v1/session" else session_token("operator")):
+        assert console_request(node, method, target, token).status == 401
     assert not node.agent.commands
 
 
@@ -70,31 +70,33 @@ def test_request_without_valid_token_returns_401(node: Node, method: str, target
 def test_pool_commands_are_authorized_by_role(
     node: Node, role: tokens.Role, order: dict[str, str], status: int
 ) -> None:
-    answer = ask(node, "POST", "/v1/instances/shop", session(role), json.dumps(order).encode())
+    answer = console_request(
+        node, "POST", "/v1/instances/shop", session_token(role), json.dumps(order).encode()
+    )
     assert answer.status == status, answer.json
     assert [(each.pool, each.do) for each in node.agent.orders] == [("shop", order["do"])] * (status == 200)
 
 
 def test_sign_in_link_works_only_once(node: Node) -> None:
     link = node.link("guest")
-    first = ask(node, "POST", "/v1/session", link)
+    first = console_request(node, "POST", "/v1/session", link)
     assert (first.status, first.json["role"], first.json["node"]) == (200, "guest", "db-01")
     for method in ("GET", "HEAD"):
-        assert ask(node, method, "/v1/history/events", first.json["token"]).status == 200
-    assert ask(node, "POST", "/v1/session", link).status == 401
+        assert console_request(node, method, "/v1/history/events", first.json["token"]).status == 200
+    assert console_request(node, "POST", "/v1/session", link).status == 401
 
 
 def test_sign_in_link_is_rejected_on_other_node_or_after_restart(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another node's console or a restarted console cannot know whether the link was already used."""
-    others = tokens.write(tokens.make("link", "m.sato", "operator", node="db-02"), SECRET)
+    others = tokens.encode_token(tokens.issue_token("link", "m.sato", "operator", node="db-02"), SECRET)
     now = time.time()
     with monkeypatch.context() as patched:
         patched.setattr("time.time", lambda: now - 100)
         earlier = node.link()
     for link, why in ((others, "for db-02's console"), (earlier, "restarted")):
-        answer = ask(node, "POST", "/v1/session", link)
+        answer = console_request(node, "POST", "/v1/session", link)
         assert answer.status == 401
         assert why in answer.json["error"]
 
@@ -103,53 +105,58 @@ def test_process_start_time_precedes_module_import() -> None:
     """Links are valid from the start of the process, so a link issued before the console listens is
     accepted.
     """
-    assert LOADED - 3_600 < process_began() < LOADED
+    assert LOADED - 3_600 < process_start_time() < LOADED
 
 
 def test_out_of_service_requires_administrator_role(node: Node) -> None:
     stop = "/v1/hierarchies/groupware/out-of-service"
     for role in ("guest", "operator"):
-        assert ask(node, "POST", stop, session(role)).status == 403
+        assert console_request(node, "POST", stop, session_token(role)).status == 403
     assert not node.agent.commands
-    assert ask(node, "POST", stop, session("administrator")).status == 200
+    assert console_request(node, "POST", stop, session_token("administrator")).status == 200
     assert node.agent.commands == [TakeOutOfService(hierarchy=HierarchyId("groupware"))]
 
 
 def test_wipe_and_config_access_require_admin_token(node: Node) -> None:
-    node.agent.then = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
+    node.agent.statuses = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
     wipe, word = "/v1/mirrors/mirror-dir1/wipe", b'{"node": "db-02"}'
-    right = tokens.write(tokens.make("right", "m.sato", "administrator"), RIGHTS)
-    link = tokens.make("link", "m.sato", "administrator", node="db-01", right=right)
-    admitted = ask(node, "POST", "/v1/session", tokens.write(link, SECRET)).json["token"]
+    right = tokens.encode_token(tokens.issue_token("right", "m.sato", "administrator"), ADMIN_SECRET)
+    link = tokens.issue_token("link", "m.sato", "administrator", node="db-01", right=right)
+    admitted = console_request(node, "POST", "/v1/session", tokens.encode_token(link, SECRET)).json["token"]
     # The administrator session has no admin token from the agent.
-    for token in (session("operator"), session("administrator")):
-        assert ask(node, "POST", wipe, token, word).status == 403
-        assert ask(node, "GET", "/v1/config", token).status == 403
-    assert ask(node, "POST", wipe, admitted, word).status in {200, 409}
-    assert ask(node, "GET", "/v1/config", admitted).json["text"]
-    applied = ask(node, "POST", "/v1/config/apply", admitted, b'{"text": "x", "dry_run": true}')
+    for token in (session_token("operator"), session_token("administrator")):
+        assert console_request(node, "POST", wipe, token, word).status == 403
+        assert console_request(node, "GET", "/v1/config", token).status == 403
+    assert console_request(node, "POST", wipe, admitted, word).status in {200, 409}
+    assert console_request(node, "GET", "/v1/config", admitted).json["text"]
+    applied = console_request(node, "POST", "/v1/config/apply", admitted, b'{"text": "x", "dry_run": true}')
     assert applied.json == {"accepted": True, "text": "would: x"}
 
 
 @pytest.mark.parametrize("name", ["m.sato", "佐藤 美咲"])
 def test_console_forwards_user_name_to_agent(node: Node, name: str) -> None:
-    token = tokens.write(tokens.make("session", name, "operator"), SECRET)
-    assert ask(node, "POST", MOVE, token, b"{}").status == 200
-    assert node.agent.askers == [name]
+    token = tokens.encode_token(tokens.issue_token("session", name, "operator"), SECRET)
+    assert console_request(node, "POST", MOVE, token, b"{}").status == 200
+    assert node.agent.callers == [name]
 
 
 def test_drill_requires_admin_token_and_saves_report(node: Node) -> None:
-    node.agent.then = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
-    right = tokens.write(tokens.make("right", "m.sato", "administrator"), RIGHTS)
-    admitted = tokens.write(tokens.make("session", "m.sato", "administrator", right=right), SECRET)
+    node.agent.statuses = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
+    right = tokens.encode_token(tokens.issue_token("right", "m.sato", "administrator"), ADMIN_SECRET)
+    admitted = tokens.encode_token(
+        tokens.issue_token("session", "m.sato", "administrator", right=right), SECRET
+    )
     body = b'{"event": "node-lost", "name": "db-02"}'
-    answers = [ask(node, "POST", "/v1/drills", token, body) for token in (session("operator"), admitted)]
+    answers = [
+        console_request(node, "POST", "/v1/drills", token, body)
+        for token in (session_token("operator"), admitted)
+    ]
     assert [each.status for each in answers] == [403, 200], answers[1].body
     assert answers[1].json["text"] == "groupware is in service on db-02"
     assert [(each.event, each.name) for each in node.agent.drills] == [("node-lost", "db-02")]
-    (kept,) = ask(node, "GET", "/v1/drills", session("guest")).json["drills"]
+    (kept,) = console_request(node, "GET", "/v1/drills", session_token("guest")).json["drills"]
     assert kept["name"] == "db-02"
-    by_its_word = ask(node, "POST", "/v1/drills", session("administrator"), body)
+    by_its_word = console_request(node, "POST", "/v1/drills", session_token("administrator"), body)
     assert by_its_word.status == 409
     assert "administrator's right" in by_its_word.json["text"]
     assert len(node.agent.drills) == 1
@@ -157,9 +164,9 @@ def test_drill_requires_admin_token_and_saves_report(node: Node) -> None:
 
 def test_switchover_is_denied_to_guest_and_allowed_for_operator(node: Node) -> None:
     body = b'{"node": "db-02"}'
-    assert ask(node, "POST", MOVE, session("guest"), body).status == 403
+    assert console_request(node, "POST", MOVE, session_token("guest"), body).status == 403
     assert not node.agent.commands
-    answer = ask(node, "POST", MOVE, session("operator"), body)
+    answer = console_request(node, "POST", MOVE, session_token("operator"), body)
     assert (answer.status, answer.json["accepted"]) == (200, True)
     assert node.agent.commands == [BringInService(hierarchy=HierarchyId("groupware"), node=NodeId("db-02"))]
 
@@ -177,46 +184,50 @@ def test_switchover_is_denied_to_guest_and_allowed_for_operator(node: Node) -> N
     ],
 )
 def test_unlisted_routes_and_files_are_not_served(node: Node, method: str, target: str) -> None:
-    assert ask(node, method, target, session("operator"), b"").status in {404, 405}
+    assert console_request(node, method, target, session_token("operator"), b"").status in {404, 405}
 
 
 def test_special_characters_in_name_cannot_alter_proxied_request(node: Node) -> None:
-    answer = ask(node, "POST", "/v1/hierarchies/x%20HTTP%2f1.1%3fy/in-service", session("operator"), b"{}")
+    answer = console_request(
+        node, "POST", "/v1/hierarchies/x%20HTTP%2f1.1%3fy/in-service", session_token("operator"), b"{}"
+    )
     assert (answer.status, answer.json["error"]) == (404, 'nothing is called "x HTTP/1.1?y"')
-    broken = ask(node, "POST", "/v1/hierarchies/x%0d%0aHost:%20y/in-service", session("operator"), b"{}")
+    broken = console_request(
+        node, "POST", "/v1/hierarchies/x%0d%0aHost:%20y/in-service", session_token("operator"), b"{}"
+    )
     assert broken.status == 404
 
 
 def test_console_opens_agent_stream_only_when_browser_connects(node: Node) -> None:
-    assert not node.agent.asked
+    assert not node.agent.calls
     connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
-    connection.request("GET", "/v1/stream", headers={"Authorization": f"Bearer {session('guest')}"})
+    connection.request("GET", "/v1/stream", headers={"Authorization": f"Bearer {session_token('guest')}"})
     assert connection.getresponse().readline() == b"event: status\n"
     connection.close()
-    assert node.agent.asked
+    assert node.agent.calls
 
 
 def test_slow_read_requests_do_not_delay_commands(node: Node) -> None:
     node.agent.details = {"db-01": None, "db-02": None}  # Each mirror query blocks for seconds.
-    node.agent.then = [mirrored("db-01", "db-02")]
+    node.agent.statuses = [mirrored("db-01", "db-02")]
     crowd = [http.client.HTTPConnection(ports.HOST, node.port, timeout=20) for _ in range(20)]
     for each in crowd:
-        each.request("GET", "/v1/mirrors", headers={"Authorization": f"Bearer {session('guest')}"})
+        each.request("GET", "/v1/mirrors", headers={"Authorization": f"Bearer {session_token('guest')}"})
     began = time.monotonic()
-    assert ask(node, "POST", MOVE, session("operator"), b"{}").status == 200
-    assert time.monotonic() - began < upstream.ANSWER_WITHIN_S / 3
-    node.end()
+    assert console_request(node, "POST", MOVE, session_token("operator"), b"{}").status == 200
+    assert time.monotonic() - began < upstream.REQUEST_TIMEOUT_S / 3
+    node.stop()
     for each in crowd:
         each.close()
 
 
 def test_console_returns_502_without_agent(node: Node) -> None:
-    node.end_agent()
-    assert ask(node, "GET", "/v1/mirrors", session("guest")).status == 502
+    node.stop_agent()
+    assert console_request(node, "GET", "/v1/mirrors", session_token("guest")).status == 502
 
 
 def test_content_security_policy_allows_only_own_scripts_and_styles(node: Node) -> None:
-    page = ask(node, "GET", "/")
+    page = console_request(node, "GET", "/")
     policy = page.headers["content-security-policy"]
     assert "default-src 'none'; script-src 'self'; style-src 'self'; " in policy
     assert b"<script>" not in page.body
@@ -227,7 +238,7 @@ def test_cors_allows_only_consoles_of_same_cluster(node: Node) -> None:
     asked = {"Access-Control-Request-Method": "GET", "Access-Control-Request-Headers": "authorization"}
     second = f"http://{ports.HOST}:{node.port + 1}"
     for origin, allowed in ((second, second), ("http://example.com", None)):
-        answer = ask(node, "OPTIONS", "/v1/stream", Origin=origin, **asked)
+        answer = console_request(node, "OPTIONS", "/v1/stream", Origin=origin, **asked)
         assert answer.headers["access-control-allow-origin"] == allowed
 
 
@@ -237,7 +248,7 @@ def test_cors_allows_only_consoles_of_same_cluster(node: Node) -> None:
 def test_console_url_is_normalized_like_browser_origin(port: int, origin: str) -> None:
     web = ConsoleWeb(certificate="", certificate_key="", domain="Example.com", port=port, users=[])
     settings = ConsoleReport(cluster="shop", node="DB-01", nodes=["DB-01"], secrets=[], web=web)
-    assert server.address_of(settings, "DB-01") == origin
+    assert server.console_url(settings, "DB-01") == origin
 
 
 def test_vendored_library_matches_published_checksum() -> None:

@@ -13,11 +13,11 @@ def every_world_keeps_the_rules_to_its_end(monkeypatch: pytest.MonkeyPatch) -> I
     worlds: list[world.World] = []
     original_init = world.World.__init__
 
-    def remembered(self: world.World, *args: object, **settings: object) -> None:
+    def recording_init(self: world.World, *args: object, **settings: object) -> None:
         original_init(self, *args, **settings)  # type: ignore[arg-type]
         worlds.append(self)
 
-    monkeypatch.setattr(world.World, "__init__", remembered)
+    monkeypatch.setattr(world.World, "__init__", recording_init)
     yield
     for created in worlds:
         created.verify()

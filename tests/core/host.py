@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from agent.core.effects import (
     CancelAction,
-    Durable,
+    DurableState,
     Effect,
     FenceMyself,
     Notice,
@@ -17,7 +17,7 @@ from agent.core.effects import (
 from agent.core.enums import Action, Fault, Outcome
 from agent.core.events import (
     ActionFinished,
-    Addressed,
+    AddressChecked,
     CommandGiven,
     Event,
     HeartbeatHeard,
@@ -71,24 +71,26 @@ class Host:
         cluster: Cluster = CLUSTER,
         *,
         machine: str = "",
-        disk: Durable | None = None,
+        disk: DurableState | None = None,
         starts: bool = True,
     ) -> None:
         self.cluster, self.machine, self.now = cluster, machine, 0
         self.done, self.runs = list[tuple[Action, Tag]](), set[Tag]()
         self.failing = dict[tuple[Action, Tag], Fault]()
-        self.comes_up = set[Tag]()  # The resources that the operating system starts at boot.
-        self.checks_take_ms = dict[Tag, int]()
-        self._under_way = dict[ActionId, tuple[int, Tag]]()  # The end time and resource of each slow check.
-        self.notices, self.ended = list[Notice](), list[str]()
-        self.disk = disk or Durable()
+        self.starts_at_boot = set[Tag]()  # The resources that the operating system starts at boot.
+        self.check_durations_ms = dict[Tag, int]()
+        self._running_checks = dict[
+            ActionId, tuple[int, Tag]
+        ]()  # The end time and resource of each slow check.
+        self.notices, self.self_fence_reasons = list[Notice](), list[str]()
+        self.disk = disk or DurableState()
         # The number of the current boot, and of the boot in which the agent last wrote to disk.
-        self.boot = self.written_in = 0
-        self.said: Report | None = None
+        self.boot = self.last_write_boot = 0
+        self.peer_report: Report | None = None
         if starts:
-            self.begin(same_boot=False)
+            self.start_agent(same_boot=False)
 
-    def begin(self, *, same_boot: bool, addressed: bool = True) -> None:
+    def start_agent(self, *, same_boot: bool, addressed: bool = True) -> None:
         """Start a new agent from the state on disk, and run it for 2 s.
 
         Unless `same_boot` is set, the host reboots first, after which only `starts_at_boot` is running.
@@ -96,36 +98,36 @@ class Host:
         self.now += 1_000
         if not same_boot:
             self.boot += 1
-            self.runs = set(self.comes_up)
-        at, written_now = Instant(self.now), self.written_in == self.boot
+            self.runs = set(self.starts_at_boot)
+        at, written_now = Instant(self.now), self.last_write_boot == self.boot
         self.node = Node.starting(
             ME, self.cluster, self.disk, at, same_boot=written_now, machine=self.machine
         )
-        self.ended.clear()
-        self.happens(Addressed(at, addressed))
-        self.pass_time(2_000)
+        self.self_fence_reasons.clear()
+        self.handle_event(AddressChecked(at, addressed))
+        self.advance_time(2_000)
 
-    def pass_time(self, ms: int) -> None:
+    def advance_time(self, ms: int) -> None:
         for _ in range(ms // 200):
             self.now += 200
-            if self.said is not None:
+            if self.peer_report is not None:
                 at = Instant(self.now)
-                self.happens(HeartbeatHeard(at, PEER, ETH0, 1, at, self.said.revision))
-            for action, (until, tag) in list(self._under_way.items()):
-                if until <= self.now and self._under_way.pop(action, None):
-                    self.happens(self._act(action, Action.CHECK, tag))
-            self.happens(Tick(Instant(self.now)))
+                self.handle_event(HeartbeatHeard(at, PEER, ETH0, 1, at, self.peer_report.revision))
+            for action, (until, tag) in list(self._running_checks.items()):
+                if until <= self.now and self._running_checks.pop(action, None):
+                    self.handle_event(self._run_action(action, Action.CHECK, tag))
+            self.handle_event(Tick(Instant(self.now)))
 
-    def peer_says(self, report: Report) -> None:
-        at, self.said = Instant(self.now), report
-        self.happens(HeartbeatHeard(at, PEER, ETH0, 1, at, report.revision))
-        self.happens(ReportHeard(at, PEER, 1, report))
+    def receive_peer_report(self, report: Report) -> None:
+        at, self.peer_report = Instant(self.now), report
+        self.handle_event(HeartbeatHeard(at, PEER, ETH0, 1, at, report.revision))
+        self.handle_event(ReportHeard(at, PEER, 1, report))
 
-    def asks(self, command: Command) -> None:
-        self.happens(CommandGiven(Instant(self.now), RequestId(f"{self.now}"), command))
+    def send_command(self, command: Command) -> None:
+        self.handle_event(CommandGiven(Instant(self.now), RequestId(f"{self.now}"), command))
 
-    def happens(self, event: Event) -> None:
-        self._follow(self.node.step(event))
+    def handle_event(self, event: Event) -> None:
+        self._execute_effects(self.node.step(event))
 
     def with_message(self, id_: str, **values: object) -> list[Notice]:
         """Return the notices that contain this message with these values."""
@@ -136,34 +138,36 @@ class Host:
             if found_values is not None and values.items() <= found_values.items()
         ]
 
-    def told(self, words: str) -> list[Notice]:
-        return [notice for notice in self.notices if words in notice.text]
+    def notices_containing(self, text: str) -> list[Notice]:
+        return [notice for notice in self.notices if text in notice.text]
 
-    def _follow(self, effects: list[Effect]) -> None:
+    def _execute_effects(self, effects: list[Effect]) -> None:
         at = Instant(self.now)
         for effect in effects:
             match effect:
                 case Persist(serial, durable):
-                    self.disk, self.written_in = durable, self.boot
-                    self.happens(Persisted(at, serial))
+                    self.disk, self.last_write_boot = durable, self.boot
+                    self.handle_event(Persisted(at, serial))
                 case FenceMyself(reason):
-                    self.ended.append(reason)
+                    self.self_fence_reasons.append(reason)
                 case Notify(notice):
-                    self.notices.append(replace(notice, text=texts().event(notice.phrase, notice.text)))
-                case CancelAction(id=action) if action in self._under_way:
-                    del self._under_way[action]
-                    self.happens(ActionFinished(at, action, Outcome.CANCELLED))
-                case StartAction(id=action, tag=tag, action=Action.CHECK) if tag in self.checks_take_ms:
-                    self._under_way[action] = self.now + self.checks_take_ms[tag], tag
+                    self.notices.append(
+                        replace(notice, text=texts().render_event(notice.phrase, notice.text))
+                    )
+                case CancelAction(id=action) if action in self._running_checks:
+                    del self._running_checks[action]
+                    self.handle_event(ActionFinished(at, action, Outcome.CANCELLED))
+                case StartAction(id=action, tag=tag, action=Action.CHECK) if tag in self.check_durations_ms:
+                    self._running_checks[action] = self.now + self.check_durations_ms[tag], tag
                 case StartAction(id=action, tag=tag, action=kind):
-                    self.happens(self._act(action, kind, tag))
+                    self.handle_event(self._run_action(action, kind, tag))
 
-    def _act(self, action: ActionId, what: Action, tag: Tag) -> ActionFinished:
+    def _run_action(self, action: ActionId, kind: Action, tag: Tag) -> ActionFinished:
         at = Instant(self.now)
-        if (fault := self.failing.get((what, tag))) is not None:
+        if (fault := self.failing.get((kind, tag))) is not None:
             return ActionFinished(at, action, Outcome.FAILED, "scripted", fault)
-        if what is Action.CHECK:
+        if kind is Action.CHECK:
             return ActionFinished(at, action, Outcome.OK if tag in self.runs else Outcome.FAILED)
-        self.done.append((what, tag))
-        (self.runs.discard if what in (Action.REMOVE, Action.FORCE_REMOVE) else self.runs.add)(tag)
+        self.done.append((kind, tag))
+        (self.runs.discard if kind in (Action.REMOVE, Action.FORCE_REMOVE) else self.runs.add)(tag)
         return ActionFinished(at, action, Outcome.OK)

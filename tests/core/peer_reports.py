@@ -13,13 +13,13 @@ from agent.core.messages import (
 from tests.core.host import APP
 
 
-def standby(*, fit: bool = True, name: str = "db", touches: tuple[str, ...] = ()) -> Report:
+def standby(*, eligible: bool = True, name: str = "db", touches: tuple[str, ...] = ()) -> Report:
     """Return the report of a peer that has the hierarchy stopped."""
     hierarchy = HierarchyReport(
         register=Register(hierarchy=HierarchyId(name)),
         phase=Phase.STOPPED,
         probed=True,
-        eligible=fit,
+        eligible=eligible,
         resources=(ResourceReport(tag=APP, state=ResourceState.OSU),),
         touches=touches,
     )

@@ -56,7 +56,7 @@ def cluster(*hierarchies: Hierarchy, nodes: tuple[NodeId, ...] = (A, B), **setti
 
 def running(*hierarchies: Hierarchy, **settings: Any) -> World:
     """Return a simulated reference cluster in which all agents run and all hierarchies are in service."""
-    setting = Setting(may_part=settings.pop("may_part", False))
+    setting = Setting(may_partition=settings.pop("may_part", False))
     world = World(cluster(*hierarchies, **settings), setting)
     world.start()
     names = [spec.name for spec in world.cluster.hierarchies]
@@ -65,12 +65,12 @@ def running(*hierarchies: Hierarchy, **settings: Any) -> World:
     return world
 
 
-def bring(node: NodeId | None = None) -> BringInService:
+def bring_in_service(node: NodeId | None = None) -> BringInService:
     """Return the command for `kage in-service groupware [NODE]`."""
     return BringInService(hierarchy=GROUPWARE, node=node)
 
 
-def take_out() -> TakeOutOfService:
+def take_out_of_service() -> TakeOutOfService:
     """Return the command for `kage out-of-service groupware`."""
     return TakeOutOfService(hierarchy=GROUPWARE)
 

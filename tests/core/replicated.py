@@ -18,7 +18,7 @@ def replicated(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> Hie
     return with_resource(groupware(nodes=nodes), FS, replicated=True, may_lose=may_lose)
 
 
-def beginning(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> World:
+def uninitialized_mirror(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> World:
     """Return a simulated cluster whose agents are running, but in which no replica is in sync yet."""
     world = World(cluster(replicated(nodes=nodes, may_lose=may_lose), nodes=nodes))
     world.start()
@@ -26,12 +26,12 @@ def beginning(*, nodes: tuple[NodeId, ...] = (A, B), may_lose: str = "") -> Worl
     return world
 
 
-def trust(
+def trust_replica(
     world: World,
     node: NodeId,
     *,
     first: bool,
-    asked: NodeId | None = None,
+    receiver: NodeId | None = None,
     lose: tuple[NodeId, ...] | None = None,
 ) -> Answer:
     """Declare the replica on `node` authoritative, and return the answer to that command.
@@ -40,31 +40,31 @@ def trust(
     default `node`. `lose` is `--lose-writes-of`, and None imitates an older agent that lacks this option.
     """
     command = TrustReplica(hierarchy=GROUPWARE, node=node, first=first, lose_writes_of=lose)
-    request = world.command(asked or node, command)
+    request = world.command(receiver or node, command)
     assert world.run_until(lambda: request in world.answers, within_ms=6_000)
     return world.answers[request]
 
 
-def begun(
-    *, nodes: tuple[NodeId, ...] = (A, B), copies: tuple[NodeId, ...] = (A, B), may_lose: str = ""
+def running_mirror(
+    *, nodes: tuple[NodeId, ...] = (A, B), replicas: tuple[NodeId, ...] = (A, B), may_lose: str = ""
 ) -> World:
     """Return a simulated cluster with the hierarchy in service on db-01 and the given replicas in sync."""
-    world = beginning(nodes=nodes, may_lose=may_lose)
-    assert trust(world, A, first=True).accepted
+    world = uninitialized_mirror(nodes=nodes, may_lose=may_lose)
+    assert trust_replica(world, A, first=True).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
-    say(world, A, *copies)
+    report_in_sync(world, A, *replicas)
     world.run(1_000)
     return world
 
 
-def say(world: World, node: NodeId, *whole: NodeId, tag: Tag = FS) -> None:
+def report_in_sync(world: World, node: NodeId, *replicas: NodeId, tag: Tag = FS) -> None:
     """Report the in-sync replicas to the node's core, as its mirror kit does."""
     machine = world.machines[node]
     assert machine.agent is not None
     at = machine.clock(world.now)
-    world.step(machine, machine.agent, ReplicasChanged(at, GROUPWARE, tag, whole))
+    world.step(machine, machine.agent, ReplicasChanged(at, GROUPWARE, tag, replicas))
 
 
 def in_sync(world: World, node: NodeId) -> tuple[NodeId, ...]:
     """Return the in-sync set in the node's register."""
-    return world.node(node).parts.authority.register(GROUPWARE).in_sync
+    return world.node(node).context.authority.register(GROUPWARE).in_sync

@@ -9,31 +9,31 @@ from typing import Any
 import pytest
 
 from agent.core.enums import Quorum
-from agent.core.events import PeerApart
+from agent.core.events import PeerConfigDiverged
 from agent.core.ids import HierarchyId
 from agent.core.messages import BringInService
-from tests.core.reference import GROUPWARE, A, B, C, bring, groupware, running
+from tests.core.reference import GROUPWARE, A, B, C, bring_in_service, groupware, running
 from tests.simulated.world import World
 
 VOTES = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
 
 
-def apart(*unlike: HierarchyId, **settings: Any) -> World:
+def running_with_drift(*diverged: HierarchyId, **settings: Any) -> World:
     """Return a cluster in service on db-01, in which db-02 has drifted and defines these hierarchies
     differently.
     """
     world = running(groupware(nodes=(A, B)), **settings)
     machine = world.machines[B]
     assert machine.agent is not None
-    world.step(machine, machine.agent, PeerApart(machine.clock(world.now), A, unlike))
+    world.step(machine, machine.agent, PeerConfigDiverged(machine.clock(world.now), A, diverged))
     world.run(1_000)
     return world
 
 
 @pytest.mark.parametrize("settings", [{}, VOTES])
 def test_diverged_node_takes_over_only_with_owner_is_off(settings: dict[str, Any]) -> None:
-    world = apart(GROUPWARE, **settings)
-    request = world.command(A, bring(B))
+    world = running_with_drift(GROUPWARE, **settings)
+    request = world.command(A, bring_in_service(B))
     world.run(10_000)
     assert "its resources here differ from those on db-01" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
@@ -47,13 +47,13 @@ def test_diverged_node_takes_over_only_with_owner_is_off(settings: dict[str, Any
 
 
 def test_unrelated_drift_does_not_block_failover() -> None:
-    world = apart()
+    world = running_with_drift()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
 def test_shutdown_does_not_switch_over_to_diverged_node() -> None:
-    world = apart(GROUPWARE)
+    world = running_with_drift(GROUPWARE)
     world.shut_down(A)
     world.run(60_000)
     assert world.in_service(GROUPWARE) == []

@@ -10,6 +10,7 @@ from agent.core.effects import CancelAction
 from agent.core.enums import Action, Phase, Quorum
 from agent.core.ids import HierarchyId, Tag
 from agent.core.model import Cluster, Hierarchy, Limits, Resource
+from tests.core.queries import ineligibility
 from tests.core.reference import (
     CHAIN,
     CYDE,
@@ -19,16 +20,15 @@ from tests.core.reference import (
     ROUTE,
     A,
     B,
-    bring,
+    bring_in_service,
     chain,
     cluster,
     groupware,
     running,
-    take_out,
+    take_out_of_service,
     with_resource,
 )
-from tests.core.seen import why_not
-from tests.simulated.script import FAILS, Turn
+from tests.simulated.script import FAILS, ScriptedResult
 
 MAIL = Tag("mail")
 OTHER = Hierarchy(
@@ -36,14 +36,14 @@ OTHER = Hierarchy(
 )
 
 
-def longer() -> Cluster:
+def with_added_resource() -> Cluster:
     return cluster(groupware(resources=chain(*CHAIN, MAIL)))
 
 
 def test_added_resource_is_probed_then_restored_on_owner() -> None:
     world = running()
     seen = len(world.actions)
-    world.reload(longer())
+    world.reload(with_added_resource())
     world.run(1_000)
     done = [start.action for _, node, start in world.actions[seen:] if (node, start.tag) == (A, MAIL)]
     assert done == [Action.CHECK, Action.RESTORE]
@@ -52,10 +52,10 @@ def test_added_resource_is_probed_then_restored_on_owner() -> None:
 
 def test_standby_stays_eligible_after_resource_is_added() -> None:
     world = running()
-    world.reload(longer())
+    world.reload(with_added_resource())
     world.run(1_000)
-    assert why_not(world, B) == ""
-    world.command(A, bring(B))
+    assert ineligibility(world, B) == ""
+    world.command(A, bring_in_service(B))
     world.run(2_000)
     assert world.in_service(GROUPWARE) == [B]
 
@@ -73,25 +73,25 @@ def test_deleting_failed_resource_clears_its_failure() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, IP, Action.RECOVER, FAILS)
-    world.breaks(A, IP)
+    world.break_resource(A, IP)
     world.run(20_000)  # There is no failover target.
     world.reload(cluster(groupware(resources=chain(*CHAIN[:-1]))))
     world.run(60_000)
     assert world.in_service(GROUPWARE) == [A]
-    assert world.node(A).parts.machines[GROUPWARE].phase is Phase.RUNNING
+    assert world.node(A).context.machines[GROUPWARE].phase is Phase.RUNNING
 
 
 def test_deleting_resource_cancels_its_running_action() -> None:
     world = running()
-    world.script.once(A, IP, Action.RECOVER, Turn(takes_ms=60_000))
-    world.breaks(A, IP)
+    world.script.once(A, IP, Action.RECOVER, ScriptedResult(takes_ms=60_000))
+    world.break_resource(A, IP)
     assert world.run_until(
         lambda: Action.RECOVER in {s.action for _, _, s in world.actions}, within_ms=15_000
     )
     world.reload(cluster(groupware(resources=chain(*CHAIN[:-1]))))
     agent = world.machines[A].agent
     assert agent is not None
-    assert any(isinstance(each, CancelAction) for each in agent.life[-1][1])
+    assert any(isinstance(each, CancelAction) for each in agent.history[-1][1])
 
 
 def test_added_hierarchy_starts_only_on_preferred_node() -> None:
@@ -146,11 +146,11 @@ def test_readded_hierarchy_keeps_its_register_and_hold(quorum: Quorum) -> None:
     replica.
     """
     world = running(groupware(), OTHER, quorum=quorum, arbiter=quorum is Quorum.MAJORITY)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(5_000)
-    world.command(B, take_out())
+    world.command(B, take_out_of_service())
     world.run(5_000)
-    before = [world.node(node).parts.authority.register(GROUPWARE) for node in (A, B)]
+    before = [world.node(node).context.authority.register(GROUPWARE) for node in (A, B)]
     world.reload(cluster(OTHER, quorum=quorum, arbiter=quorum is Quorum.MAJORITY))
     world.run(1_000)
     world.crash(A)  # The register must be on disk to survive this restart.
@@ -160,8 +160,8 @@ def test_readded_hierarchy_keeps_its_register_and_hold(quorum: Quorum) -> None:
     world.reload(cluster(groupware(), OTHER, quorum=quorum, arbiter=quorum is Quorum.MAJORITY))
     world.run(60_000)
     assert world.occupied(GROUPWARE) == []
-    assert [world.node(node).parts.authority.register(GROUPWARE) for node in (A, B)] == before
-    world.command(A, bring())
+    assert [world.node(node).context.authority.register(GROUPWARE) for node in (A, B)] == before
+    world.command(A, bring_in_service())
     world.run(10_000)
     assert world.in_service(GROUPWARE)
 
@@ -169,7 +169,7 @@ def test_readded_hierarchy_keeps_its_register_and_hold(quorum: Quorum) -> None:
 def test_deleting_hierarchy_clears_its_failures() -> None:
     world = running(groupware(), replace(OTHER, failure_timeout_ms=1_000))
     world.script.always(A, OTHER.resources[0].tag, Action.RECOVER, FAILS)
-    world.breaks(A, OTHER.resources[0].tag)
+    world.break_resource(A, OTHER.resources[0].tag)
     world.run(12_000)
     world.reload(cluster(groupware()))
     world.run(5_000)
@@ -198,7 +198,7 @@ def test_changed_dependencies_determine_order_of_next_switchover() -> None:
     world = running()
     world.reload(cluster(groupware(resources=chain(FS, CYDE, ROUTE, CHAIN[2], IP))))
     seen = len(world.actions)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(2_000)
     restored = [start.tag for _, _, start in world.actions[seen:] if start.action is Action.RESTORE]
     assert restored == [FS, CYDE, ROUTE, CHAIN[2], IP]
@@ -206,10 +206,10 @@ def test_changed_dependencies_determine_order_of_next_switchover() -> None:
 
 def test_resource_being_restored_counts_as_active() -> None:
     world = running()
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(2_000)
-    world.script.always(A, IP, Action.RESTORE, Turn(takes_ms=5_000))
-    world.command(A, bring(A))
+    world.script.always(A, IP, Action.RESTORE, ScriptedResult(takes_ms=5_000))
+    world.command(A, bring_in_service(A))
     world.run(2_000)
     assert IP not in world.machines[A].working
-    assert world.node(A).parts.resource_is_active(IP)
+    assert world.node(A).context.resource_is_active(IP)

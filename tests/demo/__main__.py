@@ -19,16 +19,16 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from agent.api.errors import ApiError
-from tests.demo import balanced, kept, mirrored, story
-from tests.demo.stage import Cluster, DemoFailed, Measured
-from tests.lab.image import NotBuilt
-from tests.lab.replicated import Replicated
+from tests.demo import failover, interactive, load_balancers, mirrored
+from tests.demo.helpers import Cluster, DemoFailedError, DemoMetrics
+from tests.lab.image import LabUnavailableError
+from tests.lab.mirrored_cluster import MirroredCluster
 from tests.machines.lab import ClusterLab
-from tests.machines.leftovers import HostState
-from tests.machines.machine import PATH, PROJECT, CommandFailed, TimedOut
+from tests.machines.leaks import HostState
+from tests.machines.machine import PATH, PROJECT, CommandFailedError, WaitTimeoutError
 
 L = TypeVar("L", bound=Cluster)
-F = TypeVar("F", bound=Measured)
+F = TypeVar("F", bound=DemoMetrics)
 
 
 @dataclass(frozen=True)
@@ -36,19 +36,19 @@ class Demo(Generic[L, F]):
     """A demo: factories for its lab and its metrics, the scenario to run, and the path of its JSON output."""
 
     lab: Callable[[], L]
-    figures: Callable[[], F]
-    tell: Callable[[L, F], None]
+    metrics: Callable[[], F]
+    scenario: Callable[[L, F], None]
     output: Path
 
 
-NAMESPACES = Demo(ClusterLab, story.Figures, story.tell, PROJECT / "build/demo.json")
-MACHINES = Demo(
-    lambda: Replicated(filesystem="xfs"), mirrored.Figures, mirrored.tell, PROJECT / "build/demo-lab.json"
+NAMESPACES = Demo(ClusterLab, failover.Metrics, failover.run, PROJECT / "build/demo.json")
+VIRTUAL_MACHINES = Demo(
+    lambda: MirroredCluster(filesystem="xfs"), mirrored.Metrics, mirrored.run, PROJECT / "build/demo-lab.json"
 )
 # The interactive demos run until Ctrl-C and write no metrics.
-KEPT = Demo(ClusterLab, story.Figures, kept.tell, NAMESPACES.output)
-SHOWN = Demo(ClusterLab, story.Figures, kept.show, NAMESPACES.output)
-BALANCED = Demo(balanced.lab, story.Figures, balanced.show, NAMESPACES.output)
+INTERACTIVE = Demo(ClusterLab, failover.Metrics, interactive.run, NAMESPACES.output)
+WITH_CONSOLE = Demo(ClusterLab, failover.Metrics, interactive.run_with_consoles, NAMESPACES.output)
+LOAD_BALANCERS = Demo(load_balancers.lab, failover.Metrics, load_balancers.run, NAMESPACES.output)
 
 
 def main() -> int:
@@ -72,37 +72,37 @@ def main() -> int:
     if options.web:
         if os.geteuid() != 0 or shutil.which("haproxy", path=PATH) is None:
             parser.error("--web needs root and the Debian package haproxy. Run: sudo make demo WEB=1")
-        return run(BALANCED)
+        return run(LOAD_BALANCERS)
     if options.console:
-        return run(SHOWN)
+        return run(WITH_CONSOLE)
     if options.keep:
-        return run(KEPT)
-    return run(MACHINES) if options.lab else run(NAMESPACES)
+        return run(INTERACTIVE)
+    return run(VIRTUAL_MACHINES) if options.lab else run(NAMESPACES)
 
 
 def run(demo: Demo[L, F]) -> int:
     """Run the demo's scenario in a new lab, verify that the lab leaks nothing, and return the exit code."""
     started = time.monotonic()
-    host = HostState.now()
+    host = HostState.capture()
     for number in (signal.SIGINT, signal.SIGTERM):  # A background job starts with SIGINT ignored.
         signal.signal(number, signal.default_int_handler)
-    metrics = demo.figures()
+    metrics = demo.metrics()
     print("Creating the networks and a simulated AWS endpoint …", flush=True)
     try:
         with demo.lab() as lab:
             try:
-                demo.tell(lab, metrics)
-            except (DemoFailed, CommandFailed, TimedOut, ApiError) as error:
+                demo.scenario(lab, metrics)
+            except (DemoFailedError, CommandFailedError, WaitTimeoutError, ApiError) as error:
                 print(f"\nFAILED: {error}\n\n{lab.log_tails()}", file=sys.stderr)
                 return 1
             if metrics.missed:
                 print(f"\nFAILED: {'; '.join(metrics.missed)}", file=sys.stderr)
                 return 1
             pids, directory = lab.processes(), lab.directory
-    except NotBuilt as error:
+    except LabUnavailableError as error:
         print(error, file=sys.stderr)
         return 1
-    except CommandFailed as error:  # The lab could not be created.
+    except CommandFailedError as error:  # The lab could not be created.
         print(f"\nFAILED: {error}", file=sys.stderr)
         if os.geteuid() != 0:
             print(
@@ -113,7 +113,7 @@ def run(demo: Demo[L, F]) -> int:
     except KeyboardInterrupt:
         print("\nInterrupted. The lab has been removed.", file=sys.stderr)
         return 130
-    if leaks := host.left(pids, directory):
+    if leaks := host.find_leaks(pids, directory):
         print(f"\nFAILED: the lab was not removed completely: {', '.join(leaks)}", file=sys.stderr)
         return 1
     _write(demo.output, metrics)
@@ -124,9 +124,9 @@ def run(demo: Demo[L, F]) -> int:
     return 0
 
 
-def _write(path: Path, figures: Measured) -> None:
+def _write(path: Path, metrics: DemoMetrics) -> None:
     path.parent.mkdir(exist_ok=True)
-    path.write_text(json.dumps(figures.as_json(), indent=2) + "\n")
+    path.write_text(json.dumps(metrics.as_json(), indent=2) + "\n")
 
 
 if __name__ == "__main__":

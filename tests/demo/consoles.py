@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.machines.lab import RUNTIME, ClusterLab
 from tests.machines.reference import KAGE
 
-WITHIN_S = 30.0
+SOCKET_TIMEOUT_S = 30.0
 
 
 class Consoles:
@@ -28,18 +28,18 @@ class Consoles:
 
     def __exit__(self, *_: object) -> None:
         for node in tuple(self._running):
-            self.end(node)
+            self.kill(node)
 
     def start(self, node: str) -> None:
         """Wait until the node's agent has created its console socket, then start the node's web console."""
         path = self._lab.machines[node].path(f"{RUNTIME}-console/agent.sock")
-        self._lab.wait_until(path.exists, WITHIN_S, f"{node}'s agent has a socket for the console")
+        self._lab.wait_until(path.exists, SOCKET_TIMEOUT_S, f"{node}'s agent has a socket for the console")
         # The same priority as in the console's systemd unit.
         argv = ("nice", "-n", "10", KAGE, "console", "serve", "--agent", path)
         with Path(self._lab.logs / f"{node}.console.log").open("ab") as log:
             self._running[node] = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
-    def end(self, node: str) -> None:
+    def kill(self, node: str) -> None:
         """Kill the node's web console, as a power cut of the node would."""
         process = self._running.pop(node)
         process.kill()

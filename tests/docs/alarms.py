@@ -18,14 +18,14 @@ AGENT = Path(__file__).parents[2] / "agent"
 
 
 @functools.cache
-def raised() -> frozenset[Kind]:
+def alarm_kinds() -> frozenset[Kind]:
     """Return every notice kind that the agent can raise as an alarm."""
     return frozenset(
-        kind for path in sorted(AGENT.rglob("*.py")) for kind in raised_in(ast.parse(path.read_text()))
+        kind for path in sorted(AGENT.rglob("*.py")) for kind in alarm_kinds_in(ast.parse(path.read_text()))
     )
 
 
-def raised_in(module: ast.AST) -> Iterator[Kind]:
+def alarm_kinds_in(module: ast.AST) -> Iterator[Kind]:
     """Yield the notice kinds that a parsed module raises as alarms.
 
     Raise ValueError if a call has the alarm severity but no literal `Kind.X` argument.
@@ -37,25 +37,25 @@ def raised_in(module: ast.AST) -> Iterator[Kind]:
         names = {
             target.id
             for node in ast.walk(function)
-            if isinstance(node, ast.Assign) and _says_alarm(node.value, set())
+            if isinstance(node, ast.Assign) and _may_be_alarm_severity(node.value, set())
             for target in node.targets
             if isinstance(target, ast.Name)
         }
         for call in ast.walk(function):
             if isinstance(call, ast.Call):
                 arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
-                if any(_says_alarm(argument, names) for argument in arguments):
-                    yield _kind(arguments, call.lineno)
+                if any(_may_be_alarm_severity(argument, names) for argument in arguments):
+                    yield _kind_argument(arguments, call.lineno)
 
 
-def _says_alarm(value: ast.expr, names: set[str]) -> bool:
+def _may_be_alarm_severity(value: ast.expr, names: set[str]) -> bool:
     """Return whether an expression can evaluate to `Severity.ALARM`, in either branch of a conditional.
 
     `names` lists the local variables that may hold that severity.
     """
     match value:
         case ast.IfExp():
-            return _says_alarm(value.body, names) or _says_alarm(value.orelse, names)
+            return _may_be_alarm_severity(value.body, names) or _may_be_alarm_severity(value.orelse, names)
         case ast.Attribute(value=ast.Name(id="Severity"), attr="ALARM"):
             return True
         case ast.Name(id=name):
@@ -64,8 +64,8 @@ def _says_alarm(value: ast.expr, names: set[str]) -> bool:
             return False
 
 
-def _kind(given: list[ast.expr], line: int) -> Kind:
-    for argument in given:
+def _kind_argument(arguments: list[ast.expr], line: int) -> Kind:
+    for argument in arguments:
         match argument:
             case ast.Attribute(value=ast.Name(id="Kind"), attr=name):
                 return Kind[name]

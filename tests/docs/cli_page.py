@@ -7,7 +7,13 @@ from collections.abc import Iterable, Iterator
 
 from agent.cli.exits import MEANINGS
 from agent.cli.parser import build_parser
-from agent.cli.parser.introspection import Verb, explained, shared_options, shown, verbs
+from agent.cli.parser.introspection import (
+    Subcommand,
+    format_argument,
+    format_argument_help,
+    iter_subcommands,
+    shared_options,
+)
 from agent.cli.setup.doctor import KAGE_CHECK
 from agent.doctor.checks import CHECKS
 
@@ -46,12 +52,12 @@ def page() -> str:
             "|---|---|",
             *codes,
             "",
-            *(line for verb in verbs(parser) for line in _section(verb)),
+            *(line for verb in iter_subcommands(parser) for line in _section(verb)),
         ]
     )
 
 
-def _section(verb: Verb) -> Iterator[str]:
+def _section(verb: Subcommand) -> Iterator[str]:
     level = "###" if " " in verb.name else "##"
     yield f"{level} `kage {verb.name}`\n"
     yield f"{verb.summary[:1].upper()}{verb.summary[1:]}.\n"
@@ -62,5 +68,5 @@ def _section(verb: Verb) -> Iterator[str]:
 
 
 def _table(actions: Iterable[Action]) -> Iterator[str]:
-    if rows := [f"| `{shown(action)}` | {explained(action)} |" for action in actions]:
+    if rows := [f"| `{format_argument(action)}` | {format_argument_help(action)} |" for action in actions]:
         yield from ("| argument | description |", "|---|---|", *rows, "")

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from agent.core.effects import Kind
 from agent.i18n import texts
-from tests.docs.alarms import raised
+from tests.docs.alarms import alarm_kinds
 
 INTRODUCTION = """\
 # Events
@@ -29,7 +29,7 @@ def page() -> str:
 
 def _row(kind: Kind) -> str:
     name = f"`{kind.value}`"
-    if kind in raised():
+    if kind in alarm_kinds():
         name = f"[{name}](../alarms.md#{kind.value})"
     description = texts().notice[kind.value]
     return f"| {name} | {description.happened} | {description.did} |"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.config.aliases import resolve_aliases
-from agent.config.reference import table_of
+from agent.config.reference import markdown_table
 from agent.config.resolve.pool_references import read_pools
 from agent.config.resolve.resources import read_resource
 from agent.config.toml.durations import format_duration
@@ -47,16 +47,17 @@ def _section(kind: str) -> str:
         f"{kit.summary[:1].upper()}{kit.summary[1:]}. The default `check_interval` is {interval}.",
         f"See the [kit's documentation](../../recovery_kits/{folder}/README.md) and its",
         f"[example](../../recovery_kits/{folder}/example.toml).\n",
-        table_of(kit.Parameters),
+        markdown_table(kit.Parameters),
         "",
     ]
-    return "\n".join([*lines, *_permissions(kind, folder)])
+    return "\n".join([*lines, *_permissions_table(kind, folder)])
 
 
-def _permissions(kind: str, folder: str) -> Iterator[str]:
+def _permissions_table(kind: str, folder: str) -> Iterator[str]:
     """Yield the Markdown table of the distinct IAM permissions that the kit's example needs."""
     rows = {
-        _row(permission) for permission in _needed(kind, ROOT / "recovery_kits" / folder / "example.toml")
+        _row(permission)
+        for permission in _example_permissions(kind, ROOT / "recovery_kits" / folder / "example.toml")
     }
     if not rows:
         yield "The example needs no IAM permissions.\n"
@@ -67,7 +68,7 @@ def _permissions(kind: str, folder: str) -> Iterator[str]:
     yield ""
 
 
-def _needed(kind: str, example: Path) -> Iterator[Permission]:
+def _example_permissions(kind: str, example: Path) -> Iterator[Permission]:
     text = example.read_text()
     document, problems = tomllib.loads(text), Problems(find_lines(text))
     resolve_aliases(document, kits(), problems)

@@ -7,13 +7,13 @@ from pathlib import Path
 from types import MappingProxyType
 
 from agent.config.reference import reference
-from tests.docs import cli_page, copies_table, events_page, kits_page
+from tests.docs import cli_page, events_page, kits_page, replicas_page
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 
 PAGES: Mapping[str, Callable[[], str]] = MappingProxyType(
     {
-        "copies.md": copies_table.page,
+        "copies.md": replicas_page.page,
         "toml.md": reference,
         "kits.md": kits_page.page,
         "cli.md": cli_page.page,

@@ -17,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PAGES = ("*.md", "docs/**/*.md", "recovery_kits/*/README.md", "examples/**/*.md", "terraform/**/*.md")
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)|<img [^>]*src=\"(?!https?://)([^\"]+)\"")
-LIMIT_S = 180.0
+BUILD_TIMEOUT_S = 180.0
 
 
 def pages(root: Path = ROOT) -> list[Path]:
@@ -25,18 +25,18 @@ def pages(root: Path = ROOT) -> list[Path]:
     return sorted(path for pattern in PAGES for path in root.glob(pattern) if ".terraform" not in path.parts)
 
 
-def lay_out(root: Path, source: Path) -> None:
+def copy_sources(root: Path, source: Path) -> None:
     """Recreate the directory `source`, and copy the pages and the files that they link to into it."""
     shutil.rmtree(source, ignore_errors=True)
     for page in pages(root):
-        for path in (page, *_linked(page)):
+        for path in (page, *_linked_paths(page)):
             if path.is_file():
                 copy = source / path.relative_to(root)
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(path, copy)
 
 
-def _linked(page: Path) -> Iterator[Path]:
+def _linked_paths(page: Path) -> Iterator[Path]:
     for groups in LINK.findall(page.read_text()):
         yield (page.parent / next(filter(None, groups))).resolve()
 
@@ -45,14 +45,14 @@ def build(root: Path, output: Path) -> subprocess.CompletedProcess[str]:
     """Build the site of the repository at `root` in `output`/site, and return the completed MkDocs
     process.
     """
-    lay_out(root, output / "source")
+    copy_sources(root, output / "source")
     return subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(output / "site")],
         env={**os.environ, "KAGE_DOCS_SOURCE": str(output / "source"), "NO_MKDOCS_2_WARNING": "1"},
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=BUILD_TIMEOUT_S,
         check=False,
     )
 

@@ -1,4 +1,4 @@
-"""Test that the commands in docs/backups.md restore a database and its rows from a snapshot.
+"""Test that the commands in docs/how-to/back-up-data.md restore a database and its rows from a snapshot.
 
 A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API calls are tested in
 tests/cli/operate/test_mirror_snapshot.py.
@@ -19,7 +19,7 @@ from tests.machines.machine import PROJECT
 pytestmark = pytest.mark.slow
 
 EXAMPLE = PROJECT / "examples/postgresql/cluster.toml"
-ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
+UNSHARE_COMMAND = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 # Create a disk image like a mirror's, with the filesystem at an offset after md's superblock. The test does
 # not need md itself.
 SET_UP = """
@@ -75,12 +75,12 @@ kit remove
 @pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the example is for PostgreSQL 15")
 @pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
 def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
-    page = (PROJECT / "docs/backups.md").read_text()
+    page = (PROJECT / "docs/how-to/back-up-data.md").read_text()
     (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert "ext4: without nouuid" in mount
     mount = mount.replace(",nouuid", "")
     done = subprocess.run(
-        [*ALONE, "bash", "-euc", f"{SET_UP}\n{SNAPSHOT}\ndisk=/mnt/snapshot\n{mount}\n{COPY}"],
+        [*UNSHARE_COMMAND, "bash", "-euc", f"{SET_UP}\n{SNAPSHOT}\ndisk=/mnt/snapshot\n{mount}\n{COPY}"],
         env={**os.environ, "PYTHON": sys.executable, "EXAMPLE": str(EXAMPLE), "PYTHONPATH": str(PROJECT)},
         cwd="/",
         capture_output=True,

@@ -1,4 +1,4 @@
-"""Test that the limits in docs/limits.md match the constants in the code."""
+"""Test that the limits in docs/reference/limits.md match the constants in the code."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from agent.storage import notice_log
 from tests.docs.site import ROOT
 
 LIMITS = {
-    "nodes that vote": [load.MOST_VOTING],
-    "hierarchies; pools": [load.MOST_HIERARCHIES],
-    "resources of all hierarchies; of all pools": [load.MOST_RESOURCES],
+    "nodes that vote": [load.MAX_VOTING_NODES],
+    "hierarchies; pools": [load.MAX_HIERARCHIES],
+    "resources of all hierarchies; of all pools": [load.MAX_RESOURCES],
     "`cluster.toml`": [load.MAX_BYTES],
-    "a file for `kage config apply`": [apply.MOST_TEXT],
-    "a request to the API": [responses.LARGEST_BODY_BYTES, responses.LARGEST_TEXT_BYTES],
-    "events in one answer of the API": [event_filter.LARGEST_LIMIT],
-    "earlier configurations": [versions.MOST, versions.MOST_BYTES],
-    "events on a node": [notice_log.KEPT],
-    "reports of drills on a node": [drill_store.MOST],
+    "a file for `kage config apply`": [apply.MAX_TEXT_LENGTH],
+    "a request to the API": [responses.MAX_BODY_BYTES, responses.MAX_CONFIG_BODY_BYTES],
+    "events in one answer of the API": [event_filter.MAX_LIMIT],
+    "earlier configurations": [versions.MAX_VERSIONS, versions.MAX_TOTAL_BYTES],
+    "events on a node": [notice_log.MAX_NOTICES],
+    "reports of drills on a node": [drill_store.MAX_STORED],
     "what a script prints into the log": [output.LINES_PER_S, output.LINE_BYTES],
 }
 
 
-def figures(text: str) -> list[int]:
+def parse_numbers(text: str) -> list[int]:
     found = re.findall(r"(\d[\d,]*)( MiB)?", text)
     return [int(digits.replace(",", "")) << (20 if mib else 0) for digits, mib in found]
 
 
 def test_documented_limits_match_constants_in_code() -> None:
-    rows = re.findall(r"^\| (.+?) \| (\d.*?) \|", (ROOT / "docs/limits.md").read_text(), re.MULTILINE)
-    assert {what: figures(most) for what, most in rows} == LIMITS
+    rows = re.findall(r"^\| (.+?) \| (\d.*?) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE)
+    assert {what: parse_numbers(most) for what, most in rows} == LIMITS

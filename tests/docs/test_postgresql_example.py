@@ -20,7 +20,7 @@ from tests.machines.machine import PROJECT
 pytestmark = pytest.mark.slow
 
 EXAMPLE = PROJECT / "examples/postgresql"
-ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
+UNSHARE_COMMAND = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 SET_UP = """
 exec 2>&1
 mount --make-rprivate /
@@ -41,7 +41,7 @@ pg_createcluster 15 main --start
 """
 
 
-def typed(section: str) -> list[str]:
+def shell_blocks(section: str) -> list[str]:
     """Return the shell blocks that a section of the README runs on db-01."""
     text = (EXAMPLE / "README.md").read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     found = re.findall(r"^On db-01:\n\n```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
@@ -53,8 +53,8 @@ def typed(section: str) -> list[str]:
 @pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the page is for PostgreSQL 15")
 @pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="must not run on a cluster node")
 def test_readme_commands_create_database_and_migrate_all_rows() -> None:
-    copy, switch, promote = typed("Or move in")
-    (make,) = typed("3. A new database")
+    copy, switch, promote = shell_blocks("Or move in")
+    (make,) = shell_blocks("3. A new database")
     script = [
         SET_UP,
         f"put\n{make}",
@@ -68,7 +68,7 @@ def test_readme_commands_create_database_and_migrate_all_rows() -> None:
         "echo \"kept $(ask 'SELECT sum(row) FROM kept')\"",
     ]
     done = subprocess.run(
-        [*ALONE, "bash", "-euc", "\n".join(script)],
+        [*UNSHARE_COMMAND, "bash", "-euc", "\n".join(script)],
         env={**os.environ, "PYTHON": sys.executable, "EXAMPLE": str(EXAMPLE), "PYTHONPATH": str(PROJECT)},
         cwd="/",
         capture_output=True,

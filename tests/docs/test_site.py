@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.docs.places import place
+from tests.docs.navigation_hook import add_unlisted_pages
 from tests.docs.site import ROOT, build, pages
 
 
@@ -50,7 +50,7 @@ def test_build_fails_on_broken_links_and_anchors(tmp_path: Path) -> None:
         copy = root / page.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         copy.write_text("# Nothing\n")
-    links = ("gone.md", "agent/gone.py", "docs/aws.md#nowhere")
+    links = ("gone.md", "agent/gone.py", "docs/tutorials/aws.md#nowhere")
     (root / "README.md").write_text("# Kagemusha\n\n" + " ".join(f"[this]({link})" for link in links))
     done = build(root, tmp_path / "built")
     assert done.returncode != 0
@@ -60,7 +60,7 @@ def test_build_fails_on_broken_links_and_anchors(tmp_path: Path) -> None:
 def test_unlisted_pages_are_added_to_navigation() -> None:
     changelog = {"Changelog": "CHANGELOG.md"}
     nav: list[dict[str, Any]] = [{"Why": "README.md"}, {"Kits": []}, {"Project": [changelog]}]
-    place(nav, ["CHANGELOG.md", "README.md", "docs/new.md", "recovery_kits/ip/README.md"])
+    add_unlisted_pages(nav, ["CHANGELOG.md", "README.md", "docs/new.md", "recovery_kits/ip/README.md"])
     assert nav[1:] == [
         {"Kits": ["recovery_kits/ip/README.md"]},
         {"Project": [changelog, "docs/new.md"]},

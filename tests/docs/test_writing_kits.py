@@ -1,4 +1,4 @@
-"""Test that the example kit in docs/writing-kits.md works as documented when installed as a separate
+"""Test that the example kit in docs/how-to/write-a-kit.md works as documented when installed as a separate
 package.
 """
 
@@ -15,7 +15,7 @@ import pytest
 
 from tests.docs.site import ROOT
 
-PAGE = ROOT / "docs/writing-kits.md"
+PAGE = ROOT / "docs/how-to/write-a-kit.md"
 
 
 def install(package: Path, to: Path) -> None:

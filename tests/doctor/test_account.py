@@ -12,41 +12,50 @@ from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor import account
 from agent.doctor.cloud import Cloud
-from agent.doctor.collect import _tables
-from agent.doctor.contract import DoctorOutcome, DoctorVerdict, Untold
-from tests.doctor.clouds import GOOD, ROUTE, config, interface, problems, table, with_instance, with_interface
+from agent.doctor.collect import _parse_tables
+from agent.doctor.contract import DoctorOutcome, DoctorVerdict, FactUnavailableError
+from tests.doctor.example_account import (
+    GOOD,
+    ROUTE,
+    config,
+    interface,
+    problems,
+    table,
+    with_instance,
+    with_interface,
+)
 
 DB_01 = NodeId("db-01")
-Decide = Callable[[Config, Cloud], Iterable[DoctorVerdict]]
+AccountCheck = Callable[[Config, Cloud], Iterable[DoctorVerdict]]
 
 
 def addresses(configured: Config, cloud: Cloud) -> Iterable[DoctorVerdict]:
-    return account.addresses(configured, cloud, DB_01)
+    return account.check_addresses(configured, cloud, DB_01)
 
 
 def metadata(configured: Config, cloud: Cloud) -> Iterable[DoctorVerdict]:
-    return account.metadata(configured, cloud, in_container=False)
+    return account.check_metadata_options(configured, cloud, in_container=False)
 
 
-EVERY: tuple[Decide, ...] = (
+ACCOUNT_CHECKS: tuple[AccountCheck, ...] = (
     addresses,
     metadata,
-    account.zones,
-    account.profiles,
-    account.source_checks,
-    account.virtual_addresses,
-    account.client_routes,
+    account.check_zones,
+    account.check_instance_profiles,
+    account.check_source_dest_checks,
+    account.check_virtual_addresses,
+    account.check_client_routes,
 )
 
 
-@pytest.mark.parametrize("decide", EVERY)
-def test_every_check_reports_ok_for_healthy_account(decide: Decide) -> None:
+@pytest.mark.parametrize("decide", ACCOUNT_CHECKS)
+def test_every_check_reports_ok_for_healthy_account(decide: AccountCheck) -> None:
     verdicts = list(decide(config(), GOOD))
     assert verdicts
     assert problems(verdicts) == []
 
 
-BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
+PROBLEM_CASES: dict[str, tuple[AccountCheck, Cloud, str, str]] = {
     "an address that nothing has": (
         addresses,
         replace(
@@ -63,7 +72,7 @@ BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
     ),
     "another machine": (
         addresses,
-        replace(GOOD, me="i-9"),
+        replace(GOOD, local_instance_id="i-9"),
         "db-01 is i-1, and this machine is i-9",
         "--node",
     ),
@@ -74,7 +83,7 @@ BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
         "start-instances --instance-ids i-2",
     ),
     "one zone": (
-        account.zones,
+        account.check_zones,
         with_instance(2, zone="ap-northeast-1a"),
         "all nodes of app are in ap-northeast-1a: the loss of that zone stops it",
         "another availability zone",
@@ -86,25 +95,25 @@ BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
         "--http-endpoint enabled",
     ),
     "no role": (
-        account.profiles,
+        account.check_instance_profiles,
         with_instance(2, has_profile=False),
         "db-02: i-2 has no instance profile, so the agent has no credentials there",
         "associate-iam-instance-profile --instance-id i-2",
     ),
     "packets dropped on the other node": (
-        account.source_checks,
+        account.check_source_dest_checks,
         with_interface(2, checks_source=True),
         "it on db-02, if eni-2 is its eth0: the source/dest check of eni-2 is on, so it drops the packets",
         "--network-interface-id eni-2 --no-source-dest-check",
     ),
     "a virtual address of the VPC's": (
-        account.virtual_addresses,
+        account.check_virtual_addresses,
         replace(GOOD, vpcs={"vpc-1": (ip_network("10.0.0.0/15"),)}),
         "10.1.0.10/32 is within 10.0.0.0/15 of vpc-1",
         "outside",
     ),
     "a table without a subnet": (
-        account.client_routes,
+        account.check_client_routes,
         replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c"))}),
         "no subnet is associated with rtb-0000000000000000c: no client uses its route",
         "associate-route-table --route-table-id rtb-0000000000000000c",
@@ -112,16 +121,16 @@ BAD: dict[str, tuple[Decide, Cloud, str, str]] = {
 }
 
 
-@pytest.mark.parametrize("name", BAD)
+@pytest.mark.parametrize("name", PROBLEM_CASES)
 def test_account_problem_is_reported_with_remedy(name: str) -> None:
-    decide, cloud, text, remedy = BAD[name]
+    decide, cloud, text, remedy = PROBLEM_CASES[name]
     (bad,) = problems(decide(config(), cloud))
     assert (bad.outcome, bad.text) == (DoctorOutcome.PROBLEM, text)
     assert remedy in bad.remedy
 
 
 def test_container_requires_imds_hop_limit_of_two() -> None:
-    first, second = account.metadata(config(), with_instance(2, hop_limit=2), in_container=True)
+    first, second = account.check_metadata_options(config(), with_instance(2, hop_limit=2), in_container=True)
     assert first.outcome is DoctorOutcome.PROBLEM
     assert first.remedy.endswith(" --instance-id i-1 --http-endpoint enabled --http-put-response-hop-limit 2")
     assert second.outcome is DoctorOutcome.OK
@@ -130,15 +139,23 @@ def test_container_requires_imds_hop_limit_of_two() -> None:
 def test_check_outcome_is_unknown_when_facts_are_unavailable() -> None:
     (bad,) = problems(metadata(config(), with_instance(1, hop_limit=None)))
     assert bad.outcome is DoctorOutcome.UNKNOWN
-    (other,) = problems(account.source_checks(config(), with_interface(2, index=1)))
+    (other,) = problems(account.check_source_dest_checks(config(), with_interface(2, index=1)))
     assert other.outcome is DoctorOutcome.UNKNOWN
     assert other.remedy == "kage check on db-02"
-    for decide in EVERY:
-        gap = Untold("throttled")
-        away = Cloud(me=gap, interfaces=gap, instances=gap, groups=gap, vpcs=gap, tables=gap, subnets=gap)
+    for decide in ACCOUNT_CHECKS:
+        gap = FactUnavailableError("throttled")
+        away = Cloud(
+            local_instance_id=gap,
+            interfaces=gap,
+            instances=gap,
+            groups=gap,
+            vpcs=gap,
+            tables=gap,
+            subnets=gap,
+        )
         try:
             verdicts = list(decide(config(), away))
-        except Untold:
+        except FactUnavailableError:
             continue
         assert {each.outcome for each in verdicts} == {DoctorOutcome.UNKNOWN}
 
@@ -153,7 +170,7 @@ def test_source_dest_check_uses_local_device_to_eni_mapping() -> None:
         "10.0.7.4": replace(interface(8, "10.0.7.4"), instance="i-2", index=1),
     }
     cloud = replace(GOOD, interfaces=there, devices={"eth0": "eni-9", "eth1": "eni-1"})
-    here, other = account.source_checks(config(tables=path), cloud)
+    here, other = account.check_source_dest_checks(config(tables=path), cloud)
     assert (here.outcome, here.text.partition(" is on")[0]) == (
         DoctorOutcome.PROBLEM,
         "it on db-01: the source/dest check of eni-9",
@@ -163,7 +180,7 @@ def test_source_dest_check_uses_local_device_to_eni_mapping() -> None:
 
 def test_main_route_table_covers_subnets_without_association() -> None:
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", main=True))})
-    (good,) = account.client_routes(config(), cloud)
+    (good,) = account.check_client_routes(config(), cloud)
     assert good.text == "clients in subnet-1, subnet-2, subnet-a, subnet-c reach it; those in no subnet don't"
 
 
@@ -172,7 +189,7 @@ def test_route_tables_discovered_by_vip_or_tag_are_checked(by: str) -> None:
     found = {"destinations": frozenset({"10.1.0.10/32"}), "tags": {"cluster": "lab"}}
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", **found))})
     resource = f'{ROUTE.partition("route_tables")[0]}route_tables_by = "{by}"\n'
-    (bad,) = problems(account.client_routes(config(resource), cloud))
+    (bad,) = problems(account.check_client_routes(config(resource), cloud))
     assert bad.text.startswith("no subnet is associated with rtb-0000000000000000c")
 
 
@@ -185,5 +202,5 @@ def test_propagated_routes_are_excluded_from_route_table() -> None:
         )
     )
     described = {"RouteTableId": "rtb-1", "VpcId": "vpc-1", "Routes": [told, made]}
-    (seen,) = _tables({"RouteTables": [described]}).values()
+    (seen,) = _parse_tables({"RouteTables": [described]}).values()
     assert seen.destinations == {"10.1.0.0/16"}

@@ -11,22 +11,22 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.transport.passwords import written
+from agent.api.transport.passwords import hash_password
 from agent.doctor import host, limits
-from agent.doctor.contract import DoctorOutcome, Untold
-from agent.doctor.host import File, Host, read_host
+from agent.doctor.contract import DoctorOutcome, FactUnavailableError
+from agent.doctor.host import FilePermissions, Host, read_host
 from agent.fencing.reset_scope import ResetScope
-from tests.doctor.clouds import ROUTE, config, problems
+from tests.doctor.example_account import ROUTE, config, problems
 
 WATCHDOG = "[watchdog]\n"
 GOOD = Host(
     synchronised=True,
     configuration={
-        "/etc/kagemusha/cluster.toml": File(owner=0, mode=0o100644),
-        "/": File(owner=0, mode=0o40755),
+        "/etc/kagemusha/cluster.toml": FilePermissions(owner=0, mode=0o100644),
+        "/": FilePermissions(owner=0, mode=0o40755),
     },
-    last_means={"/proc/sysrq-trigger": True},
-    reach=ResetScope.ITSELF,
+    self_fence_access={"/proc/sysrq-trigger": True},
+    reset_scope=ResetScope.ITSELF,
     watchdogs={"watchdog0": "Software Watchdog"},
     boot_modules=frozenset({"softdog"}),
     systemd_watchdog="",
@@ -34,21 +34,23 @@ GOOD = Host(
 )
 
 
-def found(changed: Host) -> list[tuple[DoctorOutcome, str]]:
+def host_problems(changed: Host) -> list[tuple[DoctorOutcome, str]]:
     configured = config(tables=WATCHDOG)
     verdicts = [
-        *host.clock(changed),
-        *host.configuration_file(changed),
-        *host.last_means(changed),
-        *host.watchdog(configured, changed),
+        *host.check_clock(changed),
+        *host.check_file_permissions(changed),
+        *host.check_self_fence(changed),
+        *host.check_watchdog(configured, changed),
     ]
     assert all(each.remedy for each in problems(verdicts))
     return [(each.outcome, each.text) for each in problems(verdicts)]
 
 
 def test_healthy_host_has_no_problems() -> None:
-    assert found(GOOD) == []
-    assert list(host.watchdog(config(), replace(GOOD, watchdogs={}))) == []  # No watchdog is configured.
+    assert host_problems(GOOD) == []
+    assert (
+        list(host.check_watchdog(config(), replace(GOOD, watchdogs={}))) == []
+    )  # No watchdog is configured.
 
 
 @pytest.mark.parametrize(
@@ -56,20 +58,20 @@ def test_healthy_host_has_no_problems() -> None:
     [
         (replace(GOOD, synchronised=False), "nothing synchronises this machine's clock"),
         (
-            replace(GOOD, configuration={"/etc/c.toml": File(owner=0, mode=0o100664)}),
+            replace(GOOD, configuration={"/etc/c.toml": FilePermissions(owner=0, mode=0o100664)}),
             "/etc/c.toml can be changed by users other than root",
         ),
         (
-            replace(GOOD, configuration={"/etc/c.toml": File(owner=4711, mode=0o100600)}),
+            replace(GOOD, configuration={"/etc/c.toml": FilePermissions(owner=4711, mode=0o100600)}),
             "/etc/c.toml can be changed by users other than root",
         ),
         (
-            replace(GOOD, last_means={"/proc/sysrq-trigger": False}),
+            replace(GOOD, self_fence_access={"/proc/sysrq-trigger": False}),
             "/proc/sysrq-trigger can't be used: this node couldn't fence itself",
         ),
-        (replace(GOOD, reach=ResetScope.HOST), ResetScope.HOST.value),
+        (replace(GOOD, reset_scope=ResetScope.HOST), ResetScope.HOST.value),
         (
-            replace(GOOD, reach=ResetScope.NOTHING, last_means={"/proc/sysrq-trigger": False}),
+            replace(GOOD, reset_scope=ResetScope.NOTHING, self_fence_access={"/proc/sysrq-trigger": False}),
             ResetScope.NOTHING.value,
         ),
         (
@@ -80,17 +82,21 @@ def test_healthy_host_has_no_problems() -> None:
     ],
 )
 def test_each_host_problem_is_reported(changed: Host, text: str) -> None:
-    assert found(changed) == [(DoctorOutcome.PROBLEM, text)]
+    assert host_problems(changed) == [(DoctorOutcome.PROBLEM, text)]
 
 
 def test_undeterminable_host_fact_is_unknown() -> None:
-    ((outcome, text),) = found(replace(GOOD, watchdogs={}))
+    ((outcome, text),) = host_problems(replace(GOOD, watchdogs={}))
     assert (outcome, text) == (DoctorOutcome.UNKNOWN, "/sys/class/watchdog doesn't list watchdog0")
-    ((outcome, text),) = found(replace(GOOD, reach=ResetScope.UNKNOWN))
+    ((outcome, text),) = host_problems(replace(GOOD, reset_scope=ResetScope.UNKNOWN))
     assert outcome is DoctorOutcome.UNKNOWN
     assert text.startswith("it is unknown whether this is a container")
-    with pytest.raises(Untold):
-        list(host.clock(replace(GOOD, synchronised=Untold("adjtimex: Operation not permitted"))))
+    with pytest.raises(FactUnavailableError):
+        list(
+            host.check_clock(
+                replace(GOOD, synchronised=FactUnavailableError("adjtimex: Operation not permitted"))
+            )
+        )
 
 
 ADDRESS = 'kit = "ip"\naddress = "10.1.0.10/32"\ndevice = "eth0"\n'
@@ -107,11 +113,11 @@ ADDRESS = 'kit = "ip"\naddress = "10.1.0.10/32"\ndevice = "eth0"\n'
 )
 def test_network_manager_that_removes_virtual_addresses_is_problem(changed: Host, text: str) -> None:
     configured = config(ADDRESS)
-    (verdict,) = host.kept_addresses(configured, configured.cluster.nodes[0], changed)
+    (verdict,) = host.check_address_retention(configured, configured.cluster.nodes[0], changed)
     assert (verdict.outcome is DoctorOutcome.PROBLEM) is bool(text)
     assert text in verdict.text
     # This configuration has no `ip` resource.
-    assert list(host.kept_addresses(config(), configured.cluster.nodes[0], changed)) == []
+    assert list(host.check_address_retention(config(), configured.cluster.nodes[0], changed)) == []
 
 
 def test_networkd_settings_honour_drop_ins_sections_and_link_state(tmp_path: Path) -> None:
@@ -124,15 +130,17 @@ def test_networkd_settings_honour_drop_ins_sections_and_link_state(tmp_path: Pat
     loopback.write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")
     # This interface no longer exists.
     (links / "4711").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")
-    assert host._networkd(links, places) == {"lo": "no"}
+    assert host._networkd_keep_settings(links, places) == {"lo": "no"}
     drop_in = places[1] / "20-all.network.d/kagemusha.conf"
     for ignored in ("KeepConfiguration=static\n", "[Network]\n[DHCPv4]\nKeepConfiguration=static\n"):
         drop_in.write_text(ignored)
-        assert host._networkd(links, places) == {"lo": "no"}, "it counts in the section [Network] alone"
+        assert host._networkd_keep_settings(links, places) == {"lo": "no"}, (
+            "it counts in the section [Network] alone"
+        )
     drop_in.write_text("[Network]\nKeepConfiguration=static\n")
-    assert host._networkd(links, places) == {"lo": "static"}
+    assert host._networkd_keep_settings(links, places) == {"lo": "static"}
     loopback.write_text("ADMIN_STATE=unmanaged\n")
-    assert host._networkd(links, places) == {}
+    assert host._networkd_keep_settings(links, places) == {}
 
 
 def test_blacklisted_module_loads_at_boot_only_through_unit(tmp_path: Path) -> None:
@@ -154,8 +162,8 @@ def test_blacklisted_module_loads_at_boot_only_through_unit(tmp_path: Path) -> N
 
 
 def test_world_writable_directory_is_safe_only_with_sticky_bit() -> None:
-    assert File(owner=0, mode=0o41777).safe
-    assert not File(owner=0, mode=0o40777).safe
+    assert FilePermissions(owner=0, mode=0o41777).safe
+    assert not FilePermissions(owner=0, mode=0o40777).safe
 
 
 def test_read_host_collects_file_permissions_and_handles_missing_config(tmp_path: Path) -> None:
@@ -163,10 +171,10 @@ def test_read_host_collects_file_permissions_and_handles_missing_config(tmp_path
     source.touch(mode=0o600)
     read = read_host(replace(config(), source=source))
     assert isinstance(read.configuration, dict)
-    assert read.configuration[str(source.resolve())] == File(owner=os.geteuid(), mode=0o100600)
-    assert list(read.last_means) == ["/proc/sysrq-trigger"]
+    assert read.configuration[str(source.resolve())] == FilePermissions(owner=os.geteuid(), mode=0o100600)
+    assert list(read.self_fence_access) == ["/proc/sysrq-trigger"]
     gone = read_host(replace(config(), source=tmp_path / "gone.toml"))
-    assert isinstance(gone.configuration, Untold)
+    assert isinstance(gone.configuration, FactUnavailableError)
 
 
 def test_world_writable_fencing_or_notification_program_is_problem(tmp_path: Path) -> None:
@@ -188,7 +196,7 @@ kind = "script"
 command = ["{tell}", "ops"]
 """
     )
-    verdicts = list(host.configuration_file(read_host(replace(configured, source=source))))
+    verdicts = list(host.check_file_permissions(read_host(replace(configured, source=source))))
     texts = {each.text for each in problems(verdicts)}
     assert {f"{path} can be changed by users other than root" for path in (fence, tell)} <= texts
     assert f"{source} can be changed by users other than root" not in texts
@@ -204,7 +212,7 @@ certificate = "{tmp_path}/cert.pem"
 certificate_key = "{key}"
 [console.user.ann]
 role = "guest"
-password = "{written("swordfish")}"
+password = "{hash_password("swordfish")}"
 """
 
     def exposed(modes: tuple[int, int]) -> list[str]:
@@ -212,7 +220,9 @@ password = "{written("swordfish")}"
         key.chmod(modes[1])
         read = read_host(replace(config(tables=tables), source=source))
         return [
-            each.text.split()[0] for each in problems(host.configuration_file(read)) if "read" in each.text
+            each.text.split()[0]
+            for each in problems(host.check_file_permissions(read))
+            if "read" in each.text
         ]
 
     assert exposed((0o644, 0o644)) == [str(source), str(key)]
@@ -221,15 +231,15 @@ password = "{written("swordfish")}"
 
 def test_default_timeouts_pass_all_checks() -> None:
     verdicts = [
-        *limits.aws_limits(config()),
-        *limits.recovery_windows(config()),
-        *limits.cold_starts(config()),
+        *limits.check_aws_timeouts(config()),
+        *limits.check_recovery_windows(config()),
+        *limits.check_startup_grace(config()),
     ]
     assert [each.outcome for each in verdicts] == [DoctorOutcome.OK] * 3
 
 
 def test_quick_check_timeout_shorter_than_aws_call_is_problem() -> None:
-    (bad,) = limits.aws_limits(config(ROUTE + 'limits.quick_check = "3s"\n'))
+    (bad,) = limits.check_aws_timeouts(config(ROUTE + 'limits.quick_check = "3s"\n'))
     assert bad.text == (
         "it: quick_check may take 3s, and its calls to AWS 3500ms: while AWS doesn't answer, it fails "
         "instead of being unknown"
@@ -237,23 +247,23 @@ def test_quick_check_timeout_shorter_than_aws_call_is_problem() -> None:
 
 
 def test_restore_timeout_must_cover_aws_retries_and_attach_timeout() -> None:
-    (bad,) = limits.aws_limits(config(ROUTE + 'limits.restore = "20s"\n'))
+    (bad,) = limits.check_aws_timeouts(config(ROUTE + 'limits.restore = "20s"\n'))
     assert bad.text.startswith("it: restore may take 20s, and its calls to AWS 21s")
     volume = 'kit = "ebs"\nvolume = "vol-0123456789abcdef0"\nwait = "1min"\n'
-    (bad,) = limits.aws_limits(config(volume + 'limits.restore = "80s"\n'))
+    (bad,) = limits.check_aws_timeouts(config(volume + 'limits.restore = "80s"\n'))
     assert bad.text.startswith("it: restore may take 80s, and its calls to AWS 81s")
-    assert problems(limits.aws_limits(config(volume + 'limits.restore = "82s"\n'))) == []
+    assert problems(limits.check_aws_timeouts(config(volume + 'limits.restore = "82s"\n'))) == []
 
 
 def test_recovery_window_too_short_to_trigger_failover_is_problem() -> None:
     resource = ROUTE + 'check_interval = "30s"\nmax_recoveries = 3\nrecovery_window = "1min"\n'
-    (bad,) = limits.recovery_windows(config(resource))
+    (bad,) = limits.check_recovery_windows(config(resource))
     assert bad.outcome is DoctorOutcome.PROBLEM
     assert bad.text.endswith("longer than recovery_window (1min): they never cause a failover")
-    assert problems(limits.recovery_windows(config(resource + "local_recovery = false\n"))) == []
+    assert problems(limits.check_recovery_windows(config(resource + "local_recovery = false\n"))) == []
 
 
 def test_short_startup_grace_without_quorum_is_problem() -> None:
-    (bad,) = limits.cold_starts(config(settings='quorum = "none"\nstartup_grace = "1s"'))
+    (bad,) = limits.check_startup_grace(config(settings='quorum = "none"\nstartup_grace = "1s"'))
     assert bad.outcome is DoctorOutcome.PROBLEM
     assert bad.remedy.startswith('write startup_grace = "2s"')

@@ -17,14 +17,14 @@ from pathlib import Path
 import pytest
 
 from agent.aws.metadata import ENDPOINT_VARIABLE
-from agent.doctor.contract import DoctorOutcome, Untold
-from agent.doctor.role import metadata_users, others_reach_it
+from agent.doctor.contract import DoctorOutcome, FactUnavailableError
+from agent.doctor.role import check_metadata_access, unprivileged_user_reaches_imds
 from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 
 ADDRESS = "192.0.2.254"
 SERVICE = (sys.executable, "-m", "http.server", "--bind", ADDRESS, "80")
-ASK = """
+PROBE_PROGRAM = """
 import json
 from agent.doctor.role import others_reach_it
 found = others_reach_it(5.0)
@@ -38,7 +38,7 @@ def node(tmp_path: Path) -> Iterator[Machine]:
     if os.geteuid() != 0:
         pytest.skip("connecting as another user requires root")
     outside = Machine("vpc", tmp_path)
-    node = Machine("db-01", tmp_path, inside=outside)
+    node = Machine("db-01", tmp_path, parent=outside)
     outside.boot()
     try:
         network = Network(outside, (ADDRESS,))
@@ -46,18 +46,20 @@ def node(tmp_path: Path) -> Iterator[Machine]:
         outside.spawn(*SERVICE, log="service.log")
         node.boot()
         network.plug_in(node)
-        wait_until(lambda: open_to_all(node) is True, 60, "the service answers")
+        wait_until(lambda: probe_as_unprivileged_user(node) is True, 60, "the service answers")
         yield node
     finally:
         node.power_off()
         outside.power_off()
 
 
-def open_to_all(node: Machine) -> object:
-    return json.loads(node.run(sys.executable, "-c", ASK, env={ENDPOINT_VARIABLE: f"http://{ADDRESS}"}))
+def probe_as_unprivileged_user(node: Machine) -> object:
+    return json.loads(
+        node.run(sys.executable, "-c", PROBE_PROGRAM, env={ENDPOINT_VARIABLE: f"http://{ADDRESS}"})
+    )
 
 
-def let(node: Machine, users: str, before: str = "") -> None:
+def allow_users(node: Machine, users: str, before: str = "") -> None:
     """Run the metadata-users script for `users` against the fake IMDS address. `before` is a shell line to
     run first.
     """
@@ -69,45 +71,45 @@ def let(node: Machine, users: str, before: str = "") -> None:
 
 def test_imds_is_reachable_only_for_root_and_listed_users(node: Machine) -> None:
     for users, everybody in (("", False), ("daemon,nobody", True), ("daemon", False), ("--all", True)):
-        let(node, users)
-        assert open_to_all(node) is everybody, users
+        allow_users(node, users)
+        assert probe_as_unprivileged_user(node) is everybody, users
 
 
 def test_ec2_instance_connect_user_is_always_allowed(node: Machine) -> None:
-    let(node, "", before='id() { [ "$2" = ec2-instance-connect ] && echo 65534; }')
-    assert open_to_all(node) is True  # The probe connects as UID 65534.
+    allow_users(node, "", before='id() { [ "$2" = ec2-instance-connect ] && echo 65534; }')
+    assert probe_as_unprivileged_user(node) is True  # The probe connects as UID 65534.
 
 
 def test_unknown_or_duplicate_user_does_not_affect_other_users(node: Machine) -> None:
-    let(node, "nosuch,daemon,daemon,1,nobody")
+    allow_users(node, "nosuch,daemon,daemon,1,nobody")
     rules = node.run("ip", "rule")
     assert rules.count("uidrange 1-1 lookup main") == 1
-    assert open_to_all(node) is True  # The probe connects as the user nobody.
-    let(node, "nosuch")
-    assert open_to_all(node) is False
+    assert probe_as_unprivileged_user(node) is True  # The probe connects as the user nobody.
+    allow_users(node, "nosuch")
+    assert probe_as_unprivileged_user(node) is False
 
 
 def test_user_can_be_allowed_by_numeric_uid(node: Machine) -> None:
-    let(node, "65534")
-    assert open_to_all(node) is True
+    allow_users(node, "65534")
+    assert probe_as_unprivileged_user(node) is True
 
 
 def test_unrelated_ip_rules_are_preserved_and_do_not_replace_own_rules(node: Machine) -> None:
     for number in ("77", "78"):
         node.run("ip", "rule", "add", "preference", number, "to", "198.51.100.7", "prohibit")
     before = node.run("ip", "rule")
-    let(node, "daemon")
-    assert open_to_all(node) is False
-    let(node, "--all")
+    allow_users(node, "daemon")
+    assert probe_as_unprivileged_user(node) is False
+    allow_users(node, "--all")
     assert node.run("ip", "rule") == before
 
 
 def test_probe_result_is_unavailable_when_imds_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENDPOINT_VARIABLE, "http://127.0.0.1:9")
-    assert isinstance(others_reach_it(1.0), Untold)
+    assert isinstance(unprivileged_user_reaches_imds(1.0), FactUnavailableError)
 
 
 def test_role_open_to_all_users_is_problem_with_remedy() -> None:
-    (open_, shut) = (next(iter(metadata_users(each))) for each in (True, False))
+    (open_, shut) = (next(iter(check_metadata_access(each))) for each in (True, False))
     assert (open_.outcome, shut.outcome) == (DoctorOutcome.PROBLEM, DoctorOutcome.OK)
     assert "kagemusha-metadata.service" in open_.remedy

@@ -15,11 +15,20 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
 from agent.executor import actions as module
-from agent.executor.actions import Actions
+from agent.executor.actions import ActionRunner
 from agent.executor.fault_injection import FaultInjector
 from agent.process.runner import Runner
 from recovery_kits.contract import Check, KitError, Unanswered
-from tests.support.kit_world import TAG, Behaviour, FakeKit, World, forever, raising, returning, world
+from tests.support.fake_kit import (
+    TAG,
+    ActionHarness,
+    Behaviour,
+    FakeKit,
+    action_harness,
+    forever,
+    raising,
+    returning,
+)
 from tests.support.waiting import on_loop, until, wait_until
 
 
@@ -35,21 +44,21 @@ from tests.support.waiting import on_loop, until, wait_until
 )
 @on_loop
 async def test_each_action_calls_its_method_once(action: Action, method: str) -> None:
-    async with world(returning(Check.ok())) as each:
+    async with action_harness(returning(Check.ok())) as each:
         each.start(action)
-        assert await each.end() == (Outcome.OK, "")
+        assert await each.wait_result() == (Outcome.OK, "")
         assert each.kit.called == [method]
 
 
-def lacking() -> KitError:
+def out_of_memory_error() -> KitError:
     """Return a `KitError` whose cause is ENOMEM."""
     error = KitError("t", "recover", "no process")
     error.__cause__ = OSError(errno.ENOMEM, "Cannot allocate memory")
     return error
 
 
-LACKS = "this machine is out of a resource: "
-BROKE = "the kit has a defect: "
+EXHAUSTED_PREFIX = "this machine is out of a resource: "
+DEFECT_PREFIX = "the kit has a defect: "
 NOT_TEXT: Any = ValueError("no text")
 
 
@@ -63,9 +72,9 @@ async def test_timeout_detail_includes_last_command_output(tmp_path: Path) -> No
         asyncio.get_running_loop().call_soon(wait_until, said.exists)
         await run("sh", "-c", f"echo starting; echo >&2 'no such file: it.conf'; : >{said}; sleep 60")
 
-    async with world(wait) as each:
-        each.start(limit_ms=100)
-        _, detail = await each.end()
+    async with action_harness(wait) as each:
+        each.start(timeout_ms=100)
+        _, detail = await each.wait_result()
         assert detail == "not done within 0.1 s; ended; sh said last: starting; no such file: it.conf"
 
 
@@ -73,13 +82,13 @@ async def test_timeout_detail_includes_last_command_output(tmp_path: Path) -> No
 async def test_progress_restarts_action_timeout() -> None:
     async def recover(_kit: FakeKit) -> None:
         for second in range(30):
-            each.actions.progressed(TAG, f"recovering, {second}")
+            each.actions.record_progress(TAG, f"recovering, {second}")
             assert each.actions.progress_of(TAG) == f"recovering, {second}"
             await asyncio.sleep(0.05)
 
-    async with world(recover) as each:
-        each.start(limit_ms=1_000, most_ms=60_000)
-        assert await each.end() == (Outcome.OK, "")
+    async with action_harness(recover) as each:
+        each.start(timeout_ms=1_000, max_timeout_ms=60_000)
+        assert await each.wait_result() == (Outcome.OK, "")
         assert each.actions.progress_of(TAG) == ""
 
 
@@ -88,12 +97,12 @@ async def test_progress_restarts_action_timeout() -> None:
 async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> None:
     async def never_ready(_kit: FakeKit) -> None:
         while True:
-            each.actions.progressed(TAG, "recovering")
+            each.actions.record_progress(TAG, "recovering")
             await asyncio.sleep(0.01)
 
-    async with world(never_ready) as each:
-        each.start(limit_ms=50, most_ms=most_ms)
-        outcome, detail = await each.end()
+    async with action_harness(never_ready) as each:
+        each.start(timeout_ms=50, max_timeout_ms=most_ms)
+        outcome, detail = await each.wait_result()
         assert outcome is Outcome.TIMED_OUT
         assert detail.endswith("its last progress: recovering")
 
@@ -105,12 +114,22 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
         (Action.CHECK, returning(Check.unknown("IMDS is silent")), Outcome.UNKNOWN, "IMDS is silent"),
         (Action.RESTORE, raising(KitError("t", "restore", "no eth9")), Outcome.FAILED, "no eth9"),
         (Action.RESTORE, raising(Unanswered("t", "restore", "throttled")), Outcome.UNKNOWN, "throttled"),
-        (Action.CHECK, raising(OSError(errno.EMFILE, "Too many open files")), Outcome.UNKNOWN, LACKS),
-        (Action.CHECK, raising(RuntimeError("can't start new thread")), Outcome.UNKNOWN, LACKS),
-        (Action.CHECK, raising(MemoryError()), Outcome.UNKNOWN, LACKS),
-        (Action.RECOVER, raising(lacking()), Outcome.UNKNOWN, f"{LACKS}t: recover: no process"),
+        (
+            Action.CHECK,
+            raising(OSError(errno.EMFILE, "Too many open files")),
+            Outcome.UNKNOWN,
+            EXHAUSTED_PREFIX,
+        ),
+        (Action.CHECK, raising(RuntimeError("can't start new thread")), Outcome.UNKNOWN, EXHAUSTED_PREFIX),
+        (Action.CHECK, raising(MemoryError()), Outcome.UNKNOWN, EXHAUSTED_PREFIX),
+        (
+            Action.RECOVER,
+            raising(out_of_memory_error()),
+            Outcome.UNKNOWN,
+            f"{EXHAUSTED_PREFIX}t: recover: no process",
+        ),
         # An unknown outcome of a remove would trigger no escalation.
-        (Action.REMOVE, raising(lacking()), Outcome.FAILED, "no process"),
+        (Action.REMOVE, raising(out_of_memory_error()), Outcome.FAILED, "no process"),
         (Action.CHECK, raising(Unanswered("t", "quick-check", "no answer")), Outcome.UNKNOWN, "no answer"),
         (Action.REMOVE, raising(asyncio.CancelledError()), Outcome.FAILED, "the kit cancelled itself"),
         # The remaining cases are defects in the kit.
@@ -118,15 +137,20 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
             Action.REMOVE,
             raising(ZeroDivisionError("oops")),
             Outcome.FAILED,
-            f"{BROKE}ZeroDivisionError: oops",
+            f"{DEFECT_PREFIX}ZeroDivisionError: oops",
         ),
         (
             Action.REMOVE,
             raising(SystemExit(3)),
             Outcome.FAILED,
-            f"{BROKE}RuntimeError: it called sys.exit(3)",
+            f"{DEFECT_PREFIX}RuntimeError: it called sys.exit(3)",
         ),
-        (Action.CHECK, returning(None), Outcome.FAILED, f"{BROKE}TypeError: quick_check returned None"),
+        (
+            Action.CHECK,
+            returning(None),
+            Outcome.FAILED,
+            f"{DEFECT_PREFIX}TypeError: quick_check returned None",
+        ),
         (Action.CHECK, returning(Check.failed(NOT_TEXT)), Outcome.FAILED, "no text"),
         (Action.REMOVE, raising(KitError("t", "remove", NOT_TEXT)), Outcome.FAILED, "no text"),
     ],
@@ -135,34 +159,36 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
 async def test_kit_result_or_exception_maps_to_outcome(
     action: Action, behave: Behaviour, outcome: Outcome, detail: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with world(behave) as each:
+    async with action_harness(behave) as each:
         each.start(action)
-        ended, told = await each.end()
+        ended, told = await each.wait_result()
         assert ended is outcome
         assert told.startswith(detail)
     broke = [record for record in caplog.records if record.exc_info]
-    assert bool(broke) == told.startswith(BROKE), "a defect is logged with its traceback"
+    assert bool(broke) == told.startswith(DEFECT_PREFIX), "a defect is logged with its traceback"
 
 
 @on_loop
 async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
-    async with world(raising(KitError("t", "restore", "it failed: " + "x" * 100_000 + "the end"))) as each:
+    async with action_harness(
+        raising(KitError("t", "restore", "it failed: " + "x" * 100_000 + "the end"))
+    ) as each:
         each.start()
-        _, detail = await each.end()
-        assert len(detail) == module.MOST_DETAIL
+        _, detail = await each.wait_result()
+        assert len(detail) == module.MAX_DETAIL_CHARS
         assert detail.startswith("it failed: ")
         assert detail.endswith("the end")
 
 
 @on_loop
 async def test_action_is_cancelled_on_timeout() -> None:
-    async with world(forever) as each:
-        each.start(limit_ms=20)
-        assert await each.end() == (Outcome.TIMED_OUT, "not done within 0.02 s; ended")
+    async with action_harness(forever) as each:
+        each.start(timeout_ms=20)
+        assert await each.wait_result() == (Outcome.TIMED_OUT, "not done within 0.02 s; ended")
         assert each.kit.cancelled == 1
 
 
-async def _stubborn(kit: FakeKit) -> None:
+async def _ignore_cancellation(kit: FakeKit) -> None:
     while kit.cancelled < 100:
         try:
             await asyncio.Event().wait()
@@ -177,13 +203,13 @@ async def _stubborn(kit: FakeKit) -> None:
 async def test_kit_ignoring_cancellation_is_abandoned_as_timed_out(
     early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "GIVE_UP_S", 0.05)
-    async with world(_stubborn) as each:
-        action = each.start(limit_ms=20 if not early else 60_000)
+    monkeypatch.setattr(module, "CANCEL_TIMEOUT_S", 0.05)
+    async with action_harness(_ignore_cancellation) as each:
+        action = each.start(timeout_ms=20 if not early else 60_000)
         await until(lambda: each.kit.called)
         if early:
             each.actions.cancel(action)
-        outcome, detail = await each.end()
+        outcome, detail = await each.wait_result()
         assert outcome is Outcome.TIMED_OUT
         assert detail.startswith("it can't be ended")
         each.kit.called.append("let go")
@@ -194,34 +220,34 @@ async def test_kit_ignoring_cancellation_is_abandoned_as_timed_out(
 
 @on_loop
 async def test_repeated_cancel_reports_single_cancelled_outcome() -> None:
-    async with world(forever) as each:
+    async with action_harness(forever) as each:
         action = each.start()
         await until(lambda: each.kit.called)
         each.actions.cancel(action)
         each.actions.cancel(action)
-        assert await each.end() == (Outcome.CANCELLED, "")
+        assert await each.wait_result() == (Outcome.CANCELLED, "")
 
 
 @on_loop
 async def test_cancel_before_start_never_calls_kit() -> None:
-    async with world(forever) as each:
+    async with action_harness(forever) as each:
         each.actions.cancel(each.start())
-        assert await each.end() == (Outcome.CANCELLED, "")
+        assert await each.wait_result() == (Outcome.CANCELLED, "")
         assert not each.kit.called
 
 
 @on_loop
 async def test_cancel_of_finished_or_unknown_action_is_ignored() -> None:
-    async with world(returning(Check.ok())) as each:
+    async with action_harness(returning(Check.ok())) as each:
         action = each.start()
-        assert await each.end() == (Outcome.OK, "")
+        assert await each.wait_result() == (Outcome.OK, "")
         each.actions.cancel(action)
         each.actions.cancel(ActionId(99))
 
 
 @on_loop
 async def test_action_completing_during_cancellation_reports_success() -> None:
-    async with world(forever) as each:
+    async with action_harness(forever) as each:
         begun = asyncio.Event()
 
         async def finish_when_cancelled(_kit: FakeKit) -> None:
@@ -235,19 +261,19 @@ async def test_action_completing_during_cancellation_reports_success() -> None:
         action = each.start()
         await begun.wait()
         each.actions.cancel(action)
-        assert await each.end() == (Outcome.OK, "")
+        assert await each.wait_result() == (Outcome.OK, "")
 
 
 @on_loop
 async def test_action_on_resource_without_kit_fails() -> None:
-    async with world(forever) as each:
+    async with action_harness(forever) as each:
         each.start(tag=Tag("elsewhere"))
-        assert await each.end() == (Outcome.FAILED, "this node has no parameters for it")
+        assert await each.wait_result() == (Outcome.FAILED, "this node has no parameters for it")
 
 
 @on_loop
 async def test_running_action_keeps_its_kit_when_kits_are_replaced() -> None:
-    async with world(forever) as each:
+    async with action_harness(forever) as each:
         let_go = asyncio.Event()
 
         async def wait(_kit: FakeKit) -> None:
@@ -259,15 +285,15 @@ async def test_running_action_keeps_its_kit_when_kits_are_replaced() -> None:
         other = FakeKit(raising(KitError("t", "restore", "the other kit")))
         each.actions.use({TAG: other})
         let_go.set()
-        assert await each.end() == (Outcome.OK, "")
+        assert await each.wait_result() == (Outcome.OK, "")
         each.start()
-        assert await each.end() == (Outcome.FAILED, "the other kit")
+        assert await each.wait_result() == (Outcome.FAILED, "the other kit")
 
 
 @on_loop
 async def test_abandon_cancels_all_action_tasks() -> None:
     async with asyncio.TaskGroup() as group:
-        each = World(group, FakeKit(forever))
+        each = ActionHarness(group, FakeKit(forever))
         each.start()
         await until(lambda: each.kit.called)
         each.actions.abandon()
@@ -277,7 +303,7 @@ async def test_abandon_cancels_all_action_tasks() -> None:
 
 @on_loop
 async def test_thousands_of_actions_leak_no_memory_or_tasks() -> None:
-    async with world(returning(Check.ok())) as each:
+    async with action_harness(returning(Check.ok())) as each:
 
         async def some(count: int) -> None:
             for number in range(count):
@@ -285,10 +311,10 @@ async def test_thousands_of_actions_leak_no_memory_or_tasks() -> None:
                 if number % 3 == 0:
                     each.actions.cancel(action)
                 if number % 50 == 49:
-                    await each.actions.idle()
+                    await each.actions.wait_until_idle()
                     each.actions.cancel(action)
-            assert len(each.told) == count
-            each.told.clear()
+            assert len(each.finished) == count
+            each.finished.clear()
             gc.collect()
 
         await some(500)
@@ -317,13 +343,13 @@ def test_simultaneous_actions_yield_to_loop_between_starts_and_results() -> None
     async def body() -> None:
         async with asyncio.TaskGroup() as group:
             counting = group.create_task(count_turns())
-            actions = Actions(group, lambda: Instant(0), lambda _: ended.append(turns))
+            actions = ActionRunner(group, lambda: Instant(0), lambda _: ended.append(turns))
             actions.use({TAG: FakeKit(behave)})
             for number in range(50):
                 actions.start(StartAction(ActionId(number), HierarchyId("app"), TAG, Action.RESTORE, 20_000))
             await all_begun.wait()
             release.set()
-            await actions.idle()
+            await actions.wait_until_idle()
             counting.cancel()
 
     release, all_begun = asyncio.Event(), asyncio.Event()
@@ -339,8 +365,8 @@ def test_injected_fault_is_cleared_by_remove_or_expiry() -> None:
     pretences = FaultInjector()
     for end in (Action.REMOVE, None):
         pretences.fail(TAG, Instant(1_000), "a drill")
-        assert pretences.why_failed(order(Action.CHECK), Instant(999)) == "a drill"
-        assert pretences.why_failed(order(Action.RECOVER), Instant(999)) == "a drill"
+        assert pretences.injected_failure(order(Action.CHECK), Instant(999)) == "a drill"
+        assert pretences.injected_failure(order(Action.RECOVER), Instant(999)) == "a drill"
         at = Instant(999 if end else 1_000)
-        assert end is None or pretences.why_failed(order(end), at) == ""
-        assert pretences.why_failed(order(Action.CHECK), at) == ""
+        assert end is None or pretences.injected_failure(order(end), at) == ""
+        assert pretences.injected_failure(order(Action.CHECK), at) == ""

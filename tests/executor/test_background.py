@@ -15,7 +15,15 @@ from agent.core.messages import BringInService, TakeOutOfService
 from agent.daemon import build_reloader
 from recovery_kits.generic import GenericKit
 from tests.reconfig.config_edits import WEB
-from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
+from tests.support.in_process_agent import (
+    ME,
+    NAME,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
@@ -60,9 +68,9 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 async def test_background_task_never_overlaps_restore_or_remove(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
-        await until(lambda: told(agent, "in-service") and seen)
+        await until(lambda: notices_of_kind(agent, "in-service") and seen)
         assert (await agent.command(STOP)).accepted
-        await until(lambda: told(agent, "out-of-service") and seen[-1] == "stand by")
+        await until(lambda: notices_of_kind(agent, "out-of-service") and seen[-1] == "stand by")
         assert (await agent.command(START)).accepted
         await until(lambda: seen[-1] == "attend" and len(seen) > 5)
     moved = ["attend", "attend ended", "remove", "removed", "stand by"]
@@ -77,7 +85,7 @@ async def test_deleted_resource_is_withdrawn_until_configured_again(
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         if stopped:
             assert (await agent.command(STOP)).accepted
             await until(lambda: seen.count("stand by") == 2)
@@ -96,7 +104,7 @@ async def test_deleted_resource_is_withdrawn_until_configured_again(
 async def test_old_kit_is_withdrawn_when_resource_changes_kit(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         assert (await agent.command(STOP)).accepted
         await until(lambda: seen.count("stand by") == 2)
         other = f'[hierarchy.app.resource.web]\nkit = "lb-health"\nport = {free_port()}\n'
@@ -110,7 +118,7 @@ async def test_old_kit_is_withdrawn_when_resource_changes_kit(tmp_path: Path, se
 async def test_checks_run_concurrently_with_background_task(tmp_path: Path, seen: list[str]) -> None:
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more='check_interval = "100ms"\n')))
     async with running(agent):
-        await until(lambda: told(agent, "in-service") and seen)
+        await until(lambda: notices_of_kind(agent, "in-service") and seen)
         checks = 0
 
         async def counted(kit: GenericKit) -> object:
@@ -137,7 +145,7 @@ async def test_failing_background_task_is_reported_once_and_restarted(
         raise RuntimeError("the disk is on fire")
 
     monkeypatch.setattr(GenericKit, "attend", breaks)
-    monkeypatch.setattr("agent.executor.background.PAUSES_S", (0.01, 0.02))
+    monkeypatch.setattr("agent.executor.background.RETRY_BACKOFF_S", (0.01, 0.02))
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: len(tries) >= 4)
@@ -151,6 +159,6 @@ async def test_failing_background_task_is_reported_once_and_restarted(
 async def test_kit_without_background_methods_starts_no_task(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         names = [each.get_name() for each in asyncio.all_tasks()]
     assert not [name for name in names if name.startswith(("attend ", "stand-by "))]

@@ -14,11 +14,11 @@ from agent.core.ids import Tag
 from agent.core.messages import AskKit
 from agent.runtime.agent import Agent
 from recovery_kits.generic import GenericKit
-from tests.support.inside import ME, NAME, make_agent, running
+from tests.support.in_process_agent import ME, NAME, make_agent, running
 from tests.support.waiting import on_loop, until
 
 
-async def ask(agent: Agent, verb: str, **arguments: str) -> Answer:
+async def send_control(agent: Agent, verb: str, **arguments: str) -> Answer:
     pairs = tuple(arguments.items())
     return await agent.command(AskKit(hierarchy=NAME, tag=Tag("db"), node=ME, verb=verb, arguments=pairs))
 
@@ -44,27 +44,27 @@ def controllable(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_control_returns_kit_result_rejection_or_defect_as_text(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
-        done = await ask(agent, "pause", node="b")
+        done = await send_control(agent, "pause", node="b")
         assert (done.accepted, done.text) == (True, "b is paused")
-        refused = await ask(agent, "resume")
+        refused = await send_control(agent, "resume")
         assert (refused.accepted, refused.text) == (False, "it is paused already; resume it first")
-        broken = await ask(agent, "break")
+        broken = await send_control(agent, "break")
         assert (broken.accepted, broken.text) == (
             False,
             "the kit has a defect: RuntimeError: the disk is on fire",
         )
-        assert json.loads((await ask(agent, "details")).text) == {"role": "source", "percent": 12.5}
+        assert json.loads((await send_control(agent, "details")).text) == {"role": "source", "percent": 12.5}
 
 
 @on_loop
 async def test_hung_control_times_out_without_blocking_other_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.executor.controls.LIMIT_S", 0.3)
+    monkeypatch.setattr("agent.executor.controls.CONTROL_TIMEOUT_S", 0.3)
     agent = await make_agent(tmp_path)
     async with running(agent):
-        hanging = asyncio.create_task(ask(agent, "hang"))
-        assert (await ask(agent, "pause", node="b")).accepted
+        hanging = asyncio.create_task(send_control(agent, "hang"))
+        assert (await send_control(agent, "pause", node="b")).accepted
         assert "not done within 0.3 s" in (await hanging).text
 
 
@@ -79,17 +79,17 @@ async def test_controls_beyond_concurrency_limit_are_rejected_as_busy(
         return "done"
 
     monkeypatch.setattr(GenericKit, "control", wait)
-    monkeypatch.setattr("agent.executor.controls.LIMIT_S", 20.0)
-    monkeypatch.setattr("agent.executor.controls.MOST_AT_ONCE", 2)
+    monkeypatch.setattr("agent.executor.controls.CONTROL_TIMEOUT_S", 20.0)
+    monkeypatch.setattr("agent.executor.controls.MAX_CONCURRENT_REQUESTS", 2)
     agent = await make_agent(tmp_path)
     async with running(agent):
-        waiting = [asyncio.create_task(ask(agent, "resync")) for _ in range(2)]
+        waiting = [asyncio.create_task(send_control(agent, "resync")) for _ in range(2)]
         await until(lambda: agent.node is not None and len(agent.node.state.asked_kits) == 2)
-        crowded = await ask(agent, "pause", node="b")
+        crowded = await send_control(agent, "pause", node="b")
         assert (crowded.accepted, crowded.text) == (
             False,
             "this node is busy with other requests; try again",
         )
         let_go.set()
         assert [each.text for each in await asyncio.gather(*waiting)] == ["done", "done"]
-        assert (await ask(agent, "pause", node="b")).accepted
+        assert (await send_control(agent, "pause", node="b")).accepted

@@ -20,7 +20,7 @@ from agent.core.model import Heartbeat, Limits
 from agent.executor.factory import KitFactory, connect_timeout_ms
 from recovery_kits.contract import Service
 from recovery_kits.generic import GenericKit
-from tests.support.inside import ME, read_config, write_config
+from tests.support.in_process_agent import ME, read_config, write_config
 from tests.support.waiting import on_loop, until
 
 OTHER = """
@@ -108,7 +108,7 @@ async def test_aws_client_warm_up_is_retried_after_failure(
 
     monkeypatch.setattr(AwsSession, "warm_up", away_at_first)
     monkeypatch.setattr(GenericKit, "aws_services", ("ec2",))
-    monkeypatch.setattr("agent.executor.factory.WARM_UP_PAUSES_S", (0.01,))
+    monkeypatch.setattr("agent.executor.factory.WARM_UP_BACKOFF_S", (0.01,))
     with closing(KitFactory(ME, config, tmp_path)) as box:
         box.make(config)
         await box.warm_up()

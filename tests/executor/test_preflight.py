@@ -7,20 +7,20 @@ from typing import Any
 
 from agent.core.ids import Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import doubles, objections
+from agent.executor.preflight import find_alias_conflicts, preflight_errors
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.testing import tools
-from tests.kits.fakes import Table
-from tests.support.inside import ME, read_config, write_config
+from tests.kits.fakes import ScriptedRunner
+from tests.support.in_process_agent import ME, read_config, write_config
 from tests.support.waiting import on_loop
 
 
-def mounted(device: str) -> Kit[Any]:
-    run = Table()
-    run.answer("findfs", "UUID=0a3407de", by="/dev/null\n")
-    run.answer("", by=OSError("nothing else is asked here"))
+def filesystem_kit(device: str) -> Kit[Any]:
+    run = ScriptedRunner()
+    run.respond("findfs", "UUID=0a3407de", response="/dev/null\n")
+    run.respond("", response=OSError("nothing else is asked here"))
     return FilesystemKit(FilesystemParameters(device=device, mount_point=Path("/mnt")), tools(run))
 
 
@@ -29,15 +29,17 @@ async def test_device_alias_conflict_is_reported_for_new_resource(
     tmp_path: Path,
 ) -> None:
     kits = {
-        Tag("db"): mounted("UUID=0a3407de"),
-        Tag("old"): mounted("/dev/null"),
-        Tag("x"): mounted("/dev/x"),
+        Tag("db"): filesystem_kit("UUID=0a3407de"),
+        Tag("old"): filesystem_kit("/dev/null"),
+        Tag("x"): filesystem_kit("/dev/x"),
     }
-    ((tag, finding),) = await doubles(kits, ["db"])
+    ((tag, finding),) = await find_alias_conflicts(kits, ["db"])
     assert (tag, finding.problem) == ("db", "old uses device /dev/null too, under another name")
-    assert await doubles(kits, ["x"]) == []
+    assert await find_alias_conflicts(kits, ["x"]) == []
     cluster = read_config(write_config(tmp_path)).cluster
-    assert any("under another name" in each for each in await objections(cluster, kits, [Tag("db")], ()))
+    assert any(
+        "under another name" in each for each in await preflight_errors(cluster, kits, [Tag("db")], ())
+    )
 
 
 STACK = """
@@ -76,7 +78,7 @@ async def test_preflight_skips_objects_provided_by_inactive_dependencies(tmp_pat
     changed = [Tag("data"), Tag("program"), Tag("vip")]
 
     async def objected(*active: str) -> list[str]:
-        found = await objections(config.cluster, made, changed, [Tag(each) for each in active])
+        found = await preflight_errors(config.cluster, made, changed, [Tag(each) for each in active])
         return [each.partition(" (")[0].partition(";")[0] for each in found]
 
     disk, point = "data: /dev/md/copies is not a block device here", "data: /no/data is not a directory"

@@ -12,13 +12,13 @@ import pytest
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import TakeOutOfService
 from agent.core.model import Resource
-from agent.executor.replicas import Agreements
+from agent.executor.replicas import InSyncSets
 from agent.runtime.agent import Agent
 from agent.storage.state import Store, StoreError
 from recovery_kits.contract import NotAgreed
 from recovery_kits.generic import GenericKit
-from tests.simulation.directed import OWNER, SERVICE, Scene
-from tests.support.inside import ME, NAME, PEER, make_agent, running, told
+from tests.simulation.directed import OWNER, SERVICE, Scenario
+from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
 from tests.support.waiting import ends_when_cancelled, on_loop, until
 
 
@@ -37,9 +37,9 @@ def resource(agent: Agent) -> Resource:
 @on_loop
 async def test_committed_in_sync_set_is_in_register_and_on_disk(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
-    copies = agent._agreements.of(NAME, resource(agent).tag)
+    copies = agent._agreements.for_resource(NAME, resource(agent).tag)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         await copies.agree({ME, PEER})
         assert copies.in_sync() == tuple(agent.config.cluster.hierarchies[0].nodes)
         await copies.agree({ME})
@@ -51,18 +51,18 @@ async def test_committed_in_sync_set_is_in_register_and_on_disk(tmp_path: Path) 
 @on_loop
 async def test_commit_waits_while_state_store_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = await make_agent(tmp_path)
-    copies = agent._agreements.of(NAME, resource(agent).tag)
+    copies = agent._agreements.for_resource(NAME, resource(agent).tag)
     save = agent._store.save
 
     async def fail(*_: object) -> None:
         raise StoreError("state.db: database or disk is full")
 
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         await copies.agree({ME, PEER})
         monkeypatch.setattr(agent._store, "save", fail)
         asked = asyncio.create_task(copies.agree({ME}))
-        await until(lambda: told(agent, "store-failed"))
+        await until(lambda: notices_of_kind(agent, "store-failed"))
         assert not asked.done()
         monkeypatch.setattr(agent._store, "save", save)
         await asked
@@ -72,13 +72,13 @@ async def test_commit_waits_while_state_store_fails(tmp_path: Path, monkeypatch:
 @on_loop
 async def test_commit_on_non_owner_raises_not_agreed(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
-    copies = agent._agreements.of(NAME, resource(agent).tag)
+    copies = agent._agreements.for_resource(NAME, resource(agent).tag)
     with pytest.raises(NotAgreed):
         await copies.agree({ME})  # The core has not run a step yet.
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         await agent.command(TakeOutOfService(hierarchy=NAME))
-        await until(lambda: told(agent, "out-of-service"))
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
         with pytest.raises(NotAgreed, match=f"this node doesn't own {NAME}"):
             await copies.agree({ME, NodeId("elsewhere")})
 
@@ -87,12 +87,12 @@ async def test_commit_on_non_owner_raises_not_agreed(tmp_path: Path) -> None:
 @on_loop
 async def test_commit_can_be_cancelled_during_core_step(turns: int) -> None:
     """A kit cancels its request when it has a newer in-sync set, which must not wait for the old request."""
-    scene = Scene()
-    parts = scene.node(OWNER).parts
-    agreements = Agreements(lambda _: None, lambda: scene.machines[OWNER].clock(scene.now))
-    agreements.stepped(parts)
-    asked = asyncio.create_task(agreements.agree(SERVICE, Tag("data"), (NodeId("elsewhere"),)))
+    scene = Scenario()
+    node_context = scene.node(OWNER).context
+    agreements = InSyncSets(lambda _: None, lambda: scene.machines[OWNER].clock(scene.now))
+    agreements.after_step(node_context)
+    asked = asyncio.create_task(agreements.commit(SERVICE, Tag("data"), (NodeId("elsewhere"),)))
     await asyncio.sleep(0.01)
     assert not asked.done()
-    agreements.stepped(parts)
+    agreements.after_step(node_context)
     assert await ends_when_cancelled(asked, after_turns=turns)

@@ -13,7 +13,14 @@ from agent.core.messages import TakeOutOfService
 from agent.runtime.agent import Agent
 from recovery_kits.generic import GenericKit
 from tests.reconfig.config_edits import WEB
-from tests.support.inside import NAME, make_agent, read_config, running, told, write_config
+from tests.support.in_process_agent import (
+    NAME,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
 from tests.support.waiting import on_loop, until
 
 
@@ -48,10 +55,10 @@ def recorded(home: Path) -> list[str]:
 async def leave_web_standing_by(home: Path) -> None:
     agent = await agent_with(home, WEB)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         assert recorded(home) == []
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
-        await until(lambda: told(agent, "out-of-service"))
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
     assert recorded(home) == ["db", "web"]
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Resource
-from agent.executor.usage import Consumption
+from agent.executor.usage import UsageMeter
 from agent.process import app_cgroup
 from tests.support.control_groups import apps
 
@@ -24,10 +24,10 @@ SPEC = Hierarchy(
 )
 
 
-def consumption(*processes: int) -> Consumption:
+def usage_meter(*processes: int) -> UsageMeter:
     """Return a usage meter for a kit that reports `processes` and has no control group of its own."""
     kit: Any = SimpleNamespace(tools=SimpleNamespace(group=None), processes=lambda: processes)
-    return Consumption(lambda: {SHOP: kit}, dict)
+    return UsageMeter(lambda: {SHOP: kit}, dict)
 
 
 def test_systemd_unit_usage_is_found_through_main_process(
@@ -41,13 +41,13 @@ def test_systemd_unit_usage_is_found_through_main_process(
     with subprocess.Popen(["/bin/sh", "-c", enter], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shop:
         assert shop.stdout is not None
         shop.stdout.readline()
-        percent = consumption(shop.pid).memory_percent(SPEC)
-        assert percent == pytest.approx(100 * (70 << 20) / _machine(), rel=0.2)
-        assert consumption(shop.pid).cpu_s(SPEC)
+        percent = usage_meter(shop.pid).memory_percent(SPEC)
+        assert percent == pytest.approx(100 * (70 << 20) / _host_memory_bytes(), rel=0.2)
+        assert usage_meter(shop.pid).cpu_s(SPEC)
         shop.communicate(b"\n")
-    assert consumption(shop.pid).memory_percent(SPEC) is None, "it has ended"
-    assert consumption().memory_percent(SPEC) is None
+    assert usage_meter(shop.pid).memory_percent(SPEC) is None, "it has ended"
+    assert usage_meter().memory_percent(SPEC) is None
 
 
-def _machine() -> int:
+def _host_memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

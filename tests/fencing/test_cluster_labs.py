@@ -18,18 +18,18 @@ from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
-from agent.fencing.contract import FenceFailed, FenceUnanswered
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from tests.support.waiting import wait_until
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 SECRET = "correct horse"  # A secret that contains a space must also be masked completely.
-BETWEEN = 'echo "Failed: Unable to obtain correct plug status or plug is not available"; exit 1'
+INDETERMINATE_STATUS = 'echo "Failed: Unable to obtain correct plug status or plug is not available"; exit 1'
 real_agent = pytest.mark.skipif(
     shutil.which("fence_dummy", path="/usr/sbin:/usr/bin") is None, reason="needs the package fence-agents"
 )
 
 
-class Agent:
+class ScriptedFenceAgent:
     """A shell script that stands in for a fence agent and exports each line of its standard input as a
     variable.
     """
@@ -39,7 +39,9 @@ class Agent:
         self.path = directory / "fence_scripted"
         self.log = directory / "calls"
 
-    def does(self, off: str = "exit 0", status: str = 'echo "Status: OFF"; exit 2', other: str = "") -> None:
+    def write_script(
+        self, off: str = "exit 0", status: str = 'echo "Status: OFF"; exit 2', other: str = ""
+    ) -> None:
         """Write the script, with the given shell commands for the actions `off` and `status` and for all
         other actions.
         """
@@ -56,14 +58,14 @@ class Agent:
         return self.log.read_text().split()
 
     @property
-    def seen(self) -> str:
+    def exposed_text(self) -> str:
         """Return the command lines and environments of all calls of the script."""
         return Path(f"{self.log}.seen").read_text(errors="replace")
 
 
 @pytest.fixture
-def agent(tmp_path: Path) -> Agent:
-    return Agent(tmp_path)
+def agent(tmp_path: Path) -> ScriptedFenceAgent:
+    return ScriptedFenceAgent(tmp_path)
 
 
 @pytest.fixture
@@ -75,7 +77,7 @@ def secret_file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def fence(runner: asyncio.Runner, agent: Agent) -> Callable[..., str]:
+def fence(runner: asyncio.Runner, agent: ScriptedFenceAgent) -> Callable[..., str]:
     def fence(**changes: Any) -> str:
         usual: dict[str, Any] = {"agent": str(agent.path), "limit_ms": 10_000}
         there = ClusterLabsTarget(**usual | changes)
@@ -94,14 +96,14 @@ def limit_ms(monkeypatch: pytest.MonkeyPatch) -> int:
     return 20_000
 
 
-def problems(runner: asyncio.Runner, there: ClusterLabsTarget) -> list[str]:
-    return [each.problem for each in runner.run(ClusterLabsFence(ME, {OTHER: there}).findings())]
+def problems(runner: asyncio.Runner, target: ClusterLabsTarget) -> list[str]:
+    return [each.problem for each in runner.run(ClusterLabsFence(ME, {OTHER: target}).findings())]
 
 
 # Tests with real agents. fence_dummy stores its power state in a file.
 
 
-def dummy(status_file: Path, **changes: Any) -> dict[str, Any]:
+def dummy_settings(status_file: Path, **changes: Any) -> dict[str, Any]:
     return {"agent": "fence_dummy", "options": ("type=file", f"status_file={status_file}"), **changes}
 
 
@@ -109,16 +111,16 @@ def dummy(status_file: Path, **changes: Any) -> dict[str, Any]:
 def test_real_agent_powers_off_and_status_confirms_fencing(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
-    assert fence(**dummy(switch)) == "fence_dummy says Status: OFF (off: Success: Powered OFF)"
+    assert fence(**dummy_settings(switch)) == "fence_dummy says Status: OFF (off: Success: Powered OFF)"
     assert switch.read_text() == "off"
-    assert fence(**dummy(switch)) == "fence_dummy says Status: OFF (off: Success: Already OFF)"
+    assert fence(**dummy_settings(switch)) == "fence_dummy says Status: OFF (off: Success: Already OFF)"
 
 
 @real_agent
 def test_reboot_action_powers_on_after_confirmed_power_off(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
-    assert fence(**dummy(switch, action="reboot")).endswith(
+    assert fence(**dummy_settings(switch, action="reboot")).endswith(
         "Status: OFF (off: Success: Powered OFF), and on again"
     )
     assert switch.read_text() == "on"
@@ -130,15 +132,19 @@ def test_indeterminate_status_of_real_agent_leaves_fencing_unconfirmed(
 ) -> None:
     switch = tmp_path / "switch"
     switch.write_text("perhaps")
-    with pytest.raises(FenceUnanswered, match=r'Unable to obtain correct plug status.*kind = "ec2" does'):
-        fence(**dummy(switch, limit_ms=6_000))  # The agent is a Python program and is started at least twice.
+    with pytest.raises(
+        FenceUnconfirmedError, match=r'Unable to obtain correct plug status.*kind = "ec2" does'
+    ):
+        fence(
+            **dummy_settings(switch, limit_ms=6_000)
+        )  # The agent is a Python program and is started at least twice.
 
 
 @real_agent
 def test_findings_name_unknown_option_of_real_agent(runner: asyncio.Runner, tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
-    assert problems(runner, ClusterLabsTarget(**dummy(switch))) == []
+    assert problems(runner, ClusterLabsTarget(**dummy_settings(switch))) == []
     options = (f"status_file={switch}", "plugg=3")
     (problem,) = problems(runner, ClusterLabsTarget(agent="fence_dummy", options=options))
     assert "unknown option 'plugg=3'" in problem
@@ -147,21 +153,23 @@ def test_findings_name_unknown_option_of_real_agent(runner: asyncio.Runner, tmp_
 
 @real_agent
 def test_missing_option_of_real_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceFailed, match=r"You have to enter .*fence_ipmilan -o metadata"):
+    with pytest.raises(FenceFailedError, match=r"You have to enter .*fence_ipmilan -o metadata"):
         fence(agent="fence_ipmilan", options=("username=kage",))
 
 
 @real_agent
 def test_power_timeout_of_real_agent_leaves_fencing_unconfirmed(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceUnanswered):
+    with pytest.raises(FenceUnconfirmedError):
         fence(agent="fence_dummy", options=("type=fail", "power_timeout=1"))
 
 
 # Scripted agents.
 
 
-def test_fence_runs_off_then_polls_status_until_off(fence: Callable[..., str], agent: Agent) -> None:
-    agent.does(status='[ "$(grep -c status %s)" -gt 2 ] && echo "Status: OFF" && exit 2' % agent.log)  # noqa: UP031
+def test_fence_runs_off_then_polls_status_until_off(
+    fence: Callable[..., str], agent: ScriptedFenceAgent
+) -> None:
+    agent.write_script(status='[ "$(grep -c status %s)" -gt 2 ] && echo "Status: OFF" && exit 2' % agent.log)  # noqa: UP031
     fence()
     assert agent.actions == ["off", "status", "status", "status"]
 
@@ -185,78 +193,92 @@ def test_fence_runs_off_then_polls_status_until_off(fence: Callable[..., str], a
     ],
 )
 def test_only_status_off_with_exit_code_2_confirms_fencing(
-    fence: Callable[..., str], agent: Agent, off: str, status: str
+    fence: Callable[..., str], agent: ScriptedFenceAgent, off: str, status: str
 ) -> None:
-    agent.does(off=off, status=status)
+    agent.write_script(off=off, status=status)
     begun = time.monotonic()
-    with pytest.raises(FenceUnanswered):
+    with pytest.raises(FenceUnconfirmedError):
         fence(limit_ms=1_500)
     assert time.monotonic() - begun < 30  # Far less than the 600 s that some of the scripts sleep.
 
 
 def test_status_confirms_fencing_although_off_reported_failure(
-    fence: Callable[..., str], agent: Agent
+    fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
-    agent.does(off="echo lost; exit 1")
+    agent.write_script(off="echo lost; exit 1")
     assert fence() == f"{agent.path} says Status: OFF (off: lost)"
 
 
-def test_indeterminate_status_is_polled_until_off(fence: Callable[..., str], agent: Agent) -> None:
+def test_indeterminate_status_is_polled_until_off(
+    fence: Callable[..., str], agent: ScriptedFenceAgent
+) -> None:
     """fence_aws behaves like this while an instance is stopping: both `off` and `status` exit with
     status 1.
     """
-    soon = f'[ "$(grep -c status {agent.log})" -gt 2 ] && echo "Status: OFF" && exit 2; {BETWEEN}'
-    agent.does(off=BETWEEN, status=soon)
+    soon = (
+        f'[ "$(grep -c status {agent.log})" -gt 2 ] && echo "Status: OFF" && exit 2; {INDETERMINATE_STATUS}'
+    )
+    agent.write_script(off=INDETERMINATE_STATUS, status=soon)
     assert "Status: OFF" in fence()
     assert agent.actions == ["off", "status", "status", "status"]
 
 
-def test_status_timeout_preserves_hint_from_earlier_result(fence: Callable[..., str], agent: Agent) -> None:
-    agent.does(off=BETWEEN, status="sleep 600")
-    with pytest.raises(FenceUnanswered, match=r'no confirmation.*kind = "ec2" does'):
+def test_status_timeout_preserves_hint_from_earlier_result(
+    fence: Callable[..., str], agent: ScriptedFenceAgent
+) -> None:
+    agent.write_script(off=INDETERMINATE_STATUS, status="sleep 600")
+    with pytest.raises(FenceUnconfirmedError, match=r'no confirmation.*kind = "ec2" does'):
         fence(limit_ms=3_000)
 
 
-def test_hanging_off_leaves_time_for_status(fence: Callable[..., str], agent: Agent, limit_ms: int) -> None:
-    agent.does(off="sleep 600")
+def test_hanging_off_leaves_time_for_status(
+    fence: Callable[..., str], agent: ScriptedFenceAgent, limit_ms: int
+) -> None:
+    agent.write_script(off="sleep 600")
     assert "Status: OFF" in fence(limit_ms=limit_ms)
 
 
-def test_exit_code_of_off_decides_when_has_status_is_false(fence: Callable[..., str], agent: Agent) -> None:
-    agent.does(off="echo captured", status="exit 1")
+def test_exit_code_of_off_decides_when_has_status_is_false(
+    fence: Callable[..., str], agent: ScriptedFenceAgent
+) -> None:
+    agent.write_script(off="echo captured", status="exit 1")
     assert fence(has_status=False) == f"{agent.path} says off: captured"
-    agent.does(off="exit 1")
-    with pytest.raises(FenceUnanswered, match="off ended with 1"):
+    agent.write_script(off="exit 1")
+    with pytest.raises(FenceUnconfirmedError, match="off ended with 1"):
         fence(has_status=False)
 
 
-def test_missing_privileges_are_permanent_failure(fence: Callable[..., str], agent: Agent) -> None:
-    agent.does(
+def test_missing_privileges_are_permanent_failure(
+    fence: Callable[..., str], agent: ScriptedFenceAgent
+) -> None:
+    agent.write_script(
         off="echo 'Failed: The user does not have the correct privileges to do that.'; exit 1",
         status="exit 1",
     )
-    with pytest.raises(FenceFailed, match="allow the device's user to switch power"):
+    with pytest.raises(FenceFailedError, match="allow the device's user to switch power"):
         fence()
 
 
 def test_missing_fence_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceFailed, match=r"there is no fence_nothing.*fence-agents"):
+    with pytest.raises(FenceFailedError, match=r"there is no fence_nothing.*fence-agents"):
         fence(agent="fence_nothing")
 
 
 def test_hung_fence_agent_is_killed_with_its_children(
-    fence: Callable[..., str], agent: Agent, tmp_path: Path, limit_ms: int
+    fence: Callable[..., str], agent: ScriptedFenceAgent, tmp_path: Path, limit_ms: int
 ) -> None:
     pids = tmp_path / "pids"
-    agent.does(off=f"sleep 600 & echo $! >{pids}; echo $$ >>{pids}; wait", status="exit 1")
-    with pytest.raises(FenceUnanswered, match="still running"):
+    agent.write_script(off=f"sleep 600 & echo $! >{pids}; echo $$ >>{pids}; wait", status="exit 1")
+    with pytest.raises(FenceUnconfirmedError, match="still running"):
         fence(limit_ms=limit_ms)
-    wait_until(lambda: not any(_runs(int(pid)) for pid in pids.read_text().split()))
+    wait_until(lambda: not any(_is_running(int(pid)) for pid in pids.read_text().split()))
 
 
-def test_cancelled_fencing_kills_fence_agent(runner: asyncio.Runner, agent: Agent, tmp_path: Path) -> None:
+def test_cancelled_fencing_kills_fence_agent(
+    runner: asyncio.Runner, agent: ScriptedFenceAgent, tmp_path: Path
+) -> None:
     pid = tmp_path / "pid"
-    agent.does(off=f"echo $$ >{pid}.new; mv {pid}.new {pid}; exec sleep 600")
+    agent.write_script(off=f"echo $$ >{pid}.new; mv {pid}.new {pid}; exec sleep 600")
 
     async def cut_short() -> None:
         there = ClusterLabsTarget(agent=str(agent.path))
@@ -269,10 +291,10 @@ def test_cancelled_fencing_kills_fence_agent(runner: asyncio.Runner, agent: Agen
             await fencing
 
     runner.run(cut_short())
-    assert not _runs(int(pid.read_text()))
+    assert not _is_running(int(pid.read_text()))
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
@@ -280,11 +302,11 @@ def _runs(pid: int) -> bool:
     return state != "Z"  # A killed orphan remains a zombie until init reaps it.
 
 
-def test_fence_rejects_local_and_unknown_nodes(runner: asyncio.Runner, agent: Agent) -> None:
-    agent.does()
+def test_fence_rejects_local_and_unknown_nodes(runner: asyncio.Runner, agent: ScriptedFenceAgent) -> None:
+    agent.write_script()
     there = ClusterLabsTarget(agent=str(agent.path))
     for node in (ME, NodeId("db-03")):
-        with pytest.raises(FenceFailed):
+        with pytest.raises(FenceFailedError):
             runner.run(ClusterLabsFence(ME, {ME: there, OTHER: there}).fence(node))
     assert not agent.log.exists()
 
@@ -293,46 +315,46 @@ def test_fence_rejects_local_and_unknown_nodes(runner: asyncio.Runner, agent: Ag
 
 
 def test_secret_is_passed_only_on_stdin_and_masked_in_output(
-    fence: Callable[..., str], agent: Agent, secret_file: Path, caplog: pytest.LogCaptureFixture
+    fence: Callable[..., str], agent: ScriptedFenceAgent, secret_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(0)
-    agent.does(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
+    agent.write_script(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
     evidence = fence(secrets=(f"password={secret_file}",), options=("ip=192.0.2.1",))
     assert "logged in with ***" in evidence
-    agent.does(off='echo "wrong: $password"; exit 1', status="exit 1")
-    with pytest.raises(FenceUnanswered, match=r"wrong: \*\*\*") as caught:
+    agent.write_script(off='echo "wrong: $password"; exit 1', status="exit 1")
+    with pytest.raises(FenceUnconfirmedError, match=r"wrong: \*\*\*") as caught:
         fence(secrets=(f"password={secret_file}",))
-    for text in (evidence, str(caught.value), repr(caught.value), agent.seen, caplog.text):
+    for text in (evidence, str(caught.value), repr(caught.value), agent.exposed_text, caplog.text):
         assert SECRET not in text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_secret_file_accepts_windows_encodings_and_line_endings(
-    fence: Callable[..., str], agent: Agent, secret_file: Path, encoding: str
+    fence: Callable[..., str], agent: ScriptedFenceAgent, secret_file: Path, encoding: str
 ) -> None:
     secret_file.chmod(0o600)
     secret_file.write_bytes(f"{SECRET}\r\n".encode(encoding))
-    agent.does(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
+    agent.write_script(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
     assert "logged in with ***" in fence(secrets=(f"password={secret_file}",))
 
 
 @pytest.mark.parametrize(("content", "says"), [(None, "No such file"), ("", "is empty"), ("\nx", "is empty")])
 def test_missing_or_empty_secret_file_is_permanent_failure(
-    fence: Callable[..., str], agent: Agent, tmp_path: Path, content: str | None, says: str
+    fence: Callable[..., str], agent: ScriptedFenceAgent, tmp_path: Path, content: str | None, says: str
 ) -> None:
-    agent.does()
+    agent.write_script()
     path = tmp_path / "secret"
     if content is not None:
         path.write_text(content)
-    with pytest.raises(FenceFailed, match=says):
+    with pytest.raises(FenceFailedError, match=says):
         fence(secrets=(f"password={path}",))
     assert not agent.log.exists()
 
 
 def test_findings_report_world_readable_secret_file(
-    runner: asyncio.Runner, agent: Agent, secret_file: Path
+    runner: asyncio.Runner, agent: ScriptedFenceAgent, secret_file: Path
 ) -> None:
-    agent.does()
+    agent.write_script()
     there = ClusterLabsTarget(agent=str(agent.path), secrets=(f"password={secret_file}",))
     assert problems(runner, there) == []
     secret_file.chmod(0o444)

@@ -12,23 +12,23 @@ from typing import Any
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession, stop_detection
-from agent.aws.errors import answered
+from agent.aws.errors import error_from_response
 from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
 from agent.fencing import ec2
-from agent.fencing.contract import FenceFailed, FenceUnanswered
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from agent.fencing.ec2 import Ec2Fence
 from recovery_kits.contract import ALWAYS
-from tests.aws_server import REGION, AwsServer, Habits, Rule, World, throttle
+from tests.aws_server import REGION, ApiBehavior, AwsServer, Rule, World, throttle
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
-INSTANCE, OWN = "i-0123456789abcdef0", "i-0aaaaaaaaaaaaaaaa"
-LIMIT_MS = 700  # Shorter than the minimum that the configuration allows.
-BUSY = AwsError(AwsFault.THROTTLED, "DescribeInstances", "RequestLimitExceeded", text="slow down")
+INSTANCE, OWN_INSTANCE = "i-0123456789abcdef0", "i-0aaaaaaaaaaaaaaaa"
+SHORT_TIMEOUT_MS = 700  # Shorter than the minimum that the configuration allows.
+THROTTLED_ERROR = AwsError(AwsFault.THROTTLED, "DescribeInstances", "RequestLimitExceeded", text="slow down")
 
 
 def target(instance: str = INSTANCE, **changes: Any) -> Ec2Target:
-    usual: dict[str, Any] = {"instance": instance, "limit_ms": LIMIT_MS}
+    usual: dict[str, Any] = {"instance": instance, "limit_ms": SHORT_TIMEOUT_MS}
     return Ec2Target(**usual | changes)
 
 
@@ -46,17 +46,17 @@ class Cluster:
         self.instance = world.node(OTHER).instance_id
         self.runner.run(session.ec2("describe_instances"))  # Warm up moto and botocore, which load lazily.
         server.control.set_faults()
-        server.forget_calls()
+        server.clear_calls_and_faults()
 
-    def fence_of(self, **changes: Any) -> Ec2Fence:
+    def make_fence(self, **changes: Any) -> Ec2Fence:
         usual: dict[str, Any] = {"instance": self.instance, "limit_ms": 30_000}
         return Ec2Fence(ME, {OTHER: Ec2Target(**usual | changes)}, self.session.ec2)
 
     def fence(self, **changes: Any) -> str:
-        return self.runner.run(self.fence_of(**changes).fence(OTHER))
+        return self.runner.run(self.make_fence(**changes).fence(OTHER))
 
-    def failure(self, **changes: Any) -> FenceFailed:
-        with pytest.raises(FenceFailed) as caught:
+    def expect_failure(self, **changes: Any) -> FenceFailedError:
+        with pytest.raises(FenceFailedError) as caught:
             self.fence(**changes)
         return caught.value
 
@@ -122,11 +122,11 @@ def test_stale_stopped_description_does_not_confirm_fencing(cluster: Cluster) ->
     again.
     """
     cluster.fence()
-    cluster.server.control.set_habits(Habits(old_for_s=3_600))
+    cluster.server.control.set_behavior(ApiBehavior(old_for_s=3_600))
     start = cluster.session.ec2("start_instances", authority=ALWAYS, InstanceIds=[cluster.instance])
     cluster.runner.run(start)
     cluster.server.control.set_faults(throttle("ec2:StopInstances"))
-    with pytest.raises(FenceUnanswered):
+    with pytest.raises(FenceUnconfirmedError):
         cluster.fence(limit_ms=900)
     assert cluster.state() == "running"
     cluster.server.control.set_faults()
@@ -147,7 +147,9 @@ def test_stale_stopped_description_does_not_confirm_fencing(cluster: Cluster) ->
 )
 def test_persistent_api_fault_leaves_fencing_unconfirmed(cluster: Cluster, rule: Rule) -> None:
     cluster.server.control.set_faults(rule)
-    with pytest.raises(FenceUnanswered, match=f"{cluster.instance} isn't known to be stopped after 0.9 s"):
+    with pytest.raises(
+        FenceUnconfirmedError, match=f"{cluster.instance} isn't known to be stopped after 0.9 s"
+    ):
         cluster.fence(limit_ms=900)
 
 
@@ -164,7 +166,7 @@ def test_rejected_call_fails_with_remedy(cluster: Cluster, operation: str, code:
     cluster.server.control.set_faults(
         Rule(operation=f"ec2:{operation}", fault="error", status=403, code=code)
     )
-    failure = cluster.failure()
+    failure = cluster.expect_failure()
     assert code in failure.text
     assert says in failure.step
 
@@ -175,11 +177,11 @@ def test_denied_stop_fails_even_if_instance_is_described_as_stopped(cluster: Clu
     cluster.server.control.set_faults(
         Rule(operation="ec2:StopInstances", fault="error", status=403, code="UnauthorizedOperation")
     )
-    assert "UnauthorizedOperation" in cluster.failure().text
+    assert "UnauthorizedOperation" in cluster.expect_failure().text
 
 
 def test_unknown_instance_id_fails_with_remedy(cluster: Cluster) -> None:
-    failure = cluster.failure(instance=INSTANCE)
+    failure = cluster.expect_failure(instance=INSTANCE)
     assert "InvalidInstanceID.NotFound" in failure.text
     assert "correct the instance id" in failure.step
 
@@ -187,33 +189,35 @@ def test_unknown_instance_id_fails_with_remedy(cluster: Cluster) -> None:
 def test_stop_protection_is_reported_with_command_to_disable_it(cluster: Cluster) -> None:
     with closing(cluster.server.ec2()) as client:
         client.modify_instance_attribute(InstanceId=cluster.instance, DisableApiStop={"Value": True})
-    failure = cluster.failure()
+    failure = cluster.expect_failure()
     assert failure.step.endswith(f"--no-disable-api-stop --instance-id {cluster.instance}")
     assert cluster.state() == "running"
-    (finding,) = cluster.runner.run(cluster.fence_of().findings())
+    (finding,) = cluster.runner.run(cluster.make_fence().findings())
     assert "protected" in finding.problem
     assert finding.remedy == failure.step
 
 
 def test_findings_report_problems_without_stopping_instance(cluster: Cluster) -> None:
-    assert cluster.runner.run(cluster.fence_of(action="reboot").findings()) == []
-    (finding,) = cluster.runner.run(cluster.fence_of(instance=INSTANCE).findings())
+    assert cluster.runner.run(cluster.make_fence(action="reboot").findings()) == []
+    (finding,) = cluster.runner.run(cluster.make_fence(instance=INSTANCE).findings())
     assert "NotFound" in finding.problem
     cluster.server.control.set_faults(
         Rule(operation="ec2:StopInstances", fault="error", status=403, code="UnauthorizedOperation")
     )
-    (finding,) = cluster.runner.run(cluster.fence_of().findings())
+    (finding,) = cluster.runner.run(cluster.make_fence().findings())
     assert "ec2:StopInstances" in finding.remedy
     assert cluster.state() == "running"
 
 
-@pytest.mark.parametrize("targets", [{}, {ME: target(OWN)}, {ME: target(OWN), OTHER: target(OWN)}])
+@pytest.mark.parametrize(
+    "targets", [{}, {ME: target(OWN_INSTANCE)}, {ME: target(OWN_INSTANCE), OTHER: target(OWN_INSTANCE)}]
+)
 def test_fence_rejects_local_and_unknown_nodes(
     runner: asyncio.Runner, targets: dict[NodeId, Ec2Target]
 ) -> None:
-    script = Script([])
+    script = ScriptedEc2([])
     for node in (ME, OTHER):
-        with pytest.raises(FenceFailed):
+        with pytest.raises(FenceFailedError):
             runner.run(Ec2Fence(ME, targets, script).fence(node))
     assert script.calls == []
 
@@ -221,7 +225,7 @@ def test_fence_rejects_local_and_unknown_nodes(
 # Cases that moto cannot simulate: an instance that stops slowly, and inconclusive responses.
 
 
-class Script:
+class ScriptedEc2:
     """A fake EC2 API whose DescribeInstances responses follow `states` and then repeat the last entry.
 
     StopInstances reports the most recently described state as the previous state. `stop` maps the number of a
@@ -232,7 +236,7 @@ class Script:
         self, states: list[str | AwsError | None], stop: Mapping[int, AwsError] | None = None
     ) -> None:
         self._states, self._stop = states, stop or {}
-        self._now = "running"
+        self._current_state = "running"
         self.calls: list[dict[str, Any]] = []
 
     async def __call__(
@@ -242,23 +246,27 @@ class Script:
             self.calls.append(parameters)
             if error := self._stop.get(len(self.calls)):
                 raise error
-            return {"StoppingInstances": [{"InstanceId": INSTANCE, "PreviousState": {"Name": self._now}}]}
+            return {
+                "StoppingInstances": [
+                    {"InstanceId": INSTANCE, "PreviousState": {"Name": self._current_state}}
+                ]
+            }
         assert operation == "describe_instances", operation
         state = self._states.pop(0) if len(self._states) > 1 else self._states[0]
         if isinstance(state, AwsError):
             raise state
-        self._now = state or self._now
+        self._current_state = state or self._current_state
         instance = {"InstanceId": INSTANCE, "State": {"Name": state}}
         return {"Reservations": [{"Instances": [instance]}] if state else []}
 
 
-def fence(runner: asyncio.Runner, script: Script, **changes: Any) -> str:
+def fence(runner: asyncio.Runner, script: ScriptedEc2, **changes: Any) -> str:
     there = target(**{"limit_ms": 20_000} | changes)
     return runner.run(Ec2Fence(ME, {OTHER: there}, script).fence(OTHER))
 
 
 def test_fence_waits_for_slowly_stopping_instance(runner: asyncio.Runner) -> None:
-    script = Script(["stopping", BUSY, None, "stopping", "stopped"])
+    script = ScriptedEc2(["stopping", THROTTLED_ERROR, None, "stopping", "stopped"])
     assert fence(runner, script) == f"{INSTANCE} is stopped"
     once = {"InstanceIds": [INSTANCE], "Force": True, "SkipOsShutdown": True}
     assert script.calls == [once, once]  # One call stops the instance, and one confirms the stop.
@@ -268,27 +276,29 @@ def test_fence_waits_for_slowly_stopping_instance(runner: asyncio.Runner) -> Non
 def test_other_states_and_empty_response_leave_fencing_unconfirmed(
     runner: asyncio.Runner, state: str | None
 ) -> None:
-    with pytest.raises(FenceUnanswered, match=f"it is {state}" if state else "doesn't list it"):
-        fence(runner, Script([state]), limit_ms=LIMIT_MS)
+    with pytest.raises(FenceUnconfirmedError, match=f"it is {state}" if state else "doesn't list it"):
+        fence(runner, ScriptedEc2([state]), limit_ms=SHORT_TIMEOUT_MS)
 
 
 def test_state_of_another_instance_does_not_confirm_fencing(runner: asyncio.Runner) -> None:
     async def ec2(operation: str, **parameters: Any) -> dict[str, Any]:
-        return {"Reservations": [{"Instances": [{"InstanceId": OWN, "State": {"Name": "stopped"}}]}]}
+        return {"Reservations": [{"Instances": [{"InstanceId": OWN_INSTANCE, "State": {"Name": "stopped"}}]}]}
 
-    with pytest.raises(FenceUnanswered):
+    with pytest.raises(FenceUnconfirmedError):
         runner.run(Ec2Fence(ME, {OTHER: target()}, ec2).fence(OTHER))
 
 
 def test_stop_is_resent_while_instance_is_running(runner: asyncio.Runner) -> None:
-    script = Script(["running", "running", "stopping", "stopped"])
+    script = ScriptedEc2(["running", "running", "stopping", "stopped"])
     fence(runner, script)
     assert len(script.calls) == 4
 
 
 def test_stop_is_retried_while_instance_is_pending(runner: asyncio.Runner) -> None:
-    not_yet = answered("ec2", "StopInstances", "IncorrectInstanceState", text="it is pending", status=400)
-    script = Script(["pending", "pending", "stopping", "stopped"], stop={1: not_yet, 2: not_yet})
+    not_yet = error_from_response(
+        "ec2", "StopInstances", "IncorrectInstanceState", text="it is pending", status=400
+    )
+    script = ScriptedEc2(["pending", "pending", "stopping", "stopped"], stop={1: not_yet, 2: not_yet})
     assert fence(runner, script) == f"{INSTANCE} is stopped"
     assert [call.get("SkipOsShutdown") for call in script.calls] == [True] * 4
 
@@ -298,7 +308,7 @@ def test_stop_is_retried_while_instance_is_pending(runner: asyncio.Runner) -> No
     ("states", "fenced"),
     [
         (["running", "stopping", "stopped"], True),
-        (["stopping", "stopped", None, BUSY, "stopped"], True),
+        (["stopping", "stopped", None, THROTTLED_ERROR, "stopped"], True),
         (["stopped"], False),  # All descriptions could date from before the last start.
         (["stopping", *["stopped", "stopping"] * 100], False),
         (["stopping", "stopped", "pending", "stopped"], False),  # The instance was started again.
@@ -308,30 +318,34 @@ def test_stable_stopped_state_confirms_fencing_if_second_stop_is_rejected(
     runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch, code: str, states: list[Any], fenced: bool
 ) -> None:
     monkeypatch.setattr(ec2, "POLL_S", 0.01)
-    monkeypatch.setattr(stop_detection, "SETTLED_S", 0.2)
-    refused = answered("ec2", "StopInstances", code, text="it is stopped", status=400)
-    script = Script([*states], stop=dict.fromkeys(range(2, 1_000), refused))
+    monkeypatch.setattr(stop_detection, "MIN_STOPPED_S", 0.2)
+    refused = error_from_response("ec2", "StopInstances", code, text="it is stopped", status=400)
+    script = ScriptedEc2([*states], stop=dict.fromkeys(range(2, 1_000), refused))
     if fenced:
         begun_s = runner.get_loop().time()
         assert fence(runner, script) == f"{INSTANCE} is stopped"
         assert runner.get_loop().time() - begun_s >= 0.2
     else:
-        with pytest.raises(FenceUnanswered, match="isn't known to be stopped"):
-            fence(runner, script, limit_ms=LIMIT_MS)
+        with pytest.raises(FenceUnconfirmedError, match="isn't known to be stopped"):
+            fence(runner, script, limit_ms=SHORT_TIMEOUT_MS)
 
 
 def test_terminated_instance_counts_as_fenced_and_is_not_started(runner: asyncio.Runner) -> None:
     """AWS rejects a request to stop a terminated instance. The test uses a script because moto accepts the
     request.
     """
-    refused = answered("ec2", "StopInstances", "IncorrectInstanceState", text="it is terminated", status=400)
-    script = Script(["terminated"], stop={1: refused})
+    refused = error_from_response(
+        "ec2", "StopInstances", "IncorrectInstanceState", text="it is terminated", status=400
+    )
+    script = ScriptedEc2(["terminated"], stop={1: refused})
     assert fence(runner, script, action="reboot") == f"{INSTANCE} is terminated"
 
 
 def test_unsupported_skip_os_shutdown_falls_back_to_forced_stop(runner: asyncio.Runner) -> None:
-    refused = answered("ec2", "StopInstances", "UnsupportedOperation", text="no such thing here", status=400)
-    script = Script(["stopping", "stopped"], stop={1: refused})
+    refused = error_from_response(
+        "ec2", "StopInstances", "UnsupportedOperation", text="no such thing here", status=400
+    )
+    script = ScriptedEc2(["stopping", "stopped"], stop={1: refused})
     fence(runner, script)
     assert script.calls[1:] == [{"InstanceIds": [INSTANCE], "Force": True}] * 2
 
@@ -341,5 +355,5 @@ def test_fence_times_out_when_api_hangs(runner: asyncio.Runner) -> None:
         await asyncio.Event().wait()
         return {}
 
-    with pytest.raises(FenceUnanswered, match="no answer"):
+    with pytest.raises(FenceUnconfirmedError, match="no answer"):
         runner.run(Ec2Fence(ME, {OTHER: target()}, ec2).fence(OTHER))

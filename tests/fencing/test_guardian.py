@@ -18,30 +18,30 @@ from agent.fencing.guardian import (
     LATE_MS,
     RETIRE,
     GuardianMemory,
-    GuardianOrders,
-    Sleep,
+    GuardianSettings,
+    Sleeper,
     watch,
 )
 
 GRACE_MS = 300
 
 
-class Fenced(Exception):
+class FencedError(Exception):
     """Raised in place of self-fencing the node."""
 
 
-class Machine(Sleep, GuardianMemory):
+class FakeHost(Sleeper, GuardianMemory):
     """A fake of the guardian's shared memory, sleeper and clock. Each entry of `script` simulates one
     sleep.
     """
 
-    def __init__(self, instant: int, *script: Callable[[Machine, int], None]) -> None:
-        self.now, self.instant, self.agent_there, self._script = 1_000, instant, True, list(script)
-        self.told = GuardianOrders(b"\0".join((b"1", b"%d" % GRACE_MS, b"10000", b"", b"", b"reboot")))
+    def __init__(self, instant: int, *script: Callable[[FakeHost, int], None]) -> None:
+        self.now, self.deadline, self.agent_there, self._script = 1_000, instant, True, list(script)
+        self.settings = GuardianSettings(b"\0".join((b"1", b"%d" % GRACE_MS, b"10000", b"", b"", b"reboot")))
 
-    def look(self, now: int) -> int:
+    def read_deadline(self, now: int) -> int:
         assert now == self.now
-        return self.instant
+        return self.deadline
 
     def until(self, due_ms: int | None) -> bool:
         if self._script:
@@ -53,17 +53,17 @@ class Machine(Sleep, GuardianMemory):
 
 
 @pytest.fixture
-def fenced_at(monkeypatch: pytest.MonkeyPatch) -> Callable[[Machine], int]:
+def fenced_at(monkeypatch: pytest.MonkeyPatch) -> Callable[[FakeHost], int]:
     """Return a function that runs the guardian's loop until it self-fences, and returns the virtual time of
     that moment.
     """
 
-    def act(told: GuardianOrders, reason: str) -> NoReturn:
-        raise Fenced(reason)
+    def act(told: GuardianSettings, reason: str) -> NoReturn:
+        raise FencedError(reason)
 
-    def run(machine: Machine) -> int:
+    def run(machine: FakeHost) -> int:
         monkeypatch.setattr(guardian, "now_ms", lambda: machine.now)
-        with pytest.raises(Fenced):
+        with pytest.raises(FencedError):
             watch(machine, machine)
         return machine.now
 
@@ -71,76 +71,80 @@ def fenced_at(monkeypatch: pytest.MonkeyPatch) -> Callable[[Machine], int]:
     return run
 
 
-def stand_still(by_ms: int) -> Callable[[Machine, int], None]:
+def stall(by_ms: int) -> Callable[[FakeHost, int], None]:
     """Return a script step that wakes the guardian `by_ms` milliseconds late, as after a host stall."""
 
-    def happen(machine: Machine, due: int) -> None:
+    def happen(machine: FakeHost, due: int) -> None:
         machine.now = due + by_ms
 
     return happen
 
 
-def renew(instant: int, after_ms: int = 0, *, wake: bool = False) -> Callable[[Machine, int], None]:
+def renew(deadline: int, after_ms: int = 0, *, wake: bool = False) -> Callable[[FakeHost, int], None]:
     """Return a script step in which the agent writes a new deadline.
 
     With `wake`, the agent wakes the guardian after `after_ms`. Otherwise, the guardian sleeps until it is
     due.
     """
 
-    def happen(machine: Machine, due: int) -> None:
-        machine.instant = instant
+    def happen(machine: FakeHost, due: int) -> None:
+        machine.deadline = deadline
         machine.now = machine.now + after_ms if wake else due
 
     return happen
 
 
-def test_guardian_fences_at_deadline_when_it_wakes_on_time(fenced_at: Callable[[Machine], int]) -> None:
-    assert fenced_at(Machine(3_000)) == 3_000
-    assert fenced_at(Machine(3_000, stand_still(LATE_MS))) == 3_000 + LATE_MS
+def test_guardian_fences_at_deadline_when_it_wakes_on_time(fenced_at: Callable[[FakeHost], int]) -> None:
+    assert fenced_at(FakeHost(3_000)) == 3_000
+    assert fenced_at(FakeHost(3_000, stall(LATE_MS))) == 3_000 + LATE_MS
 
 
-def test_renewal_postpones_fencing_to_new_deadline(fenced_at: Callable[[Machine], int]) -> None:
-    assert fenced_at(Machine(3_000, renew(4_000), renew(5_000))) == 5_000
+def test_renewal_postpones_fencing_to_new_deadline(fenced_at: Callable[[FakeHost], int]) -> None:
+    assert fenced_at(FakeHost(3_000, renew(4_000), renew(5_000))) == 5_000
 
 
-def test_earlier_deadline_takes_effect_immediately(fenced_at: Callable[[Machine], int]) -> None:
-    assert fenced_at(Machine(3_000, renew(2_000, after_ms=10, wake=True))) == 2_000
-    assert fenced_at(Machine(3_000, renew(900, after_ms=10, wake=True))) == 1_010
+def test_earlier_deadline_takes_effect_immediately(fenced_at: Callable[[FakeHost], int]) -> None:
+    assert fenced_at(FakeHost(3_000, renew(2_000, after_ms=10, wake=True))) == 2_000
+    assert fenced_at(FakeHost(3_000, renew(900, after_ms=10, wake=True))) == 1_010
 
 
-def test_agent_gets_grace_period_to_renew_after_host_stall(fenced_at: Callable[[Machine], int]) -> None:
+def test_agent_gets_grace_period_to_renew_after_host_stall(fenced_at: Callable[[FakeHost], int]) -> None:
     woke = 3_000 + 60_000
-    assert fenced_at(Machine(3_000, stand_still(60_000))) == woke + GRACE_MS
-    assert fenced_at(Machine(3_000, stand_still(60_000), renew(woke + 2_000))) == woke + 2_000
+    assert fenced_at(FakeHost(3_000, stall(60_000))) == woke + GRACE_MS
+    assert fenced_at(FakeHost(3_000, stall(60_000), renew(woke + 2_000))) == woke + 2_000
 
 
-def test_wakeup_neither_shortens_nor_extends_grace_period(fenced_at: Callable[[Machine], int]) -> None:
+def test_wakeup_neither_shortens_nor_extends_grace_period(fenced_at: Callable[[FakeHost], int]) -> None:
     poke = renew(2_999, after_ms=50, wake=True)
-    assert fenced_at(Machine(3_000, stand_still(60_000), poke, poke)) == 63_000 + GRACE_MS
+    assert fenced_at(FakeHost(3_000, stall(60_000), poke, poke)) == 63_000 + GRACE_MS
 
 
-def test_stall_during_grace_period_starts_new_grace_period(fenced_at: Callable[[Machine], int]) -> None:
+def test_stall_during_grace_period_starts_new_grace_period(fenced_at: Callable[[FakeHost], int]) -> None:
     first = 3_000 + 60_000 + GRACE_MS
-    machine = Machine(3_000, stand_still(60_000), stand_still(9_000))
+    machine = FakeHost(3_000, stall(60_000), stall(9_000))
     assert fenced_at(machine) == first + 9_000 + GRACE_MS
 
 
-def test_stall_while_disarmed_grants_no_grace_period(fenced_at: Callable[[Machine], int]) -> None:
+def test_stall_while_disarmed_grants_no_grace_period(fenced_at: Callable[[FakeHost], int]) -> None:
     armed_in_the_past = renew(50_000, after_ms=60_000, wake=True)
-    assert fenced_at(Machine(DISARMED, armed_in_the_past)) == 61_000
+    assert fenced_at(FakeHost(DISARMED, armed_in_the_past)) == 61_000
 
 
 def test_guardian_exits_when_retired_or_disarmed_without_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    def gone(machine: Machine, due: int) -> None:
+    def gone(machine: FakeHost, due: int) -> None:
         machine.agent_there = False
 
-    for machine in (Machine(3_000, renew(RETIRE)), Machine(DISARMED, gone), Machine(3_000, renew(0), gone)):
+    for machine in (
+        FakeHost(3_000, renew(RETIRE)),
+        FakeHost(DISARMED, gone),
+        FakeHost(3_000, renew(0), gone),
+    ):
         monkeypatch.setattr(guardian, "now_ms", lambda machine=machine: machine.now)
         watch(machine, machine)
 
 
-def test_armed_guardian_still_fences_after_agent_exits(fenced_at: Callable[[Machine], int]) -> None:
-    machine = Machine(3_000)
+def test_armed_guardian_still_fences_after_agent_exits(fenced_at: Callable[[FakeHost], int]) -> None:
+    machine = FakeHost(3_000)
     machine.agent_there = False
     assert fenced_at(machine) == 3_000
 
@@ -151,19 +155,19 @@ def test_corrupt_shared_memory_keeps_last_valid_deadline(tmp_path: Path) -> None
     path.write_bytes((5_000).to_bytes(8, "little") + bytes(8) + told)
     with path.open("r+b", buffering=0) as file:
         memory = GuardianMemory(file.fileno())
-        assert memory.told.order == ["command", "reboot"]
-        assert memory.told.command == [b"/bin/x", b"a b", b""]
-        assert memory.look(1_000) == 5_000
+        assert memory.settings.order == ["command", "reboot"]
+        assert memory.settings.command == [b"/bin/x", b"a b", b""]
+        assert memory.read_deadline(1_000) == 5_000
         for garbage in (2**63, 1_001 + HORIZON_MS):
-            put(file.fileno(), garbage)
-            assert memory.look(1_000) == 5_000
+            write_deadline(file.fileno(), garbage)
+            assert memory.read_deadline(1_000) == 5_000
         file.truncate(3)
-        assert memory.look(1_000) == 5_000
-        put(file.fileno(), 6_000)
-        assert memory.look(1_000) == 6_000
-        put(file.fileno(), RETIRE)
-        assert memory.look(1_000) == RETIRE
+        assert memory.read_deadline(1_000) == 5_000
+        write_deadline(file.fileno(), 6_000)
+        assert memory.read_deadline(1_000) == 6_000
+        write_deadline(file.fileno(), RETIRE)
+        assert memory.read_deadline(1_000) == RETIRE
 
 
-def put(file: int, word: int) -> None:
-    os.pwrite(file, word.to_bytes(8, "little"), 0)
+def write_deadline(file: int, deadline: int) -> None:
+    os.pwrite(file, deadline.to_bytes(8, "little"), 0)

@@ -20,19 +20,19 @@ from agent.config.model import SelfFence
 from agent.core.enums import OnAuthorityLost
 from agent.core.ids import FOREVER, Instant, later
 from agent.fencing import guardian_ipc
-from agent.fencing.guardian_supervisor import Guard, GuardFailed
+from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.system.clock import boottime_ms
-from tests.fencing.guarded import Node
+from tests.fencing.guardian_harness import Node
 from tests.support.waiting import wait_until
 
-WITHIN_S = 20.0
+TIMEOUT_S = 20.0
 SHORT_MS = 200  # A deadline that is meant to expire.
 LONG_MS = 1_000  # A deadline that outlasts the test's next steps.
 FAR_MS = 600_000  # A deadline that outlasts the test.
 ROOT = Path(__file__).parents[2]
-TIMER_RUNS = re.compile(r"^it_value: \((?!0, 0\))", re.MULTILINE)  # Matches an armed timerfd; see proc(5).
+ARMED_TIMER = re.compile(r"^it_value: \((?!0, 0\))", re.MULTILINE)  # Matches an armed timerfd; see proc(5).
 
-AGENT = """
+AGENT_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from agent.config.model import SelfFence
@@ -56,8 +56,8 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.fixture(autouse=True)
 def busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts for starting and stopping a guardian, because the test host may be busy."""
-    monkeypatch.setattr(guardian_ipc, "START_LIMIT_S", WITHIN_S)
-    monkeypatch.setattr("agent.fencing.guardian_supervisor.END_LIMIT_S", WITHIN_S)
+    monkeypatch.setattr(guardian_ipc, "START_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("agent.fencing.guardian_supervisor.EXIT_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def node(tmp_path: Path, runner: asyncio.Runner) -> Iterator[Node]:
     yield node
     for guard in node.guards:
         runner.run(guard.close(disarm=False))
-    node.end()
+    node.close()
 
 
 @pytest.fixture
@@ -76,12 +76,12 @@ def agent(node: Node, request: pytest.FixtureRequest) -> Iterator[subprocess.Pop
     The fixture's optional parameter is the length of each renewal in milliseconds.
     """
     lasts_ms = getattr(request, "param", 2 * LONG_MS)
-    argv = (sys.executable, "-c", AGENT, str(node.directory), str(lasts_ms), *node.command())
+    argv = (sys.executable, "-c", AGENT_SCRIPT, str(node.directory), str(lasts_ms), *node.command())
     with subprocess.Popen(argv, stdout=subprocess.PIPE, cwd=ROOT) as process:
         assert process.stdout is not None
         try:
             assert process.stdout.readline() == b"renewed\n"
-            node.process()
+            node.guardian_pid()
             yield process
         finally:
             process.kill()
@@ -91,12 +91,12 @@ def in_ms(ms: int) -> Instant:
     return later(boottime_ms(), ms)
 
 
-async def renew(guard: Guard) -> None:
+async def renew(guard: GuardianSupervisor) -> None:
     """Set a deadline and keep renewing it until the initial deadline has passed."""
-    guard.set(first := in_ms(2 * LONG_MS))
+    guard.set_deadline(first := in_ms(2 * LONG_MS))
     while boottime_ms() <= first + SHORT_MS:
         await asyncio.sleep(0.02)
-        guard.set(in_ms(FAR_MS))
+        guard.set_deadline(in_ms(FAR_MS))
 
 
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
@@ -114,11 +114,11 @@ def test_guardian_fences_only_after_renewals_stop(node: Node, runner: asyncio.Ru
     runner.run(renew(guard))
     assert not node.has_fired()
     last = in_ms(SHORT_MS)
-    guard.set(last)  # Earlier than the deadline that the guardian is sleeping until.
+    guard.set_deadline(last)  # Earlier than the deadline that the guardian is sleeping until.
     wait_until(node.has_fired)
     assert boottime_ms() >= last
-    wait_until(lambda: len(node.told()) >= 1)
-    assert node.told()[0].startswith(
+    wait_until(lambda: len(node.kernel_log_lines()) >= 1)
+    assert node.kernel_log_lines()[0].startswith(
         "<2>kagemusha: fencing this node by command: the agent hasn't renewed its permission for "
     )
 
@@ -127,9 +127,9 @@ def test_guardian_fences_after_being_disarmed_and_rearmed(node: Node, runner: as
     guard = node.guard()
     runner.run(guard.start())
     for nothing in (None, FOREVER, None):
-        guard.set(in_ms(LONG_MS))
-        guard.set(nothing)
-    guard.set(in_ms(SHORT_MS))
+        guard.set_deadline(in_ms(LONG_MS))
+        guard.set_deadline(nothing)
+    guard.set_deadline(in_ms(SHORT_MS))
     wait_until(node.has_fired)
 
 
@@ -139,8 +139,8 @@ def test_guardian_does_not_fence_without_deadline(
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(over := in_ms(LONG_MS))
-    guard.set(nothing)
+    guard.set_deadline(over := in_ms(LONG_MS))
+    guard.set_deadline(nothing)
     wait_until(lambda: boottime_ms() > over + SHORT_MS)
     assert not node.has_fired()
     assert guard.alive
@@ -149,14 +149,14 @@ def test_guardian_does_not_fence_without_deadline(
 def test_restarted_agent_adopts_running_guardian(node: Node, runner: asyncio.Runner) -> None:
     former, again = node.guard(), node.guard()
     assert runner.run(former.start()).startswith("a new guardian")
-    former.set(in_ms(FAR_MS))
-    number = node.process()
+    former.set_deadline(in_ms(FAR_MS))
+    number = node.guardian_pid()
     runner.run(former.close(disarm=False))
     assert runner.run(again.start()) == "the guardian that the agent started before its restart"
-    assert node.process() == number
+    assert node.guardian_pid() == number
     runner.run(renew(again))
     assert not node.has_fired()
-    again.set(in_ms(SHORT_MS))
+    again.set_deadline(in_ms(SHORT_MS))
     wait_until(node.has_fired)
 
 
@@ -164,17 +164,17 @@ def test_restarted_agent_adopts_running_guardian(node: Node, runner: asyncio.Run
 def test_new_agent_adopts_and_stops_guardian_of_killed_agent(
     node: Node, agent: subprocess.Popen[bytes], runner: asyncio.Runner
 ) -> None:
-    number = node.process()
+    number = node.guardian_pid()
     agent.kill()
-    agent.wait(WITHIN_S)
+    agent.wait(TIMEOUT_S)
     setup = SelfFence(command=node.command())
     # The settings match those of the killed agent.
-    again = Guard(node.directory, setup, 100, sysrq="/dev/null", kernel_log="/dev/null")
+    again = GuardianSupervisor(node.directory, setup, 100, sysrq="/dev/null", kernel_log="/dev/null")
     node.guards.append(again)
     assert runner.run(again.start()) == "the guardian that the agent started before its restart"
-    again.set(None)
+    again.set_deadline(None)
     runner.run(again.close(disarm=True))
-    assert not node.lives(number)
+    assert not node.is_running(number)
     assert not node.has_fired()
     assert list(node.directory.iterdir()) == []
 
@@ -184,14 +184,14 @@ def test_killed_guardian_is_detected_and_replacement_inherits_deadline(
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(in_ms(FAR_MS))
-    killed = node.process()
+    guard.set_deadline(in_ms(FAR_MS))
+    killed = node.guardian_pid()
     os.kill(killed, signal.SIGKILL)
-    runner.run(asyncio.wait_for(guard.died(), WITHIN_S))
+    runner.run(asyncio.wait_for(guard.wait_for_exit(), TIMEOUT_S))
     assert not guard.alive
-    guard.set(in_ms(SHORT_MS))  # The supervisor passes this deadline to the next guardian.
+    guard.set_deadline(in_ms(SHORT_MS))  # The supervisor passes this deadline to the next guardian.
     runner.run(guard.start())
-    assert node.process() != killed
+    assert node.guardian_pid() != killed
     wait_until(node.has_fired)
 
 
@@ -199,14 +199,14 @@ def test_changed_fence_method_replaces_guardian_without_gap(node: Node, runner: 
     former = node.guard(SelfFence(command=node.command("former")))
     other = node.guard(SelfFence(command=node.command("other")))
     runner.run(former.start())
-    former.set(told := in_ms(FAR_MS))
-    number = node.process()
+    former.set_deadline(told := in_ms(FAR_MS))
+    number = node.guardian_pid()
     runner.run(former.close(disarm=False))
     assert runner.run(other.start()).startswith("a new guardian")
     assert other._link is not None
     assert other._link.read() == told  # The new guardian inherits the previous deadline.
-    wait_until(lambda: not node.lives(number))
-    other.set(in_ms(SHORT_MS))
+    wait_until(lambda: not node.is_running(number))
+    other.set_deadline(in_ms(SHORT_MS))
     wait_until(node.has_fired)
     wait_until(lambda: set(node.fired.read_text().split()) == {"other"})
 
@@ -217,8 +217,8 @@ def test_armed_guardian_ignores_termination_signals(
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(in_ms(SHORT_MS))
-    os.kill(node.process(), asked)
+    guard.set_deadline(in_ms(SHORT_MS))
+    os.kill(node.guardian_pid(), asked)
     runner.run(guard.close(disarm=False))
     wait_until(node.has_fired)
 
@@ -229,31 +229,31 @@ def test_guardian_without_deadline_exits_when_supervisor_closes(
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(None)
-    number = node.process()
+    guard.set_deadline(None)
+    number = node.guardian_pid()
     runner.run(guard.close(disarm=disarm))
-    wait_until(lambda: not node.lives(number))
+    wait_until(lambda: not node.is_running(number))
 
 
 def test_close_with_disarm_stops_armed_guardian_without_fencing(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(in_ms(FAR_MS))
-    number = node.process()
+    guard.set_deadline(in_ms(FAR_MS))
+    number = node.guardian_pid()
     runner.run(guard.close(disarm=True))
-    assert not node.lives(number)
+    assert not node.is_running(number)
     assert not node.has_fired()
 
 
 def test_guardian_keeps_working_after_its_files_are_deleted(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    node.process()
+    node.guardian_pid()
     for each in node.directory.iterdir():
         each.unlink()
     runner.run(renew(guard))
     assert not node.has_fired()
-    guard.set(in_ms(SHORT_MS))
+    guard.set_deadline(in_ms(SHORT_MS))
     wait_until(node.has_fired)
 
 
@@ -263,10 +263,10 @@ def test_guardian_fences_despite_corrupt_shared_file(
 ) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    files, (memory,) = Path(f"/proc/{node.process()}/fdinfo"), node.directory.glob("*.guardian")
-    guard.set(in_ms(LONG_MS))
+    files, (memory,) = Path(f"/proc/{node.guardian_pid()}/fdinfo"), node.directory.glob("*.guardian")
+    guard.set_deadline(in_ms(LONG_MS))
     wait_until(  # Wait until the guardian has read the deadline.
-        lambda: node.has_fired() or any(TIMER_RUNS.search(each.read_text()) for each in files.iterdir())
+        lambda: node.has_fired() or any(ARMED_TIMER.search(each.read_text()) for each in files.iterdir())
     )
     memory.write_bytes(garbage)
     wait_until(node.has_fired)
@@ -275,8 +275,8 @@ def test_guardian_fences_despite_corrupt_shared_file(
 def test_renewal_repairs_truncated_shared_file(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard()
     runner.run(guard.start())
-    guard.set(in_ms(2 * LONG_MS))
-    node.process()
+    guard.set_deadline(in_ms(2 * LONG_MS))
+    node.guardian_pid()
     (memory,) = node.directory.glob("*.guardian")
     os.truncate(memory, 0)
     runner.run(renew(guard))
@@ -297,24 +297,24 @@ def test_failing_fence_command_is_logged_and_retried(
 ) -> None:
     guard = node.guard(SelfFence(command=command))
     runner.run(guard.start())
-    node.process()
-    guard.set(in_ms(1))
+    node.guardian_pid()
+    guard.set_deadline(in_ms(1))
     wait_until(lambda: node.kernel_log.read_text().count(told) >= 2)
 
 
 def test_guardian_tries_poweroff_before_reboot(node: Node, runner: asyncio.Runner) -> None:
     guard = node.guard(SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
     runner.run(guard.start())
-    node.process()
-    guard.set(in_ms(1))
+    node.guardian_pid()
+    guard.set_deadline(in_ms(1))
     wait_until(lambda: node.sysrq.read_text().startswith("ob"))
-    wait_until(lambda: len(node.told()) >= 2)  # A log line may be written after the action that it describes.
-    assert [line.split()[5] for line in node.told()[:2]] == ["poweroff:", "reboot:"]
+    wait_until(lambda: len(node.kernel_log_lines()) >= 2)  # A log line may be written after the action that it describes.
+    assert [line.split()[5] for line in node.kernel_log_lines()[:2]] == ["poweroff:", "reboot:"]
 
 
 def test_guardian_sets_process_name_and_hides_fence_command(node: Node, runner: asyncio.Runner) -> None:
     runner.run(node.guard().start())
-    process = Path("/proc", str(node.process()))
+    process = Path("/proc", str(node.guardian_pid()))
     assert (process / "comm").read_text() == "kage-guardian\n"
     shown = (process / "cmdline").read_bytes() + (process / "environ").read_bytes()
     assert b"guardian.py" in shown
@@ -324,7 +324,7 @@ def test_guardian_sets_process_name_and_hides_fence_command(node: Node, runner: 
 
 @pytest.mark.parametrize(
     ("program", "limit_s", "problem"),
-    [("raise SystemExit('out of order')", WITHIN_S, "out of order"), ("while True: pass", 0.3, "0.3 s")],
+    [("raise SystemExit('out of order')", TIMEOUT_S, "out of order"), ("while True: pass", 0.3, "0.3 s")],
 )
 def test_guardian_start_failure_reports_cause(
     node: Node,
@@ -337,8 +337,8 @@ def test_guardian_start_failure_reports_cause(
 ) -> None:
     (tmp_path / "guardian.py").write_text(program)
     monkeypatch.setattr(guardian_ipc, "PROGRAM", tmp_path / "guardian.py")
-    monkeypatch.setattr(guardian_ipc, "START_LIMIT_S", limit_s)
+    monkeypatch.setattr(guardian_ipc, "START_TIMEOUT_S", limit_s)
     guard = node.guard()
-    with pytest.raises(GuardFailed, match=problem):
+    with pytest.raises(GuardianError, match=problem):
         runner.run(guard.start())
     assert not guard.alive

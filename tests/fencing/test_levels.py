@@ -8,20 +8,20 @@ import pytest
 
 from agent.core.ids import NodeId
 from agent.fencing import levels
-from agent.fencing.contract import FenceFailed, FenceUnanswered
-from agent.fencing.levels import Fenced, Level, Levels, NotFenced
+from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
+from agent.fencing.levels import Fenced, Level, Levels, NotFencedError
 
 NODE = NodeId("db-02")
-REFUSED = FenceFailed("refused", "permit it")
-SILENT = FenceUnanswered("nobody answered")
+REFUSED = FenceFailedError("refused", "permit it")
+UNCONFIRMED = FenceUnconfirmedError("nobody answered")
 
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "PAUSE_S", 0)
+    monkeypatch.setattr(levels, "RETRY_DELAY_S", 0)
 
 
-class Scripted:
+class ScriptedFence:
     """A fake fence device that returns or raises one of the given results per call."""
 
     def __init__(self, *results: str | Exception) -> None:
@@ -35,8 +35,8 @@ class Scripted:
         return result
 
 
-def level(name: str, *results: str | Exception, tries: int = 2) -> tuple[Level, Scripted]:
-    fence = Scripted(*results)
+def level(name: str, *results: str | Exception, tries: int = 2) -> tuple[Level, ScriptedFence]:
+    fence = ScriptedFence(*results)
     return Level(name=name, fence=fence, tries=tries), fence
 
 
@@ -49,7 +49,7 @@ def test_first_successful_level_skips_remaining_levels(runner: asyncio.Runner) -
 
 
 def test_unconfirmed_level_is_retried(runner: asyncio.Runner) -> None:
-    first, _ = level("ipmi", SILENT, SILENT, "it is off", tries=3)
+    first, _ = level("ipmi", UNCONFIRMED, UNCONFIRMED, "it is off", tries=3)
     assert runner.run(Levels([first]).fence(NODE)).evidence == "it is off"
 
 
@@ -60,8 +60,11 @@ def test_permanent_failure_moves_to_next_level_without_retry(runner: asyncio.Run
 
 
 def test_error_lists_every_level_after_retries_are_exhausted(runner: asyncio.Runner) -> None:
-    (first, _), (second, fence) = level("ipmi", REFUSED), level("ec2", SILENT, SILENT, "a third try")
-    with pytest.raises(NotFenced) as caught:
+    (first, _), (second, fence) = (
+        level("ipmi", REFUSED),
+        level("ec2", UNCONFIRMED, UNCONFIRMED, "a third try"),
+    )
+    with pytest.raises(NotFencedError) as caught:
         runner.run(Levels([first, second]).fence(NODE))
     assert str(caught.value) == "db-02 is not fenced: ipmi: refused (permit it); ec2: nobody answered"
     assert caught.value.failures == (("ipmi", "refused (permit it)"), ("ec2", "nobody answered"))
@@ -71,5 +74,5 @@ def test_error_lists_every_level_after_retries_are_exhausted(runner: asyncio.Run
 def test_fence_without_levels_reports_missing_configuration(runner: asyncio.Runner) -> None:
     assert not Levels([])
     assert Levels([level("ipmi")[0]])
-    with pytest.raises(NotFenced, match="no fencing is configured"):
+    with pytest.raises(NotFencedError, match="no fencing is configured"):
         runner.run(Levels([]).fence(NODE))

@@ -8,23 +8,23 @@ import sys
 
 import pytest
 
-from agent.fencing.reset_scope import FIRST, ResetScope, reach
+from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE, ResetScope, classify
 from tests.machines.machine import PROJECT
 
-OTHER = 0xF0000123  # The kernel numbers non-initial namespaces from 0xF0000000.
+OTHER_NAMESPACE = 0xF0000123  # The kernel numbers non-initial namespaces from 0xF0000000.
 
 
 @pytest.mark.parametrize(
     ("namespace", "has_command", "sysrq_usable", "found"),
     [
-        (FIRST, False, True, ResetScope.ITSELF),
+        (INITIAL_PID_NAMESPACE, False, True, ResetScope.ITSELF),
         # No container is involved in this case. The `last-means` check of `kage doctor` reports it.
-        (FIRST, False, False, ResetScope.ITSELF),
-        (FIRST, True, True, ResetScope.ITSELF),
-        (OTHER, True, True, ResetScope.ITSELF),
-        (OTHER, True, False, ResetScope.ITSELF),
-        (OTHER, False, True, ResetScope.HOST),
-        (OTHER, False, False, ResetScope.NOTHING),
+        (INITIAL_PID_NAMESPACE, False, False, ResetScope.ITSELF),
+        (INITIAL_PID_NAMESPACE, True, True, ResetScope.ITSELF),
+        (OTHER_NAMESPACE, True, True, ResetScope.ITSELF),
+        (OTHER_NAMESPACE, True, False, ResetScope.ITSELF),
+        (OTHER_NAMESPACE, False, True, ResetScope.HOST),
+        (OTHER_NAMESPACE, False, False, ResetScope.NOTHING),
         (None, True, True, ResetScope.ITSELF),
         (None, False, True, ResetScope.UNKNOWN),
         (None, False, False, ResetScope.UNKNOWN),
@@ -33,7 +33,7 @@ OTHER = 0xF0000123  # The kernel numbers non-initial namespaces from 0xF0000000.
 def test_reset_scope_depends_on_namespace_command_and_sysrq(
     *, namespace: int | None, has_command: bool, sysrq_usable: bool, found: ResetScope
 ) -> None:
-    assert reach(namespace, has_command=has_command, sysrq_usable=sysrq_usable) is found
+    assert classify(namespace, has_command=has_command, sysrq_usable=sysrq_usable) is found
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace needs root")

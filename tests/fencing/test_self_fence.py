@@ -17,22 +17,22 @@ import pytest
 from agent.config.model import SelfFence
 from agent.core.enums import OnAuthorityLost
 from agent.fencing import self_fence
-from agent.fencing.self_fence import fence_myself
+from agent.fencing.self_fence import fence_self
 from agent.system import command as process
 
-WITHIN_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the waits after each self-fence method, which only give a real kernel time to shut down."""
-    monkeypatch.setattr(self_fence, "_AFTER_S", dict.fromkeys(self_fence._AFTER_S, 0.01))
+    monkeypatch.setattr(self_fence, "_METHOD_WAIT_S", dict.fromkeys(self_fence._METHOD_WAIT_S, 0.01))
 
 
 @pytest.fixture(autouse=True)
 def every_line(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the logging timeout, so that each kernel log line precedes its action even on a busy host."""
-    monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", WITHIN_S)
+    monkeypatch.setattr(self_fence, "_LOG_TIMEOUT_S", TIMEOUT_S)
 
 
 class Node:
@@ -50,26 +50,30 @@ class Node:
         """Return a self-fence command that records its run and then executes the shell code `then`."""
         return ("/bin/sh", "-c", f"echo ran >>{self.ran}; {then}")
 
-    def count(self) -> int:
+    def command_runs(self) -> int:
         """Return how many times the self-fence command has run."""
         return len(self.ran.read_text().splitlines()) if self.ran.exists() else 0
 
-    def fence_until(self, done: Callable[[], bool], setup: SelfFence, command_limit_s: float = 20.0) -> None:
+    def fence_until(
+        self, done: Callable[[], bool], setup: SelfFence, command_timeout_s: float = 20.0
+    ) -> None:
         """Run self-fencing until `done` returns true, and then cancel it."""
-        self._runner.run(self._fence_until(done, setup, command_limit_s))
+        self._runner.run(self._fence_until(done, setup, command_timeout_s))
 
-    async def _fence_until(self, done: Callable[[], bool], setup: SelfFence, command_limit_s: float) -> None:
+    async def _fence_until(
+        self, done: Callable[[], bool], setup: SelfFence, command_timeout_s: float
+    ) -> None:
         fencing = asyncio.ensure_future(
-            fence_myself(
+            fence_self(
                 "remove failed",
                 setup,
                 sysrq=self.sysrq,
                 kernel_log=self.kernel_log,
-                command_limit_s=command_limit_s,
+                command_timeout_s=command_timeout_s,
             )
         )
         try:
-            async with asyncio.timeout(WITHIN_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not done():
                     assert not fencing.done()
                     await asyncio.sleep(0.005)
@@ -77,7 +81,7 @@ class Node:
             fencing.cancel()
             await asyncio.wait([fencing])
 
-    def asked(self) -> str:
+    def last_sysrq(self) -> str:
         """Return the last value that was written to the sysrq trigger."""
         return self.sysrq.read_text() if self.sysrq.exists() else ""
 
@@ -88,24 +92,24 @@ def node(runner: asyncio.Runner, tmp_path: Path) -> Node:
 
 
 def test_reboot_uses_sysrq_and_logs_reason_to_kernel_log(node: Node) -> None:
-    node.fence_until(lambda: node.asked() == "b", SelfFence())
+    node.fence_until(lambda: node.last_sysrq() == "b", SelfFence())
     first, *_ = node.kernel_log.read_text().splitlines()
     assert first == "<2>kagemusha: fencing this node by reboot: remove failed"
 
 
 def test_poweroff_setting_triggers_sysrq_poweroff(node: Node) -> None:
-    node.fence_until(lambda: node.asked() == "o", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
+    node.fence_until(lambda: node.last_sysrq() == "o", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
 
 
 @pytest.mark.parametrize("then", ["exit 0", "exit 1", "kill -9 $$", "sleep 600 & wait", "exec sleep 600"])
 def test_ineffective_command_is_repeated_without_using_sysrq(node: Node, then: str) -> None:
     setup = SelfFence(command=node.command(then))
-    node.fence_until(lambda: node.count() >= 3, setup, command_limit_s=0.5)
-    assert node.asked() == ""
+    node.fence_until(lambda: node.command_runs() >= 3, setup, command_limit_s=0.5)
+    assert node.last_sysrq() == ""
 
 
 def test_ineffective_poweroff_is_followed_by_reboot(node: Node) -> None:
-    node.fence_until(lambda: node.asked() == "b", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
+    node.fence_until(lambda: node.last_sysrq() == "b", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
     told = [line for line in node.kernel_log.read_text().splitlines() if "fencing this node by" in line]
     assert [line.split()[5].rstrip(":") for line in told[:2]] == ["poweroff", "reboot"]
 
@@ -114,18 +118,18 @@ def test_failed_sysrq_write_is_retried(node: Node) -> None:
     node.sysrq.mkdir()
     rounds = iter(range(100))
 
-    def mended() -> bool:
+    def sysrq_was_written() -> bool:
         if next(rounds) == 50:
             node.sysrq.rmdir()
         return node.sysrq.is_file()
 
-    node.fence_until(mended, SelfFence())
+    node.fence_until(sysrq_was_written, SelfFence())
 
 
 @pytest.fixture
 def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Install a log handler that blocks, as on a hung disk, and yield the event that releases it."""
-    monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", 0.05)
+    monkeypatch.setattr(self_fence, "_LOG_TIMEOUT_S", 0.05)
     free = threading.Event()
 
     class Stuck(logging.Handler):
@@ -146,7 +150,7 @@ def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator
 def test_blocked_log_handler_does_not_prevent_self_fencing(
     node: Node, stuck_journal: threading.Event
 ) -> None:
-    node.fence_until(lambda: node.asked() == "b", SelfFence())
+    node.fence_until(lambda: node.last_sysrq() == "b", SelfFence())
     assert sum(thread.name == "last words" for thread in threading.enumerate()) == 1
 
 
@@ -169,7 +173,7 @@ def test_repeatedly_cancelled_command_leaves_no_child_process(runner: asyncio.Ru
     """
 
     async def body() -> None:
-        running = asyncio.ensure_future(process.run(("sleep", "600"), "", limit_s=0))
+        running = asyncio.ensure_future(process.run(("sleep", "600"), "", timeout_s=0))
         for _ in range(steps):
             await asyncio.sleep(0)
         for _ in range(3):
@@ -193,7 +197,7 @@ def test_self_fence_command_can_kill_calling_process() -> None:
         "nowhere = Path('/dev/null')\n"
         "asyncio.run(fence_myself('test', SelfFence(command=kill), sysrq=nowhere, kernel_log=nowhere))\n"
     )
-    ended = subprocess.run([sys.executable, "-c", code], check=False, timeout=WITHIN_S, capture_output=True)
+    ended = subprocess.run([sys.executable, "-c", code], check=False, timeout=TIMEOUT_S, capture_output=True)
     assert ended.returncode == -9, ended.stderr.decode()
 
 

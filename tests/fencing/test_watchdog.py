@@ -15,21 +15,21 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.schema.watchdog import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
+from agent.config.schema.watchdog import Timeouts, WatchdogSetup, min_dead_after_ms, timeouts_for
 from agent.core.ids import Instant
 from agent.core.model import Cluster, Heartbeat
 from agent.fencing import watchdog
-from agent.fencing.watchdog import Watchdog, WatchdogFailed, findings
+from agent.fencing.watchdog import Watchdog, WatchdogError, findings
 from agent.fencing.watchdog_device import (
     WDIOF_ALARMONLY,
     WDIOF_MAGICCLOSE,
 )
-from tests.fencing.watchdog_model import WDIOF_SETTIMEOUT, Machine
+from tests.fencing.watchdog_model import WDIOF_SETTIMEOUT, WatchdogModel
 from tests.simulation.directed import CLUSTER
 
 PATH = Path("/dev/watchdog")
 DEAD_AFTER_MS, MARGIN_MS = 2_000, 100
-BALANCED = Timeouts(longest_s=2, sure_s=1)
+BALANCED = Timeouts(longest_s=2, safe_s=1)
 
 
 def cluster(dead_after_ms: int, interval_ms: int = 250, *, arbiter: bool = False) -> Cluster:
@@ -40,21 +40,21 @@ def cluster(dead_after_ms: int, interval_ms: int = 250, *, arbiter: bool = False
 class Node:
     """A synchronous wrapper around an agent's `Watchdog` that uses a model device."""
 
-    def __init__(self, runner: asyncio.Runner, machine: Machine, timeouts: Timeouts = BALANCED) -> None:
+    def __init__(self, runner: asyncio.Runner, machine: WatchdogModel, timeouts: Timeouts = BALANCED) -> None:
         self.runner, self.machine = runner, machine
         self.watchdog = Watchdog(PATH, timeouts, machine.clock, machine.open)
 
-    def open(self, harmless_by: int | None = None) -> str:
-        return self.runner.run(self.watchdog.open(instant(harmless_by)))
+    def open(self, deadline: int | None = None) -> str:
+        return self.runner.run(self.watchdog.open(instant(deadline)))
 
-    def refused(self, harmless_by: int | None = None) -> str:
-        with pytest.raises(WatchdogFailed) as caught:
-            self.open(harmless_by)
+    def expect_open_error(self, deadline: int | None = None) -> str:
+        with pytest.raises(WatchdogError) as caught:
+            self.open(deadline)
         return str(caught.value)
 
-    def feed(self, harmless_by: int | None) -> None:
+    def feed(self, deadline: int | None) -> None:
         """Feed the watchdog and wait until its worker thread has finished."""
-        self.watchdog.feed(instant(harmless_by))
+        self.watchdog.feed(instant(deadline))
         feeding = self.watchdog._feeding
         assert feeding is not None
         feeding.exception(timeout=20)
@@ -68,28 +68,30 @@ def instant(at: int | None) -> Instant | None:
 
 
 @pytest.fixture
-def machine() -> Machine:
-    return Machine()
+def machine() -> WatchdogModel:
+    return WatchdogModel()
 
 
 @pytest.fixture
 def node_on(runner: asyncio.Runner) -> Iterator[Callable[..., Node]]:
     made: list[Node] = []
 
-    def make(machine: Machine, timeouts: Timeouts = BALANCED) -> Node:
+    def make(machine: WatchdogModel, timeouts: Timeouts = BALANCED) -> Node:
         made.append(Node(runner, machine, timeouts))
         return made[-1]
 
     yield make
     for node in made:
-        node.machine.held.set()
+        node.machine.responsive.set()
         node.watchdog._thread.shutdown()
 
 
 # Arming.
 
 
-def test_open_arms_watchdog_with_requested_timeout(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_open_arms_watchdog_with_requested_timeout(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
     assert node_on(machine).open() == "Model Watchdog, 2 s"
     assert machine.fires_at == machine.now + 2_000
 
@@ -97,15 +99,15 @@ def test_open_arms_watchdog_with_requested_timeout(machine: Machine, node_on: Ca
 @pytest.mark.parametrize(
     ("machine", "says"),
     [
-        (Machine(shortest_s=5), "fires after 60 s and can't be set to 2 s"),
-        (Machine(rounds_to_s=4), "fires after 4 s and can't be set to 2 s"),
-        (Machine(rounds_to_s=2), "fires after 2 s and can't be set to 1 s"),
-        (Machine(options=WDIOF_MAGICCLOSE), "fires after 60 s and can't be set to 2 s"),
+        (WatchdogModel(shortest_s=5), "fires after 60 s and can't be set to 2 s"),
+        (WatchdogModel(rounds_to_s=4), "fires after 4 s and can't be set to 2 s"),
+        (WatchdogModel(rounds_to_s=2), "fires after 2 s and can't be set to 1 s"),
+        (WatchdogModel(options=WDIOF_MAGICCLOSE), "fires after 60 s and can't be set to 2 s"),
         (
-            Machine(options=WDIOF_MAGICCLOSE | WDIOF_SETTIMEOUT | WDIOF_ALARMONLY),
+            WatchdogModel(options=WDIOF_MAGICCLOSE | WDIOF_SETTIMEOUT | WDIOF_ALARMONLY),
             "doesn't reset the machine",
         ),
-        (Machine(options=WDIOF_SETTIMEOUT), "switched off when the agent dies"),
+        (WatchdogModel(options=WDIOF_SETTIMEOUT), "switched off when the agent dies"),
     ],
     ids=[
         "too-long",
@@ -117,9 +119,9 @@ def test_open_arms_watchdog_with_requested_timeout(machine: Machine, node_on: Ca
     ],
 )
 def test_unsuitable_device_is_rejected_and_disarmed(
-    machine: Machine, says: str, node_on: Callable[..., Node]
+    machine: WatchdogModel, says: str, node_on: Callable[..., Node]
 ) -> None:
-    assert says in node_on(machine).refused()
+    assert says in node_on(machine).expect_open_error()
     assert machine.fires_at is None
 
 
@@ -128,30 +130,30 @@ def test_unsuitable_device_is_rejected_and_disarmed(
     [(errno.ENOENT, "modprobe softdog"), (errno.EBUSY, "RuntimeWatchdogSec"), (errno.EACCES, "needs root")],
 )
 def test_open_error_includes_remedy(runner: asyncio.Runner, error: int, says: str) -> None:
-    def opener(path: Path) -> Machine:
+    def opener(path: Path) -> WatchdogModel:
         raise OSError(error, os.strerror(error))
 
-    with pytest.raises(WatchdogFailed, match=says):
-        runner.run(Watchdog(PATH, BALANCED, Machine().clock, opener).open(None))
+    with pytest.raises(WatchdogError, match=says):
+        runner.run(Watchdog(PATH, BALANCED, WatchdogModel().clock, opener).open(None))
 
 
 def test_non_watchdog_file_is_rejected_and_left_unchanged(runner: asyncio.Runner, tmp_path: Path) -> None:
     file = tmp_path / "watchdog"
     file.write_text("precious")
     for path in (file, Path("/dev/null")):
-        with pytest.raises(WatchdogFailed, match="isn't a watchdog"):
-            runner.run(Watchdog(path, BALANCED, Machine().clock).open(None))
+        with pytest.raises(WatchdogError, match="isn't a watchdog"):
+            runner.run(Watchdog(path, BALANCED, WatchdogModel().clock).open(None))
     assert file.read_text() == "precious"
 
 
 def test_device_that_opens_after_timeout_is_disarmed(
-    machine: Machine, node_on: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
+    machine: WatchdogModel, node_on: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watchdog, "DEVICE_LIMIT_S", 0.05)
+    monkeypatch.setattr(watchdog, "DEVICE_TIMEOUT_S", 0.05)
     node = node_on(machine)
-    machine.held.clear()
-    assert "can't be opened within" in node.refused()
-    machine.held.set()
+    machine.responsive.clear()
+    assert "can't be opened within" in node.expect_open_error()
+    machine.responsive.set()
     node.watchdog._thread.shutdown()
     assert (machine.opened, machine.fires_at) == (1, None)
 
@@ -160,7 +162,7 @@ def test_device_that_opens_after_timeout_is_disarmed(
 
 
 def test_watchdog_is_fed_indefinitely_without_deadline(
-    machine: Machine, node_on: Callable[..., Node]
+    machine: WatchdogModel, node_on: Callable[..., Node]
 ) -> None:
     node = node_on(machine)
     node.open()
@@ -170,7 +172,9 @@ def test_watchdog_is_fed_indefinitely_without_deadline(
         assert machine.fires_at == machine.now + 2_000
 
 
-def test_feeding_never_extends_timer_past_deadline(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_feeding_never_extends_timer_past_deadline(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
@@ -181,7 +185,7 @@ def test_feeding_never_extends_timer_past_deadline(machine: Machine, node_on: Ca
     assert end - 1_000 < machine.fires_at <= end  # As late as a timeout in whole seconds allows.
 
 
-def test_feed_close_to_deadline_is_skipped(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_feed_close_to_deadline_is_skipped(machine: WatchdogModel, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
@@ -192,7 +196,9 @@ def test_feed_close_to_deadline_is_skipped(machine: Machine, node_on: Callable[.
     assert machine.fires_at == fires_at
 
 
-def test_earlier_deadline_shortens_running_timer(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_earlier_deadline_shortens_running_timer(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
     node = node_on(machine)
     node.open()
     node.feed(machine.now + 1_500)
@@ -202,7 +208,7 @@ def test_earlier_deadline_shortens_running_timer(machine: Machine, node_on: Call
 
 
 def test_feed_without_renewal_does_not_shorten_running_timer(
-    machine: Machine, node_on: Callable[..., Node]
+    machine: WatchdogModel, node_on: Callable[..., Node]
 ) -> None:
     node = node_on(machine)
     node.open()
@@ -212,7 +218,9 @@ def test_feed_without_renewal_does_not_shorten_running_timer(
     assert machine.fires_at == fires_at
 
 
-def test_queued_feed_is_dropped_if_it_runs_too_late(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_queued_feed_is_dropped_if_it_runs_too_late(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
     node = node_on(machine)
     node.open()
     end = machine.now + 2_100
@@ -225,34 +233,34 @@ def test_queued_feed_is_dropped_if_it_runs_too_late(machine: Machine, node_on: C
     assert machine.fires_at == fires_at
 
 
-def test_hung_device_does_not_block_feed_calls(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_hung_device_does_not_block_feed_calls(machine: WatchdogModel, node_on: Callable[..., Node]) -> None:
     node = node_on(machine)
     node.open()
-    machine.held.clear()
+    machine.responsive.clear()
     for _ in range(1_000):  # This loop would hang if `feed` waited for the device.
         node.watchdog.feed(None)
-    assert node.watchdog.trouble == ""
-    machine.held.set()
+    assert node.watchdog.feed_error == ""
+    machine.responsive.set()
     node.watchdog._thread.shutdown()
     assert machine.fed <= 6  # The open, three timeout probes and one write each count as a feed.
 
 
 def test_feed_error_is_reported_and_cleared_after_recovery(
-    machine: Machine, node_on: Callable[..., Node]
+    machine: WatchdogModel, node_on: Callable[..., Node]
 ) -> None:
     node = node_on(machine)
     node.open()
     machine.now, machine.broken = machine.now + 500, True
     node.feed(None)
-    assert "/dev/watchdog can't be fed" in node.watchdog.trouble
+    assert "/dev/watchdog can't be fed" in node.watchdog.feed_error
     machine.broken = False
     node.feed(None)
-    assert node.watchdog.trouble == ""
+    assert node.watchdog.feed_error == ""
 
 
 @pytest.mark.parametrize("seed", range(100))
 def test_watchdog_fires_by_deadline_under_random_renewals(
-    seed: int, machine: Machine, node_on: Callable[..., Node]
+    seed: int, machine: WatchdogModel, node_on: Callable[..., Node]
 ) -> None:
     """The device fires by the deadline under a random sequence of renewals, missed renewals, stalls and
     removals.
@@ -287,7 +295,7 @@ def test_watchdog_fires_by_deadline_under_random_renewals(
 
 @pytest.mark.parametrize("disarm", [True, False])
 def test_close_disarms_watchdog_only_when_requested(
-    machine: Machine, node_on: Callable[..., Node], disarm: bool
+    machine: WatchdogModel, node_on: Callable[..., Node], disarm: bool
 ) -> None:
     node = node_on(machine)
     node.open()
@@ -297,7 +305,7 @@ def test_close_disarms_watchdog_only_when_requested(
 
 
 def test_restarted_agent_reopens_armed_watchdog_only_with_sufficient_lease(
-    machine: Machine, node_on: Callable[..., Node]
+    machine: WatchdogModel, node_on: Callable[..., Node]
 ) -> None:
     first = node_on(machine)
     first.open()
@@ -306,17 +314,19 @@ def test_restarted_agent_reopens_armed_watchdog_only_with_sufficient_lease(
     machine.now += 500
     fires_at = machine.fires_at
     second = node_on(machine)
-    assert "run longer than it may" in second.refused(machine.now + 1_600)
+    assert "run longer than it may" in second.expect_open_error(machine.now + 1_600)
     assert machine.fires_at == fires_at
     second.open(machine.now + 2_100)
     assert machine.fires_at == machine.now + 2_000
 
 
-def test_failed_disarm_raises_error_warning_of_reset(machine: Machine, node_on: Callable[..., Node]) -> None:
+def test_failed_disarm_raises_error_warning_of_reset(
+    machine: WatchdogModel, node_on: Callable[..., Node]
+) -> None:
     node = node_on(machine)
     node.open()
     machine.broken = True
-    with pytest.raises(WatchdogFailed, match="will reset this machine"):
+    with pytest.raises(WatchdogError, match="will reset this machine"):
         node.close(disarm=True)
 
 
@@ -336,7 +346,7 @@ def test_watchdog_timeouts_do_not_exceed_lease_plus_margin(
 def test_watchdog_requires_one_second_of_lease_after_each_renewal(
     interval_ms: int, arbiter: bool, least_ms: int
 ) -> None:
-    assert least_dead_after_ms(cluster(750, interval_ms, arbiter=arbiter)) == least_ms
+    assert min_dead_after_ms(cluster(750, interval_ms, arbiter=arbiter)) == least_ms
     assert timeouts_for(cluster(least_ms, interval_ms, arbiter=arbiter)) == (1, 1)
     assert timeouts_for(cluster(least_ms - 2, interval_ms, arbiter=arbiter)) is None
 

@@ -20,7 +20,7 @@ from agent.fencing.watchdog_device import (
 WDIOF_SETTIMEOUT = 0x0080
 
 
-class Machine:
+class WatchdogModel:
     """A fake watchdog device with a virtual clock, modelled on drivers/watchdog/watchdog_dev.c in Linux."""
 
     def __init__(
@@ -37,16 +37,16 @@ class Machine:
         self.timeout_s = 60
         self.fires_at: int | None = None  # The time of the reset, or None while the watchdog is disarmed.
         self.opened = self.fed = 0
-        self.held = threading.Event()  # While this event is cleared, `open` and `write` block.
-        self.held.set()
+        self.responsive = threading.Event()  # While this event is cleared, `open` and `write` block.
+        self.responsive.set()
         self.broken = False
         self._magic = False
 
     def clock(self) -> Instant:
         return Instant(self.now)
 
-    def open(self, path: Path) -> Machine:
-        self.held.wait()
+    def open(self, path: Path) -> WatchdogModel:
+        self.responsive.wait()
         self.opened += 1
         self._magic = False
         self._ping()
@@ -62,7 +62,7 @@ class Machine:
             argument[:] = SECONDS.pack(self.timeout_s)
 
     def write(self, data: bytes) -> None:
-        self.held.wait()
+        self.responsive.wait()
         if self.broken:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         self._magic = b"V" in data

@@ -16,11 +16,11 @@ import pytest
 from agent.config.schema.notify import NotifyTable
 from agent.core.effects import Kind
 from agent.core.enums import REASONS, Outcome, PeerStanding
-from agent.core.phrases import say
-from agent.i18n import LANGUAGES, file, texts
+from agent.core.phrases import message
+from agent.i18n import LANGUAGES, catalogue_path, texts
 from agent.pools.model import Mode
-from agent.pools.planner import Why
-from agent.services.scheduled_events import DOES
+from agent.pools.planner import ChangeReason
+from agent.services.scheduled_events import MESSAGE_SUFFIXES
 
 
 def leaves(value: object, path: str = "") -> Iterator[tuple[str, str]]:
@@ -32,13 +32,13 @@ def leaves(value: object, path: str = "") -> Iterator[tuple[str, str]]:
         yield path, value
 
 
-def said(language: str) -> dict[str, str]:
-    return dict(leaves(json.loads(file(language).read_text())))
+def catalogue_texts(language: str) -> dict[str, str]:
+    return dict(leaves(json.loads(catalogue_path(language).read_text())))
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_every_language_has_same_messages_and_placeholders(language: str) -> None:
-    english, other = said("en"), said(language)
+    english, other = catalogue_texts("en"), catalogue_texts(language)
     assert list(other) == list(english)
     for path, text in other.items():
         assert text.strip(), path
@@ -66,7 +66,7 @@ def test_lists_are_joined_according_to_language() -> None:
     assert texts("ja").fill("{a}", {"a": ["db-01", "db-02"]}) == "db-01、db-02"
 
 
-def phrases_said() -> Iterator[tuple[str, set[str], str]]:
+def message_calls() -> Iterator[tuple[str, set[str], str]]:
     """Yield the message ID, the placeholder names and the source location for each call of `message()` in the
     product.
 
@@ -77,34 +77,34 @@ def phrases_said() -> Iterator[tuple[str, set[str], str]]:
         for call in ast.walk(ast.parse(source)) if "from agent.core.phrases import" in source else ():
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.func.id == "say":
                 facts = {str(each.arg) for each in call.keywords}
-                yield from ((id_, facts, f"{path}:{call.lineno}") for id_ in ids_of(call.args[0]))
+                yield from ((id_, facts, f"{path}:{call.lineno}") for id_ in possible_ids(call.args[0]))
 
 
-def ids_of(written: ast.expr) -> list[str]:
-    match written:
+def possible_ids(expression: ast.expr) -> list[str]:
+    match expression:
         case ast.Constant(str() as id_):
             return [id_]
         case ast.IfExp(_, one, other):
-            return ids_of(one) + ids_of(other)
+            return possible_ids(one) + possible_ids(other)
         case ast.JoinedStr([ast.Constant(str() as family), ast.FormattedValue()]):
             return [family + each for each in FAMILIES[family]]
-    raise AssertionError(f"no test can know the id {ast.unparse(written)}")
+    raise AssertionError(f"no test can know the id {ast.unparse(expression)}")
 
 
-TAKING = ["asked", "owner-lost", "handed-over", "released", "last-owner", "first-start"]
+TAKEOVER_REASONS = ["asked", "owner-lost", "handed-over", "released", "last-owner", "first-start"]
 FAMILIES = {
     "outcome-": [each.value for each in Outcome],
     "was-": [each.value for each in PeerStanding if each is not PeerStanding.ALIVE],
-    "reason-": TAKING,
+    "reason-": TAKEOVER_REASONS,
     "cause-": ["failover", "switchover", "start"],
-    "pool-for-": [each.value for each in Why],
+    "pool-for-": [each.value for each in ChangeReason],
     "pool-mode-": [each.value for each in Mode],
-    "aws-": [*DOES.values()],
+    "aws-": [*MESSAGE_SUFFIXES.values()],
 }
 
 
 def test_message_calls_match_catalogue_ids_and_placeholders_exactly() -> None:
-    calls, known = list(phrases_said()), texts().phrase
+    calls, known = list(message_calls()), texts().phrase
     assert {id_ for id_, _, _ in calls} == set(known)
     for id_, facts, where in calls:
         assert set(re.findall(r"{(\w+)}", known[id_])) == facts, where
@@ -113,7 +113,9 @@ def test_message_calls_match_catalogue_ids_and_placeholders_exactly() -> None:
 
 def test_takeover_reasons_have_same_text_in_events_and_explanations() -> None:
     explained = {reason.word: text for reason, text in REASONS.items()}
-    assert [texts().phrase[f"reason-{each}"] for each in TAKING] == [explained[each] for each in TAKING]
+    assert [texts().phrase[f"reason-{each}"] for each in TAKEOVER_REASONS] == [
+        explained[each] for each in TAKEOVER_REASONS
+    ]
 
 
 def test_notification_destination_accepts_every_language() -> None:
@@ -121,12 +123,12 @@ def test_notification_destination_accepts_every_language() -> None:
 
 
 def test_nested_phrases_are_translated_and_plain_values_are_not() -> None:
-    ended = say(
-        "about", what=say("action-ended", action="restore", outcome=say("outcome-failed")), why="{no}"
+    ended = message(
+        "about", what=message("action-ended", action="restore", outcome=message("outcome-failed")), why="{no}"
     )
-    stored = json.loads(json.dumps(say("clauses", clauses=(ended, say("in-sync", node="b")))))
-    assert texts().tell(stored) == "restore: failed: {no}; b is in sync again"
-    assert texts("ja").tell(stored) == "restore\uff1a失敗\uff1a{no}。b は再び同期しています"
+    stored = json.loads(json.dumps(message("clauses", clauses=(ended, message("in-sync", node="b")))))
+    assert texts().render(stored) == "restore: failed: {no}; b is in sync again"
+    assert texts("ja").render(stored) == "restore\uff1a失敗\uff1a{no}。b は再び同期しています"
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
@@ -135,4 +137,4 @@ def test_nested_phrases_are_translated_and_plain_values_are_not() -> None:
     [None, {}, {"id": "of-a-later-version"}, {"id": "silent"}, {"id": "taking", "why": {"id": [None]}}],
 )
 def test_event_with_unknown_phrase_falls_back_to_stored_text(phrase: Any, language: str) -> None:
-    assert texts(language).event(phrase, "as it was stored") == "as it was stored"
+    assert texts(language).render_event(phrase, "as it was stored") == "as it was stored"

@@ -11,10 +11,10 @@ from agent.process.runner import Runner
 from recovery_kits.aws import consistency, retry
 from recovery_kits.linux import disks
 from recovery_kits.route import cache
-from tests.aws_server import REAL, AwsServer, Habits
+from tests.aws_server import REAL, ApiBehavior, AwsServer
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
-from tests.kits.acting import agent, agents, hasty, read_timeout_ms
-from tests.kits.fakes import Table
+from tests.kits.aws_harness import agent, agents, hasty, read_timeout_ms
+from tests.kits.fakes import ScriptedRunner
 
 __all__ = [
     "agent",
@@ -32,15 +32,15 @@ __all__ = [
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the delays between retries of AWS calls, without changing the number of attempts."""
     monkeypatch.setattr(retry, "BACKOFF_S", 0.01)
-    monkeypatch.setattr(consistency, "WAITS_S", (0.0, 0.01, 0.02))
-    monkeypatch.setattr(pagination, "AGAIN_S", 0.01)
+    monkeypatch.setattr(consistency, "VERIFY_DELAYS_S", (0.0, 0.01, 0.02))
+    monkeypatch.setattr(pagination, "RETRY_DELAY_S", 0.01)
 
 
 @pytest.fixture(autouse=True)
 def slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeouts for the kits' state files, because the test host's disk can stall for seconds."""
-    monkeypatch.setattr(disks, "LIMIT_S", 30.0)
-    monkeypatch.setattr(cache, "LIMIT_S", 30.0)
+    monkeypatch.setattr(disks, "DISK_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(cache, "DISK_TIMEOUT_S", 30.0)
 
 
 @pytest.fixture(autouse=True)
@@ -48,19 +48,19 @@ def as_aws_is(request: pytest.FixtureRequest) -> None:
     """Enable eventual consistency and pagination in the fake AWS, so that a kit that ignores them fails."""
     if "aws_server" in request.fixturenames:
         server: AwsServer = request.getfixturevalue("aws_server")
-        server.control.set_habits(REAL)
+        server.control.set_behavior(REAL)
 
 
 @pytest.fixture
 def at_once(as_aws_is: None, aws_server: AwsServer) -> None:
     """Make changes in the fake AWS visible immediately, for tests that count calls or inspect the result."""
-    aws_server.control.set_habits(Habits())
+    aws_server.control.set_behavior(ApiBehavior())
 
 
 @pytest.fixture
-def table() -> Table:
+def table() -> ScriptedRunner:
     """Return a fake `run` tool with scripted responses."""
-    return Table()
+    return ScriptedRunner()
 
 
 @pytest.fixture

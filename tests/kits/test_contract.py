@@ -16,7 +16,7 @@ import pytest
 
 from recovery_kits.contract import Check, CommandFailed, Kit
 from recovery_kits.testing import STATE, KitContract, Subject, contract_of, tools
-from tests.kits.fakes import Table
+from tests.kits.fakes import ScriptedRunner
 from tests.machines.machine import PROJECT
 
 
@@ -47,13 +47,13 @@ class OnlyOnce(FlagKit):
         self.parameters.path.touch(exist_ok=False)
 
 
-class LetsOut(FlagKit):
+class ExceptionLeakingKit(FlagKit):
     async def restore(self) -> None:
         await self.tools.run("prepare")
         await super().restore()
 
 
-class Credulous(FlagKit):
+class FalseOkKit(FlagKit):
     async def quick_check(self) -> Check:
         try:
             await self.tools.run("ask")
@@ -62,13 +62,13 @@ class Credulous(FlagKit):
         return await super().quick_check()
 
 
-class Blocking(FlagKit):
+class BlockingKit(FlagKit):
     async def remove(self) -> None:
         time.sleep(0.06)  # noqa: ASYNC251 (the deliberate defect)
         await super().remove()
 
 
-class Calling(FlagKit):
+class NetworkUsingKit(FlagKit):
     async def remove(self) -> None:
         # The client uses a local address that is not a loopback address.
         with socket.create_server(("127.0.0.1", 0)) as own:
@@ -77,28 +77,30 @@ class Calling(FlagKit):
 
 
 CONTRACT = KitContract()
-PROMISES: dict[type[FlagKit], Callable[[Subject, Table], None]] = {
+CONTRACT_TESTS: dict[type[FlagKit], Callable[[Subject, ScriptedRunner], None]] = {
     OnlyOnce: lambda subject, _run: CONTRACT.test_each_action_may_run_twice(subject),
-    LetsOut: lambda subject, run: CONTRACT.test_whatever_command_fails_the_next_try_finishes(
+    ExceptionLeakingKit: lambda subject, run: CONTRACT.test_whatever_command_fails_the_next_try_finishes(
         subject, run, "fails"
     ),
-    Credulous: CONTRACT.test_a_check_whose_command_fails_answers_and_does_not_say_ok,
-    Calling: lambda subject, _run: CONTRACT.test_remove_needs_no_network(subject),
-    Blocking: lambda subject, _run: CONTRACT.test_heartbeats_go_on_beside_it(subject),
+    FalseOkKit: CONTRACT.test_a_check_whose_command_fails_answers_and_does_not_say_ok,
+    NetworkUsingKit: lambda subject, _run: CONTRACT.test_remove_needs_no_network(subject),
+    BlockingKit: lambda subject, _run: CONTRACT.test_heartbeats_go_on_beside_it(subject),
 }
 
 
-@pytest.mark.parametrize("broken", PROMISES)
-def test_contract_detects_each_violation(broken: type[FlagKit], table: Table, tmp_path: Path) -> None:
-    table.answer()
-    keep = PROMISES[broken]
+@pytest.mark.parametrize("broken", CONTRACT_TESTS)
+def test_contract_detects_each_violation(
+    broken: type[FlagKit], table: ScriptedRunner, tmp_path: Path
+) -> None:
+    table.respond()
+    keep = CONTRACT_TESTS[broken]
     with asyncio.Runner() as loop:
         keep(Subject(FlagKit, FlagParameters(tmp_path / "good"), tools(table), loop), table)
         with pytest.raises((AssertionError, OSError, CommandFailed)):
             keep(Subject(broken, FlagParameters(tmp_path / "bad"), tools(table), loop), table)
 
 
-def by_the_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
+def run_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
     """Run pytest with the kit plugin in a folder without tests. Return its exit code and output."""
     (folder / "flag.toml").write_text(f"[hierarchy.app.resource.flag]\n{example}")
     argv = (sys.executable, "-m", "pytest", "-q", "--kage-kit", kit, "--kage-example", "flag.toml")
@@ -112,12 +114,12 @@ def by_the_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
 @pytest.mark.skipif(STATE.exists(), reason="nothing is tried on a node")
 def test_plugin_tests_kit_from_example_config_alone(tmp_path: Path) -> None:
     example = f'kit = "flag"\npath = "{tmp_path}/flag"'
-    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:FlagKit", example)
+    code, said = run_plugin(tmp_path, "tests.kits.test_contract:FlagKit", example)
     assert code == pytest.ExitCode.OK, said
-    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:OnlyOnce", example)
+    code, said = run_plugin(tmp_path, "tests.kits.test_contract:OnlyOnce", example)
     assert code == pytest.ExitCode.TESTS_FAILED, said
     assert "OnlyOnce::TestContract::test_each_action_may_run_twice" in said
-    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:Flag", example)
+    code, said = run_plugin(tmp_path, "tests.kits.test_contract:Flag", example)
     assert code == pytest.ExitCode.USAGE_ERROR, said
 
 

@@ -17,32 +17,32 @@ from pathlib import Path
 from typing import Any
 
 from agent.process.runner import Runner
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed
 from recovery_kits.mirror.md.array import Array, ArrayState, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
-from recovery_kits.mirror.md.rejoin import FullCopy, union
+from recovery_kits.mirror.md.rejoin import FullResync, chunks_to_resync
 from recovery_kits.mirror.md.superblock import NoLeg
 
-UUID_OF_LAB = array_uuid("lab", "mirror-r0")
+ARRAY_UUID = array_uuid("lab", "mirror-r0")
 CHUNK = 65536
-LIMIT_S = 60.0  # Emulated guests are slow.
+TIMEOUT_S = 60.0  # Emulated guests are slow.
 
 
-class Hands:
+class ArrayDriver:
     """The operations that md tests can call by name. Other names are looked up on the `Array` itself."""
 
     def __init__(self, device: str, disk: str) -> None:
         self._device, self._disk = device, disk
-        self._blocking = Blocking("lab", limit_s=LIMIT_S)
+        self._blocking = BlockingRunner("lab", timeout_s=TIMEOUT_S)
         self._run = Runner(Path("/run/kagemusha/output"))
-        self.array = Array(device, UUID_OF_LAB, disk, run=self._run, blocking=self._blocking)
+        self.array = Array(device, ARRAY_UUID, disk, run=self._run, blocking=self._blocking)
 
     async def on(self, disk: str) -> None:
         """Use `disk` as the local disk from now on, in order to act as a different node."""
         self._disk = disk
-        self.array = Array(self._device, UUID_OF_LAB, disk, run=self._run, blocking=self._blocking)
+        self.array = Array(self._device, ARRAY_UUID, disk, run=self._run, blocking=self._blocking)
 
     async def write(self, at: int, chunks: int, device: str = "") -> None:
         """Write random chunks, starting at chunk `at`, to the array or to `device`, with O_DIRECT and
@@ -61,7 +61,7 @@ class Hands:
         resync.
         """
         needed = await self.union(f"/dev/{device}")
-        if isinstance(needed, FullCopy):
+        if isinstance(needed, FullResync):
             await self.array.add(device)
             return needed.reason
         await self.array.re_add(device, needed)
@@ -69,26 +69,26 @@ class Hands:
 
     async def re_add(self, device: str, ranges: list[list[int]]) -> None:
         """Re-add a leg to the array, and resync the given ranges of chunks."""
-        await self.array.re_add(device, Chunks.of((first, last) for first, last in ranges))
+        await self.array.re_add(device, Chunks.from_ranges((first, last) for first, last in ranges))
 
     async def needed(self, device: str) -> str | list[tuple[int, int]]:
         """Return the chunk ranges that `rejoin` would resync, or the reason why it needs a full resync."""
         needed = await self.union(device)
-        return needed.reason if isinstance(needed, FullCopy) else list(needed.ranges)
+        return needed.reason if isinstance(needed, FullResync) else list(needed.ranges)
 
     async def union(self, device: str) -> Any:
         running = await self._read(self._disk)
         assert isinstance(running, Leg)
-        return union(running, await self._read(device))
+        return chunks_to_resync(running, await self._read(device))
 
     async def idle(self) -> int:
         """Wait until no resync is running, and return the number of missing legs."""
-        state = await self._until(self.array.state, is_idle)
+        state = await self._poll_until(self.array.state, is_idle)
         return int(state.degraded)
 
     async def settled(self, device: str) -> None:
         """Wait until md has cleared all bits in the leg's write-intent bitmap."""
-        await self._until(lambda: self.leg(device), lambda leg: leg.get("dirty") == ())
+        await self._poll_until(lambda: self.leg(device), lambda leg: leg.get("dirty") == ())
 
     async def differing(self, one: str, other: str, data_at: int) -> list[int]:
         """Return the numbers of the 64 KiB chunks that differ between the backing files of two legs."""
@@ -96,7 +96,7 @@ class Hands:
 
     async def hanging(self, name: str) -> dict[str, Any]:
         """Wait until the named leg has writes in flight, and return the array's state."""
-        state: ArrayState = await self._until(self.array.state, lambda state: has_writes(state, name))
+        state: ArrayState = await self._poll_until(self.array.state, lambda state: has_writes(state, name))
         return asdict(state)
 
     async def leg(self, device: str) -> dict[str, Any]:
@@ -105,18 +105,18 @@ class Hands:
         """
         found = await self._read(device)
         if isinstance(found, NoLeg):
-            return {"no": found.what.value, "why": found.why}
-        known = asdict(found.superblock) | {"features": int(found.superblock.features), "why": found.why}
+            return {"no": found.kind.value, "why": found.problem}
+        known = asdict(found.superblock) | {"features": int(found.superblock.features), "why": found.problem}
         known |= {"is_recovering": found.superblock.is_recovering}
         if found.bitmap is not None:
             known |= {"dirty": found.bitmap.dirty.ranges, "bitmap": asdict(found.bitmap.header)}
         return known
 
-    async def _until(self, look: Callable[[], Awaitable[Any]], holds: Callable[[Any], bool]) -> Any:
+    async def _poll_until(self, poll: Callable[[], Awaitable[Any]], predicate: Callable[[Any], bool]) -> Any:
         """Call `poll` until its result satisfies `predicate`, and return that result. The caller sets the
         timeout.
         """
-        while not holds(result := await look()):  # noqa: ASYNC110 (the kernel sends no notification)
+        while not predicate(result := await poll()):  # noqa: ASYNC110 (the kernel sends no notification)
             await asyncio.sleep(0.1)
         return result
 
@@ -157,12 +157,12 @@ async def main(text: str) -> None:
     """Run the calls in the JSON request `text`, and print their results as JSON."""
     request = json.loads(text)
     calls = request.pop("calls")
-    driver, done = Hands(**request), list[dict[str, Any]]()
+    driver, done = ArrayDriver(**request), list[dict[str, Any]]()
     for verb, *arguments in calls:
         started = time.monotonic()
         operation = getattr(driver, verb, None) or getattr(driver.array, verb)
         try:
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 answer = {"answer": await operation(*arguments)}
         except (OSError, CommandFailed) as error:
             answer = {"error": str(error)}

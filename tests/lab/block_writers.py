@@ -27,7 +27,9 @@ UNWRITTEN, CORRUPT = 0, -1  # Sentinel values for a write id.
 WRITERS = 8
 _HOT_BLOCKS = 32  # A third of all writes go to these blocks, so that concurrent writes overlap.
 _LENGTHS = (1, 1, 1, 2, 4, 16)  # in blocks
-_PAUSE_S = 0.01  # Maximum pause between writes. It leaves CPU time for the kit on the guest's single core.
+_MAX_PAUSE_S = (
+    0.01  # Maximum pause between writes. It leaves CPU time for the kit on the guest's single core.
+)
 _SIGNAL_POLL_S = 0.1
 _STAMP = struct.Struct("<QQ")  # the block's number and the write's id, repeated throughout the block
 
@@ -88,7 +90,7 @@ class Writers:
                 os.fdatasync(file)
             with self._lock:
                 os.write(sys.stdout.fileno(), f"{start} {next(self._clock)} {first} {length}\n".encode())
-            time.sleep(rng.uniform(0, _PAUSE_S))
+            time.sleep(rng.uniform(0, _MAX_PAUSE_S))
 
 
 if __name__ == "__main__":

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-CONNECT_LIMIT_S = 20.0
-SEND_LIMIT_S = 10
+CONNECT_TIMEOUT_S = 20.0
+SEND_TIMEOUT_S = 10
 Message = dict[str, Any]
 
 
-class Silent(Exception):
+class GuestUnresponsiveError(Exception):
     """The guest is powered off, or did not respond on its control channel before the timeout."""
 
 
@@ -27,7 +27,7 @@ def listen(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
     listener.listen(1)
-    listener.settimeout(CONNECT_LIMIT_S)
+    listener.settimeout(CONNECT_TIMEOUT_S)
     return listener
 
 
@@ -41,36 +41,38 @@ class Channel:
         self._name, self._on_message = name, on_message
         self._socket, _ = listener.accept()
         self._socket.settimeout(None)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_LIMIT_S, 0))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_TIMEOUT_S, 0))
         self._numbers = itertools.count(1)
         self._sending = threading.Lock()
-        self._lock = threading.Lock()  # Protects `_waiting` and `_closed`.
+        self._lock = threading.Lock()  # Protects `_waiting` and `_check_flow`.
         self._waiting: dict[int, queue.Queue[Message]] = {}
-        self._ended = False
+        self._closed = False
         self._thread = threading.Thread(target=self._read, name=f"{name}: channel", daemon=True)
         self._thread.start()
 
-    def ask(self, do: str, limit_s: float, **what: Any) -> Message:
+    def request(self, action: str, timeout_s: float, **fields: Any) -> Message:
         """Send a request to the guest's control server (`tests.lab.inside`) and return its response.
 
         Raise GuestUnresponsiveError if the guest is off or does not respond within `timeout_s` seconds.
         """
         number, responses = next(self._numbers), queue.Queue[Message](1)
-        line = json.dumps({"id": number, "do": do, **what}) + "\n"
+        line = json.dumps({"id": number, "do": action, **fields}) + "\n"
         with self._lock:
-            if self._ended:
-                raise Silent(f"{self._name} is off")
+            if self._closed:
+                raise GuestUnresponsiveError(f"{self._name} is off")
             self._waiting[number] = responses
         try:
             self._send(line.encode())
-            response = responses.get(timeout=limit_s)
+            response = responses.get(timeout=timeout_s)
         except (BlockingIOError, queue.Empty):
-            raise Silent(f"{self._name} did not respond to a {do} request within {limit_s:g} s") from None
+            raise GuestUnresponsiveError(
+                f"{self._name} did not respond to a {action} request within {timeout_s:g} s"
+            ) from None
         finally:
             with self._lock:
                 self._waiting.pop(number, None)
         if not response:
-            raise Silent(f"{self._name} powered off before it responded")
+            raise GuestUnresponsiveError(f"{self._name} powered off before it responded")
         return response
 
     def close(self) -> None:
@@ -91,9 +93,9 @@ class Channel:
         while data := self._receive():
             *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
-                self._take(json.loads(line))
+                self._dispatch(json.loads(line))
         with self._lock:
-            self._ended = True
+            self._closed = True
             for responses in self._waiting.values():
                 responses.put_nowait({})
 
@@ -103,7 +105,7 @@ class Channel:
         except ConnectionError:
             return b""
 
-    def _take(self, message: Message) -> None:
+    def _dispatch(self, message: Message) -> None:
         if "id" not in message:
             self._on_message(message)
             return

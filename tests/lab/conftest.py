@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab import image, pair
-from tests.lab.lab import QUICK, VmLab
+from tests.lab.lab import DEFAULT_GUEST, VmLab
 from tests.lab.mirror_lab import MirrorLab
-from tests.lab.replicated import Replicated
+from tests.lab.mirrored_cluster import MirroredCluster
 from tests.machines.settings import Settings
 from tests.support.logs import LOGS, tails
 
@@ -21,7 +21,7 @@ def built() -> None:
     """Skip the test unless the host can run guests and the lab's images are built."""
     try:
         image.require()
-    except image.NotBuilt as exc:
+    except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
 
 
@@ -36,11 +36,11 @@ def lab(built: None) -> Iterator[VmLab]:
 @pytest.fixture(scope="module")
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     """Provide a two-node mirror that is in service and mounted on db-01, with both replicas in sync."""
-    with VmLab(pair.NODES, pair.DISK_MB, kind=QUICK) as lab:
+    with VmLab(pair.NODES, pair.DISK_MB, kind=DEFAULT_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
         mirror = MirrorLab(lab)
-        mirror.begin()
+        mirror.set_up()
         yield mirror
 
 
@@ -48,9 +48,9 @@ def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
 def calm(mirror: MirrorLab) -> Iterator[MirrorLab]:
     """Provide `mirror` once both replicas are in the in-sync set, and heal the network after the test."""
     mirror.wait_leg(pair.SOURCE, "in-sync")
-    mirror.wait_asked(pair.SOURCE, pair.BOTH)
+    mirror.wait_requested_set(pair.SOURCE, pair.BOTH)
     yield mirror
-    mirror.lab.mend()
+    mirror.lab.heal()
 
 
 @pytest.fixture(scope="module")
@@ -60,12 +60,12 @@ def settings() -> Settings:
 
 
 @pytest.fixture(scope="module")
-def cluster(built: None, settings: Settings, request: pytest.FixtureRequest) -> Iterator[Replicated]:
+def cluster(built: None, settings: Settings, request: pytest.FixtureRequest) -> Iterator[MirroredCluster]:
     """Provide the reference cluster in service on a mirror with both replicas in sync.
 
     All tests of a module share the cluster, so each must leave it in that state.
     """
-    with Replicated(settings, kind=QUICK) as cluster:
+    with MirroredCluster(settings, kind=DEFAULT_GUEST) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
-        cluster.begin()
+        cluster.set_up()
         yield cluster

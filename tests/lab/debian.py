@@ -19,7 +19,7 @@ from tests.lab import image, uml
 
 PACKAGES = ("systemd-sysv", "dbus", "iproute2", "openssh-server", "openssh-client", "python3")
 PROGRAMS = ("mmdebstrap", "debugfs")
-HANDS = Path(__file__).with_name("inside.py")
+CONTROL_SERVER = Path(__file__).with_name("inside.py")
 UNIT = f"""[Service]
 ExecStart=/usr/bin/python3 -I -S -B /usr/local/lib/inside.py {uml.LINE}
 Restart=always
@@ -48,7 +48,7 @@ chroot "$1" depmod "$(ls {image.UML_MODULES})"
 
 
 @dataclass(frozen=True)
-class Root:
+class RootImage:
     """A Debian root image and the recipe that builds it."""
 
     name: str
@@ -66,14 +66,14 @@ class Root:
         image.
         """
         image.require()
-        if why := why_not():
-            raise image.NotBuilt(why)
+        if why := unsupported_reason():
+            raise image.LabUnavailableError(why)
         if not self._is_fresh():
-            raise image.NotBuilt(f"run `make lab` and `python -m tests.lab.debian {self.name}`")
+            raise image.LabUnavailableError(f"run `make lab` and `python -m tests.lab.debian {self.name}`")
 
     def build(self) -> None:
         """Build the image under the build lock, unless it is up to date."""
-        with image.building():
+        with image.build_lock():
             if self._is_fresh():
                 return
             tree = image.BUILD / self.name
@@ -82,7 +82,7 @@ class Root:
             self.image.unlink(missing_ok=True)
             _run("mke2fs", "-q", "-t", "ext4", "-d", str(tree), str(self.image), f"{self.size_mb}M")
             shutil.rmtree(tree)
-            self._stamp.write_text(self._wanted())
+            self._stamp.write_text(self._source_digest())
 
     def _install(self, tree: Path) -> None:
         packages = ",".join((*PACKAGES, *self.packages))
@@ -91,25 +91,25 @@ class Root:
         slim = (f"--dpkgopt=path-exclude={pattern}" for pattern in left_out)
         # A private mount namespace removes mmdebstrap's mounts when it exits, even if it is killed.
         _run("unshare", "--mount", "mmdebstrap", *options, *slim, "bookworm", str(tree))
-        shutil.copyfile(HANDS, tree / "usr/local/lib/inside.py")
+        shutil.copyfile(CONTROL_SERVER, tree / "usr/local/lib/inside.py")
         (tree / "etc/systemd/system/lab.service").write_text(UNIT)
         _run("sh", "-euc", PREPARE + self.prepare, "prepare", str(tree))
 
     def _is_fresh(self) -> bool:
-        return self._stamp.exists() and self._stamp.read_text() == self._wanted()
+        return self._stamp.exists() and self._stamp.read_text() == self._source_digest()
 
-    def _wanted(self) -> str:
+    def _source_digest(self) -> str:
         kernel = image.UML.read_bytes() if self.prepare else b""  # The image contains this kernel's modules.
-        return hashlib.sha256(Path(__file__).read_bytes() + HANDS.read_bytes() + kernel).hexdigest()
+        return hashlib.sha256(Path(__file__).read_bytes() + CONTROL_SERVER.read_bytes() + kernel).hexdigest()
 
     @property
     def _stamp(self) -> Path:
         return image.BUILD / f"{self.name}.built"
 
 
-BARE = Root("debian", 1024)
+BARE = RootImage("debian", 1024)
 # The packages that examples/postgresql installs, and those that a Debian EC2 instance already has.
-DATABASE = Root(
+DATABASE = RootImage(
     "database",
     2048,
     ("initramfs-tools", "kmod", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
@@ -118,13 +118,13 @@ DATABASE = Root(
 ROOTS = {root.name: root for root in (BARE, DATABASE)}
 
 
-def why_not() -> str:
+def unsupported_reason() -> str:
     """Return the reason why this host cannot build Debian images, or "" if it can."""
     missing = [program for program in PROGRAMS if not shutil.which(program)]
     return f"a bare Debian needs {', '.join(missing)}: run requirements/bootstrap.sh" if missing else ""
 
 
-def put(root: Path, files: dict[str, Path]) -> None:
+def copy_into_image(root: Path, files: dict[str, Path]) -> None:
     """Copy host files into an unmounted image. `files` maps a path in the image to a file on the host.
 
     The target directories must already exist in the image.
@@ -137,9 +137,9 @@ def put(root: Path, files: dict[str, Path]) -> None:
 
 
 def _run(*argv: str) -> None:
-    subprocess.run(argv, check=True, timeout=image.LIMIT_S)
+    subprocess.run(argv, check=True, timeout=image.TIMEOUT_S)
 
 
 if __name__ == "__main__":
     (name,) = sys.argv[1:] or (BARE.name,)
-    image.build_if_possible(image.why_not() or why_not(), ROOTS[name].build)
+    image.build_if_possible(image.unsupported_reason() or unsupported_reason(), ROOTS[name].build)

@@ -27,11 +27,11 @@ from pathlib import Path
 from tests.lab.nbd import Command, Connection, Request
 
 CACHE_BYTES = 128 * 1024 * 1024
-END_LIMIT_S = 30.0
+STOP_TIMEOUT_S = 30.0
 SLOW_S = 0.5
 
 
-class Trouble(Enum):
+class DiskFault(Enum):
     """A fault that can be injected into a simulated disk."""
 
     NONE = auto()
@@ -42,7 +42,7 @@ class Trouble(Enum):
 
 
 # Returns whether the unflushed write with this index (0 is the oldest) survives a power cut.
-Keep = Callable[[int], bool]
+KeepPolicy = Callable[[int], bool]
 
 
 def nothing(_index: int) -> bool:
@@ -55,7 +55,7 @@ def everything(_index: int) -> bool:
     return True
 
 
-def some(seed: int) -> Keep:
+def some(seed: int) -> KeepPolicy:
     """Return a policy that keeps a random half of the unflushed writes in a power cut, determined by
     `seed`.
     """
@@ -81,8 +81,8 @@ class Disk:
             file.truncate(self._size_bytes)
         self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
-        self._trouble = Trouble.NONE
-        self._ending = False
+        self._fault = DiskFault.NONE
+        self._stopping = False
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._listener: socket.socket | None = None
@@ -100,7 +100,7 @@ class Disk:
         fault.
         """
         assert self._thread is None, f"{self.image} is plugged in"
-        self._trouble, self._ending = Trouble.NONE, False
+        self._fault, self._stopping = DiskFault.NONE, False
         path.unlink(missing_ok=True)
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(path))
@@ -110,26 +110,26 @@ class Disk:
         )
         self._thread.start()
 
-    def unplug(self, keep: Keep = everything) -> None:
+    def unplug(self, keep: KeepPolicy = everything) -> None:
         """Stop serving after the client has exited, and roll back the unflushed writes that `keep`
         rejects.
         """
         if self._thread is None or self._listener is None:
             return
         with self._changed:
-            self._ending = True
+            self._stopping = True
             self._changed.notify_all()
         self._listener.shutdown(socket.SHUT_RDWR)  # Interrupts accept() if no client ever connected.
-        self._thread.join(END_LIMIT_S)
+        self._thread.join(STOP_TIMEOUT_S)
         assert not self._thread.is_alive(), f"{self.image} is still in use"
         self._listener.close()
         self._thread = self._listener = None
-        self._lose(keep)
+        self._drop_unflushed(keep)
 
-    def trouble(self, trouble: Trouble) -> None:
+    def set_fault(self, fault: DiskFault) -> None:
         """Inject a fault for all further requests, or clear it with `DiskFault.NONE`."""
         with self._changed:
-            self._trouble = trouble
+            self._fault = fault
             self._changed.notify_all()
 
     def _serve(self, listener: socket.socket) -> None:
@@ -142,28 +142,30 @@ class Disk:
             with client:
                 connection = Connection(client, self._size_bytes)
                 if connection.negotiate():
-                    self._answer_all(connection, file)
+                    self._serve_requests(connection, file)
         except (EOFError, ConnectionError):
             return  # QEMU has exited, for example in a power cut.
         finally:
             os.close(file)
 
-    def _answer_all(self, connection: Connection, file: int) -> None:
+    def _serve_requests(self, connection: Connection, file: int) -> None:
         while (request := connection.receive()).command is not Command.DISCONNECT:
             with self._changed:
-                self._changed.wait_for(lambda: self._ending or self._trouble is not Trouble.SLOW, self.slow_s)
-                self._changed.wait_for(lambda: self._ending or self._trouble is not Trouble.HANG)
-                if self._ending:
+                self._changed.wait_for(
+                    lambda: self._stopping or self._fault is not DiskFault.SLOW, self.slow_s
+                )
+                self._changed.wait_for(lambda: self._stopping or self._fault is not DiskFault.HANG)
+                if self._stopping:
                     return
-                fault = self._trouble
-            if fault is Trouble.FAIL:
+                fault = self._fault
+            if fault is DiskFault.FAIL:
                 connection.reply(request, error=errno.EIO)
-            elif fault is Trouble.FULL and request.command is Command.WRITE:
+            elif fault is DiskFault.FULL and request.command is Command.WRITE:
                 connection.reply(request, error=errno.ENOSPC)
             else:
-                connection.reply(request, self._do(request, file))
+                connection.reply(request, self._execute(request, file))
 
-    def _do(self, request: Request, file: int) -> bytes:
+    def _execute(self, request: Request, file: int) -> bytes:
         match request.command:
             case Command.READ:
                 return os.pread(file, request.length, request.offset)
@@ -183,7 +185,7 @@ class Disk:
         while self._unflushed_bytes > CACHE_BYTES:  # Evict the oldest writes, which makes them durable.
             self._unflushed_bytes -= len(self._unflushed.popleft().after)
 
-    def _lose(self, keep: Keep) -> None:
+    def _drop_unflushed(self, keep: KeepPolicy) -> None:
         with self.image.open("r+b") as file:
             for write in reversed(self._unflushed):
                 file.seek(write.offset)

@@ -8,24 +8,24 @@ from __future__ import annotations
 
 from ipaddress import IPv4Interface
 
-from tests.lab import own_root
-from tests.lab.guest import BOOT_LIMIT_S, Guest
+from tests.lab import nfs_chroot
+from tests.lab.guest import BOOT_TIMEOUT_S, Guest
 from tests.lab.lab import cards
+from tests.lab.mirrored_cluster import TAG, MirroredCluster
+from tests.lab.nfs_chroot import ROOT
 from tests.lab.nfs_client import SHARE
-from tests.lab.own_root import ROOT
-from tests.lab.replicated import TAG, Replicated
 from tests.machines.machine import PROJECT
 from tests.machines.network import Device
 from tests.machines.reference import HIERARCHY, NODES, RESOURCE, VIRTUAL_ADDRESS, agent_argv, environment
 from tests.machines.settings import Settings, overlay
-from tests.machines.supervisor import Supervised
+from tests.machines.supervisor import SupervisedAgent
 
 EXAMPLE = PROJECT / "examples/nfs/cluster.toml"
 NFS = "nfs-dir1"
 ORDER = (TAG, "fs-dir1", NFS, "route-files", "ip-files")  # Dependencies first.
 CLIENT = "app-01"
 # Replacements that adapt the example's names and addresses to the lab.
-_NAMES = {
+_REPLACEMENTS = {
     "hierarchy.files": f"hierarchy.{HIERARCHY}",
     "files-01": NODES[0],
     "files-02": NODES[1],
@@ -39,7 +39,7 @@ _NAMES = {
 _SETTINGS: Settings = {f"{RESOURCE}.{tag}": None for tag in ("cyde_5_0", "cyss_cbgrn")}
 
 
-class FileServers(Replicated):
+class FileServers(MirroredCluster):
     """Two NFS servers that export a mirrored filesystem, and a booted guest `client` that can mount it.
 
     Enter it as a context manager, then call `set_up` to create the mirror.
@@ -51,9 +51,9 @@ class FileServers(Replicated):
         self.client: Guest
         super().__init__(_SETTINGS)
 
-    def _original(self) -> str:
+    def _base_config(self) -> str:
         text = EXAMPLE.read_text()
-        for original, replacement in _NAMES.items():
+        for original, replacement in _REPLACEMENTS.items():
             text = text.replace(original, replacement)
         overrides: Settings = {
             f"{RESOURCE}.route-files.route_tables": self.world.route_tables,
@@ -61,8 +61,10 @@ class FileServers(Replicated):
         }
         return overlay(text, overrides)
 
-    def _supervised(self, name: str, **env: str) -> Supervised:
-        return Supervised(self.machines[name], ("chroot", ROOT, *agent_argv(name)), environment(name) | env)
+    def _create_agent(self, name: str, **env: str) -> SupervisedAgent:
+        return SupervisedAgent(
+            self.machines[name], ("chroot", ROOT, *agent_argv(name)), environment(name) | env
+        )
 
     def _build(self) -> None:
         super()._build()
@@ -70,7 +72,7 @@ class FileServers(Replicated):
         device = Device("eth0", IPv4Interface("10.0.1.11/24"), "02:00:00:00:0a:01")
         self.network.add(CLIENT, (device,))
         self.client.boot(cards(self.network, CLIENT))
-        self.client.wait_up(BOOT_LIMIT_S)
+        self.client.wait_up(BOOT_TIMEOUT_S)
         self.network.set_up(self.client)
 
     def boot(self, *nodes: str) -> None:
@@ -79,7 +81,7 @@ class FileServers(Replicated):
         """
         super().boot(*nodes)
         for name in nodes or NODES:
-            own_root.make(self.machines[name])
+            nfs_chroot.make(self.machines[name])
 
     def close(self) -> None:
         """Power off the NFS client and close the cluster."""
@@ -87,6 +89,6 @@ class FileServers(Replicated):
             self.client.power_off()
         super().close()
 
-    def exported(self, version_file: str) -> str:
+    def exported_path(self, version_file: str) -> str:
         """Return the path that a file in the exported directory has on a server, outside the chroot."""
         return f"{ROOT}{SHARE}/{version_file}"

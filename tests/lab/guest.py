@@ -16,26 +16,26 @@ from pathlib import Path
 from typing import Any
 
 from tests.lab import disk, qemu
-from tests.lab.channel import Channel, Message, Silent, listen
-from tests.lab.disk import Disk, Keep
-from tests.machines.machine import CommandFailed, Machine, Process, wait_until
+from tests.lab.channel import Channel, GuestUnresponsiveError, Message, listen
+from tests.lab.disk import Disk, KeepPolicy
+from tests.machines.machine import CommandFailedError, Machine, Process, wait_until
 
 STATE_MB = 64
 BUSYBOX = "/run/busybox"
-BOOT_LIMIT_S = 120.0  # A boot takes five seconds on an idle host.
-ANSWER_MARGIN_S = 20.0  # Added to a command's own timeout, because an emulated guest responds slowly.
-END_LIMIT_S = 20.0
-LOOK_S = 0.5
+BOOT_TIMEOUT_S = 120.0  # A boot takes five seconds on an idle host.
+RESPONSE_MARGIN_S = 20.0  # Added to a command's own timeout, because an emulated guest responds slowly.
+STOP_TIMEOUT_S = 20.0
+GUEST_POLL_INTERVAL_S = 0.5
 
 
-def look_until(condition: Callable[[], object], within_s: float, what: str) -> None:
+def poll_until(condition: Callable[[], object], timeout_s: float, description: str) -> None:
     """Poll a condition that queries a guest, at a long interval because each query slows an emulated
     guest.
     """
-    wait_until(condition, within_s, what, LOOK_S)
+    wait_until(condition, timeout_s, description, GUEST_POLL_INTERVAL_S)
 
 
-class Spawned:
+class GuestProcess:
     """A background process in a guest. Its output is forwarded to a log file on the host."""
 
     def __init__(self, guest: Guest, pid: int, log: Path) -> None:
@@ -43,15 +43,15 @@ class Spawned:
         log.touch()
         self._guest = guest
         self._code: int | None = None
-        self._ended = threading.Event()
+        self._exited = threading.Event()
 
     @property
     def running(self) -> bool:
         """Return whether the process is still running."""
-        return not self._ended.is_set()
+        return not self._exited.is_set()
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """Return the process's output so far, without an incomplete last line."""
         text = self.log.read_text()
         return text[: text.rfind("\n") + 1]
@@ -61,33 +61,33 @@ class Spawned:
         if self.running:
             self._guest.run("kill", f"-{number.value}", str(self.pid), check=False)
 
-    def wait(self, within_s: float) -> int | None:
+    def wait(self, timeout_s: float) -> int | None:
         """Wait for the process to exit, and return its exit code, or None if the guest was powered off first.
 
         Raise subprocess.TimeoutExpired after `timeout_s` seconds.
         """
-        if not self._ended.wait(within_s):
-            raise subprocess.TimeoutExpired(str(self.pid), within_s)
+        if not self._exited.wait(timeout_s):
+            raise subprocess.TimeoutExpired(str(self.pid), timeout_s)
         return self._code
 
-    def stop(self, within_s: float = 20.0) -> None:
+    def stop(self, timeout_s: float = 20.0) -> None:
         """Send SIGTERM, then SIGKILL if the process has not exited within `timeout_s` seconds."""
         self.send(signal.SIGTERM)
         try:
-            self.wait(within_s)
+            self.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.send(signal.SIGKILL)
-            self.wait(within_s)
+            self.wait(timeout_s)
 
-    def write(self, text: str) -> None:
+    def append_output(self, text: str) -> None:
         """Append output that was received from the guest to the process's log file."""
         with self.log.open("a") as log:
             log.write(text)
 
-    def end(self, code: int | None) -> None:
+    def mark_exited(self, code: int | None) -> None:
         """Record that the process has exited with `code`, or with None because the guest was powered off."""
         self._code = code
-        self._ended.set()
+        self._exited.set()
 
 
 class Guest:
@@ -104,7 +104,7 @@ class Guest:
         self.data = Disk(directory / f"{name}.data.img", disk_mb)
         self.state = Disk(directory / f"{name}.state.img", STATE_MB)
         subprocess.run(["mke2fs", "-q", "-t", "ext4", str(self.state.image)], check=True, timeout=60)
-        self._spawned: dict[int, Spawned] = {}
+        self._spawned: dict[int, GuestProcess] = {}
         self._up = threading.Event()
         self._process: Process | None = None
         # Serves the root filesystem (QEMU) or the disks (User-Mode Linux).
@@ -144,18 +144,18 @@ class Guest:
             self._channel = Channel(self.name, control, self._on_message)
             self._monitor = qemu.Monitor(monitor)
 
-    def wait_up(self, within_s: float = BOOT_LIMIT_S) -> None:
+    def wait_up(self, timeout_s: float = BOOT_TIMEOUT_S) -> None:
         """Wait until the guest accepts commands.
 
         Raise WaitTimeoutError on timeout, or GuestUnresponsiveError if the guest powers off while it boots.
         """
-        wait_until(lambda: self._up.is_set() or not self.on, within_s, f"{self.name} is up")
+        wait_until(lambda: self._up.is_set() or not self.on, timeout_s, f"{self.name} is up")
         if not self.on:
             logs = sorted(self.logs.glob(f"{self.name}.*.log"))
             tails = [log.read_text(errors="replace")[-2000:] for log in logs]
-            raise Silent("\n".join([f"{self.name} powered off during boot", *tails]))
+            raise GuestUnresponsiveError("\n".join([f"{self.name} powered off during boot", *tails]))
 
-    def power_cut(self, keep: Keep = disk.nothing) -> None:
+    def power_cut(self, keep: KeepPolicy = disk.nothing) -> None:
         """Kill the guest, wait for it to exit, and roll back the unflushed disk writes that `keep` rejects.
 
         A guest that is already off keeps all its writes.
@@ -163,7 +163,7 @@ class Guest:
         keep = keep if self.on else disk.everything
         if self._process is not None:
             self._send(signal.SIGKILL)
-            wait_until(self._has_ended, END_LIMIT_S, f"{self.name} has exited")
+            wait_until(self._has_exited, STOP_TIMEOUT_S, f"{self.name} has exited")
         if self._server is not None:
             self._server.stop()
         for connection in (self._channel, self._monitor):
@@ -173,7 +173,7 @@ class Guest:
         self.data.unplug(keep)
         self.state.unplug(keep)
         for process in self._spawned.values():
-            process.end(None)
+            process.mark_exited(None)
         self._spawned.clear()
 
     def _send(self, number: signal.Signals) -> None:
@@ -197,7 +197,7 @@ class Guest:
         The guest stays off until the next call to `boot`.
         """
         self.spawn(BUSYBOX, "reboot", "-f", log=f"{self.name}.reboot.log")
-        wait_until(lambda: not self.on, END_LIMIT_S, f"{self.name} is off")
+        wait_until(lambda: not self.on, STOP_TIMEOUT_S, f"{self.name} is off")
 
     def freeze(self) -> None:
         """Pause the guest with SIGSTOP, as a hypervisor would."""
@@ -209,12 +209,12 @@ class Guest:
         self._send(signal.SIGCONT)
         self._process.resume()
 
-    def carrier(self, device: str, *, up: bool) -> None:
+    def set_carrier(self, device: str, *, up: bool) -> None:
         """Set the link state of a network card, as if its cable were plugged in or pulled."""
         assert self._monitor
         self._monitor.set_link(device, up=up)
 
-    def _has_ended(self) -> bool:
+    def _has_exited(self) -> bool:
         assert self._process
         self._process.resume()
         return not self.on
@@ -226,7 +226,7 @@ class Guest:
         *argv: str,
         env: Mapping[str, str] | None = None,
         stdin: str = "",
-        within_s: float = 60.0,
+        timeout_s: float = 60.0,
         check: bool = True,
     ) -> str:
         """Run a command in the guest and return its standard output.
@@ -235,28 +235,28 @@ class Guest:
         kill the command and raise subprocess.TimeoutExpired, even if the command is blocked in the kernel.
         Raise GuestUnresponsiveError if the guest itself hangs.
         """
-        request = {"argv": argv, "env": dict(env or {}), "stdin": stdin, "within_s": within_s}
-        done = self._ask("run", within_s + ANSWER_MARGIN_S, **request)
+        request = {"argv": argv, "env": dict(env or {}), "stdin": stdin, "within_s": timeout_s}
+        done = self._request("run", timeout_s + RESPONSE_MARGIN_S, **request)
         if done["code"] is None:
-            raise subprocess.TimeoutExpired(argv, within_s, done["out"], done["err"])
+            raise subprocess.TimeoutExpired(argv, timeout_s, done["out"], done["err"])
         if check and done["code"] != 0:
-            raise CommandFailed(self.name, argv, done["code"], done["out"] + done["err"])
+            raise CommandFailedError(self.name, argv, done["code"], done["out"] + done["err"])
         output: str = done["out"]
         return output
 
-    def shell(self, text: str, within_s: float = 60.0) -> str:
+    def shell(self, text: str, timeout_s: float = 60.0) -> str:
         """Run a bash script in the guest and return its standard output. The script stops at the first
         failure.
         """
-        return self.run("bash", "-euc", text, within_s=within_s)
+        return self.run("bash", "-euc", text, timeout_s=timeout_s)
 
-    def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Spawned:
+    def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> GuestProcess:
         """Start a background command in the guest, with its output in the file `log` in the host's log
         directory.
         """
-        response = self._ask("spawn", ANSWER_MARGIN_S, argv=argv, env=dict(env or {}), log=log)
+        response = self._request("spawn", RESPONSE_MARGIN_S, argv=argv, env=dict(env or {}), log=log)
         if "error" in response:
-            raise CommandFailed(self.name, argv, 127, response["error"])
+            raise CommandFailedError(self.name, argv, 127, response["error"])
         return self._spawned[response["pid"]]
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
@@ -268,29 +268,29 @@ class Guest:
         """Return the contents of a file in the guest."""
         return self.run("cat", path)
 
-    def http(self, socket: str, method: str, target: str, body: str | None, within_s: float) -> Message:
+    def http(self, socket: str, method: str, target: str, body: str | None, timeout_s: float) -> Message:
         """Send an HTTP request to a Unix socket in the guest.
 
         Return {"status": …, "text": …}, or {"error": …} with the name of the exception.
         """
-        request = {"socket": socket, "method": method, "target": target, "body": body, "within_s": within_s}
-        return self._ask("http", within_s + ANSWER_MARGIN_S, **request)
+        request = {"socket": socket, "method": method, "target": target, "body": body, "within_s": timeout_s}
+        return self._request("http", timeout_s + RESPONSE_MARGIN_S, **request)
 
-    def _ask(self, do: str, limit_s: float, **what: Any) -> Message:
+    def _request(self, action: str, timeout_s: float, **fields: Any) -> Message:
         if self._channel is None:
-            raise Silent(f"{self.name} is off")
-        return self._channel.ask(do, limit_s, **what)
+            raise GuestUnresponsiveError(f"{self.name} is off")
+        return self._channel.request(action, timeout_s, **fields)
 
     def _on_message(self, message: Message) -> None:
         match message:
             case {"up": _}:
                 self._up.set()
             case {"began": pid, "log": log}:
-                self._spawned[pid] = Spawned(self, pid, self.logs / log)
+                self._spawned[pid] = GuestProcess(self, pid, self.logs / log)
             case {"output": pid, "text": text}:
-                self._spawned[pid].write(text)
+                self._spawned[pid].append_output(text)
             case {"ended": pid, "code": code}:
-                self._spawned[pid].end(code)
+                self._spawned[pid].mark_exited(code)
 
     def _path(self, name: str) -> Path:
         return self._directory / f"{self.name}.{name}"

@@ -39,10 +39,10 @@ PACKAGES = (
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
 PROGRAMS = ("qemu-system-x86_64", VIRTIOFSD, str(UML), "mke2fs", "depmod", "gcc")
 MERGED = ("bin", "lib", "lib64", "sbin")  # Symlinks into /usr on the host, and therefore also in the image.
-LIMIT_S = 600.0
+TIMEOUT_S = 600.0
 
 
-class NotBuilt(Exception):
+class LabUnavailableError(Exception):
     """This host cannot run the VM lab, or its images are not built. The message gives the reason and the
     fix.
     """
@@ -50,13 +50,13 @@ class NotBuilt(Exception):
 
 def require() -> None:
     """Raise LabUnavailableError unless this host can run guests and their images are up to date."""
-    if why := why_not():
-        raise NotBuilt(why)
+    if why := unsupported_reason():
+        raise LabUnavailableError(why)
     if not _is_fresh():
-        raise NotBuilt("the VM lab is not built or is out of date: run `make lab`")
+        raise LabUnavailableError("the VM lab is not built or is out of date: run `make lab`")
 
 
-def why_not() -> str:
+def unsupported_reason() -> str:
     """Return the reason why this host cannot run guests, or "" if it can."""
     if os.geteuid() != 0:
         return "the VM lab needs root"
@@ -69,7 +69,7 @@ def why_not() -> str:
 
 
 @contextmanager
-def building() -> Iterator[None]:
+def build_lock() -> Iterator[None]:
     """Hold an exclusive lock on the build directory for the duration of the `with` block."""
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
@@ -79,7 +79,7 @@ def building() -> Iterator[None]:
 
 def build() -> None:
     """Build the kernel, initramfs and package image under the build lock, unless they are up to date."""
-    with building():
+    with build_lock():
         if _is_fresh():
             return
         packages, tree = BUILD / "packages", BUILD / "tree"
@@ -99,7 +99,7 @@ def build() -> None:
         _make_image(tree)
         for folder in (packages, tree):
             shutil.rmtree(folder)
-        _stamp().write_text(_wanted())
+        _stamp().write_text(_source_digest())
 
 
 def _download(to: Path) -> None:
@@ -123,7 +123,7 @@ def _unpack(packages: Path, tree: Path) -> None:
         (tree / name).symlink_to(f"usr/{name}")
     for package in sorted(packages.glob("*.deb")):
         tar = subprocess.run(
-            ["dpkg-deb", "--fsys-tarfile", str(package)], check=True, capture_output=True, timeout=LIMIT_S
+            ["dpkg-deb", "--fsys-tarfile", str(package)], check=True, capture_output=True, timeout=TIMEOUT_S
         )
         _run("tar", "-x", "--keep-directory-symlink", "-C", str(tree), stdin=tar.stdout)
 
@@ -137,31 +137,31 @@ def _make_image(tree: Path) -> None:
 
 def _run(*argv: str, stdin: bytes = b"") -> str:
     env = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
-    done = subprocess.run(argv, input=stdin, check=True, stdout=subprocess.PIPE, env=env, timeout=LIMIT_S)
+    done = subprocess.run(argv, input=stdin, check=True, stdout=subprocess.PIPE, env=env, timeout=TIMEOUT_S)
     return done.stdout.decode()
 
 
 def _is_fresh() -> bool:
     stamp = _stamp()
-    return stamp.exists() and stamp.read_text() == _wanted()
+    return stamp.exists() and stamp.read_text() == _source_digest()
 
 
 def _stamp() -> Path:
     return BUILD / "built"
 
 
-def _wanted() -> str:
+def _source_digest() -> str:
     sources = map(Path(__file__).with_name, ("image.py", "initramfs.py", "init.sh", "one_event.c"))
     return hashlib.sha256(b"".join(source.read_bytes() for source in (*sources, UML))).hexdigest()
 
 
-def build_if_possible(why_not: str, build: Callable[[], None]) -> None:
+def build_if_possible(reason: str, build: Callable[[], None]) -> None:
     """Call `build`, or print `reason` if it is not empty. A host that cannot run guests is not an error."""
-    if why_not:
-        print(f"lab: {why_not}; its tests will be skipped", file=sys.stderr)
+    if reason:
+        print(f"lab: {reason}; its tests will be skipped", file=sys.stderr)
     else:
         build()
 
 
 if __name__ == "__main__":
-    build_if_possible(why_not(), build)
+    build_if_possible(unsupported_reason(), build)

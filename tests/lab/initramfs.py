@@ -32,7 +32,7 @@ def initramfs(modules: Path, busybox: Path) -> bytes:
     for name, source in (("init", init), ("bin/busybox", busybox)):
         entries[name] = _Entry(name, stat.S_IFREG | 0o755, source.read_bytes())
     base = f"lib/modules/{modules.name}"
-    needs = _needs(modules)
+    needs = _dependencies(modules)
     lines = "".join(f"{path}: {' '.join(others)}\n" for path, others in needs.items())
     files = {f"{base}/{path}": (modules / path).read_bytes() for path in needs}
     for name, data in {**files, f"{base}/modules.dep": lines.encode()}.items():
@@ -43,7 +43,7 @@ def initramfs(modules: Path, busybox: Path) -> bytes:
     return b"".join(_packed(number, entry) for number, entry in enumerate([*entries.values(), trailer], 1))
 
 
-def _needs(modules: Path) -> Mapping[str, list[str]]:
+def _dependencies(modules: Path) -> Mapping[str, list[str]]:
     """Map the path of each module in MODULES, and of each of their dependencies, to the paths it depends
     on.
     """

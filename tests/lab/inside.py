@@ -42,7 +42,7 @@ class Port:
             tty.setraw(self._file)
         self._lock = threading.Lock()
 
-    def say(self, message: dict[str, Any]) -> None:
+    def send(self, message: dict[str, Any]) -> None:
         """Send a message to the host as one line of JSON."""
         remaining = memoryview((json.dumps(message) + "\n").encode())
         with self._lock:
@@ -59,14 +59,14 @@ class Port:
                 continue
             *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
-                threading.Thread(target=self._answer, args=(json.loads(line),), daemon=True).start()
+                threading.Thread(target=self._handle, args=(json.loads(line),), daemon=True).start()
 
-    def _answer(self, request: dict[str, Any]) -> None:
+    def _handle(self, request: dict[str, Any]) -> None:
         number, do = request.pop("id"), request.pop("do")
         if do == "spawn":
             self._spawn(number, **request)
         else:
-            self.say({"id": number, **(run if do == "run" else exchange)(**request)})
+            self.send({"id": number, **(run if do == "run" else exchange)(**request)})
 
     def _spawn(self, number: int, argv: list[str], env: dict[str, str], log: str) -> None:
         try:
@@ -79,17 +79,17 @@ class Port:
                 start_new_session=True,
             )
         except OSError as exc:
-            self.say({"id": number, "error": str(exc)})
+            self.send({"id": number, "error": str(exc)})
             return
-        self.say({"began": process.pid, "log": log})
-        self.say({"id": number, "pid": process.pid})
+        self.send({"began": process.pid, "log": log})
+        self.send({"id": number, "pid": process.pid})
         threading.Thread(target=self._relay, args=(process,), daemon=True).start()
-        self.say({"ended": process.pid, "code": process.wait()})
+        self.send({"ended": process.pid, "code": process.wait()})
 
     def _relay(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout
         while data := os.read(process.stdout.fileno(), CHUNK_BYTES):
-            self.say({"output": process.pid, "text": data.decode(errors="replace")})
+            self.send({"output": process.pid, "text": data.decode(errors="replace")})
 
 
 def run(argv: list[str], env: dict[str, str], stdin: str, within_s: float) -> dict[str, Any]:
@@ -155,7 +155,7 @@ def _device() -> str:
 def main() -> None:
     """Announce the guest's boot id to the host, then serve requests."""
     port = Port(sys.argv[1] if sys.argv[1:] else _device())
-    port.say({"up": Path("/proc/sys/kernel/random/boot_id").read_text().strip()})
+    port.send({"up": Path("/proc/sys/kernel/random/boot_id").read_text().strip()})
     port.listen()
 
 

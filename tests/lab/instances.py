@@ -1,4 +1,4 @@
-"""Two simulated EC2 instances with Debian and a blank data disk each, in a VPC set up as in docs/aws.md.
+"""Two simulated EC2 instances with Debian and a blank data disk each, in a VPC set up as in docs/tutorials/aws.md.
 
 They boot from `debian.DATABASE`. Their services and login shells find the AWS test server through systemd's
 default environment.
@@ -31,37 +31,37 @@ class Instances(VmLab):
         super().__init__(root=debian.DATABASE.image)
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
         self.world: World
-        self._empty_mb, self._files = disk_mb, files
+        self._blank_disk_mb, self._files = disk_mb, files
 
     def _build(self) -> None:
         super()._build()
         for guest in self.guests.values():
-            self._equip(guest)
-        self.cloud.begin_routing()
-        self.cloud.lead(self.vpc, VIRTUAL_ADDRESS)
+            self._prepare_disks(guest)
+        self.cloud.start_routing()
+        self.cloud.route_local_traffic(self.vpc, VIRTUAL_ADDRESS)
 
-    def _equip(self, guest: Guest) -> None:
-        guest.state.replace(self._empty_mb << 20)
+    def _prepare_disks(self, guest: Guest) -> None:
+        guest.state.replace(self._blank_disk_mb << 20)
         with TemporaryDirectory() as folder:
             settings = Path(folder) / "aws.conf"
             assignments = " ".join(f"{key}={value}" for key, value in environment(guest.name).items())
             settings.write_text(f"[Manager]\nDefaultEnvironment={assignments}\n")
             files = {**self._files, "/etc/systemd/system.conf.d/aws.conf": settings}
-            debian.put(guest.data.image, files)
+            debian.copy_into_image(guest.data.image, files)
 
-    def launch(self, node: str, further: int) -> None:
+    def launch(self, node: str, offset: int) -> None:
         """Replace a powered-off node with a new instance whose addresses are higher by `offset`, without
         booting it.
         """
         assert not self.guests[node].on
-        addresses = [str(interface.address.ip) for interface in self.network.readdress(node, further)]
+        addresses = [str(interface.address.ip) for interface in self.network.readdress(node, offset)]
         self.world = self.cloud.launch(node, addresses)
         wires = zip(self._cards[node], self._devices(node), strict=True)
         self._cards[node] = tuple(Card(card.device, card.tap, device.mac) for card, device in wires)
         self.guests[node] = self._guest(node)
-        self._equip(self.guests[node])
+        self._prepare_disks(self.guests[node])
 
-    def _furnish(self) -> Network:
+    def _create_network(self) -> Network:
         network = Network(self.vpc, (cloud.ADDRESS, *CLIENTS))
         self.cloud.start(self.vpc)
         self.world = self.cloud.world()

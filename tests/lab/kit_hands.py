@@ -22,10 +22,10 @@ from agent.config.toml.values import Problems
 from agent.process.runner import Runner
 from recovery_kits.contract import Kit, Site, Tools
 from recovery_kits.registry import kits
-from tests.lab.hands import serve
+from tests.lab.kit_rpc import serve
 
 
-class Chain:
+class ChainDriver:
     """The kit instances of a chain of resources, by tag, with dependencies first."""
 
     def __init__(self, node: str, cluster: str, resources: list[tuple[str, dict[str, Any]]]) -> None:
@@ -46,7 +46,7 @@ class Chain:
             )
             self._kits[tag] = kind(parameters, tools)
 
-    async def do(self, request: dict[str, Any]) -> Any:
+    async def handle(self, request: dict[str, Any]) -> Any:
         """Run the kit action that a request from the test names, and return its result."""
         match request:
             case {"do": "restore"}:
@@ -70,4 +70,4 @@ class Chain:
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(Chain(**json.loads(sys.argv[1])).do))
+    asyncio.run(serve(ChainDriver(**json.loads(sys.argv[1])).handle))

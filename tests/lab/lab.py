@@ -20,12 +20,12 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 
 from tests.lab import disk, image
-from tests.lab.disk import Keep
-from tests.lab.guest import BOOT_LIMIT_S, Guest
+from tests.lab.disk import KeepPolicy
+from tests.lab.guest import BOOT_TIMEOUT_S, Guest
 from tests.lab.qemu import Card
 from tests.lab.uml import InstalledGuest, UmlGuest
-from tests.machines.lifetime import Lifetime
 from tests.machines.machine import Machine
+from tests.machines.managed_environment import ManagedEnvironment
 from tests.machines.network import Device, Network
 
 DISK_MB = 320  # xfs needs at least 300 MB. The image is sparse.
@@ -37,7 +37,7 @@ ADDRESSES = {
 }
 
 # Routine runs use the faster User-Mode Linux. `make test-long` uses QEMU, with the kernel of EC2 instances.
-QUICK = Guest if os.environ.get("KAGE_GUESTS") == "emulated" else UmlGuest
+DEFAULT_GUEST = Guest if os.environ.get("KAGE_GUESTS") == "emulated" else UmlGuest
 
 
 def devices(node: str) -> tuple[Device, ...]:
@@ -56,7 +56,7 @@ def cards(network: Network, node: str, user: int = 0) -> tuple[Card, ...]:
     return tuple(Card(device.name, tap, device.mac) for device, tap in network.add_taps(node, user))
 
 
-class VmLab(Lifetime):
+class VmLab(ManagedEnvironment):
     """A context manager that provides virtual machines and their network, without agents or AWS.
 
     The constructor raises `image.LabUnavailableError` if the host cannot run guests.
@@ -82,7 +82,7 @@ class VmLab(Lifetime):
 
     def _build(self) -> None:
         self.vpc.boot()
-        self.network = self._furnish()
+        self.network = self._create_network()
         for name in self.nodes:
             self.guests[name] = self._guest(name)
             self.network.add(name, self._devices(name))
@@ -93,7 +93,7 @@ class VmLab(Lifetime):
             return InstalledGuest(name, self.vpc, self.directory, self._root)
         return self._kind(name, self.vpc, self.directory, self._disk_mb)
 
-    def _furnish(self) -> Network:
+    def _create_network(self) -> Network:
         """Create the network. A subclass also starts any services that the VPC needs before the guests
         boot.
         """
@@ -110,15 +110,15 @@ class VmLab(Lifetime):
             for guest in self.guests.values():
                 cleanup.callback(guest.power_off)
 
-    def start(self, *nodes: str, within_s: float = BOOT_LIMIT_S) -> None:
+    def start(self, *nodes: str, timeout_s: float = BOOT_TIMEOUT_S) -> None:
         """Boot the given guests (default: all), and wait until they are up and connected to the network."""
         for name in nodes or self.nodes:
             self.guests[name].boot(self._cards[name])
         for name in nodes or self.nodes:
-            self.guests[name].wait_up(within_s)
+            self.guests[name].wait_up(timeout_s)
             self.network.set_up(self.guests[name])
 
-    def power_cut(self, node: str, keep: Keep = disk.nothing) -> None:
+    def power_cut(self, node: str, keep: KeepPolicy = disk.nothing) -> None:
         """Cut a guest's power. `keep` selects which of its unflushed disk writes survive."""
         self.guests[node].power_cut(keep)
 
@@ -131,11 +131,11 @@ class VmLab(Lifetime):
         """Drop all packets to and from the named devices of a node (default: all of its devices)."""
         self.network.cut(node, *device_names)
 
-    def part(self, *nodes: str) -> None:
+    def partition(self, *nodes: str) -> None:
         """Drop all packets between the given nodes. They can still reach the VPC."""
-        self.network.part(*nodes)
+        self.network.partition(*nodes)
 
-    def mend(self, node: str | None = None) -> None:
+    def heal(self, node: str | None = None) -> None:
         """Remove any partition, and the network faults of `node` (default: of all nodes)."""
         self.network.heal(node)
 

@@ -39,7 +39,7 @@ def clone_leg(source: Path, target: Path) -> None:
     setting that the kit chose for it.
     """
     leg = read_image(source)
-    assert leg.bitmap is not None, leg.why
+    assert leg.bitmap is not None, leg.problem
     assert leg.superblock.bitmap_at_bytes is not None
     assert (leg.superblock.raid_disks, leg.superblock.number) == (2, 0), leg.superblock
     with source.open("r+b") as first_file, target.open("r+b") as second_file:

@@ -14,27 +14,34 @@ from pathlib import Path
 from typing import Any
 
 from agent.process.runner import Runner
-from recovery_kits.mirror.nbd.devices import DeadLinks, connect, connected, disconnect, find, reconfigure
+from recovery_kits.mirror.nbd.devices import (
+    DeadLinkListener,
+    connect,
+    disconnect,
+    find,
+    is_connected,
+    reconfigure,
+)
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
-from recovery_kits.mirror.server.leg_server import Server
+from recovery_kits.mirror.server.leg_server import DiskServer
 
 USER_TIMEOUT_MS = 600_000  # Long enough that only the NBD request timeout can end a link.
 NEGOTIATION_S, STOP_S = 60.0, 10.0
 
 
-class Hands:
+class LinkDriver:
     """The NBD operations that tests can call by name. Each return value is printed as JSON."""
 
     async def serve(self, **export: Any) -> None:
         await self._server(export).start()
 
     async def stop(self, **export: Any) -> None:
-        await self._server(export).stop(limit_s=STOP_S)
+        await self._server(export).stop(timeout_s=STOP_S)
 
     async def connect(self, address: str, port: int, name: str, identifier: str, timeout_s: int) -> int:
-        session = await negotiate(address, port, name, limit_s=NEGOTIATION_S)
+        session = await negotiate(address, port, name, timeout_s=NEGOTIATION_S)
         with session.detach(user_timeout_ms=USER_TIMEOUT_MS) as sock:
             return await connect(
                 sock,
@@ -46,7 +53,7 @@ class Hands:
             )
 
     async def reconfigure(self, index: int, address: str, port: int, name: str, identifier: str) -> None:
-        session = await negotiate(address, port, name, limit_s=NEGOTIATION_S)
+        session = await negotiate(address, port, name, timeout_s=NEGOTIATION_S)
         with session.detach(user_timeout_ms=USER_TIMEOUT_MS) as sock:
             await reconfigure(index, sock, identifier=identifier)
 
@@ -56,26 +63,26 @@ class Hands:
         return time.monotonic() - started
 
     async def connected(self, index: int) -> bool | None:
-        return await connected(index)
+        return await is_connected(index)
 
     async def find(self, identifier: str) -> int | None:
         return find(identifier)
 
     async def watch(self) -> None:
-        with await DeadLinks.listen() as links:
+        with await DeadLinkListener.listen() as links:
             print("listening", flush=True)
             while True:
                 print(f"dead {await links.next()}", flush=True)
 
-    def _server(self, export: dict[str, Any]) -> Server:
+    def _server(self, export: dict[str, Any]) -> DiskServer:
         export |= {"peers": tuple(export["peers"]), "listen": tuple(export["listen"])}
-        return Server(Export(**export), Path("/run/kagemusha/nbd"), Runner(Path("/run/kagemusha/output")))
+        return DiskServer(Export(**export), Path("/run/kagemusha/nbd"), Runner(Path("/run/kagemusha/output")))
 
 
 async def main(verb: str, arguments: str = "{}") -> None:
     """Run the NBD operation `verb` with keyword arguments given as JSON, and print its result."""
     try:
-        answer = await getattr(Hands(), verb)(**json.loads(arguments))
+        answer = await getattr(LinkDriver(), verb)(**json.loads(arguments))
     except NbdError as error:
         answer = {"error": str(error), "errno": error.errno}
     print(json.dumps(answer), flush=True)

@@ -29,32 +29,32 @@ from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.parameters import MirrorParameters
-from tests.lab.hands import serve
+from tests.lab.kit_rpc import serve
 
 CLUSTER, TAG = "lab", "mirror-dir1"
 
 
-class Voters:
+class FakeVoters:
     """A fake `Replicas` that agrees to every requested in-sync set, but only while the event `available` is
     set.
     """
 
     def __init__(self) -> None:
-        self.open = asyncio.Event()
-        self.open.set()
-        self.listed: tuple[str, ...] = ()
-        self.asked: list[list[str]] = []
+        self.available = asyncio.Event()
+        self.available.set()
+        self.agreed: tuple[str, ...] = ()
+        self.requests: list[list[str]] = []
 
     def in_sync(self) -> tuple[str, ...]:
         """Return the most recently agreed in-sync set."""
-        return self.listed
+        return self.agreed
 
     async def agree(self, nodes: Collection[str]) -> None:
         """Record the request for a new in-sync set, wait until the voters are available, and accept it."""
-        self.asked.append(sorted(nodes))
+        self.requests.append(sorted(nodes))
         print(f"{time.monotonic():.2f} requested in-sync set {sorted(nodes)}", flush=True)
-        await self.open.wait()
-        self.listed = tuple(sorted(nodes))
+        await self.available.wait()
+        self.agreed = tuple(sorted(nodes))
         print(f"{time.monotonic():.2f} agreed on {sorted(nodes)}", flush=True)
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
@@ -62,13 +62,13 @@ class Voters:
         print(f"{time.monotonic():.2f} this disk: {holds.value} {as_of_s or ''}", flush=True)
 
 
-class Hands:
+class MirrorDriver:
     """A mirror kit instance with fake voters, and the background task that the kit is currently running."""
 
     def __init__(
         self, node: str, parameters: dict[str, Any], dead_after_ms: int, nodes: dict[str, list[str]]
     ) -> None:
-        self.voters = Voters()
+        self.voters = FakeVoters()
         site = Site(
             cluster=CLUSTER,
             nodes={name: tuple(addresses) for name, addresses in nodes.items()},
@@ -87,16 +87,16 @@ class Hands:
             log=lambda line: print(f"{time.monotonic():.2f} {line}", flush=True),
         )
         self.kit = MirrorKit(MirrorParameters(**{**parameters, "disk": Path(parameters["disk"])}), tools)
-        self._duty: asyncio.Task[None] | None = None
-        self._broken = ""
+        self._task: asyncio.Task[None] | None = None
+        self._task_error = ""
 
-    async def do(self, request: dict[str, Any]) -> Any:
+    async def handle(self, request: dict[str, Any]) -> Any:
         """Run the operation that a request from the test names, and return its result."""
         match request:
             case {"do": "attend" | "stand_by" | "idle" as duty}:
-                return await self._change_duty(duty)
+                return await self._switch_task(duty)
             case {"do": "restore" | "remove" | "force_remove" | "recover" | "withdraw" as action}:
-                await self._change_duty("idle")
+                await self._switch_task("idle")
                 return await getattr(self.kit, action)()
             case {"do": "quick_check"}:
                 return dataclasses.asdict(await self.kit.quick_check()) | {"health": None}
@@ -105,7 +105,7 @@ class Hands:
             case {"do": "control", "verb": verb, "arguments": arguments}:
                 return await self.kit.control(verb, arguments)
             case {"do": "details"}:
-                return {**self.kit.details(), "broken": self._broken}
+                return {**self.kit.details(), "broken": self._task_error}
             case {"do": "reload", "nodes": nodes}:
                 return await self._reload(nodes)
             case {"do": "voters"}:
@@ -113,39 +113,39 @@ class Hands:
         raise AssertionError(request)
 
     async def _reload(self, nodes: dict[str, list[str]]) -> None:
-        await self._change_duty("idle")
+        await self._switch_task("idle")
         tools = self.kit.tools
         site = dataclasses.replace(
             tools.site, nodes={name: tuple(addresses) for name, addresses in nodes.items()}
         )
         self.kit = MirrorKit(self.kit.parameters, dataclasses.replace(tools, site=site))
 
-    async def _change_duty(self, duty: str) -> None:
-        if self._duty is not None:
-            self._duty.cancel()
-            await asyncio.wait({self._duty})
-            self._duty = None
-        if duty != "idle":
-            work = self.kit.attend() if duty == "attend" else self.kit.stand_by()
-            self._broken = ""
-            self._duty = asyncio.create_task(work)
-            self._duty.add_done_callback(self._ended)
+    async def _switch_task(self, mode: str) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+            self._task = None
+        if mode != "idle":
+            work = self.kit.attend() if mode == "attend" else self.kit.stand_by()
+            self._task_error = ""
+            self._task = asyncio.create_task(work)
+            self._task.add_done_callback(self._on_task_done)
 
-    def _ended(self, duty: asyncio.Task[None]) -> None:
-        if not duty.cancelled() and (error := duty.exception()) is not None:
-            self._broken = "".join(traceback.format_exception(error))
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._task_error = "".join(traceback.format_exception(error))
             print("The kit's background task failed:", file=sys.stderr)
             sys.excepthook(type(error), error, error.__traceback__)
 
     def _set_voters(self, request: dict[str, Any]) -> dict[str, Any]:
         if "in_sync" in request:
-            self.voters.listed = tuple(request["in_sync"])
-        if request.get("open", self.voters.open.is_set()):
-            self.voters.open.set()
+            self.voters.agreed = tuple(request["in_sync"])
+        if request.get("open", self.voters.available.is_set()):
+            self.voters.available.set()
         else:
-            self.voters.open.clear()
-        return {"asked": self.voters.asked, "in_sync": self.voters.listed}
+            self.voters.available.clear()
+        return {"asked": self.voters.requests, "in_sync": self.voters.agreed}
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(Hands(**json.loads(sys.argv[1])).do))
+    asyncio.run(serve(MirrorDriver(**json.loads(sys.argv[1])).handle))

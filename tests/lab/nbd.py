@@ -19,7 +19,7 @@ _OPT_ABORT, _OPT_GO = 2, 7
 _REP_ACK, _REP_INFO, _REP_ERR_UNSUP = 1, 3, (1 << 31) + 1
 _INFO_EXPORT = 0
 _HAS_FLAGS, _SEND_FLUSH = 1, 4
-LARGEST_BYTES = 32 * 1024 * 1024  # The protocol's default maximum request size.
+MAX_REQUEST_BYTES = 32 * 1024 * 1024  # The protocol's default maximum request size.
 
 
 class Command(IntEnum):
@@ -52,12 +52,14 @@ class Connection:
     def negotiate(self) -> bool:
         """Perform the NBD handshake. Return True if the client opened the export, or False if it aborted."""
         self._client.sendall(struct.pack(">QQH", _NBDMAGIC, _IHAVEOPT, _FIXED_NEWSTYLE | _NO_ZEROES))
-        self._exactly(4)  # Ignore the client's flags; all clients since 2013 support both of the server's.
+        self._read_exactly(
+            4
+        )  # Ignore the client's flags; all clients since 2013 support both of the server's.
         while True:
-            magic, option, length = struct.unpack(">QII", self._exactly(16))
+            magic, option, length = struct.unpack(">QII", self._read_exactly(16))
             if magic != _IHAVEOPT or length > 4096:
                 raise ValueError(f"not an option: {magic:#x}, {length} bytes")
-            self._exactly(length)  # Ignore the export name, because there is only one disk.
+            self._read_exactly(length)  # Ignore the export name, because there is only one disk.
             if option == _OPT_GO:
                 flags = _HAS_FLAGS | _SEND_FLUSH
                 info = struct.pack(">HQH", _INFO_EXPORT, self._size_bytes, flags)
@@ -71,11 +73,11 @@ class Connection:
 
     def receive(self) -> Request:
         """Read, validate and return the client's next NBD request."""
-        head = struct.unpack(">IHHQQI", self._exactly(28))
+        head = struct.unpack(">IHHQQI", self._read_exactly(28))
         magic, _flags, command, cookie, offset, length = head
-        if magic != _REQUEST or length > LARGEST_BYTES or offset + length > self._size_bytes:
+        if magic != _REQUEST or length > MAX_REQUEST_BYTES or offset + length > self._size_bytes:
             raise ValueError(f"not a request: {head}")
-        data = self._exactly(length) if command == Command.WRITE else b""
+        data = self._read_exactly(length) if command == Command.WRITE else b""
         return Request(Command(command), cookie, offset, length, data)
 
     def reply(self, request: Request, data: bytes = b"", *, error: int = 0) -> None:
@@ -85,7 +87,7 @@ class Connection:
     def _reply_to_option(self, option: int, kind: int, data: bytes = b"") -> None:
         self._client.sendall(struct.pack(">QIII", _REPLY, option, kind, len(data)) + data)
 
-    def _exactly(self, length: int) -> bytes:
+    def _read_exactly(self, length: int) -> bytes:
         data = bytearray(length)
         remaining = memoryview(data)
         while remaining:

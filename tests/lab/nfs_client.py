@@ -7,13 +7,13 @@ from __future__ import annotations
 import sys
 from itertools import pairwise
 
-from tests.lab.guest import Guest, Spawned, look_until
+from tests.lab.guest import Guest, GuestProcess, poll_until
 from tests.machines.machine import wait_until
 from tests.machines.reference import VIRTUAL_ADDRESS
 
 SHARE = "/mnt/DIR1/share"
 VERSIONS = ("4.2", "4.1")
-LIMIT_S = 180.0
+TIMEOUT_S = 180.0
 # Locks a file and appends numbered lines, with an fsync after each. It never reopens the file.
 _WRITER = """
 import fcntl, os, sys, time
@@ -38,12 +38,12 @@ except BlockingIOError:
 """
 
 
-def mount(guest: Guest, version: str, what: str = SHARE) -> str:
+def mount(guest: Guest, version: str, export: str = SHARE) -> str:
     """Mount an NFS export in the guest through the virtual IP address, and return the mount point."""
-    point = f"/mnt/nfs-{version}{what.replace('/', '-')}"
+    point = f"/mnt/nfs-{version}{export.replace('/', '-')}"
     guest.run("mkdir", "-p", point)
-    source, options = f"{VIRTUAL_ADDRESS}:{what}", f"vers={version},hard"
-    guest.run("mount", "-t", "nfs4", "-o", options, source, point, within_s=LIMIT_S)
+    source, options = f"{VIRTUAL_ADDRESS}:{export}", f"vers={version},hard"
+    guest.run("mount", "-t", "nfs4", "-o", options, source, point, timeout_s=TIMEOUT_S)
     return point
 
 
@@ -52,27 +52,27 @@ def try_lock(guest: Guest, path: str) -> str:
     lock.
     """
     argv = (sys.executable, "-I", "-S", "-c", _TRY_LOCK, path)
-    return guest.run(*argv, within_s=LIMIT_S).strip()
+    return guest.run(*argv, timeout_s=TIMEOUT_S).strip()
 
 
 def wait_unlocked(guest: Guest, path: str) -> None:
     """Wait until no process holds a lock on the file."""
-    look_until(lambda: try_lock(guest, path) == "locked", LIMIT_S, "the lock is free")
+    poll_until(lambda: try_lock(guest, path) == "locked", TIMEOUT_S, "the lock is free")
 
 
-def write(guest: Guest, version: str) -> Writer:
+def start_writer(guest: Guest, version: str) -> Writer:
     """Start a process in the guest that locks and writes a file over the given NFS version.
 
     Return once its first writes have been acknowledged.
     """
-    path = f"{mount(guest, version)}/{name_of(version)}"
+    path = f"{mount(guest, version)}/{locked_file_name(version)}"
     argv = (sys.executable, "-I", "-S", "-c", _WRITER, path)
     writer = Writer(version, guest.spawn(*argv, log=f"writer-{version}.log"))
-    writer.go_on()
+    writer.wait_for_progress()
     return writer
 
 
-def name_of(version: str) -> str:
+def locked_file_name(version: str) -> str:
     """Return the name of the file that the writer for this NFS version locks."""
     return f"locked-{version}"
 
@@ -80,24 +80,26 @@ def name_of(version: str) -> str:
 class Writer:
     """Handle to a guest process that holds a lock on an NFS file and continuously appends to the file."""
 
-    def __init__(self, version: str, process: Spawned) -> None:
+    def __init__(self, version: str, process: GuestProcess) -> None:
         self.version, self._process = version, process
 
     def times_s(self) -> list[float]:
         """Return the time at which each write was acknowledged, on the client's monotonic clock."""
-        return [float(line.split()[1]) for line in self._process.said.splitlines() if line[:1].isdecimal()]
+        return [float(line.split()[1]) for line in self._process.output.splitlines() if line[:1].isdecimal()]
 
-    def go_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until ten more writes are acknowledged. Fail if the writer has exited because of an error."""
         until = len(self.times_s()) + 10
-        wait_until(lambda: len(self.times_s()) >= until or not self._process.running, LIMIT_S, "I/O proceeds")
+        wait_until(
+            lambda: len(self.times_s()) >= until or not self._process.running, TIMEOUT_S, "I/O proceeds"
+        )
         assert self._process.running, self._process.log.read_text()
 
-    def pause_s(self, before: int) -> float:
+    def longest_pause_s(self, before: int) -> float:
         """Return the longest interval between two acknowledgements, starting at write number `before`."""
         return max(after - first for first, after in pairwise(self.times_s()[before - 1 :]))
 
-    def written(self) -> str:
+    def expected_contents(self) -> str:
         """Return the file contents that the acknowledged writes must have produced."""
         return "".join(f"{number:07d}\n" for number in range(len(self.times_s())))
 

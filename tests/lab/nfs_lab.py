@@ -11,11 +11,11 @@ import json
 import sys
 from typing import Any
 
-from tests.lab import own_root
-from tests.lab.hands import ask
+from tests.lab import nfs_chroot
+from tests.lab.kit_rpc import call_driver
 from tests.lab.lab import ADDRESSES, VmLab
-from tests.lab.nfs_client import LIMIT_S, SHARE
-from tests.lab.own_root import ROOT
+from tests.lab.nfs_chroot import ROOT
+from tests.lab.nfs_client import SHARE, TIMEOUT_S
 from tests.machines.machine import PROJECT, wait_until
 from tests.machines.reference import VIRTUAL_ADDRESS
 
@@ -36,31 +36,33 @@ class NfsLab:
         self.lab = lab
         self.client = lab.guests[CLIENT]
 
-    def begin(self) -> None:
+    def set_up(self) -> None:
         """Boot the guests, create the filesystem, and prepare both servers without activating either."""
         self.lab.start()
         self.client.run("mkfs.ext4", "-q", "/dev/vda")
         self.client.spawn("nbdkit", "-f", "file", "/dev/vda", log="nbdkit.log")
-        self._make_ready()
+        self._start_drivers()
 
-    def _make_ready(self) -> None:
+    def _start_drivers(self) -> None:
         """Set up the chroot and start the kit driver on both freshly booted servers."""
         settings = {"cluster": "lab", "resources": RESOURCES}
         drivers = []
         for name in SERVERS:
             guest = self.lab.guests[name]
             guest.run("modprobe", "nbd")
-            own_root.make(guest)
+            nfs_chroot.make(guest)
             request = json.dumps({"node": name, **settings})
             argv = ("chroot", ROOT, sys.executable, "-m", "tests.lab.kit_hands", request)
             drivers.append(guest.spawn(*argv, log=f"{name}.hands", env={"PYTHONPATH": str(PROJECT)}))
-        wait_until(lambda: all("ready" in driver.said for driver in drivers), LIMIT_S, "drivers are ready")
+        wait_until(
+            lambda: all("ready" in driver.output for driver in drivers), TIMEOUT_S, "drivers are ready"
+        )
 
-    def ask(self, node: str, do: str, **what: Any) -> Any:
+    def call(self, node: str, action: str, **fields: Any) -> Any:
         """Send a request to a server's kit driver and return its result. A kit error raises
         AssertionError.
         """
-        return ask(self.lab.guests[node], LIMIT_S, do, **what)
+        return call_driver(self.lab.guests[node], TIMEOUT_S, action, **fields)
 
     def serve(self, node: str) -> None:
         """Make `node` the active server: attach the disk, restore the resources, and route the virtual
@@ -68,11 +70,11 @@ class NfsLab:
         """
         storage = ADDRESSES[CLIENT][0]
         self.lab.guests[node].run("nbd-client", storage, "/dev/nbd0")
-        self.ask(node, "restore")
+        self.call(node, "restore")
         gateway = ADDRESSES[node][0]
         self.lab.vpc.run("ip", "route", "replace", f"{VIRTUAL_ADDRESS}/32", "via", gateway)
 
     def release(self, node: str) -> None:
         """Deactivate a server: remove its resources and detach the disk."""
-        self.ask(node, "remove")
+        self.call(node, "remove")
         self.lab.guests[node].run("nbd-client", "-d", "/dev/nbd0")

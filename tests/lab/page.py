@@ -28,18 +28,18 @@ def steps(page: str) -> list[Step]:
     return [Step(NODES if where == "both nodes" else (where,), text) for where, text in BLOCK.findall(page)]
 
 
-class Reader:
+class PageRunner:
     """Runs the shell blocks of a documentation page in the lab's guests, as a reader of the page would."""
 
-    def __init__(self, lab: VmLab, within_s: float) -> None:
+    def __init__(self, lab: VmLab, timeout_s: float) -> None:
         """Store the lab, and the timeout that applies to each shell block."""
-        self._lab, self._within_s = lab, within_s
+        self._lab, self._timeout_s = lab, timeout_s
 
-    def type(self, step: Step) -> list[str]:
+    def run_step(self, step: Step) -> list[str]:
         """Run a shell block on all of its nodes in parallel, and return the output of each node."""
         with ThreadPoolExecutor() as pool:
-            return list(pool.map(lambda node: self.type_on(self._lab.guests[node], step.text), step.nodes))
+            return list(pool.map(lambda node: self.run_on(self._lab.guests[node], step.text), step.nodes))
 
-    def type_on(self, guest: Guest, text: str) -> str:
+    def run_on(self, guest: Guest, text: str) -> str:
         """Run a shell block in one guest and return its output."""
-        return guest.shell(text, within_s=self._within_s)
+        return guest.shell(text, timeout_s=self._timeout_s)

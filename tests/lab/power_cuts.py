@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 
 from tests.lab.disk import some
-from tests.lab.replicated import OTHER, WITHIN_S, Replicated
+from tests.lab.mirrored_cluster import OTHER, WAIT_TIMEOUT_S, MirroredCluster
 from tests.machines.client import now_s
 
 
-def cut_often(cluster: Replicated, times: int) -> None:
+def cut_power_repeatedly(cluster: MirroredCluster, times: int) -> None:
     """Cut the owner's power `times` times while a client writes records.
 
     After each cut, assert that the standby takes over with every acknowledged record, and wait until the
@@ -18,21 +18,21 @@ def cut_often(cluster: Replicated, times: int) -> None:
     rng = random.Random(4)
     records = cluster.start_records()
     for kill in range(times):
-        owner = cluster.any_owner()
+        owner = cluster.current_owner()
         standby = OTHER[owner]
-        records.wait_more(rng.randrange(5, 40), WITHIN_S)
+        records.wait_more(rng.randrange(5, 40), WAIT_TIMEOUT_S)
         since = now_s()
         cluster.power_cut(owner, some(seed=kill))
-        cluster.wait_in_service(standby, WITHIN_S)
+        cluster.wait_in_service(standby, WAIT_TIMEOUT_S)
         assert cluster.restored(standby) == [*cluster.order]
-        records.wait_more(20, WITHIN_S)
+        records.wait_more(20, WAIT_TIMEOUT_S)
         outage_s = records.longest_wait_s(since)
-        print(f"kill {kill + 1}: outage {outage_s:.1f} s; {cluster.phases(standby)}", flush=True)
+        print(f"kill {kill + 1}: outage {outage_s:.1f} s; {cluster.timeline_summary(standby)}", flush=True)
         assert cluster.missing(records, standby) == []
         cluster.start(owner)
-        cluster.wait_whole(standby)
+        cluster.wait_in_sync(standby)
     records.stop()
-    assert cluster.missing(records, cluster.any_owner()) == []
+    assert cluster.missing(records, cluster.current_owner()) == []
     count, longest_s = len(records.acknowledged()), records.longest_wait_s()
     print(f"{times} kills, {count} records, longest wait {longest_s:.1f} s", flush=True)
     assert 3 * cluster.resets <= times, (

@@ -19,7 +19,7 @@ MEMORY_MB = 512
 # These features speed up a real CPU but slow down an emulated one. With AVX, hashes and ciphers take 50 %
 # longer. With ERMS, the kernel copies memory byte by byte, which is ten times slower.
 CPU = "max,-avx,-avx2,-erms,-fsrm"
-MONITOR_LIMIT_S = 10.0
+MONITOR_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ class Monitor:
 
     def __init__(self, listener: socket.socket) -> None:
         self._socket, _ = listener.accept()
-        self._socket.settimeout(MONITOR_LIMIT_S)
+        self._socket.settimeout(MONITOR_TIMEOUT_S)
         self._lines = self._socket.makefile("rb")
         self._lines.readline()  # Skip the greeting.
         self._execute("qmp_capabilities")

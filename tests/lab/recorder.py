@@ -8,7 +8,7 @@ import socket
 import sys
 from contextlib import suppress
 
-LIMIT_S = 5.0  # Time that a client has to send its record.
+CLIENT_TIMEOUT_S = 5.0  # Time that a client has to send its record.
 
 
 def serve(path: str, port: int) -> None:
@@ -17,7 +17,7 @@ def serve(path: str, port: int) -> None:
     with socket.create_server(("", port)) as listener:
         while True:
             client, _ = listener.accept()
-            client.settimeout(LIMIT_S)
+            client.settimeout(CLIENT_TIMEOUT_S)
             with client, suppress(ConnectionError, TimeoutError):  # The client has given up and will retry.
                 os.write(file, client.recv(64))
                 client.sendall(b"ok \n")

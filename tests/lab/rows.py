@@ -10,17 +10,19 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.machines.records import Records, write_for_ever
+from tests.machines.records import RecordWriter, write_forever
 
 SETUP = "CREATE TABLE kept (number bigint); CREATE ROLE app LOGIN PASSWORD 'lab'; GRANT INSERT ON kept TO app"
 PORT = 5432
 LOGIN = "user=app password=lab dbname=postgres"
 # Timeouts that detect a dead server, in seconds (tcp_user_timeout is in milliseconds). The connect timeout is
 # long, because each abandoned login leaves a slow server with one more process to run.
-LIMITS = "connect_timeout=60 keepalives_idle=3 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000"
+TIMEOUT_OPTIONS = (
+    "connect_timeout=60 keepalives_idle=3 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000"
+)
 
 
-class Rows(Records):
+class RowWriter(RecordWriter):
     """Handle to a process that inserts numbered rows into PostgreSQL. It ignores the source address."""
 
     PROGRAM = "tests.lab.rows"
@@ -35,11 +37,11 @@ class Session:
             "-XAtqw",
             "-v",
             "ON_ERROR_STOP=1",
-            f"host={address} port={port} {LOGIN} {LIMITS}",
+            f"host={address} port={port} {LOGIN} {TIMEOUT_OPTIONS}",
         )
         self._psql = self._connect()
 
-    def stored(self, number: int) -> bool:
+    def try_insert(self, number: int) -> bool:
         """Insert a row and return whether the server acknowledged it. After a failure, reconnect."""
         assert self._psql.stdin
         assert self._psql.stdout
@@ -61,4 +63,4 @@ class Session:
 
 if __name__ == "__main__":
     file, begin, wait, to, to_port, _source = sys.argv[1:]
-    write_for_ever(Session(to, to_port).stored, Path(file), int(begin), float(wait))
+    write_forever(Session(to, to_port).try_insert, Path(file), int(begin), float(wait))

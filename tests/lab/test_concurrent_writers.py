@@ -13,13 +13,13 @@ import pytest
 
 from tests.lab import block_writers
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
-from tests.lab.disk import Keep, nothing, some
-from tests.lab.guest import Spawned
-from tests.lab.lab import NODES, QUICK, VmLab
+from tests.lab.disk import KeepPolicy, nothing, some
+from tests.lab.guest import GuestProcess
+from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab, wait_settled
 from tests.lab.write_history import WriteHistory
-from tests.lab.writes import LIMIT_S
+from tests.lab.writes import TIMEOUT_S
 from tests.machines.machine import wait_until
 from tests.support.logs import LOGS, tails
 
@@ -41,14 +41,14 @@ class PowerCuts:
         self.source, self.target = NODES
         self.history, self.rejoins = WriteHistory(), Counter[str]()
         self.reordered_blocks = 0  # The maximum number of blocks in which the legs differed legitimately.
-        self._writers: Spawned
+        self._writers: GuestProcess
         self._last_resync: object = None
-        self.mirror.begin_without_copy()
+        self.mirror.set_up_without_resync()
         self.start_writers(REJOIN_BLOCKS)  # md records a cleared bitmap only after a write.
         self.wait_for_writes(50)
         self._stop_writers()
 
-    def cut_both(self, keep: Keep) -> None:
+    def cut_both(self, keep: KeepPolicy) -> None:
         """Cut the power of the target (first, so that it cannot flush) and the source, then promote the
         target.
         """
@@ -57,12 +57,12 @@ class PowerCuts:
         self.mirror.start(self.target)
         self._take_over()
 
-    def cut_source(self, keep: Keep) -> None:
+    def cut_source(self, keep: KeepPolicy) -> None:
         """Cut the source's power, and promote the target while its disk server is still running."""
         self.lab.power_cut(self.source, keep)
         self._take_over()
 
-    def cut_target(self, keep: Keep) -> None:
+    def cut_target(self, keep: KeepPolicy) -> None:
         """Cut the target's power, and restart it only after the source has dropped it."""
         self._cut_target(keep)
         self.mirror.wait_leg(self.source, "dropped", "unreachable")
@@ -71,7 +71,7 @@ class PowerCuts:
         self.mirror.start(self.target)
         self.start_writers(REJOIN_BLOCKS)
 
-    def restart_target(self, keep: Keep) -> None:
+    def restart_target(self, keep: KeepPolicy) -> None:
         """Cut the target's power and restart it at once, so that the source resends its writes without a
         resync.
         """
@@ -88,17 +88,17 @@ class PowerCuts:
         """Wait until `more` additional writes have been acknowledged."""
 
         def acknowledged() -> int:
-            assert self._writers.running, self._writers.said[-2_000:]
-            return self._writers.said.count("\n")
+            assert self._writers.running, self._writers.output[-2_000:]
+            return self._writers.output.count("\n")
 
         wanted = acknowledged() + more
-        wait_until(lambda: acknowledged() >= wanted, LIMIT_S, f"{more} more writes are acknowledged")
+        wait_until(lambda: acknowledged() >= wanted, TIMEOUT_S, f"{more} more writes are acknowledged")
 
     def check_rejoin(self) -> None:
         """Let the target rejoin under load, then compare the idle legs with the history and each other."""
         self.wait_for_writes(50)
         resync = self.mirror.wait_leg(self.source, "in-sync")["last_resync"]
-        self.mirror.wait_asked(self.source, NODES)
+        self.mirror.wait_requested_set(self.source, NODES)
         self.wait_for_writes(50)
         self._stop_writers()
         self.rejoins[resync["kind"] if resync != self._last_resync else "none"] += 1
@@ -113,25 +113,27 @@ class PowerCuts:
         wait_settled([self.lab.disk(self.source), self.lab.disk(self.target)], 0)
         self._last_resync = self.mirror.leg(self.source)["last_resync"]
 
-    def _cut_target(self, keep: Keep) -> None:
-        self.history.record(self._writers.said)
+    def _cut_target(self, keep: KeepPolicy) -> None:
+        self.history.record(self._writers.output)
         self.lab.power_cut(self.target, keep)
         assert self.history.lost_blocks(self._read_leg(self.target)) == [], "lost on the target's disk"
 
     def _take_over(self) -> None:
-        self.history.record(self._writers.said)
+        self.history.record(self._writers.output)
         self.source, self.target = self.target, self.source
         self.mirror.promote(self.source, in_sync=NODES)
-        ids = self.lab.guests[self.source].run(*PROGRAM, "read", DEVICE, str(BLOCKS), within_s=LIMIT_S)
+        ids = self.lab.guests[self.source].run(*PROGRAM, "read", DEVICE, str(BLOCKS), timeout_s=TIMEOUT_S)
         assert self.history.lost_blocks([int(word) for word in ids.split()]) == [], "lost in the takeover"
         self.mirror.start(self.target)
         self.start_writers(REJOIN_BLOCKS)
 
     def _stop_writers(self) -> None:
-        self._writers.stop(LIMIT_S)
-        assert self._writers.wait(0) == 0, self._writers.said[-2_000:]
-        wait_until(lambda: self._writers.said.endswith("stopped\n"), LIMIT_S, "all acknowledgements arrive")
-        self.history.record(self._writers.said.removesuffix("stopped\n"))
+        self._writers.stop(TIMEOUT_S)
+        assert self._writers.wait(0) == 0, self._writers.output[-2_000:]
+        wait_until(
+            lambda: self._writers.output.endswith("stopped\n"), TIMEOUT_S, "all acknowledgements arrive"
+        )
+        self.history.record(self._writers.output.removesuffix("stopped\n"))
 
     def _read_leg(self, node: str) -> list[int]:
         image = self.lab.disk(node)
@@ -141,7 +143,7 @@ class PowerCuts:
 @pytest.fixture
 def cuts(built: None, request: pytest.FixtureRequest) -> Iterator[PowerCuts]:
     """Provide a new mirror that is in service and in sync."""
-    with VmLab(NODES, DISK_MB, kind=QUICK) as lab:
+    with VmLab(NODES, DISK_MB, kind=DEFAULT_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
         yield PowerCuts(lab)

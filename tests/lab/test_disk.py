@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab import disk
-from tests.lab.disk import Disk, Trouble, everything, nothing, some
+from tests.lab.disk import Disk, DiskFault, everything, nothing, some
 from tests.lab.nbd import Command
 
 BLOCK = 4096
@@ -35,14 +35,14 @@ class Client:
         self.size_bytes, self.flags = info[5:]
         self._stream.read(20)  # The final acknowledgement of the handshake.
 
-    def begin(self, command: Command, block: int = 0, data: bytes = b"", length: int = 0) -> None:
+    def send_request(self, command: Command, block: int = 0, data: bytes = b"", length: int = 0) -> None:
         """Send an NBD request without waiting for its reply."""
         head = struct.pack(">IHHQQI", 0x25609513, 0, command, 7, block * BLOCK, length or len(data))
         self._socket.sendall(head + data)
 
-    def answers(self, within_s: float) -> bool:
+    def has_reply(self, timeout_s: float) -> bool:
         """Return whether a reply arrives within `timeout_s` seconds."""
-        return bool(select.select([self._socket], [], [], within_s)[0])
+        return bool(select.select([self._socket], [], [], timeout_s)[0])
 
     def error(self) -> int:
         """Read the next reply and return its errno value, which is 0 for success."""
@@ -52,18 +52,18 @@ class Client:
 
     def write(self, block: int, letter: str) -> None:
         """Fill a block with the given letter, and assert that the write succeeds."""
-        self.begin(Command.WRITE, block, letter.encode() * BLOCK)
+        self.send_request(Command.WRITE, block, letter.encode() * BLOCK)
         assert self.error() == 0
 
     def read(self, block: int) -> bytes:
         """Read a block and return its contents."""
-        self.begin(Command.READ, block, length=BLOCK)
+        self.send_request(Command.READ, block, length=BLOCK)
         assert self.error() == 0
         return self._stream.read(BLOCK)
 
     def flush(self) -> None:
         """Flush the disk's write cache, which makes all earlier writes durable."""
-        self.begin(Command.FLUSH)
+        self.send_request(Command.FLUSH)
         assert self.error() == 0
 
     def close(self) -> None:
@@ -85,7 +85,7 @@ class Rig:
         self.disk.plug_in(self._path)
         self.client = Client(self._path)
 
-    def power_cut(self, keep: disk.Keep = nothing) -> str:
+    def power_cut(self, keep: disk.KeepPolicy = nothing) -> str:
         """Simulate a power cut, and return the letter in each of the first 16 blocks ("." for an unwritten
         block).
         """
@@ -163,46 +163,46 @@ def test_full_cache_persists_oldest_writes(rig: Rig, monkeypatch: pytest.MonkeyP
 
 
 def test_failing_disk_returns_eio_and_stays_unchanged(rig: Rig) -> None:
-    rig.disk.trouble(Trouble.FAIL)
-    rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
+    rig.disk.set_fault(DiskFault.FAIL)
+    rig.client.send_request(Command.WRITE, 0, b"a" * BLOCK)
     assert rig.client.error() == errno.EIO
-    rig.disk.trouble(Trouble.NONE)
+    rig.disk.set_fault(DiskFault.NONE)
     assert rig.client.read(0) == bytes(BLOCK)
 
 
 def test_full_disk_rejects_writes_but_serves_reads(rig: Rig) -> None:
     rig.client.write(0, "a")
-    rig.disk.trouble(Trouble.FULL)
-    rig.client.begin(Command.WRITE, 0, b"b" * BLOCK)
+    rig.disk.set_fault(DiskFault.FULL)
+    rig.client.send_request(Command.WRITE, 0, b"b" * BLOCK)
     assert rig.client.error() == errno.ENOSPC
     assert rig.client.read(0) == b"a" * BLOCK
 
 
 def test_hanging_disk_replies_when_fault_is_cleared(rig: Rig) -> None:
-    rig.disk.trouble(Trouble.HANG)
-    rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
-    assert not rig.client.answers(within_s=0.2)
-    rig.disk.trouble(Trouble.NONE)
+    rig.disk.set_fault(DiskFault.HANG)
+    rig.client.send_request(Command.WRITE, 0, b"a" * BLOCK)
+    assert not rig.client.has_reply(timeout_s=0.2)
+    rig.disk.set_fault(DiskFault.NONE)
     assert rig.client.error() == 0
     assert rig.client.read(0) == b"a" * BLOCK
 
 
 def test_slow_disk_delays_replies_until_fault_is_cleared(rig: Rig) -> None:
-    rig.disk.trouble(Trouble.SLOW)
+    rig.disk.set_fault(DiskFault.SLOW)
     began = time.monotonic()
     rig.client.write(0, "a")
     assert time.monotonic() - began >= rig.disk.slow_s
     rig.disk.slow_s = 60.0  # Longer than the client's timeout.
-    rig.client.begin(Command.WRITE, 0, b"b" * BLOCK)
-    assert not rig.client.answers(within_s=0.2)
-    rig.disk.trouble(Trouble.NONE)
+    rig.client.send_request(Command.WRITE, 0, b"b" * BLOCK)
+    assert not rig.client.has_reply(timeout_s=0.2)
+    rig.disk.set_fault(DiskFault.NONE)
     assert rig.client.error() == 0
     assert rig.client.read(0) == b"b" * BLOCK
 
 
 def test_power_cut_of_hanging_disk_drops_pending_write(rig: Rig) -> None:
-    rig.disk.trouble(Trouble.HANG)
-    rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
+    rig.disk.set_fault(DiskFault.HANG)
+    rig.client.send_request(Command.WRITE, 0, b"a" * BLOCK)
     assert rig.power_cut(everything).startswith(".")
 
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab.guest import look_until
-from tests.lab.lab import QUICK, VmLab
-from tests.lab.mirror_lab import MirrorLab, differences, shut_down
-from tests.lab.writes import LIMIT_S, MOUNT
+from tests.lab.guest import poll_until
+from tests.lab.lab import DEFAULT_GUEST, VmLab
+from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, shut_down
+from tests.lab.writes import MOUNT, TIMEOUT_S
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
@@ -21,11 +21,11 @@ DISK_MB = 16  # Small, because encryption is slow in an emulated guest.
 @pytest.fixture(scope="module")
 def mirror(built: None) -> Iterator[MirrorLab]:
     """Provide an encrypted mirror that is in service and mounted on db-01, with both replicas in sync."""
-    with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
+    with VmLab(NODES, disk_mb=DISK_MB, kind=DEFAULT_GUEST) as lab:
         lab.start()
         mirror = MirrorLab(lab, tls=None)  # The default, as when cluster.toml does not set `tls`.
         mirror.dead_after_ms = 20_000  # Importing the TLS modules takes seconds in a guest.
-        mirror.begin()
+        mirror.set_up()
         yield mirror
 
 
@@ -35,41 +35,41 @@ def relays(mirror: MirrorLab) -> list[str]:
 
 
 def test_new_encrypted_target_joins_in_sync_set_after_full_resync(mirror: MirrorLab) -> None:
-    look_until(lambda: mirror.asked(SOURCE)[-1] == list(NODES), LIMIT_S, "the voters are asked")
-    assert mirror.asked(SOURCE)[0] == [SOURCE]
+    poll_until(lambda: mirror.requested_sets(SOURCE)[-1] == list(NODES), TIMEOUT_S, "the voters are asked")
+    assert mirror.requested_sets(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
-    assert mirror.ask(SOURCE, "details")["encrypted"]
-    assert mirror.ask(TARGET, "details")["encrypted"]
+    assert mirror.call(SOURCE, "details")["encrypted"]
+    assert mirror.call(TARGET, "details")["encrypted"]
 
 
 def test_killed_relay_is_replaced_without_resync(mirror: MirrorLab) -> None:
-    asked, before = len(mirror.asked(SOURCE)), mirror.leg(SOURCE)["last_resync"]
+    asked, before = len(mirror.requested_sets(SOURCE)), mirror.leg(SOURCE)["last_resync"]
     with mirror.writing(SOURCE) as writes:
-        look_until(lambda: len(relays(mirror)) == 2, LIMIT_S, "one carries the writes, one is ready")
+        poll_until(lambda: len(relays(mirror)) == 2, TIMEOUT_S, "one carries the writes, one is ready")
         carrying, ready = relays(mirror)
         mirror.lab.guests[SOURCE].shell(f"kill -9 {carrying}")
-        look_until(lambda: relays(mirror)[:1] == [ready], LIMIT_S, "the other one is left")
-        writes.go_on()
+        poll_until(lambda: relays(mirror)[:1] == [ready], TIMEOUT_S, "the other one is left")
+        writes.wait_for_progress()
         print(f"the longest wait for an answer was {writes.longest_s():.1f} s")
     assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"] == before
-    assert len(mirror.asked(SOURCE)) == asked
+    assert len(mirror.requested_sets(SOURCE)) == asked
 
 
 def test_unencrypted_mirror_switches_to_tls_under_load_without_full_resync(mirror: MirrorLab) -> None:
     """Enabling TLS reconnects the link. If that exceeds `dead_after`, the missed writes are resynced."""
-    mirror.make_clear(SOURCE)
-    look_until(lambda: len(relays(mirror)) == 1, LIMIT_S, "writes go in the clear, one relay is ready")
+    mirror.disable_tls(SOURCE)
+    poll_until(lambda: len(relays(mirror)) == 1, TIMEOUT_S, "writes go in the clear, one relay is ready")
     with mirror.writing(SOURCE) as writes:
         for node in (TARGET, SOURCE):
-            assert not mirror.ask(node, "details")["encrypted"]
+            assert not mirror.call(node, "details")["encrypted"]
         for node in (TARGET, SOURCE):
             mirror.control(node, "encrypt")
-        look_until(lambda: len(relays(mirror)) == 2, LIMIT_S, "one carries the writes, one is ready")
-        writes.go_on()
+        poll_until(lambda: len(relays(mirror)) == 2, TIMEOUT_S, "one carries the writes, one is ready")
+        writes.wait_for_progress()
         print(f"the longest wait for an answer was {writes.longest_s():.1f} s")
     resync = mirror.wait_leg(SOURCE, "in-sync")["last_resync"]
     assert resync is None or resync["kind"] == "union", "never all of it"
     mirror.lab.guests[SOURCE].run("umount", MOUNT)
-    mirror.ask(SOURCE, "remove")
+    mirror.call(SOURCE, "remove")
     shut_down(mirror.lab)
-    assert differences(mirror.lab) == 0
+    assert count_differing_blocks(mirror.lab) == 0

@@ -14,12 +14,12 @@ from tests.lab.lab import VmLab
 @pytest.fixture
 def able(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the host appear to meet all requirements of the VM lab."""
-    monkeypatch.setattr(image, "why_not", lambda: "")
+    monkeypatch.setattr(image, "unsupported_reason", lambda: "")
 
 
 def test_vm_lab_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    with pytest.raises(image.NotBuilt, match="needs root"):
+    with pytest.raises(image.LabUnavailableError, match="needs root"):
         VmLab()
 
 
@@ -35,8 +35,8 @@ def test_missing_or_stale_image_error_names_build_command(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(image, "BUILD", tmp_path)
-    with pytest.raises(image.NotBuilt, match="make lab"):
+    with pytest.raises(image.LabUnavailableError, match="make lab"):
         VmLab()
     (tmp_path / "built").write_text("of another version")
-    with pytest.raises(image.NotBuilt, match="make lab"):
+    with pytest.raises(image.LabUnavailableError, match="make lab"):
         VmLab()

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.lab import guest as guests
-from tests.lab.channel import Silent
-from tests.lab.disk import Keep, Trouble, nothing, some
+from tests.lab.channel import GuestUnresponsiveError
+from tests.lab.disk import DiskFault, KeepPolicy, nothing, some
 from tests.lab.lab import VmLab
-from tests.machines.leftovers import HostState
-from tests.machines.machine import PROJECT, CommandFailed, wait_until
+from tests.machines.leaks import HostState
+from tests.machines.machine import PROJECT, CommandFailedError, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -27,17 +27,17 @@ GATEWAY = ("10.0.3.4", "10.0.3.1")
 BLOCKS = 16
 
 
-def reaches(lab: VmLab, way: tuple[str, str], within_s: int = 1) -> bool:
+def reaches(lab: VmLab, path: tuple[str, str], timeout_s: int = 1) -> bool:
     """Return whether a ping from db-01 along the given (source, destination) path gets a reply."""
-    ping = (guests.BUSYBOX, "ping", "-c1", f"-W{within_s}", "-I", *way)
+    ping = (guests.BUSYBOX, "ping", "-c1", f"-W{timeout_s}", "-I", *path)
     return "1 packets received" in lab.guests["db-01"].run(*ping, check=False)
 
 
-def wait_reached(lab: VmLab, *ways: tuple[str, str]) -> None:
+def wait_reached(lab: VmLab, *paths: tuple[str, str]) -> None:
     """Wait until ping works on the given paths (default: both networks). On a busy host, replies can be
     late.
     """
-    for way in ways or (FIRST, SECOND):
+    for way in paths or (FIRST, SECOND):
         wait_until(partial(reaches, lab, way), 60, f"{way[1]} answers {way[0]}")
 
 
@@ -83,17 +83,17 @@ def test_guest_has_tools_and_kernel_modules_for_replication(lab: VmLab) -> None:
 @pytest.mark.lab
 def test_guest_can_import_project_with_host_interpreter(lab: VmLab) -> None:
     assert "kage" in lab.guests["db-01"].run(
-        sys.executable, "-c", "import agent; print('kage')", within_s=120
+        sys.executable, "-c", "import agent; print('kage')", timeout_s=120
     )
 
 
 def test_failed_command_reports_guest_exit_code_and_output(lab: VmLab) -> None:
-    with pytest.raises(CommandFailed, match=r"db-01: ls /none: exit 2: .*No such file") as caught:
+    with pytest.raises(CommandFailedError, match=r"db-01: ls /none: exit 2: .*No such file") as caught:
         lab.guests["db-01"].run("ls", "/none")
     assert caught.value.code == 2
-    with pytest.raises(CommandFailed, match="exit 127"):
+    with pytest.raises(CommandFailedError, match="exit 127"):
         lab.guests["db-01"].run("no-such-program")
-    with pytest.raises(CommandFailed, match="exit 127"):
+    with pytest.raises(CommandFailedError, match="exit 127"):
         lab.guests["db-01"].spawn("no-such-program", log="none.log")
 
 
@@ -121,24 +121,24 @@ def test_command_in_d_state_times_out_without_blocking_others(lab: VmLab) -> Non
     guest = lab.guests["db-01"]
     read = ("dd", "if=/dev/vda", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
     guest.run(*read)  # Loads dd and its libraries into the guest's page cache.
-    guest.data.trouble(Trouble.HANG)
+    guest.data.set_fault(DiskFault.HANG)
     try:
         with pytest.raises(subprocess.TimeoutExpired):
-            guest.run(*read, within_s=2)
+            guest.run(*read, timeout_s=2)
         assert " D " in guest.shell("cat /proc/$(pgrep -x dd)/stat")
     finally:
-        guest.data.trouble(Trouble.NONE)
+        guest.data.set_fault(DiskFault.NONE)
     guest.run(*read)
 
 
 def test_failing_disk_causes_io_error_in_guest(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
-    guest.data.trouble(Trouble.FAIL)
+    guest.data.set_fault(DiskFault.FAIL)
     try:
-        with pytest.raises(CommandFailed, match="Input/output error"):
+        with pytest.raises(CommandFailedError, match="Input/output error"):
             guest.run("dd", "if=/dev/zero", "of=/dev/vda", "bs=4k", "count=1", "oflag=direct")
     finally:
-        guest.data.trouble(Trouble.NONE)
+        guest.data.set_fault(DiskFault.NONE)
 
 
 def test_cut_drops_packets_only_on_named_device(lab: VmLab) -> None:
@@ -148,30 +148,30 @@ def test_cut_drops_packets_only_on_named_device(lab: VmLab) -> None:
         assert not reaches(lab, SECOND)
         assert lab.guests["db-02"].read("/sys/class/net/eth1/carrier") == "1\n", "the guest can't see why"
     finally:
-        lab.mend()
+        lab.heal()
     wait_reached(lab)
 
 
 def test_partitioned_guests_still_reach_gateway(lab: VmLab) -> None:
-    lab.part("db-01", "db-02")
+    lab.partition("db-01", "db-02")
     try:
         wait_reached(lab, GATEWAY)
         assert not reaches(lab, FIRST)
         assert not reaches(lab, SECOND)
     finally:
-        lab.mend()
+        lab.heal()
     wait_reached(lab)
 
 
 def test_guest_sees_carrier_loss_when_link_is_down(lab: VmLab) -> None:
     guest = lab.guests["db-02"]
-    guest.carrier("eth0", up=False)
+    guest.set_carrier("eth0", up=False)
     try:
         wait_until(lambda: guest.read("/sys/class/net/eth0/carrier") == "0\n", 20, "eth0 has no carrier")
         wait_reached(lab, SECOND)
         assert not reaches(lab, FIRST)
     finally:
-        guest.carrier("eth0", up=True)
+        guest.set_carrier("eth0", up=True)
     wait_reached(lab)
 
 
@@ -180,9 +180,9 @@ def test_frozen_guest_does_not_respond_until_thawed(lab: VmLab, monkeypatch: pyt
     guest.freeze()
     try:
         assert not reaches(lab, FIRST)
-        monkeypatch.setattr(guests, "ANSWER_MARGIN_S", 0.0)
-        with pytest.raises(Silent):
-            guest.run("true", within_s=0.5)
+        monkeypatch.setattr(guests, "RESPONSE_MARGIN_S", 0.0)
+        with pytest.raises(GuestUnresponsiveError):
+            guest.run("true", timeout_s=0.5)
     finally:
         guest.thaw()
         monkeypatch.undo()
@@ -212,7 +212,7 @@ def test_reboot_keeps_disk_writes_and_loses_memory(lab: VmLab) -> None:
     ("keep", "left"), [(nothing, {"a"}), (some(seed=3), {"a", "b"})], ids=["nothing", "some"]
 )
 def test_power_cut_drops_unflushed_writes_according_to_keep_policy(
-    lab: VmLab, keep: Keep, left: set[str]
+    lab: VmLab, keep: KeepPolicy, left: set[str]
 ) -> None:
     guest, boot = lab.guests["db-01"], boot_id(lab, "db-01")
     guest.shell("echo kept >/mnt/disk/kept; sync; echo lost >/run/lost; sleep 1000 &")
@@ -250,7 +250,7 @@ def blocks(lab: VmLab) -> str:
 
 
 def test_lab_leaks_nothing_after_exception(built: None) -> None:
-    host, pids = HostState.now(), list[int]()
+    host, pids = HostState.capture(), list[int]()
     lab = VmLab(nodes=("db-03",))
 
     def fail() -> None:
@@ -262,10 +262,10 @@ def test_lab_leaks_nothing_after_exception(built: None) -> None:
     with pytest.raises(ZeroDivisionError):
         fail()
     assert len(pids) >= 3, "init, virtiofsd, QEMU"
-    assert host.left(pids, lab.directory) == []
+    assert host.find_leaks(pids, lab.directory) == []
 
 
-USER = """
+LAB_OWNER_SCRIPT = """
 import json, time
 from tests.lab.lab import VmLab
 with VmLab(nodes=("db-01",)) as lab:
@@ -276,15 +276,18 @@ with VmLab(nodes=("db-01",)) as lab:
 
 
 def test_lab_leaks_no_process_when_owning_process_is_killed(built: None) -> None:
-    host = HostState.now()
+    host = HostState.capture()
     with subprocess.Popen(
-        [sys.executable, "-c", USER], cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        [sys.executable, "-c", LAB_OWNER_SCRIPT],
+        cwd=PROJECT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
     ) as user:
         assert user.stdout
         directory, *pids = json.loads(user.stdout.readline())
         user.send_signal(signal.SIGKILL)
         user.wait(10)
     try:
-        wait_until(lambda: not host.left(pids), 20, f"nothing is left of {pids}")
+        wait_until(lambda: not host.find_leaks(pids), 20, f"nothing is left of {pids}")
     finally:
         subprocess.run(["rm", "-r", directory], check=True)

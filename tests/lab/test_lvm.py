@@ -9,15 +9,15 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.guest import Guest
-from tests.lab.hands import ask
+from tests.lab.kit_rpc import call_driver
 from tests.lab.lab import VmLab
 from tests.machines.machine import PROJECT, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
-LIMIT_S = 120.0
+TIMEOUT_S = 120.0
 # Creates a filesystem on a logical volume that spans two disks. The guest has no udev to create device nodes.
-MAKE = """
+CREATE_VOLUME_GROUP = """
 mkdir -p /etc/lvm
 echo 'activation { udev_sync=0 udev_rules=0 }' >/etc/lvm/lvmlocal.conf
 for disk in one two; do
@@ -47,25 +47,25 @@ def guest(built: None) -> Iterator[Guest]:
         lab.start()
         guest = lab.guests["db-01"]
         guest.run("modprobe", "-a", "dm-mod", "loop")
-        guest.shell(MAKE, LIMIT_S)
+        guest.shell(CREATE_VOLUME_GROUP, TIMEOUT_S)
         settings = json.dumps({"node": "db-01", "cluster": "lab", "resources": RESOURCES})
         argv = (sys.executable, "-m", "tests.lab.kit_hands", settings)
         hands = guest.spawn(*argv, log="hands", env={"PYTHONPATH": str(PROJECT)})
-        wait_until(lambda: "ready" in hands.said, LIMIT_S, "the kits are ready")
+        wait_until(lambda: "ready" in hands.output, TIMEOUT_S, "the kits are ready")
         yield guest
 
 
 def test_volume_group_is_activated_by_restore_and_deactivated_by_remove(guest: Guest) -> None:
-    assert ask(guest, LIMIT_S, "validate")["lvm-data"] == []
-    assert ask(guest, LIMIT_S, "quick_check")["lvm-data"] == "volume group my-data isn't active"
+    assert call_driver(guest, TIMEOUT_S, "validate")["lvm-data"] == []
+    assert call_driver(guest, TIMEOUT_S, "quick_check")["lvm-data"] == "volume group my-data isn't active"
     for _ in range(2):
-        ask(guest, LIMIT_S, "restore")
-        assert ask(guest, LIMIT_S, "quick_check") == {"lvm-data": "", "fs-data": ""}
+        call_driver(guest, TIMEOUT_S, "restore")
+        assert call_driver(guest, TIMEOUT_S, "quick_check") == {"lvm-data": "", "fs-data": ""}
     guest.write("/mnt/DIR1/file", "kept\n")
     with pytest.raises(AssertionError, match="a filesystem in use"):
-        ask(guest, LIMIT_S, "recover", tag="lvm-data")
+        call_driver(guest, TIMEOUT_S, "recover", tag="lvm-data")
     for _ in range(2):
-        ask(guest, LIMIT_S, "remove")
+        call_driver(guest, TIMEOUT_S, "remove")
         assert "my--data" not in guest.run("dmsetup", "ls")
-    ask(guest, LIMIT_S, "restore")
+    call_driver(guest, TIMEOUT_S, "restore")
     assert guest.read("/mnt/DIR1/file") == "kept\n"

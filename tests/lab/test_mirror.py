@@ -7,9 +7,9 @@ import os
 import pytest
 
 from tests.lab.disk import nothing, some
-from tests.lab.guest import look_until
-from tests.lab.mirror_lab import MirrorLab, differences, holds, shut_down
-from tests.lab.pair import BOTH, LITTLE_BYTES, NODES, SIZE_BYTES, SOURCE, TARGET, begin_full_copy
+from tests.lab.guest import poll_until
+from tests.lab.mirror_lab import MirrorLab, count_differing_blocks, image_contains, shut_down
+from tests.lab.pair import BOTH, NODES, SETTLED_DIRTY_BYTES, SIZE_BYTES, SOURCE, TARGET, start_full_resync
 from tests.lab.writes import MOUNT
 from tests.machines.machine import wait_until
 
@@ -21,105 +21,109 @@ pytestmark = [
     pytest.mark.timeout(600 + 120 * TARGET_KILLS),
 ]
 
-ALONE = b"written by a source that nobody followed "
+UNREPLICATED_PATTERN = b"written by a source that nobody followed "
 
 
 def test_new_target_joins_in_sync_set_only_after_full_resync(mirror: MirrorLab) -> None:
-    mirror.wait_asked(SOURCE, BOTH)
-    assert mirror.asked(SOURCE)[0] == [SOURCE]
+    mirror.wait_requested_set(SOURCE, BOTH)
+    assert mirror.requested_sets(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
-    look_until(lambda: not mirror.ask(SOURCE, "quick_check")["why"], 90, "no disk is slow from the copy")
-    assert mirror.ask(SOURCE, "details")["role"] == "source"
-    assert mirror.ask(TARGET, "details")["role"] == "target"
-    assert mirror.ask(TARGET, "validate") == []
+    poll_until(lambda: not mirror.call(SOURCE, "quick_check")["why"], 90, "no disk is slow from the copy")
+    assert mirror.call(SOURCE, "details")["role"] == "source"
+    assert mirror.call(TARGET, "details")["role"] == "target"
+    assert mirror.call(TARGET, "validate") == []
 
 
 def test_mounted_mirror_rejects_remove_create_and_wipe(calm: MirrorLab) -> None:
-    assert f"mounted on {MOUNT}" in calm.refusal(SOURCE, "remove")
-    calm.attend_again(SOURCE)
+    assert f"mounted on {MOUNT}" in calm.expect_error(SOURCE, "remove")
+    calm.restart_source_task(SOURCE)
     for verb in ("create", "wipe"):
-        assert "the mirror is in service here" in calm.refused_job(SOURCE, verb, overwrite="yes")
+        assert "the mirror is in service here" in calm.expect_job_error(SOURCE, verb, overwrite="yes")
 
 
 def test_replication_moves_to_other_network_without_resync(calm: MirrorLab) -> None:
     before = calm.leg(SOURCE)
     in_use = before["address"]
     device = "eth0" if in_use == "10.0.6.4" else "eth1"
-    asked = len(calm.asked(SOURCE))
+    asked = len(calm.requested_sets(SOURCE))
     with calm.writing(SOURCE) as writes:
         calm.lab.cut(TARGET, device)
         wait_until(lambda: calm.leg(SOURCE)["address"] != in_use, 90, "it goes on over the other network")
-        writes.go_on()
+        writes.wait_for_progress()
     assert calm.wait_leg(SOURCE, "in-sync")["last_resync"] == before["last_resync"]
-    assert [SOURCE] not in calm.asked(SOURCE)[asked:]  # The kit may request the unchanged in-sync set again.
+    assert [SOURCE] not in calm.requested_sets(SOURCE)[
+        asked:
+    ]  # The kit may request the unchanged in-sync set again.
 
 
 def test_writes_block_until_voters_agree_to_drop_unreachable_target(calm: MirrorLab) -> None:
     with calm.writing(SOURCE) as writes:
-        calm.ask(SOURCE, "voters", open=False)
+        calm.call(SOURCE, "voters", open=False)
         calm.lab.cut(TARGET)
-        calm.expect_writes_to_wait_for_the_voters(SOURCE, writes)
-        calm.ask(SOURCE, "voters", open=True)
-        writes.go_on()
-        calm.lab.mend()
+        calm.assert_writes_wait_for_voters(SOURCE, writes)
+        calm.call(SOURCE, "voters", open=True)
+        writes.wait_for_progress()
+        calm.lab.heal()
         # This takes a full resync if the leg dropped out soon after its previous one.
         calm.wait_leg(SOURCE, "in-sync")
-        writes.go_on()
-    calm.wait_asked(SOURCE, BOTH)
+        writes.wait_for_progress()
+    calm.wait_requested_set(SOURCE, BOTH)
 
 
 def test_target_killed_under_load_resyncs_changed_blocks_without_leaks(
     calm: MirrorLab,
 ) -> None:
     """The test alternates between cutting the target's power and killing its disk server and agent."""
-    had = calm.in_use()  # May include the server process of a connection that an earlier test cut.
+    had = (
+        calm.device_and_process_counts()
+    )  # May include the server process of a connection that an earlier test cut.
 
     def nothing_more() -> bool:
-        has = calm.in_use()
+        has = calm.device_and_process_counts()
         return all(now <= then for node in NODES for now, then in zip(has[node], had[node], strict=True))
 
     with calm.writing(SOURCE) as writes:
         for kill in range(TARGET_KILLS):
-            calm.wait_settled(LITTLE_BYTES)
+            calm.wait_settled(SETTLED_DIRTY_BYTES)
             before = calm.leg(SOURCE)["last_resync"]
             if kill % 2:
-                calm.kill_serving(TARGET)
-                calm.start_hands(TARGET)
-                calm.ask(TARGET, "stand_by")
+                calm.kill_driver_and_server(TARGET)
+                calm.start_driver(TARGET)
+                calm.call(TARGET, "stand_by")
             else:
                 calm.power_cut(TARGET, some(seed=kill))
                 calm.wait_leg(SOURCE, "dropped", "unreachable")
-                writes.go_on()
+                writes.wait_for_progress()
                 calm.start(TARGET)
-            writes.go_on()
+            writes.wait_for_progress()
             resync = calm.wait_leg(SOURCE, "in-sync")["last_resync"]
             assert resync == before or resync["kind"] == "union", resync
             assert resync == before or 0 < resync["bytes"] < SIZE_BYTES // 2
-            wait_until(nothing_more, 90, f"no device or process is left over: {had}", every_s=1)
+            wait_until(nothing_more, 90, f"no device or process is left over: {had}", interval_s=1)
     print(f"{TARGET_KILLS} kills, the longest write took {writes.longest_s():.1f} s")
     calm.control(SOURCE, "verify")
-    assert calm.job(SOURCE)["text"] == "the copies are the same"
+    assert calm.wait_job(SOURCE)["text"] == "the copies are the same"
 
 
 def test_restarted_agents_adopt_running_mirror_without_resync(calm: MirrorLab) -> None:
     with calm.writing(SOURCE) as writes:
         for node in BOTH:
-            calm.kill_hands(node)
-            calm.start_hands(node)
-        calm.ask(TARGET, "stand_by")
+            calm.kill_driver(node)
+            calm.start_driver(node)
+        calm.call(TARGET, "stand_by")
         calm.promote(SOURCE, in_sync=NODES)
         leg = calm.wait_leg(SOURCE, "in-sync")
-        writes.go_on()
+        writes.wait_for_progress()
     assert leg["last_resync"] is None
-    assert calm.asked(SOURCE) == [BOTH]
+    assert calm.requested_sets(SOURCE) == [BOTH]
 
 
 def test_pause_survives_agent_restart_and_resume_resyncs_changed_blocks(calm: MirrorLab) -> None:
     calm.control(SOURCE, "pause", node=TARGET)
     calm.wait_leg(SOURCE, "paused")
-    assert calm.asked(SOURCE)[-1] == [SOURCE]
-    calm.kill_hands(SOURCE)
-    calm.start_hands(SOURCE)
+    assert calm.requested_sets(SOURCE)[-1] == [SOURCE]
+    calm.kill_driver(SOURCE)
+    calm.start_driver(SOURCE)
     calm.promote(SOURCE, in_sync=(SOURCE,))
     calm.wait_leg(SOURCE, "paused")
     calm.lab.guests[SOURCE].shell(f"dd if=/dev/urandom of={MOUNT}/missed bs=1M count=2 conv=fsync 2>&1")
@@ -130,8 +134,8 @@ def test_pause_survives_agent_restart_and_resume_resyncs_changed_blocks(calm: Mi
 
 
 def test_full_resync_copies_entire_disk(calm: MirrorLab) -> None:
-    begin_full_copy(calm)
-    assert calm.asked(SOURCE)[-1] == [SOURCE]
+    start_full_resync(calm)
+    assert calm.requested_sets(SOURCE)[-1] == [SOURCE]
     calm.control(SOURCE, "throttle", bytes_per_s="0")
     resync = calm.wait_leg(SOURCE, "in-sync")["last_resync"]
     assert resync["kind"] == "full"
@@ -143,12 +147,12 @@ def test_only_source_can_restore_after_power_cut_during_full_resync(
 ) -> None:
     source = calm.lab.guests[SOURCE]
     source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
-    begin_full_copy(calm)
+    start_full_resync(calm)
     wait_until(lambda: (calm.leg(SOURCE).get("percent") or 0) > 20, 90, "some of it is copied")
     calm.power_cut(SOURCE, some(seed=5))
-    wait_until(lambda: calm.ask(TARGET, "details")["disk"]["state"] == "partial", 90, "the target tells")
-    assert "a copy onto it was never finished" in calm.refusal(TARGET, "restore")
-    calm.ask(TARGET, "stand_by")
+    wait_until(lambda: calm.call(TARGET, "details")["disk"]["state"] == "partial", 90, "the target tells")
+    assert "a copy onto it was never finished" in calm.expect_error(TARGET, "restore")
+    calm.call(TARGET, "stand_by")
     calm.start(SOURCE)
     calm.promote(SOURCE, in_sync=(SOURCE,))
     assert source.shell(f"mount /dev/md/dir1 {MOUNT}; cat {MOUNT}/kept") == "kept\n"
@@ -160,25 +164,25 @@ def test_only_source_can_restore_after_power_cut_during_full_resync(
 def test_old_source_discards_unreplicated_writes_when_it_rejoins(calm: MirrorLab) -> None:
     source, target = calm.lab.guests[SOURCE], calm.lab.guests[TARGET]
     source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
-    calm.wait_settled(LITTLE_BYTES)
+    calm.wait_settled(SETTLED_DIRTY_BYTES)
     calm.lab.cut(SOURCE)
     calm.wait_leg(SOURCE, "dropped", "unreachable")
-    source.shell(f"yes '{ALONE.decode()}' | head -c 8M >{MOUNT}/alone; sync {MOUNT}/alone")
+    source.shell(f"yes '{UNREPLICATED_PATTERN.decode()}' | head -c 8M >{MOUNT}/alone; sync {MOUNT}/alone")
     calm.power_cut(SOURCE, nothing)
-    assert holds(calm.lab.disk(SOURCE), ALONE)
+    assert image_contains(calm.lab.disk(SOURCE), UNREPLICATED_PATTERN)
     # Pretend that the voters never received the source's last in-sync set, so the target may take over.
     calm.promote(TARGET, in_sync=NODES)
-    assert calm.asked(TARGET)[0] == [TARGET]
+    assert calm.requested_sets(TARGET)[0] == [TARGET]
     assert target.shell(f"mount /dev/md/dir1 {MOUNT}; cat {MOUNT}/kept; ls {MOUNT}").startswith("kept\n")
     target.shell(f"dd if=/dev/urandom of={MOUNT}/after bs=1M count=4 conv=fsync 2>&1")
-    calm.lab.mend()
+    calm.lab.heal()
     calm.start(SOURCE)
     resync = calm.wait_leg(TARGET, "in-sync")["last_resync"]
     assert resync["kind"] == "union"
     assert 8 << 20 <= resync["bytes"] < SIZE_BYTES // 2
     target.run("umount", MOUNT)
-    calm.ask(TARGET, "remove")
+    calm.call(TARGET, "remove")
     assert "md" not in target.shell("grep ^md /proc/mdstat || true; cat /sys/block/nbd*/backend 2>&1 || true")
     shut_down(calm.lab)
-    assert differences(calm.lab) == 0
-    assert not holds(calm.lab.disk(SOURCE), ALONE)
+    assert count_differing_blocks(calm.lab) == 0
+    assert not image_contains(calm.lab.disk(SOURCE), UNREPLICATED_PATTERN)

@@ -7,10 +7,10 @@ from __future__ import annotations
 import pytest
 
 from tests.lab.disk import some
-from tests.lab.guest import look_until
+from tests.lab.guest import poll_until
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
-from tests.lab.writes import LIMIT_S, MOUNT
+from tests.lab.writes import MOUNT, TIMEOUT_S
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -26,7 +26,7 @@ chmod +x /usr/local/sbin/mdadm
 
 
 def chunk_kib(mirror: MirrorLab, source: str) -> int:
-    bitmap = mirror.ask(source, "details")["bitmap"]
+    bitmap = mirror.call(source, "details")["bitmap"]
     return int(bitmap["chunk_bytes"]) >> 10 if bitmap else 0
 
 
@@ -34,9 +34,9 @@ def configure(mirror: MirrorLab, kib: int) -> None:
     """Restart both kits with another `bitmap_chunk_kib`."""
     mirror.parameters["bitmap_chunk_kib"] = kib
     for node in NODES:
-        mirror.kill_hands(node)
-        mirror.start_hands(node)
-    mirror.ask(TARGET, "stand_by")
+        mirror.kill_driver(node)
+        mirror.start_driver(node)
+    mirror.call(TARGET, "stand_by")
     mirror.promote(SOURCE, in_sync=NODES)
     mirror.wait_leg(SOURCE, "in-sync")
 
@@ -46,7 +46,7 @@ def test_grow_completes_a_run_that_left_the_filesystem_smaller(calm: MirrorLab) 
     guest.shell(f"umount {MOUNT} && mkfs.ext4 -qF /dev/md/dir1 32M && mount /dev/md/dir1 {MOUNT}")
     before = int(guest.shell(blocks))
     calm.control(SOURCE, "grow")
-    assert calm.job(SOURCE)["text"].startswith("the mirror had already grown")
+    assert calm.wait_job(SOURCE)["text"].startswith("the mirror had already grown")
     assert int(guest.shell(blocks)) > 2 * before
     assert guest.shell("cat /sys/block/md*/md/last_sync_action").strip() == "resync"
     assert_legs_equal(calm, SOURCE)
@@ -57,13 +57,13 @@ def test_chunk_size_changes_only_by_rebuild_bitmap_and_without_resync(calm: Mirr
     assert chunk_kib(calm, SOURCE) == 64
     with calm.writing(SOURCE) as writes:
         calm.control(SOURCE, "rebuild-bitmap")
-        assert calm.job(SOURCE)["text"] == "the bitmap's chunks changed from 64 KiB to 256 KiB"
-        writes.go_on()
+        assert calm.wait_job(SOURCE)["text"] == "the bitmap's chunks changed from 64 KiB to 256 KiB"
+        writes.wait_for_progress()
         assert (calm.leg(SOURCE)["state"], calm.leg(SOURCE)["last_resync"]) == ("in-sync", None)
         calm.control(SOURCE, "pause", node=TARGET)
         calm.wait_leg(SOURCE, "paused")
-        assert "is not in sync" in calm.refused_job(SOURCE, "rebuild-bitmap")
-        writes.go_on()
+        assert "is not in sync" in calm.expect_job_error(SOURCE, "rebuild-bitmap")
+        writes.wait_for_progress()
         calm.control(SOURCE, "resume", node=TARGET)
         assert calm.wait_leg(SOURCE, "in-sync")["last_resync"]["kind"] == "union"
     assert_legs_equal(calm, SOURCE)
@@ -82,8 +82,8 @@ def test_power_cut_during_rebuild_loses_no_write(
     source.shell(STALLING_MDADM.format(option=option))
     with calm.writing(SOURCE, f"writes-{kib}") as writes:
         calm.control(SOURCE, "rebuild-bitmap")
-        look_until(lambda: "stalled" in source.run("ls", "/run"), LIMIT_S, "the rebuild has stalled")
-        writes.go_on()
+        poll_until(lambda: "stalled" in source.run("ls", "/run"), TIMEOUT_S, "the rebuild has stalled")
+        writes.wait_for_progress()
         calm.power_cut(SOURCE, some(seed=kib))
     calm.start(SOURCE)
     calm.promote(survivor, in_sync=NODES)

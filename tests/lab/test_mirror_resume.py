@@ -11,8 +11,8 @@ from recovery_kits.mirror.md.leg import Leg, read_leg
 from tests.kits.mirror.legs import Image
 from tests.lab.disk import some
 from tests.lab.mirror_lab import MirrorLab
-from tests.lab.pair import DISK_MB, NODES, SIZE_BYTES, SOURCE, TARGET, assert_legs_equal, begin_full_copy
-from tests.lab.writes import LIMIT_S, MOUNT
+from tests.lab.pair import DISK_MB, NODES, SIZE_BYTES, SOURCE, TARGET, assert_legs_equal, start_full_resync
+from tests.lab.writes import MOUNT, TIMEOUT_S
 from tests.machines.machine import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -26,19 +26,19 @@ def dirty_bytes(image: Path) -> int:
     return len(leg.bitmap.dirty) * leg.bitmap.header.chunk_bytes if leg.bitmap else SIZE_BYTES
 
 
-def copy_a_third(mirror: MirrorLab) -> None:
+def resync_one_third(mirror: MirrorLab) -> None:
     """Make all of the target's data differ, start a full resync, and slow it down once a third is
     recorded.
     """
     mirror.lab.guests[TARGET].shell(
         f"yes stale | dd of=/dev/vda bs=1M seek=1 count={DISK_MB - 1} iflag=fullblock oflag=direct conv=fsync"
     )
-    begin_full_copy(mirror, bytes_per_s=6_000_000)
+    start_full_resync(mirror, bytes_per_s=6_000_000)
     # md clears the bit of a copied chunk after three periods, of 5 s by default.
     mirror.lab.guests[SOURCE].shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")
     wait_until(
         lambda: all(dirty_bytes(mirror.lab.disk(node)) < SIZE_BYTES * 2 // 3 for node in NODES),
-        LIMIT_S,
+        TIMEOUT_S,
         "the bitmaps record that a third is copied",
     )
     mirror.control(SOURCE, "throttle", bytes_per_s="100000")
@@ -54,7 +54,7 @@ def write_everywhere(mirror: MirrorLab) -> None:
     )
 
 
-def assert_copy_resumes(mirror: MirrorLab) -> None:
+def assert_resync_resumes(mirror: MirrorLab) -> None:
     mirror.wait_leg(SOURCE, "copying")
     mirror.control(SOURCE, "throttle", bytes_per_s="0")
     resync = mirror.wait_leg(SOURCE, "in-sync")["last_resync"]
@@ -65,32 +65,32 @@ def assert_copy_resumes(mirror: MirrorLab) -> None:
 
 
 def test_full_resync_resumes_after_target_power_cut_and_after_pause(calm: MirrorLab) -> None:
-    copy_a_third(calm)
+    resync_one_third(calm)
     with calm.writing(SOURCE) as writes:
         calm.power_cut(TARGET, some(seed=1))
         calm.wait_leg(SOURCE, "dropped", "unreachable")
         write_everywhere(calm)
         calm.start(TARGET)
         calm.wait_leg(SOURCE, "copying")
-        writes.go_on()
+        writes.wait_for_progress()
     calm.control(SOURCE, "pause", node=TARGET)
     calm.wait_leg(SOURCE, "paused")
     write_everywhere(calm)
     calm.control(SOURCE, "resume", node=TARGET)
-    assert_copy_resumes(calm)
+    assert_resync_resumes(calm)
     assert calm.lab.guests[SOURCE].shell("cat /sys/block/md*/md/sync_speed_max") == "2147483647 (local)\n"
 
 
 def test_full_resync_resumes_after_source_power_cut(calm: MirrorLab) -> None:
     source = calm.lab.guests[SOURCE]
-    copy_a_third(calm)
+    resync_one_third(calm)
     with calm.writing(SOURCE) as writes:
         calm.power_cut(SOURCE, some(seed=2))
     calm.start(SOURCE)
-    calm.ask(SOURCE, "voters", in_sync=(SOURCE,))
-    calm.ask(SOURCE, "restore")
+    calm.call(SOURCE, "voters", in_sync=(SOURCE,))
+    calm.call(SOURCE, "restore")
     source.run("mount", "/dev/md/dir1", MOUNT)
     assert writes.missing(source) == []
     write_everywhere(calm)
-    calm.ask(SOURCE, "attend")
-    assert_copy_resumes(calm)
+    calm.call(SOURCE, "attend")
+    assert_resync_resumes(calm)

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.lab.guest import look_until
-from tests.lab.lab import QUICK, VmLab
+from tests.lab.guest import poll_until
+from tests.lab.lab import DEFAULT_GUEST, VmLab
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET
-from tests.lab.writes import LIMIT_S, MOUNT
+from tests.lab.writes import MOUNT, TIMEOUT_S
 from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -26,7 +26,7 @@ SLOW = str(256 << 10)  # In bytes per second, so that a resync does not fill the
 
 @pytest.fixture(scope="module")
 def guests(built: None, request: pytest.FixtureRequest) -> Iterator[VmLab]:
-    with VmLab(NODES, disk_mb=16, kind=QUICK) as lab:
+    with VmLab(NODES, disk_mb=16, kind=DEFAULT_GUEST) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
         for guest in lab.guests.values():
@@ -38,7 +38,7 @@ def guests(built: None, request: pytest.FixtureRequest) -> Iterator[VmLab]:
 def kits(guests: VmLab) -> MirrorLab:
     mirror = MirrorLab(guests, disk=DISK, resync_limit=int(SLOW))
     for node in NODES:
-        mirror.start_hands(node)
+        mirror.start_driver(node)
     return mirror
 
 
@@ -48,8 +48,8 @@ def blank(kits: MirrorLab) -> Iterator[MirrorLab]:
     yield kits
     for node in NODES:
         kits.lab.guests[node].run("umount", MOUNT, check=False)
-        kits.ask(node, "remove")
-        kits.ask(node, "withdraw")
+        kits.call(node, "remove")
+        kits.call(node, "withdraw")
 
 
 def create(mirror: MirrorLab, size_bytes: int, sectors: tuple[int, int] = (512, 512), **options: str) -> None:
@@ -60,8 +60,8 @@ def create(mirror: MirrorLab, size_bytes: int, sectors: tuple[int, int] = (512, 
             f"losetup --sector-size {sector_bytes} {DISK}; blockdev --flushbufs {DISK}"
         )
     mirror.control(SOURCE, "create", **options)
-    assert (job := mirror.job(SOURCE))["state"] == "done", job
-    mirror.ask(TARGET, "stand_by")
+    assert (job := mirror.wait_job(SOURCE))["state"] == "done", job
+    mirror.call(TARGET, "stand_by")
     mirror.wait_serving(TARGET)
     mirror.promote(SOURCE, in_sync=(SOURCE,))
 
@@ -70,11 +70,11 @@ def complete_copy(mirror: MirrorLab) -> None:
     mirror.wait_leg(SOURCE, "copying")
     mirror.control(SOURCE, "throttle", bytes_per_s="0")
     mirror.wait_leg(SOURCE, "in-sync")
-    mirror.wait_asked(SOURCE, NODES)
+    mirror.wait_requested_set(SOURCE, NODES)
 
 
 def details(mirror: MirrorLab) -> dict[str, Any]:
-    found: dict[str, Any] = mirror.ask(SOURCE, "details")
+    found: dict[str, Any] = mirror.call(SOURCE, "details")
     return found
 
 
@@ -116,7 +116,7 @@ def test_small_mirror_grows_to_16_tib_and_its_target_rejoins_by_the_bitmap(blank
         assert job["state"] == "running", job
         return job["percent"] is not None
 
-    look_until(new_part_is_copied, LIMIT_S, "the new part is being copied")
+    poll_until(new_part_is_copied, TIMEOUT_S, "the new part is being copied")
     blank.control(SOURCE, "throttle", bytes_per_s=SLOW)
     assert details(blank)["size_bytes"] > 16 * TIB * 0.99
     assert details(blank)["bitmap"] == {"chunk_bytes": GIB, "preferred_chunk_bytes": GIB}
@@ -124,10 +124,10 @@ def test_small_mirror_grows_to_16_tib_and_its_target_rejoins_by_the_bitmap(blank
 
     blank.control(SOURCE, "pause", node=TARGET)
     blank.wait_leg(SOURCE, "paused")
-    assert "isn't complete" in blank.job(SOURCE)["text"]
+    assert "isn't complete" in blank.wait_job(SOURCE)["text"]
     blank.control(SOURCE, "resume", node=TARGET)
     assert blank.wait_leg(SOURCE, "copying")["bytes_left"] > 16 * TIB * 0.99
-    assert "everything is copied" not in blank.hands[SOURCE].said.rpartition("grow: failed")[2]
+    assert "everything is copied" not in blank.drivers[SOURCE].output.rpartition("grow: failed")[2]
 
 
 def test_target_with_another_sector_size_is_refused_before_the_first_copy(blank: MirrorLab) -> None:
@@ -141,6 +141,6 @@ def test_mirror_of_disks_with_4096_byte_sectors_mounts_after_a_switchover(blank:
     create(blank, 16 * MIB, sectors=(4096, 4096), mkfs="ext4")
     complete_copy(blank)
     source.shell(f"mount {ARRAY} {MOUNT}; echo kept >{MOUNT}/kept; umount {MOUNT}")
-    blank.ask(SOURCE, "remove")
+    blank.call(SOURCE, "remove")
     blank.promote(TARGET, in_sync=NODES)
     assert target.shell(f"mount {ARRAY} {MOUNT}; cat {MOUNT}/kept") == "kept\n"

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import creating
+from tests.lab import mirror_creation
 from tests.lab.disk import some
-from tests.lab.lab import QUICK
+from tests.lab.lab import DEFAULT_GUEST
 from tests.lab.leg_images import clone_leg
-from tests.lab.replicated import OTHER, TAG, WITHIN_S, Replicated
-from tests.lab.rows import LIMITS
+from tests.lab.mirrored_cluster import OTHER, TAG, WAIT_TIMEOUT_S, MirroredCluster
+from tests.lab.rows import TIMEOUT_OPTIONS
 from tests.machines.machine import Process
 from tests.machines.reference import NODES, RESOURCE, VIRTUAL_ADDRESS
 from tests.machines.settings import Settings
@@ -24,7 +24,7 @@ SOURCE, STANDBY = NODES
 DISK_MB = 100 << 10
 CLIENTS, MIN_TRANSACTIONS = 8, 1_000
 DATA = "/mnt/DIR1/postgresql"
-SERVER = f"host={VIRTUAL_ADDRESS} user=postgres dbname=postgres {LIMITS}"
+SERVER = f"host={VIRTUAL_ADDRESS} user=postgres dbname=postgres {TIMEOUT_OPTIONS}"
 WITHOUT_DATABASE: Settings = {
     f"{RESOURCE}.{TAG}": {"kit": "mirror", "disk": "/dev/vda", "name": "dir1"},
     f"{RESOURCE}.cyde_5_0": None,
@@ -61,34 +61,41 @@ END;
 BALANCE = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) - (SELECT sum(delta) FROM pgbench_history)"
 
 
-class Database(Replicated):
+class Database(MirroredCluster):
     """The reference cluster with PostgreSQL as its application; the clients run outside the guests."""
 
     def create(self, first: str) -> None:
         """Create the mirror through the agent, but clone the sparse disk image instead of running a full
         resync.
         """
-        creating.create_disk(self.api(first), TAG, first, self.filesystem, self._wait)
+        mirror_creation.create_disk(self.api(first), TAG, first, self.filesystem, self._wait)
         clone_leg(self.machines[first].data.image, self.machines[OTHER[first]].data.image)
-        creating.begin(self.api(first), TAG, first, self._wait)
+        mirror_creation.activate_first_replica(self.api(first), TAG, first, self._wait)
 
     def install_database(self) -> None:
         """Create a database on the mirror, add it to the hierarchy, and fill pgbench's tables."""
         for guest in self.machines.values():
             guest.shell(PREPARE_NODE)
-        self.machines[SOURCE].shell(INITDB, WITHIN_S)
+        self.machines[SOURCE].shell(INITDB, WAIT_TIMEOUT_S)
         self.configure(WITH_DATABASE)
         for node in NODES:
             assert (answer := self.api(node).reload_config()).accepted, answer.text
-        self.wait_until(lambda: self.state("db", SOURCE) == "ISP", WITHIN_S, "the database is in service")
-        self.wait_in_service(SOURCE, WITHIN_S)
-        self.vpc.run("pgbench", "--initialize", "--init-steps=dtGp", SERVER, within_s=WITHIN_S)
+        self.wait_until(
+            lambda: self.state("db", SOURCE) == "ISP", WAIT_TIMEOUT_S, "the database is in service"
+        )
+        self.wait_in_service(SOURCE, WAIT_TIMEOUT_S)
+        self.vpc.run("pgbench", "--initialize", "--init-steps=dtGp", SERVER, timeout_s=WAIT_TIMEOUT_S)
 
     def start_pgbench(self) -> Process:
         """Start the load; it ends when its connections break."""
         script = self.directory / "transaction.sql"
         script.write_text(TRANSACTION)
-        load = (f"--client={CLIENTS}", f"--time={WITHIN_S:.0f}", f"--file={script}", "--define=number=0")
+        load = (
+            f"--client={CLIENTS}",
+            f"--time={WAIT_TIMEOUT_S:.0f}",
+            f"--file={script}",
+            "--define=number=0",
+        )
         log = ("--log", f"--log-prefix={self.directory}/acknowledged")
         return self.vpc.spawn("pgbench", "--no-vacuum", *load, *log, SERVER, log="pgbench.log")
 
@@ -100,34 +107,34 @@ class Database(Replicated):
 
     def query(self, sql: str) -> list[str]:
         """Run SQL on the server at the virtual IP address, and return the result rows."""
-        return self.vpc.run("psql", "-XAtqw", "--command", sql, SERVER, within_s=WITHIN_S).split()
+        return self.vpc.run("psql", "-XAtqw", "--command", sql, SERVER, timeout_s=WAIT_TIMEOUT_S).split()
 
 
 @pytest.fixture
 def cluster(built: None, request: pytest.FixtureRequest) -> Iterator[Database]:
     """Provide the cluster with its nodes powered off."""
-    with Database(WITHOUT_DATABASE, "xfs", QUICK, DISK_MB) as cluster:
+    with Database(WITHOUT_DATABASE, "xfs", DEFAULT_GUEST, DISK_MB) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
-        cluster.cloud.lead(cluster.vpc, VIRTUAL_ADDRESS)
+        cluster.cloud.route_local_traffic(cluster.vpc, VIRTUAL_ADDRESS)
         yield cluster
 
 
 def test_standby_serves_every_acknowledged_row_after_a_power_cut(cluster: Database) -> None:
-    cluster.begin(SOURCE)
+    cluster.set_up(SOURCE)
     cluster.install_database()
-    cluster.wait_until(lambda: cluster.hierarchy(STANDBY).nodes[STANDBY].eligible, WITHIN_S, "standby")
+    cluster.wait_until(lambda: cluster.hierarchy(STANDBY).nodes[STANDBY].eligible, WAIT_TIMEOUT_S, "standby")
     pgbench = cluster.start_pgbench()
 
     def loaded() -> bool:
         assert pgbench.running, "pgbench ended before the power cut"
         return int(*cluster.query("SELECT count(*) FROM pgbench_history")) >= MIN_TRANSACTIONS
 
-    cluster.wait_until(loaded, WITHIN_S, f"{MIN_TRANSACTIONS} transactions are committed")
+    cluster.wait_until(loaded, WAIT_TIMEOUT_S, f"{MIN_TRANSACTIONS} transactions are committed")
     cut_s = time.monotonic()
     cluster.power_cut(SOURCE, some(seed=1))
-    cluster.wait_in_service(STANDBY, WITHIN_S)
+    cluster.wait_in_service(STANDBY, WAIT_TIMEOUT_S)
     outage_s = time.monotonic() - cut_s
-    pgbench.wait(WITHIN_S)
+    pgbench.wait(WAIT_TIMEOUT_S)
 
     acknowledged, served = (
         cluster.acknowledged(),
@@ -137,5 +144,5 @@ def test_standby_serves_every_acknowledged_row_after_a_power_cut(cluster: Databa
     assert acknowledged - served == set()
     assert len(served - acknowledged) <= CLIENTS, "each client has at most one commit in flight"
     assert cluster.query(BALANCE) == ["0"]
-    cluster.vpc.run("pgbench", "--no-vacuum", "--transactions=10", SERVER, within_s=WITHIN_S)
+    cluster.vpc.run("pgbench", "--no-vacuum", "--transactions=10", SERVER, timeout_s=WAIT_TIMEOUT_S)
     print(f"{len(acknowledged)} acknowledged rows, none missing; in service again after {outage_s:.1f} s")

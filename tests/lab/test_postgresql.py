@@ -18,11 +18,11 @@ from tests.lab import image
 from tests.lab.disk import some
 from tests.lab.instances import Instances
 from tests.lab.page import Step, steps
+from tests.lab.postgresql_example import EXAMPLE, OTHER, WAIT_TIMEOUT_S, PostgresqlExample
 from tests.lab.rows import SETUP
-from tests.lab.shop import EXAMPLE, OTHER, WITHIN_S, Shop
 from tests.machines.client import now_s
 from tests.machines.machine import PROJECT
-from tests.packaging import made
+from tests.packaging import build_cache
 from tests.support.logs import LOGS
 
 KILLS = int(os.environ.get("KAGE_KILLS", "5"))
@@ -33,11 +33,11 @@ pytestmark = [
 ]  # The tests need a third of this timeout on an idle host.
 
 PAGE = (EXAMPLE / "README.md").read_text()
-BACKUPS = (PROJECT / "docs/backups.md").read_text()
+BACKUPS = (PROJECT / "docs/how-to/back-up-data.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
 DISK_MB = 400  # xfs needs at least 300 MB.
 # Turns Debian's default database into an existing production database that accepts remote clients.
-THEIRS = """
+EXISTING_DATABASE_SETUP = """
 cd /etc/postgresql/15/main
 echo "listen_addresses = '*'" >conf.d/clients.conf
 echo 'host all all 10.0.0.0/16 scram-sha-256' >>pg_hba.conf
@@ -61,82 +61,84 @@ def way(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def shop(way: str, request: pytest.FixtureRequest) -> Iterator[Shop]:
+def shop(way: str, request: pytest.FixtureRequest) -> Iterator[PostgresqlExample]:
     """Provide two fresh instances without any setup. Each value of `way` gets a new pair."""
-    (package,) = made.current().glob("*.deb")
+    (package,) = build_cache.current().glob("*.deb")
     try:
         lab = Instances(DISK_MB, {f"/root/{package.name}": package})
-    except image.NotBuilt as exc:
+    except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     with lab:
-        shop = Shop(lab)
+        shop = PostgresqlExample(lab)
         request.node.stash[LOGS] = shop.log_tails
         yield shop
 
 
-def test_readme_builds_database_cluster_that_switches_over(shop: Shop, way: str) -> None:
-    shop.type(*section("1. Install"), *section("2. A place for the data"))
+def test_readme_builds_database_cluster_that_switches_over(shop: PostgresqlExample, way: str) -> None:
+    shop.run_steps(*section("1. Install"), *section("2. A place for the data"))
     if way == NEW:
-        shop.type(*section(NEW))
+        shop.run_steps(*section(NEW))
     else:
-        shop.lab.guests["db-01"].shell(THEIRS, WITHIN_S)
+        shop.lab.guests["db-01"].shell(EXISTING_DATABASE_SETUP, WAIT_TIMEOUT_S)
         shop.query("db-01", SETUP)
         shop.query("db-01", "INSERT INTO kept VALUES (-1)")
         copy, end, promote = section(MOVE_IN)
-        shop.type(copy)
+        shop.run_steps(copy)
         shop.query("db-01", "INSERT INTO kept VALUES (-2)")
-        (said,) = shop.type(end)
+        (said,) = shop.run_steps(end)
         assert said.split()[-1] == "t", said
-        shop.type(promote)
-    print(*shop.type(*section("4. Protect it")))
+        shop.run_steps(promote)
+    print(*shop.run_steps(*section("4. Protect it")))
     shop.wait_in_service("db-01")
     if way == NEW:
         shop.query("db-01", SETUP)
     else:
         assert shop.query("db-01", "SELECT number FROM kept").split() == ["-1", "-2"]
     rows = shop.start_rows()
-    shop.wait_whole("db-01")
-    print(*shop.type(*section("5. Try it")))
+    shop.wait_in_sync("db-01")
+    print(*shop.run_steps(*section("5. Try it")))
     shop.wait_in_service("db-02")
-    rows.wait_more(20, WITHIN_S)
+    rows.wait_more(20, WAIT_TIMEOUT_S)
     rows.stop()
     assert shop.missing(rows, "db-02") == []
 
 
-def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: Shop) -> None:
-    shop.wait_whole("db-02")
+def test_dropped_table_is_restored_from_standby_snapshot_taken_under_load(shop: PostgresqlExample) -> None:
+    shop.wait_in_sync("db-02")
     rows = shop.start_rows()
-    rows.wait_more(100, WITHIN_S)
+    rows.wait_more(100, WAIT_TIMEOUT_S)
     before = rows.acknowledged()
     shop.snapshot("db-01")
-    rows.wait_more(20, WITHIN_S)
+    rows.wait_more(20, WAIT_TIMEOUT_S)
     rows.stop()
     shop.query("db-02", "DROP TABLE kept")
     disk = shop.attach_snapshot("db-02")
     (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", BACKUPS, re.MULTILINE | re.DOTALL)
-    shop.type(Step(("db-02",), f"disk={disk}\n{mount}"), *section("6. Get a table back"))
+    shop.run_steps(Step(("db-02",), f"disk={disk}\n{mount}"), *section("6. Get a table back"))
     missing = shop.missing(rows, "db-02")
     assert set(missing).isdisjoint(before)
     assert missing, "the last rows came after the snapshot"
     shop.wait_in_service("db-02")
 
 
-def test_repeated_owner_power_cuts_lose_no_acknowledged_row(shop: Shop, way: str) -> None:
+def test_repeated_owner_power_cuts_lose_no_acknowledged_row(shop: PostgresqlExample, way: str) -> None:
     chance = random.Random(25)
     owner = "db-02"
     for kill in range(KILLS if way == NEW else 1):
-        shop.wait_whole(owner)
+        shop.wait_in_sync(owner)
         # In the other runs, the owner may have only the arbiter's vote, for which the standby must wait
         # longer.
         if kill % 10 != 1:
             shop.wait_granted(owner)
         rows = shop.start_rows()
-        rows.wait_more(chance.randrange(5, 200), WITHIN_S)
+        rows.wait_more(chance.randrange(5, 200), WAIT_TIMEOUT_S)
         since, heir = now_s(), OTHER[owner]
         shop.lab.power_cut(owner, some(seed=kill))
         shop.wait_owner(heir)
-        shop.lab.start(owner, within_s=WITHIN_S)  # The database recovers on the new owner in the meantime.
-        rows.wait_more(20, WITHIN_S)
+        shop.lab.start(
+            owner, timeout_s=WAIT_TIMEOUT_S
+        )  # The database recovers on the new owner in the meantime.
+        rows.wait_more(20, WAIT_TIMEOUT_S)
         rows.stop()
         assert shop.missing(rows, heir) == []
         count, outage_s = len(rows.acknowledged()), rows.longest_wait_s(since)

@@ -1,6 +1,6 @@
-"""Tests that run docs/quickstart.md verbatim on two guests with a bare Debian system.
+"""Tests that run docs/tutorials/quickstart.md verbatim on two guests with a bare Debian system.
 
-The later tests check the resulting cluster against the table of systemd behaviour in docs/systemd.md.
+The later tests check the resulting cluster against the table of systemd behaviour in docs/reference/systemd.md.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ import pytest
 
 from agent.api.errors import ApiError
 from tests.lab import debian, image, page
-from tests.lab.channel import Silent
+from tests.lab.channel import GuestUnresponsiveError
 from tests.lab.cluster import GuestClient
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
-from tests.machines.machine import PROJECT, TimedOut, wait_until
-from tests.packaging import made
+from tests.machines.machine import PROJECT, WaitTimeoutError, wait_until
+from tests.packaging import build_cache
 from tests.support.logs import LOGS, tails
 from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(900)]
 
-PAGE = (PROJECT / "docs/quickstart.md").read_text()
+PAGE = (PROJECT / "docs/tutorials/quickstart.md").read_text()
 STEPS = page.steps(PAGE)
 CONNECT = "</dev/tcp/10.1.0.10/8000"
 POWER_CUT = "sync\necho o >/proc/sysrq-trigger\n"
 # Disables periodic writeback, so unsynced data stays in memory.
-FORGETFUL = "echo 0 >/proc/sys/vm/dirty_writeback_centisecs"
+DISABLE_WRITEBACK = "echo 0 >/proc/sys/vm/dirty_writeback_centisecs"
 # Puts the device of the virtual address under the control of systemd-networkd. The script fakes the udev
 # entry that networkd waits for, because a bare Debian has no udev.
 UNDER_NETWORKD = """
@@ -75,7 +75,7 @@ while True:
             longest = max(longest, now - last)
         last, answers = now, answers + 1
 """
-WITHIN_S = 240.0  # Allows for a busy host.
+WAIT_TIMEOUT_S = 240.0  # Allows for a busy host.
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +83,7 @@ def package() -> Path:
     """Provide the Debian package, as `make packages` builds it."""
     if shutil.which("dpkg-deb") is None:
         pytest.skip("dpkg-deb is missing (make setup installs it, as root)")
-    (package,) = made.current().glob("*.deb")
+    (package,) = build_cache.current().glob("*.deb")
     return package
 
 
@@ -94,49 +94,49 @@ def lab(
     """Provide two bare Debian guests with the package file in /root."""
     try:
         debian.BARE.require()
-    except image.NotBuilt as exc:
+    except image.LabUnavailableError as exc:
         pytest.skip(str(exc))
     root = tmp_path_factory.mktemp("root") / "root.img"
     shutil.copyfile(debian.BARE.image, root)
-    debian.put(root, {f"/root/{package.name}": package})
+    debian.copy_into_image(root, {f"/root/{package.name}": package})
     with VmLab(root=root) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
-        lab.start(within_s=WITHIN_S)
+        lab.start(timeout_s=WAIT_TIMEOUT_S)
         for guest in lab.guests.values():
-            guest.shell(FORGETFUL)
+            guest.shell(DISABLE_WRITEBACK)
         yield lab
 
 
-class Reader(page.Reader):
+class QuickStartRunner(page.PageRunner):
     """Runs the shell blocks of the quick start, and waits for their effect on the cluster."""
 
     def __init__(self, lab: VmLab) -> None:
-        super().__init__(lab, WITHIN_S)
+        super().__init__(lab, WAIT_TIMEOUT_S)
 
-    def type_on(self, guest: Guest, text: str) -> str:
+    def run_on(self, guest: Guest, text: str) -> str:
         """Run a shell block in one guest. For the block that cuts the power, wait until the guest is off."""
         if text != POWER_CUT:
-            return super().type_on(guest, text)
-        with suppress(Silent):  # The guest may power off before it responds.
+            return super().run_on(guest, text)
+        with suppress(GuestUnresponsiveError):  # The guest may power off before it responds.
             guest.shell(text)
         wait_until(lambda: not guest.on, 60.0, f"{guest.name} is off")
         return ""
 
     def wait_in_service(self, on: str, seen_by: str) -> None:
-        """Wait until `seen_by` reports the hierarchy in service on node `on`, and its web server accepts
-        connections.
+        """Wait until `config_for_node` reports the hierarchy in service on node `on`, and its web server
+        accepts connections.
         """
         what = f"{seen_by} sees hello in service on {on}"
         try:
-            wait_until(lambda: self._owner(seen_by) == on, WITHIN_S, what, 1.0)
-        except TimedOut as exc:
-            raise TimedOut(f"{exc}\n{self._journal(seen_by)}") from exc
-        wait_until(lambda: self._answers(on), WITHIN_S, f"{on} answers", 1.0)
+            wait_until(lambda: self._owner(seen_by) == on, WAIT_TIMEOUT_S, what, 1.0)
+        except WaitTimeoutError as exc:
+            raise WaitTimeoutError(f"{exc}\n{self._journal(seen_by)}") from exc
+        wait_until(lambda: self._accepts_connections(on), WAIT_TIMEOUT_S, f"{on} answers", 1.0)
 
     def _journal(self, node: str) -> str:
         return self._lab.guests[node].shell("journalctl --boot --unit kagemusha --no-pager --lines 40")
 
-    def _answers(self, node: str) -> bool:
+    def _accepts_connections(self, node: str) -> bool:
         said = self._lab.guests[node].shell(f"timeout 5 bash -c '{CONNECT}' 2>&1 && echo yes || true")
         return said.endswith("yes\n")
 
@@ -155,27 +155,27 @@ def test_every_quick_start_block_names_its_nodes() -> None:
 
 
 def test_quick_start_builds_cluster_that_fails_over(lab: VmLab) -> None:
-    reader = Reader(lab)
+    reader = QuickStartRunner(lab)
     install, protect, configure, check, start, look, cut, after = STEPS
     for step in (install, protect, configure):
-        reader.type(step)
-    for said in reader.type(check):
+        reader.run_step(step)
+    for said in reader.run_step(check):
         assert said.rstrip().endswith("no findings"), said
-    reader.type(start)
+    reader.run_step(start)
     reader.wait_in_service("db-01", seen_by="db-01")
-    (said,) = reader.type(look)
+    (said,) = reader.run_step(look)
     assert f"hello  {english('headline.in-service', node='db-01')}" in said
     assert said.split()[-1] == "db-01"
 
-    reader.type(cut)
+    reader.run_step(cut)
     reader.wait_in_service("db-02", seen_by="db-02")
-    (said,) = reader.type(after)
+    (said,) = reader.run_step(after)
     assert said.split()[-1] == "db-02"
 
 
 def test_failed_node_rejoins_after_boot_without_switchback(lab: VmLab) -> None:
-    lab.start("db-01", within_s=WITHIN_S)
-    Reader(lab).wait_in_service("db-02", seen_by="db-01")
+    lab.start("db-01", timeout_s=WAIT_TIMEOUT_S)
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-01")
 
 
 def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: VmLab) -> None:
@@ -183,38 +183,40 @@ def test_systemd_restarts_killed_agent_and_service_keeps_running(lab: VmLab) -> 
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
     peer.shell("systemctl stop kagemusha")  # A slow agent restart may outlast the peer's `dead_after`.
     node.shell(f"kill -KILL {agent}")
-    wait_until(lambda: main_pid(lab, "kagemusha") not in ("0", agent), WITHIN_S, "it is started again", 1.0)
-    Reader(lab).wait_in_service("db-02", seen_by="db-02")
+    wait_until(
+        lambda: main_pid(lab, "kagemusha") not in ("0", agent), WAIT_TIMEOUT_S, "it is started again", 1.0
+    )
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
     assert main_pid(lab, "hello") == web
-    peer.shell("systemctl start kagemusha", within_s=WITHIN_S)
-    Reader(lab).wait_in_service("db-02", seen_by="db-01")
+    peer.shell("systemctl start kagemusha", timeout_s=WAIT_TIMEOUT_S)
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-01")
 
 
 @pytest.mark.long
 def test_package_upgrade_restarts_agent_and_leaves_service_running(lab: VmLab) -> None:
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
-    lab.guests["db-02"].shell("dpkg --install /root/kagemusha_*.deb", within_s=WITHIN_S)
+    lab.guests["db-02"].shell("dpkg --install /root/kagemusha_*.deb", timeout_s=WAIT_TIMEOUT_S)
     assert main_pid(lab, "kagemusha") not in ("0", agent)
-    Reader(lab).wait_in_service("db-02", seen_by="db-02")
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
     assert main_pid(lab, "hello") == web
 
 
 @pytest.mark.long
 def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: VmLab) -> None:
-    """systemd-networkd removes every address that it did not configure; see docs/systems.md."""
+    """systemd-networkd removes every address that it did not configure; see docs/reference/supported-systems.md."""
     node = lab.guests["db-02"]
-    node.shell(UNDER_NETWORKD, within_s=WITHIN_S)
-    Reader(lab).wait_in_service("db-02", seen_by="db-02")
+    node.shell(UNDER_NETWORKD, timeout_s=WAIT_TIMEOUT_S)
+    QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")
     before = GuestClient(node).events(1)[-1].id
     client = node.spawn("python3", "-c", CLIENT, log="client.log")
-    wait_until(lambda: "answered" in client.said, WITHIN_S, "a client is answered")
+    wait_until(lambda: "answered" in client.output, WAIT_TIMEOUT_S, "a client is answered")
     for _ in range(3):
-        node.shell("systemctl restart systemd-networkd", within_s=WITHIN_S)
+        node.shell("systemctl restart systemd-networkd", timeout_s=WAIT_TIMEOUT_S)
         node.shell("sleep 2")
     client.send(signal.SIGTERM)
-    client.wait(WITHIN_S)
-    print(client.said)
-    (longest_ms,) = re.findall(r"longest wait (\d+) ms", client.said)
+    client.wait(WAIT_TIMEOUT_S)
+    print(client.output)
+    (longest_ms,) = re.findall(r"longest wait (\d+) ms", client.output)
     assert int(longest_ms) < 1_000  # The address must be back well before the next periodic check.
     events = GuestClient(node).events(100, after=before)
     back = [event.text for event in events if event.kind == "resource-recovered"]
@@ -232,28 +234,30 @@ def main_pid(lab: VmLab, unit: str) -> str:
 def test_owner_hands_over_service_before_reboot_or_poweroff(
     lab: VmLab, verb: str, active: str, other: str
 ) -> None:
-    reader, there = Reader(lab), GuestClient(lab.guests[other])
+    reader, there = QuickStartRunner(lab), GuestClient(lab.guests[other])
 
     def may_take_over() -> bool:
         return GuestClient(lab.guests[active]).status().hierarchies[0].nodes[other].eligible
 
-    wait_until(may_take_over, WITHIN_S, f"{active} knows that {other} may take over", 1.0)
+    wait_until(may_take_over, WAIT_TIMEOUT_S, f"{active} knows that {other} may take over", 1.0)
     before = there.events(1)[-1].id
-    with suppress(Silent):  # The shutdown may stop the guest's control server before it responds.
+    with suppress(
+        GuestUnresponsiveError
+    ):  # The shutdown may stop the guest's control server before it responds.
         lab.guests[active].shell(f"systemctl --no-block {verb}")
-    wait_until(lambda: not lab.guests[active].on, WITHIN_S, f"{active} is off")
+    wait_until(lambda: not lab.guests[active].on, WAIT_TIMEOUT_S, f"{active} is off")
     reader.wait_in_service(other, seen_by=other)
     kinds = [event.kind for event in there.events(100, after=before)]
     assert "in-service" in kinds
     assert "peer-lost" not in kinds  # The handover did not rely on a heartbeat timeout.
 
-    lab.start(active, within_s=WITHIN_S)
+    lab.start(active, timeout_s=WAIT_TIMEOUT_S)
     reader.wait_in_service(other, seen_by=active)
 
 
 def test_package_removal_keeps_service_running_and_configuration(lab: VmLab) -> None:
     web = main_pid(lab, "hello")
-    lab.guests["db-02"].shell("apt-get remove --yes kagemusha", within_s=WITHIN_S)
+    lab.guests["db-02"].shell("apt-get remove --yes kagemusha", timeout_s=WAIT_TIMEOUT_S)
     assert main_pid(lab, "kagemusha") == "0"
     assert main_pid(lab, "hello") == web != "0"
     assert lab.guests["db-02"].shell("ls /etc/kagemusha").split() == ["cluster.key", "cluster.toml"]

@@ -31,7 +31,7 @@ def guest(built: None, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
     """Provide a minimal guest that only forks. The fixture's parameter is extra text that it prints at
     boot.
     """
-    if why := debian.why_not():
+    if why := debian.unsupported_reason():
         pytest.skip(why)
     tree, root = tmp_path / "tree", tmp_path / "root.img"
     for file in SHELL:
@@ -55,12 +55,12 @@ def inside(guest: UmlGuest) -> Iterator[Path]:
     """Provide the guest's PID namespace, and hold it open so that a new namespace cannot reuse its inode
     number.
     """
-    link = Path(f"/proc/{guest.kernel}/ns/pid")
+    link = Path(f"/proc/{guest.kernel_pid}/ns/pid")
     with link.open("rb"):
         yield link.readlink()
 
 
-def rights(pid: int) -> tuple[set[str], set[str]]:
+def privileges(pid: int) -> tuple[set[str], set[str]]:
     """Return the user and group ids of a host process, and its permitted, effective and bounding capability
     sets.
     """
@@ -71,13 +71,13 @@ def rights(pid: int) -> tuple[set[str], set[str]]:
 
 def test_guest_processes_are_unprivileged_and_exit_with_guest_kernel(guest: UmlGuest, inside: Path) -> None:
     guest.freeze()
-    status = Path(f"/proc/{guest.kernel}/status")
+    status = Path(f"/proc/{guest.kernel_pid}/status")
     wait_until(lambda: "(stopped)" in status.read_text(), 20, "it stands still: no program of it ends")
     found = processes(inside)
     assert len(found) > 1, "the kernel and its programs"
-    assert [rights(each) for each in found] == [({str(USER)}, {f"{0:016x}"})] * len(found)
+    assert [privileges(each) for each in found] == [({str(USER)}, {f"{0:016x}"})] * len(found)
     guest.thaw()
-    os.kill(guest.kernel, signal.SIGKILL)
+    os.kill(guest.kernel_pid, signal.SIGKILL)
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
 
@@ -90,7 +90,7 @@ def test_kernel_that_keeps_running_after_shutdown_message_is_killed(guest: UmlGu
 
 def test_kernel_has_interrupt_workaround_preloaded(guest: UmlGuest) -> None:
     """A failed preload causes only a warning, but would make other tests hang occasionally."""
-    assert "/preload\n" in Path(f"/proc/{guest.kernel}/maps").read_text()
+    assert "/preload\n" in Path(f"/proc/{guest.kernel_pid}/maps").read_text()
 
 
 def test_guest_can_read_but_not_write_shared_host_directories(built: None) -> None:
@@ -102,4 +102,4 @@ def test_guest_can_read_but_not_write_shared_host_directories(built: None) -> No
         writable = {place for _, _, _, _, place, options, *_ in mounts if "rw" in options.split(",")}
         # Two tmpfs mounts, and the sockets of the guest's disks.
         assert writable == {"/", "/tmp", "/data", "/state"}
-        assert rights(guest.kernel) == ({str(USER)}, {f"{0:016x}"})
+        assert privileges(guest.kernel) == ({str(USER)}, {f"{0:016x}"})

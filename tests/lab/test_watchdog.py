@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster]
 OWNER, STANDBY = NODES
 DEVICE = "/dev/watchdog1"  # The first device is User-Mode Linux's own watchdog, which depends on the host.
 TIMEOUT_S = 10  # The value in the conservative preset.
-WITHIN_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 FIRED = "softdog: Initiating system reboot"
 
 
@@ -44,7 +44,7 @@ def has_fired(cluster: VmCluster, node: str) -> bool:
     return FIRED in cluster.machines[node].console.read_text(errors="replace")
 
 
-def leave_the_owner_alone(cluster: VmCluster) -> None:
+def stop_and_isolate_owner(cluster: VmCluster) -> None:
     """Stop the owner's agent with a majority's consent, then make the arbiter and the standby unreachable."""
     cluster.agents[OWNER].stop()
     cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
@@ -54,9 +54,11 @@ def leave_the_owner_alone(cluster: VmCluster) -> None:
 def test_watchdog_fires_before_takeover_when_agent_and_guardian_hang(watched: VmCluster) -> None:
     watched.machines[OWNER].run("pkill", "-STOP", "--exact", NAME)
     watched.agents[OWNER].signal(signal.SIGSTOP)
-    watched.wait_until(lambda: watched.hierarchy(STANDBY).owner == STANDBY, WITHIN_S, "it is taken over")
+    watched.wait_until(
+        lambda: watched.hierarchy(STANDBY).owner == STANDBY, WAIT_TIMEOUT_S, "it is taken over"
+    )
     assert has_fired(watched, OWNER)
-    watched.wait_in_service(STANDBY, WITHIN_S)
+    watched.wait_in_service(STANDBY, WAIT_TIMEOUT_S)
 
 
 def test_watchdog_does_not_fire_after_clean_agent_stop(watched: VmCluster) -> None:
@@ -66,26 +68,26 @@ def test_watchdog_does_not_fire_after_clean_agent_stop(watched: VmCluster) -> No
     time.sleep(2 * TIMEOUT_S)
     assert all(watched.machines[node].on for node in NODES)
     since_s = now_s()
-    watched.wait_until(lambda: client.working_since(since_s), WITHIN_S, "clients are served")
+    watched.wait_until(lambda: client.working_since(since_s), WAIT_TIMEOUT_S, "clients are served")
 
 
 def test_watchdog_does_not_fire_when_unattended_owner_restarts_without_quorum(watched: VmCluster) -> None:
-    leave_the_owner_alone(watched)
+    stop_and_isolate_owner(watched)
     watched.agents[OWNER].start()
-    watched.wait_until(lambda: watched.status(OWNER), WITHIN_S, "the agent answers")
+    watched.wait_until(lambda: watched.status(OWNER), WAIT_TIMEOUT_S, "the agent answers")
     assert not watched.events(OWNER, "unguarded")
     time.sleep(2 * TIMEOUT_S)
     assert watched.machines[OWNER].on
     watched.cloud.set_faults()
-    watched.wait_in_service(OWNER, WITHIN_S)
+    watched.wait_in_service(OWNER, WAIT_TIMEOUT_S)
 
 
 def test_watchdog_fires_when_owner_restarts_without_quorum_or_consent_record(
     watched: VmCluster,
 ) -> None:
     """This simulates an upgrade from the first release, whose agent does not write left-running.json."""
-    leave_the_owner_alone(watched)
+    stop_and_isolate_owner(watched)
     watched.machines[OWNER].run("rm", f"{RUNTIME}/left-running.json")
     assert not has_fired(watched, OWNER)
     watched.agents[OWNER].start()
-    watched.wait_until(lambda: has_fired(watched, OWNER), WITHIN_S, "the watchdog fires")
+    watched.wait_until(lambda: has_fired(watched, OWNER), WAIT_TIMEOUT_S, "the watchdog fires")

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 _READ = bytes.fromhex("0f31 48c1e220 4809d0 c3")  # rdtsc; shl rdx, 32; or rax, rdx; ret
-_APART_S = 0.1
+_SAMPLE_INTERVAL_S = 0.1
 _TRIES = 100
 
 
@@ -23,13 +23,13 @@ def khz() -> int:
     with mmap.mmap(-1, len(_READ), prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC) as code:
         code.write(_READ)
         read = ctypes.CFUNCTYPE(ctypes.c_uint64)(ctypes.addressof(ctypes.c_char.from_buffer(code)))
-        ticks_before, ns_before = _at_once(read)
-        time.sleep(_APART_S)
-        ticks, ns = _at_once(read)
+        ticks_before, ns_before = _sample_clocks(read)
+        time.sleep(_SAMPLE_INTERVAL_S)
+        ticks, ns = _sample_clocks(read)
     return round((ticks - ticks_before) * 1e6 / (ns - ns_before))
 
 
-def _at_once(read: Callable[[], int]) -> tuple[int, int]:
+def _sample_clocks(read: Callable[[], int]) -> tuple[int, int]:
     """Return a simultaneous reading of the TSC and the monotonic clock, from the least interrupted of many
     tries.
     """

@@ -33,7 +33,7 @@ UNREADABLE = "guests run as another user: `chmod -R o+rX` the checkout, or set K
 LINE = "/dev/ttyS0"  # The guest's first serial line.
 BLOCK = 2  # The virtio device id of a block device.
 USER = 65_000  # Debian does not allocate this uid to any user.
-_ENDED = re.compile(rb"reboot: (Power down|Restarting system|System halted)")
+_SHUTDOWN_MESSAGE = re.compile(rb"reboot: (Power down|Restarting system|System halted)")
 # The guest shares the network namespace of the VPC, which has its tap devices.
 NAMESPACES = ("--pid", "--mount", "--ipc", "--uts", "--cgroup")
 # Arguments: SOCKET PROGRAM OPTIONS…. Executes the program with the socket as the kernel's first serial line.
@@ -81,7 +81,7 @@ class UmlGuest(Guest):
     """
 
     user = USER
-    _said_before = 0  # The size of the console log before the current boot.
+    _console_offset = 0  # The size of the console log before the current boot.
 
     @property
     def on(self) -> bool:
@@ -92,7 +92,7 @@ class UmlGuest(Guest):
         """
         if not super().on:
             return False
-        if _ENDED.search(self.console.read_bytes(), self._said_before):
+        if _SHUTDOWN_MESSAGE.search(self.console.read_bytes(), self._console_offset):
             self._send(signal.SIGKILL)
         return True  # The guest counts as powered on until its process has exited.
 
@@ -101,9 +101,9 @@ class UmlGuest(Guest):
         assert not self.on, f"{self.name} is on"
         self.power_cut()
         self._up.clear()
-        self._said_before = self.console.stat().st_size if self.console.exists() else 0
+        self._console_offset = self.console.stat().st_size if self.console.exists() else 0
         blocks = self._serve(self._disks())
-        files, root = self._root_is()
+        files, root = self._root_config()
         _require_readable(image.UML_PRELOAD)
         mounts = {"usr": Path("/usr"), "preload": image.UML_PRELOAD, **blocks, **files}
         with listen(self._path("control")) as control:
@@ -116,22 +116,22 @@ class UmlGuest(Guest):
             self._channel = Channel(self.name, control, self._on_message)
 
     @property
-    def kernel(self) -> int:
+    def kernel_pid(self) -> int:
         """Return the host pid of the guest's kernel process."""
         assert self._process
-        (unshare,) = children(self._process.entered_pid)  # The process tree is nsenter -> unshare -> kernel.
+        (unshare,) = children(self._process.nsenter_pid)  # The process tree is nsenter -> unshare -> kernel.
         (kernel,) = children(unshare)
         return kernel
 
     def _send(self, number: signal.Signals) -> None:
         with suppress(ValueError, ProcessLookupError):  # The kernel has already exited.
-            os.kill(self.kernel, number)
+            os.kill(self.kernel_pid, number)
 
     def _disks(self) -> dict[str, Disk]:
         """Return the guest's virtio disks by name, in device order starting with /dev/vda."""
         return {"data": self.data, "state": self.state}
 
-    def _root_is(self) -> tuple[dict[str, Path], tuple[str, ...]]:
+    def _root_config(self) -> tuple[dict[str, Path], tuple[str, ...]]:
         """Return the host files that the kernel needs for its root filesystem, and the matching kernel
         options.
         """
@@ -181,7 +181,7 @@ class InstalledGuest(UmlGuest):
     def _disks(self) -> dict[str, Disk]:
         return {"state": self.state}
 
-    def _root_is(self) -> tuple[dict[str, Path], tuple[str, ...]]:
+    def _root_config(self) -> tuple[dict[str, Path], tuple[str, ...]]:
         # The machine id must be the same at each boot.
         machine_id = hashlib.md5(self.name.encode()).hexdigest()
         return {"root": self.data.image}, (

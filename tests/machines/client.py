@@ -20,8 +20,8 @@ from typing import TextIO
 
 from tests.machines.machine import Machine, Process
 
-EVERY_S = 0.005
-ANSWER_LIMIT_S = 0.2
+WRITE_INTERVAL_S = 0.005
+REPLY_TIMEOUT_S = 0.2
 
 
 def now_s() -> float:
@@ -33,11 +33,16 @@ class Client:
     """Handle to the outage-measuring client process and to its log of successful writes."""
 
     def __init__(
-        self, vpc: Machine, address: str, port: int, sources: tuple[str, ...], every_s: float = EVERY_S
+        self,
+        vpc: Machine,
+        address: str,
+        port: int,
+        sources: tuple[str, ...],
+        interval_s: float = WRITE_INTERVAL_S,
     ) -> None:
         self._sources = sources
-        self.seen = vpc.logs / f"client-{time.monotonic_ns()}.txt"
-        arguments = (str(self.seen), address, str(port), str(every_s))
+        self.success_log = vpc.logs / f"client-{time.monotonic_ns()}.txt"
+        arguments = (str(self.success_log), address, str(port), str(interval_s))
         argv = (sys.executable, "-m", "tests.machines.client", *arguments, *sources)
         self._process: Process = vpc.spawn(*argv, log="client.log")
 
@@ -65,9 +70,9 @@ class Client:
         self._process.stop()
 
     def _lines(self) -> Iterator[tuple[str, float]]:
-        if not self.seen.exists():
+        if not self.success_log.exists():
             return
-        for line in self.seen.read_text().splitlines():
+        for line in self.success_log.read_text().splitlines():
             source, _, at = line.partition(" ")
             if at:  # The last line may still be incomplete.
                 yield source, float(at)
@@ -79,11 +84,18 @@ class _Writer:
     It avoids asyncio to save CPU time, because the client shares two cores with the cluster under test.
     """
 
-    def __init__(self, address: str, port: int, every_s: float, sources: list[str], seen: TextIO) -> None:
-        self._to, self._every_s, self._sources, self._seen = (address, port), every_s, sources, seen
+    def __init__(
+        self, address: str, port: int, interval_s: float, sources: list[str], success_log: TextIO
+    ) -> None:
+        self._destination, self._interval_s, self._sources, self._success_log = (
+            (address, port),
+            interval_s,
+            sources,
+            success_log,
+        )
         self._selector = selectors.DefaultSelector()
-        self._under_way: deque[tuple[float, socket.socket]] = deque()  # Ordered by deadline.
-        self._most = len(sources) * round(ANSWER_LIMIT_S / every_s)
+        self._in_flight: deque[tuple[float, socket.socket]] = deque()  # Ordered by deadline.
+        self._max_in_flight = len(sources) * round(REPLY_TIMEOUT_S / interval_s)
 
     def run(self) -> None:
         """Start writes at the configured interval until the process is terminated."""
@@ -91,48 +103,48 @@ class _Writer:
         while True:
             for key, ready in self._selector.select(max(0.0, next_at - now_s())):
                 assert isinstance(key.fileobj, socket.socket)
-                self._go_on(key.fileobj, key.data, ready)
+                self._advance(key.fileobj, key.data, ready)
             if now_s() < next_at:
                 continue
-            self._give_up_late_ones()
+            self._expire_writes()
             for source in self._sources:
-                if len(self._under_way) < self._most:
-                    self._begin(source)
+                if len(self._in_flight) < self._max_in_flight:
+                    self._start_write(source)
             # Skip missed intervals, so that a pause of this process does not cause a burst of writes.
-            next_at = max(next_at + self._every_s, now_s())
+            next_at = max(next_at + self._interval_s, now_s())
 
-    def _begin(self, source: str) -> None:
+    def _start_write(self, source: str) -> None:
         connection = socket.socket()
         connection.setblocking(False)
         connection.bind((source, 0))
-        if connection.connect_ex(self._to) not in (0, errno.EINPROGRESS):
+        if connection.connect_ex(self._destination) not in (0, errno.EINPROGRESS):
             connection.close()  # There is no route, so the write has failed.
             return
         self._selector.register(connection, selectors.EVENT_WRITE, source)
-        self._under_way.append((now_s() + ANSWER_LIMIT_S, connection))
+        self._in_flight.append((now_s() + REPLY_TIMEOUT_S, connection))
 
-    def _go_on(self, connection: socket.socket, source: str, ready: int) -> None:
+    def _advance(self, connection: socket.socket, source: str, ready: int) -> None:
         try:
             if ready & selectors.EVENT_WRITE:
                 connection.send(f"{source} {now_s():.6f}\n".encode())
                 self._selector.modify(connection, selectors.EVENT_READ, source)
                 return
             if connection.recv(64).startswith(b"ok "):
-                self._seen.write(f"{source} {now_s():.6f}\n")
+                self._success_log.write(f"{source} {now_s():.6f}\n")
         except OSError:
             pass  # The connection was refused or reset. A failed write appears only as a gap in the log.
-        self._end(connection)
+        self._close(connection)
 
-    def _give_up_late_ones(self) -> None:
-        while self._under_way and (self._under_way[0][0] < now_s() or self._under_way[0][1].fileno() < 0):
-            self._end(self._under_way.popleft()[1])
+    def _expire_writes(self) -> None:
+        while self._in_flight and (self._in_flight[0][0] < now_s() or self._in_flight[0][1].fileno() < 0):
+            self._close(self._in_flight.popleft()[1])
 
-    def _end(self, connection: socket.socket) -> None:
+    def _close(self, connection: socket.socket) -> None:
         if connection.fileno() >= 0:
             self._selector.unregister(connection)
             connection.close()
 
 
 if __name__ == "__main__":
-    with Path(sys.argv[1]).open("a", buffering=1) as seen_file:
-        _Writer(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), sys.argv[5:], seen_file).run()
+    with Path(sys.argv[1]).open("a", buffering=1) as log_file:
+        _Writer(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), sys.argv[5:], log_file).run()

@@ -29,13 +29,13 @@ from tests.aws_server.metadata import MetadataServer
 from tests.aws_server.world import with_instance
 from tests.machines.machine import Machine, Process, wait_until
 from tests.machines.network import METADATA_ADDRESS
-from tests.machines.router import FIRST_TABLE, Router, running, targets
+from tests.machines.router import FIRST_TABLE, Router, route_targets, running_instances
 
 ADDRESS, PORT = "10.0.0.2", 4566
 FIRST_METADATA_PORT = 8001
-ARBITERS_TABLE = "kagemusha"  # The name that examples/garoon uses.
-ANSWER_LIMIT_S = 60.0
-MOST_TABLES = 20
+ARBITER_TABLE = "kagemusha"  # The name that examples/garoon uses.
+REQUEST_TIMEOUT_S = 60.0
+MAX_ROUTE_TABLES = 20
 URL = f"http://{ADDRESS}:{PORT}"
 
 
@@ -64,63 +64,63 @@ class Cloud(Control):
     def ready(self) -> bool:
         """Return whether the fake AWS process responds on its control socket."""
         try:
-            self._ask("faults")
+            self._request("faults")
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         return True
 
     def world(self) -> World:
         """Return the ids of the AWS resources that belong to the reference cluster."""
-        return msgspec.convert(self._ask("world"), World)
+        return msgspec.convert(self._request("world"), World)
 
     def adopt(self, world: World) -> None:
         """Register externally provisioned resources with a `bare` server, which starts an IMDS for each
         node.
         """
-        self._ask("world", json.loads(world.to_json()))
+        self._request("world", json.loads(world.to_json()))
 
     def launch(self, node: str, addresses: Sequence[str]) -> World:
         """Launch a replacement EC2 instance for `node`, point the node's IMDS at it, and return the new
         `World`.
         """
-        return msgspec.convert(self._ask("launch", [node, addresses]), World)
+        return msgspec.convert(self._request("launch", [node, addresses]), World)
 
-    def renew(self) -> None:
+    def reset_resources(self) -> None:
         """Reset all AWS resources to their initial state. No earlier API call takes effect afterwards."""
-        self._ask("renew", {})
+        self._request("renew", {})
 
-    def begin_routing(self) -> None:
+    def start_routing(self) -> None:
         """Make the VPC router start applying the AWS route tables. The subnets must already exist."""
-        self._ask("router", {})
+        self._request("router", {})
 
     @staticmethod
-    def lead(vpc: Machine, destination: str) -> None:
+    def route_local_traffic(vpc: Machine, destination: str) -> None:
         """Route traffic from the VPC's own processes to `destination` by the AWS route tables.
 
         The rules match on the destination, so they apply whatever source address a process binds to.
         """
-        tables = range(FIRST_TABLE, FIRST_TABLE + MOST_TABLES)
+        tables = range(FIRST_TABLE, FIRST_TABLE + MAX_ROUTE_TABLES)
         rules = (f"rule add to {destination} priority {table} lookup {table}\n" for table in tables)
         vpc.run("ip", "-batch", "-", stdin="".join(rules))
 
     def routes(self) -> dict[str, dict[str, str]]:
         """Return the routes as table id -> destination -> ENI id. A route without an ENI maps to ""."""
-        found: dict[str, dict[str, str]] = self._ask("routes")
+        found: dict[str, dict[str, str]] = self._request("routes")
         return found
 
     def running(self) -> set[str]:
         """Return the ids of the running EC2 instances."""
-        return set(self._ask("running"))
+        return set(self._request("running"))
 
     def arbiter_records(self) -> list[dict[str, Any]]:
         """Return the records in the arbiter's table."""
-        return [json.loads(document).get("record", {}) for document in self._ask("arbiter")]
+        return [json.loads(document).get("record", {}) for document in self._request("arbiter")]
 
-    def _ask(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
-        connection = http.client.HTTPConnection("localhost", timeout=ANSWER_LIMIT_S)
+    def _request(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
+        connection = http.client.HTTPConnection("localhost", timeout=REQUEST_TIMEOUT_S)
         connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connection.sock.settimeout(ANSWER_LIMIT_S)
+            connection.sock.settimeout(REQUEST_TIMEOUT_S)
             connection.sock.connect(str(self.path))
             method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
             connection.request(method, f"/_test/{name}", data)
@@ -133,15 +133,15 @@ class Cloud(Control):
         return json.loads(text)
 
 
-class _Quiet(WSGIRequestHandler):
+class _QuietRequestHandler(WSGIRequestHandler):
     def log(self, type: str, message: str, *args: Any) -> None:  # noqa: A002 (werkzeug's name for it)
         """Suppress request logging, because the test server's journal already records every call."""
 
 
-def _make_arbiters_table(server: AwsServer) -> None:
+def _create_arbiter_table(server: AwsServer) -> None:
     client = server.dynamodb()
     client.create_table(
-        TableName=ARBITERS_TABLE,
+        TableName=ARBITER_TABLE,
         AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "S"}],
         KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
         BillingMode="PAY_PER_REQUEST",
@@ -151,24 +151,24 @@ def _make_arbiters_table(server: AwsServer) -> None:
 
 def _arbiter_documents(server: AwsServer) -> list[str]:
     with closing(server.dynamodb()) as client:
-        return [item["document"]["S"] for item in client.scan(TableName=ARBITERS_TABLE)["Items"]]
+        return [item["document"]["S"] for item in client.scan(TableName=ARBITER_TABLE)["Items"]]
 
 
-def _follow(app: AwsApp, router: Router) -> None:
+def _start_routing(app: AwsApp, router: Router) -> None:
     """Make the router apply the route tables now and after every EC2 call that may change them.
 
     This cannot happen at startup, because the subnets that the routes point into must exist first.
     """
-    app.applied = router.applied
-    router.program()
+    app.applied = router.on_call_applied
+    router.schedule_update()
 
 
-def _renew(furniture: _Furniture, router: Router) -> None:
-    furniture.renew()
-    router.program()
+def _reset(resources: _AwsResources, router: Router) -> None:
+    resources.reset()
+    router.schedule_update()
 
 
-class _Furniture:
+class _AwsResources:
     """The cluster's fake AWS resources (its `World`), together with one IMDS server per node."""
 
     def __init__(self, server: AwsServer) -> None:
@@ -185,7 +185,7 @@ class _Furniture:
             port = FIRST_METADATA_PORT + index
             self._metadata[node.name] = self._server.add_metadata(profile, METADATA_ADDRESS, port)
 
-    def launch(self, body: bytes) -> object:
+    def handle_launch(self, body: bytes) -> object:
         """Handle `/_test/launch`. The JSON body holds a node name and the addresses of its new instance."""
         node, addresses = json.loads(body)
         with closing(self._server.ec2()) as client:
@@ -193,7 +193,7 @@ class _Furniture:
         self._metadata[node].profile = self.world.profile(node)
         return json.loads(self.world.to_json())
 
-    def answer(self, body: bytes) -> object:
+    def handle_world(self, body: bytes) -> object:
         """Handle `/_test/world`: adopt the `World` in the body, if there is one, and return the current
         `World`.
         """
@@ -201,21 +201,21 @@ class _Furniture:
             self.adopt(msgspec.json.decode(body, type=World))
         return json.loads(self.world.to_json())
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Create the AWS resources of the reference cluster, including the arbiter's DynamoDB table."""
-        self.adopt(self._server.lay_world())
-        _make_arbiters_table(self._server)
+        self.adopt(self._server.load_reference_cluster())
+        _create_arbiter_table(self._server)
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Recreate the initial AWS resources with the same ids, restore IMDS, and clear the journal and
         faults.
         """
         self._server.control.reset()
-        self._server.lay_world()
-        _make_arbiters_table(self._server)
+        self._server.load_reference_cluster()
+        _create_arbiter_table(self._server)
         for node in self.world.nodes:
             self._server.control.metadata_down(node.instance_id, down=False)
-        self._server.forget_calls()
+        self._server.clear_calls_and_faults()
 
 
 def main() -> None:
@@ -225,20 +225,20 @@ def main() -> None:
     # Block the signals before any thread starts, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     with AwsServer(ADDRESS, PORT, warm=("ec2", "dynamodb")) as server:
-        resources = _Furniture(server)
+        resources = _AwsResources(server)
         if not bare:
-            resources.make()
+            resources.create()
         router = Router(REGION)
         app = server._app
-        app.faults.forget()  # Drop the setup calls, so that the journal contains only the agents' calls.
-        app._controls["/_test/world"] = resources.answer
-        app._controls["/_test/launch"] = resources.launch
-        app._controls["/_test/renew"] = lambda _body: _renew(resources, router)
-        app._controls["/_test/router"] = lambda _body: _follow(app, router)
-        app._controls["/_test/routes"] = lambda _body: targets(resources.world)
-        app._controls["/_test/running"] = lambda _body: running(REGION)
+        app.faults.clear()  # Drop the setup calls, so that the journal contains only the agents' calls.
+        app._controls["/_test/world"] = resources.handle_world
+        app._controls["/_test/launch"] = resources.handle_launch
+        app._controls["/_test/renew"] = lambda _body: _reset(resources, router)
+        app._controls["/_test/router"] = lambda _body: _start_routing(app, router)
+        app._controls["/_test/routes"] = lambda _body: route_targets(resources.world)
+        app._controls["/_test/running"] = lambda _body: running_instances(REGION)
         app._controls["/_test/arbiter"] = lambda _body: _arbiter_documents(server)
-        local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_Quiet)
+        local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_QuietRequestHandler)
         threading.Thread(target=local.serve_forever, daemon=True).start()
         signal.sigwait(stop)
         router.close()

@@ -46,13 +46,13 @@ class ClusterLab(ReferenceCluster[Machine]):
     directory.
     """
 
-    def _machine(self, name: str) -> Machine:
+    def _create_machine(self, name: str) -> Machine:
         disk = self.directory / name
         for subdirectory in ("etc", "DIR1", "state"):
             (disk / subdirectory).mkdir(parents=True)
-        return Machine(name, self.logs, inside=self.vpc, disk=disk)
+        return Machine(name, self.logs, parent=self.vpc, disk=disk)
 
-    def _put(self, node: str, path: str, text: str, mode: int) -> None:
+    def _write_file(self, node: str, path: str, text: str, mode: int) -> None:
         file = self.directory / node / path
         new = file.with_suffix(".new")
         new.write_text(text)

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.support.forked import Forked
+from tests.support.forked import ForkedProcess
 from tests.support.reset_guard import COVER
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -27,15 +27,15 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # PID namespace, whose inode number is from linux/nsfs.h. It is written in Perl, which starts ten times faster
 # than Python, because it substitutes for an immediate kernel reset.
 _REBOOT = {"x86_64": 169, "aarch64": 142}[platform.machine()]
-_CUT = f"""
+_POWER_OFF_SCRIPT = f"""
 $here = readlink("/proc/self/ns/pid");
 die "this is no test's machine" if !$here || $here eq "pid:[{0xEFFFFFFC}]";
 syscall({_REBOOT}, 0xfee1dead, 0x28121969, 0x01234567, 0);
 """
-CUT_MY_POWER = ("/usr/bin/perl", "-e", _CUT)
-END_S = 60.0  # Generous timeout for operations that are nearly instant on an idle host.
+POWER_OFF_COMMAND = ("/usr/bin/perl", "-e", _POWER_OFF_SCRIPT)
+OPERATION_TIMEOUT_S = 60.0  # Generous timeout for operations that are nearly instant on an idle host.
 _NAMESPACES = ("--net", "--uts", "--ipc", "--mount", "--pid")
-_SHARED = ("/run", "/mnt")  # Each machine mounts its own filesystem on these paths.
+_PRIVATE_MOUNTS = ("/run", "/mnt")  # Each machine mounts its own filesystem on these paths.
 
 # $1 is the hostname. $2 is the host directory that survives a power cut, or "" for none.
 _INIT = f"""
@@ -57,7 +57,7 @@ exec env --ignore-signal=CHLD cat >/dev/null
 """
 
 
-class CommandFailed(Exception):
+class CommandFailedError(Exception):
     """A command on a lab machine exited with a nonzero status.
 
     The message has the form `db-01: ip link: exit 1: no such device`.
@@ -68,59 +68,61 @@ class CommandFailed(Exception):
         self.code, self.output = code, output
 
 
-class TimedOut(Exception):
+class WaitTimeoutError(Exception):
     """A condition that a test waited for did not become true before the timeout."""
 
 
-def wait_until(condition: Callable[[], object], within_s: float, what: str, every_s: float = 0.02) -> None:
+def wait_until(
+    condition: Callable[[], object], timeout_s: float, description: str, interval_s: float = 0.02
+) -> None:
     """Poll `condition` until it is true. Raise WaitTimeoutError with `description` after `timeout_s`
     seconds.
     """
-    deadline = time.monotonic() + within_s
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise TimedOut(f"condition not met within {within_s} s: {what}")
-        time.sleep(every_s)
+            raise WaitTimeoutError(f"condition not met within {timeout_s} s: {description}")
+        time.sleep(interval_s)
 
 
 class Process:
     """A background process on a simulated machine. Its output goes to the file `log`."""
 
-    def __init__(self, entered: subprocess.Popen[bytes] | Forked, log: Path) -> None:
-        self._entered, self.log = entered, log  # The host-side nsenter process waits for the program.
+    def __init__(self, nsenter: subprocess.Popen[bytes] | ForkedProcess, log: Path) -> None:
+        self._nsenter, self.log = nsenter, log  # The host-side nsenter process waits for the program.
 
     @property
     def running(self) -> bool:
         """Return whether the process is still running."""
-        return self._entered.poll() is None
+        return self._nsenter.poll() is None
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the process. Do nothing if it has exited."""
-        for pid in children(self.entered_pid):
+        for pid in children(self.nsenter_pid):
             _kill(pid, number)
 
     @property
-    def entered_pid(self) -> int:
+    def nsenter_pid(self) -> int:
         """Return the host pid of the nsenter process, which is the program's parent."""
-        return self._entered.waiter_pid if isinstance(self._entered, Forked) else self._entered.pid
+        return self._nsenter.waiter_pid if isinstance(self._nsenter, ForkedProcess) else self._nsenter.pid
 
     def resume(self) -> None:
         """Send SIGCONT to the parent nsenter process, which stops itself whenever its child is stopped."""
         if self.running:
-            _kill(self.entered_pid, signal.SIGCONT)
+            _kill(self.nsenter_pid, signal.SIGCONT)
 
-    def wait(self, within_s: float) -> int:
+    def wait(self, timeout_s: float) -> int:
         """Wait for the process to exit and return its exit code, or raise subprocess.TimeoutExpired."""
-        return self._entered.wait(within_s)
+        return self._nsenter.wait(timeout_s)
 
-    def stop(self, within_s: float = 5.0) -> None:
+    def stop(self, timeout_s: float = 5.0) -> None:
         """Send SIGTERM, then SIGKILL if the process has not exited within `timeout_s` seconds."""
         self.send(signal.SIGTERM)
         try:
-            self.wait(within_s)
+            self.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.send(signal.SIGKILL)
-            self.wait(END_S)
+            self.wait(OPERATION_TIMEOUT_S)
 
 
 class Machine:
@@ -130,9 +132,9 @@ class Machine:
     """
 
     def __init__(
-        self, name: str, logs: Path, inside: Machine | None = None, disk: Path | None = None
+        self, name: str, logs: Path, parent: Machine | None = None, disk: Path | None = None
     ) -> None:
-        self.name, self.logs, self.inside, self.disk = name, logs, inside, disk
+        self.name, self.logs, self.parent, self.disk = name, logs, parent, disk
         self._wrapper: subprocess.Popen[bytes] | None = None
         self._init_pid = 0  # In the host's PID namespace.
         self._spawned: list[Process] = []
@@ -147,18 +149,18 @@ class Machine:
         device.
         """
         assert not self.on, f"{self.name} is on"
-        for path in _SHARED:
+        for path in _PRIVATE_MOUNTS:
             assert not PROJECT.is_relative_to(path), f"the checkout is under {path}, which machines hide"
         self.logs.mkdir(parents=True, exist_ok=True)
         if self.disk:
             self.disk.mkdir(parents=True, exist_ok=True)
         unshare = ["unshare", *_NAMESPACES, "--fork", "--kill-child", "--mount-proc"]
-        if self.inside is None and os.geteuid() != 0:
+        if self.parent is None and os.geteuid() != 0:
             unshare += ["--user", "--map-root-user"]
         argv = [*unshare, "sh", "-c", _INIT, "init", self.name, str(self.disk or "")]
         with (self.logs / f"{self.name}.init.log").open("ab") as log:
             self._wrapper = subprocess.Popen(
-                [*(self.inside.enter() if self.inside else []), *argv],
+                [*(self.parent.nsenter_argv() if self.parent else []), *argv],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -166,7 +168,7 @@ class Machine:
             )
         assert self._wrapper.stdout
         if self._wrapper.stdout.readline() != b"ready\n":
-            raise CommandFailed(self.name, ["boot"], self._wrapper.wait(5), _tail(Path(log.name)))
+            raise CommandFailedError(self.name, ["boot"], self._wrapper.wait(5), _tail(Path(log.name)))
         self._init_pid = self._wrapper.pid
         while below := children(self._init_pid):
             self._init_pid = below[0]
@@ -181,22 +183,24 @@ class Machine:
         # Killed processes are reaped by their nsenter parent, which must be resumed if the machine was
         # frozen. A process that is blocked on the host's disk exits only when its I/O completes.
         try:
-            wait_until(self._has_ended, END_S, f"all processes of {self.name} have exited")
-        except TimedOut as exc:
-            raise TimedOut(f"{exc}; remaining: {'; '.join(filter(None, map(_doing, pids)))}") from None
+            wait_until(self._has_exited, OPERATION_TIMEOUT_S, f"all processes of {self.name} have exited")
+        except WaitTimeoutError as exc:
+            raise WaitTimeoutError(
+                f"{exc}; remaining: {'; '.join(filter(None, map(_describe_process, pids)))}"
+            ) from None
         for process in self._spawned:
-            process.wait(END_S)
+            process.wait(OPERATION_TIMEOUT_S)
         self._spawned.clear()
         for pipe in (self._wrapper.stdin, self._wrapper.stdout):
             if pipe:
                 pipe.close()
         self._wrapper = None
 
-    def _has_ended(self) -> bool:
+    def _has_exited(self) -> bool:
         self._resume()
         return not self.on
 
-    def enter(self) -> list[str]:
+    def nsenter_argv(self) -> list[str]:
         """Return the nsenter prefix that makes the rest of a command line run on this machine."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() != 0 else []
         target = ["--target", str(self._init_pid)]
@@ -213,7 +217,7 @@ class Machine:
         *argv: str,
         env: Mapping[str, str] | None = None,
         stdin: str = "",
-        within_s: float = 60.0,
+        timeout_s: float = 60.0,
         check: bool = True,
     ) -> str:
         """Run a command on the machine and return its standard output.
@@ -221,16 +225,16 @@ class Machine:
         If `check` is true, raise CommandFailedError for a nonzero exit status.
         """
         done = subprocess.run(
-            [*self.enter(), *argv],
+            [*self.nsenter_argv(), *argv],
             env=_environment(env or {}),
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=within_s,
+            timeout=timeout_s,
             check=False,
         )
         if check and done.returncode != 0:
-            raise CommandFailed(self.name, argv, done.returncode, done.stdout + done.stderr)
+            raise CommandFailedError(self.name, argv, done.returncode, done.stdout + done.stderr)
         return done.stdout
 
     def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Process:
@@ -241,13 +245,13 @@ class Machine:
         path = self.logs / log
         with path.open("ab") as out:
             entered = subprocess.Popen(
-                [*self.enter(), *argv],
+                [*self.nsenter_argv(), *argv],
                 env=_environment(env or {}),
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
             )
-        return self._keep(Process(entered, path))
+        return self._track(Process(entered, path))
 
     def fork_agent(
         self, arguments: Sequence[str], *, log: str, env: Mapping[str, str], pid_file: str
@@ -258,23 +262,25 @@ class Machine:
         Output and lifetime are the same as for `spawn`.
         """
         path = self.logs / log
-        entered = Forked(arguments, _environment(env), path, beside=self._init_pid, pid_file=pid_file)
-        return self._keep(Process(entered, path))
+        entered = ForkedProcess(
+            arguments, _environment(env), path, namespace_pid=self._init_pid, pid_file=pid_file
+        )
+        return self._track(Process(entered, path))
 
-    def _keep(self, process: Process) -> Process:
+    def _track(self, process: Process) -> Process:
         self._spawned = [*(spawned for spawned in self._spawned if spawned.running), process]
         return process
 
-    def end_spawned(self, but: Process) -> None:
+    def stop_spawned(self, keep: Process) -> None:
         """Stop all background processes that were started on this machine, except for `keep`."""
         for process in self._spawned:
-            if process is not but and process.running:
+            if process is not keep and process.running:
                 process.stop()
-        self._spawned = [but]
+        self._spawned = [keep]
 
-    def path(self, inside: str) -> Path:
+    def path(self, machine_path: str) -> Path:
         """Translate a path on the machine, such as "/run/kagemusha/agent.sock", to a path on the host."""
-        return Path(f"/proc/{self._init_pid}/root{inside}")
+        return Path(f"/proc/{self._init_pid}/root{machine_path}")
 
     def processes(self) -> list[int]:
         """Return the host pids of all processes on the machine except init."""
@@ -311,10 +317,10 @@ def _environment(extra: Mapping[str, str]) -> dict[str, str]:
     return {"PATH": PATH, "LANG": "C.UTF-8", "HOME": "/nonexistent", **extra}
 
 
-def processes(inside: Path) -> list[int]:
+def processes(namespace: Path) -> list[int]:
     """Return the host pids of all processes in a PID namespace, given as the target of `/proc/PID/ns/pid`."""
     numbers = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
-    return [pid for pid in numbers if _namespace(pid) == inside]
+    return [pid for pid in numbers if _namespace(pid) == namespace]
 
 
 def _namespace(pid: int) -> Path | None:
@@ -324,7 +330,7 @@ def _namespace(pid: int) -> Path | None:
         return None
 
 
-def _doing(pid: int) -> str:
+def _describe_process(pid: int) -> str:
     """Return a process's pid, name, state and kernel wait channel, or "" if the process no longer exists."""
     try:
         stat, where = (Path(f"/proc/{pid}/{name}").read_text() for name in ("stat", "wchan"))

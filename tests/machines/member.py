@@ -12,11 +12,15 @@ import secrets
 import sys
 
 
-class Member:
+class Backend:
     """A minimal HTTP server with a concurrency limit and a fixed service time per request."""
 
-    def __init__(self, name: str, at_once: int = 1000, takes_ms: float = 0) -> None:
-        self._name, self._takes_s, self._free = name, takes_ms / 1_000, asyncio.Semaphore(at_once)
+    def __init__(self, name: str, concurrency: int = 1000, service_time_ms: float = 0) -> None:
+        self._name, self._service_time_s, self._slots = (
+            name,
+            service_time_ms / 1_000,
+            asyncio.Semaphore(concurrency),
+        )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve the requests of one connection until the client closes it."""
@@ -24,21 +28,23 @@ class Member:
             while True:
                 path = (await reader.readuntil(b"\r\n\r\n")).split(b" ", 2)[1]
                 if path != b"/health":
-                    async with self._free:
-                        await asyncio.sleep(self._takes_s)
-                writer.write(self._answer(path))
+                    async with self._slots:
+                        await asyncio.sleep(self._service_time_s)
+                writer.write(self._response(path))
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()  # The client has disconnected.
 
-    def _answer(self, path: bytes) -> bytes:
+    def _response(self, path: bytes) -> bytes:
         session = f"Set-Cookie: JSESSIONID={secrets.token_hex()}\r\n" if path == b"/login" else ""
         body = f"{self._name}\n"
         return f"HTTP/1.1 200 OK\r\n{session}Content-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
-async def _run(name: str, host: str, port: str, at_once: str = "1000", takes_ms: str = "0") -> None:
-    member = Member(name, int(at_once), float(takes_ms))
+async def _run(
+    name: str, host: str, port: str, concurrency: str = "1000", service_time_ms: str = "0"
+) -> None:
+    member = Backend(name, int(concurrency), float(service_time_ms))
     async with await asyncio.start_server(member.serve, host, int(port), backlog=1024) as server:
         await server.serve_forever()
 

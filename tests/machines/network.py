@@ -15,7 +15,7 @@ from itertools import permutations
 from typing import Literal
 
 from tests.machines.machine import Machine
-from tests.machines.runs import Runs
+from tests.machines.protocols import MachineLike
 
 METADATA_ADDRESS = "169.254.169.254"
 
@@ -48,15 +48,15 @@ class Fault:
 class Network:
     """The network of a booted VPC machine: its subnets, the attached devices, and the injected faults."""
 
-    def __init__(self, vpc: Machine, own: tuple[str, ...]) -> None:
+    def __init__(self, vpc: Machine, local_addresses: tuple[str, ...]) -> None:
         """Enable routing in `vpc` and assign it `local_addresses`, such as the source addresses of the
         clients.
         """
         self._vpc = vpc
         self._devices: dict[str, tuple[Device, ...]] = {}
-        self._parted: tuple[str, ...] = ()
+        self._partitioned: tuple[str, ...] = ()
         _configure(vpc, {"ip_forward": 1, "conf/all/rp_filter": 0, "conf/default/rp_filter": 0})
-        _ip(vpc, *(f"address add {address}/32 dev lo" for address in (*own, METADATA_ADDRESS)))
+        _ip(vpc, *(f"address add {address}/32 dev lo" for address in (*local_addresses, METADATA_ADDRESS)))
         self.set_faults()
 
     def add(self, machine: str, devices: tuple[Device, ...]) -> None:
@@ -96,7 +96,7 @@ class Network:
             _ip(self._vpc, f"tuntap add {port} mode tap user {user}", f"link set {port} master {subnet} up")
         return tuple((device, _port(_subnet(machine, device.name))) for device in self._devices[machine])
 
-    def set_up(self, machine: Runs) -> None:
+    def set_up(self, machine: MachineLike) -> None:
         """Assign addresses and routes to the devices of a connected machine. The first device is the default
         route.
 
@@ -115,26 +115,27 @@ class Network:
                 f"rule add from {device.address.ip} lookup {table}",
             )
 
-    def readdress(self, machine: str, by: int) -> tuple[Device, ...]:
+    def readdress(self, machine: str, offset: int) -> tuple[Device, ...]:
         """Add `offset` to each address of the named machine, effective from its next boot. Return its new
         devices.
         """
         self._devices[machine] = tuple(
             replace(
-                device, address=IPv4Interface(f"{device.address.ip + by}/{device.address.network.prefixlen}")
+                device,
+                address=IPv4Interface(f"{device.address.ip + offset}/{device.address.network.prefixlen}"),
             )
             for device in self._devices[machine]
         )
         return self._devices[machine]
 
     @contextmanager
-    def readdressed(self, machine: str, by: int) -> Iterator[None]:
+    def readdressed(self, machine: str, offset: int) -> Iterator[None]:
         """Add `offset` to each address of the named machine for the duration of the `with` block."""
-        self.readdress(machine, by)
+        self.readdress(machine, offset)
         try:
             yield
         finally:
-            self.readdress(machine, -by)
+            self.readdress(machine, -offset)
 
     @property
     def faults(self) -> tuple[Fault, ...]:
@@ -150,12 +151,12 @@ class Network:
         rules += _chain(
             "postrouting", "oifname", "saddr", [fault for fault in faults if fault.direction != "from"]
         )
-        rules += self._parting()
+        rules += self._partition_rules()
         self._vpc.run("nft", "-f", "-", stdin="\n".join([*rules, "}", ""]))
         self._faults = faults
 
-    def _parting(self) -> list[str]:
-        pairs = permutations(self._parted, 2)
+    def _partition_rules(self) -> list[str]:
+        pairs = permutations(self._partitioned, 2)
         drops = [f'iifname "{one}-*" oifname "{other}-*" drop' for one, other in pairs]
         return ["chain forward { type filter hook forward priority -300; policy accept;", *drops, "}"]
 
@@ -168,14 +169,14 @@ class Network:
         names = devices or tuple(device.name for device in self._devices[machine])
         self.add_faults(*(Fault(machine, name) for name in names))
 
-    def part(self, *machines: str) -> None:
+    def partition(self, *machines: str) -> None:
         """Drop all packets between the given machines. Their traffic to other destinations is unaffected."""
-        self._parted = machines
+        self._partitioned = machines
         self.set_faults(*self.faults)
 
     def heal(self, machine: str | None = None) -> None:
         """Remove any partition, and the packet-loss faults of `machine` (default: of all machines)."""
-        self._parted = ()
+        self._partitioned = ()
         self.set_faults(*(fault for fault in self.faults if machine not in (None, fault.machine)))
 
 
@@ -197,10 +198,10 @@ def _chain(hook: str, device_key: str, metadata_key: str, faults: list[Fault]) -
     return [head, f"ip {metadata_key} {METADATA_ADDRESS} accept", *rules, "}"]
 
 
-def _ip(machine: Runs, *commands: str) -> None:
+def _ip(machine: MachineLike, *commands: str) -> None:
     machine.run("ip", "-batch", "-", stdin="\n".join(commands) + "\n")
 
 
-def _configure(machine: Runs, settings: Mapping[str, int]) -> None:
+def _configure(machine: MachineLike, settings: Mapping[str, int]) -> None:
     script = "".join(f"echo {value} > /proc/sys/net/ipv4/{key}\n" for key, value in settings.items())
     machine.run("sh", "-ec", script)

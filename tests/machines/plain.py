@@ -9,15 +9,15 @@ from abc import abstractmethod
 from pathlib import Path
 
 from agent.api.client import AgentClient
-from tests.machines.lifetime import Lifetime
-from tests.machines.machine import CUT_MY_POWER, Machine, wait_until
+from tests.machines.machine import POWER_OFF_COMMAND, Machine, wait_until
+from tests.machines.managed_environment import ManagedEnvironment
 from tests.machines.reference import CONFIG, RUNTIME, agent_argv
 from tests.machines.settings import Settings, overlay
-from tests.machines.supervisor import Supervised
+from tests.machines.supervisor import SupervisedAgent
 from tests.support.reset_guard import PROGRAM
 
 NETWORKS = {"eth0": "10.0.1", "eth1": "10.0.2"}
-START_S = 300  # Allows for a heavily loaded host.
+START_TIMEOUT_S = 300  # Allows for a heavily loaded host.
 ENVIRONMENT = {  # Nothing listens on this loopback port, so IMDS requests fail immediately.
     "AWS_EC2_METADATA_SERVICE_ENDPOINT": "http://127.0.0.1:9",
     "AWS_CONFIG_FILE": "/dev/null",
@@ -25,7 +25,7 @@ ENVIRONMENT = {  # Nothing listens on this loopback port, so IMDS requests fail 
 }
 
 
-class PlainCluster(Lifetime):
+class PlainCluster(ManagedEnvironment):
     """A cluster without AWS whose hierarchies are defined by a subclass.
 
     Enter it as a context manager, then call `start`.
@@ -40,7 +40,7 @@ class PlainCluster(Lifetime):
             name: Machine(name, self.logs, self.vpc, self.directory / name) for name in self.nodes
         }
         self.agents = {
-            name: Supervised(machine, agent_argv(name), ENVIRONMENT, (*PROGRAM, CONFIG))
+            name: SupervisedAgent(machine, agent_argv(name), ENVIRONMENT, (*PROGRAM, CONFIG))
             for name, machine in self.machines.items()
         }
 
@@ -48,7 +48,7 @@ class PlainCluster(Lifetime):
         self.vpc.boot()
         lines = [f"link add {device} type bridge\nlink set {device} up\n" for device in NETWORKS]
         self.vpc.run("ip", "-batch", "-", stdin="".join(lines))
-        key, config = secrets.token_hex(32) + "\n", overlay("", {**self._basics(), **self._settings()})
+        key, config = secrets.token_hex(32) + "\n", overlay("", {**self._base_settings(), **self._settings()})
         for name, machine in self.machines.items():
             disk = self.directory / name
             for subdirectory in ("etc", "state"):
@@ -71,12 +71,12 @@ class PlainCluster(Lifetime):
             machine.run(*f"ip address add {self._address(device, name)}/24 dev {device}".split())
             machine.run("ip", "link", "set", device, "up")
 
-    def _basics(self) -> Settings:
+    def _base_settings(self) -> Settings:
         return {
             "cluster.name": "crowd",
             "cluster.key_file": "/mnt/disk/etc/cluster.key",
             "cluster.quorum": "majority",
-            "self_fence.command": CUT_MY_POWER,
+            "self_fence.command": POWER_OFF_COMMAND,
             **{
                 f"comm_path.{device}.{key}": value
                 for number, device in enumerate(NETWORKS, 1)
@@ -99,7 +99,9 @@ class PlainCluster(Lifetime):
         """Start all agents, and wait until everything is in service."""
         for agent in self.agents.values():
             agent.start()
-        wait_until(self._is_in_service, START_S, f"everything is in service; see {self.logs}", every_s=1)
+        wait_until(
+            self._is_in_service, START_TIMEOUT_S, f"everything is in service; see {self.logs}", interval_s=1
+        )
 
     def api(self, node: str) -> AgentClient:
         """Return a client for the API of the node's agent."""

@@ -10,7 +10,7 @@ import os
 import sys
 import time
 
-EVERY_S = 0.002
+INTERVAL_S = 0.002
 
 
 def main() -> None:
@@ -19,7 +19,7 @@ def main() -> None:
     while True:
         now_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
         os.pwrite(file, now_ms.to_bytes(8, "little"), 0)
-        time.sleep(EVERY_S)
+        time.sleep(INTERVAL_S)
 
 
 if __name__ == "__main__":

@@ -17,11 +17,11 @@ from pathlib import Path
 
 from tests.machines.machine import Machine, Process, wait_until
 
-ANSWER_LIMIT_S = 5.0  # Longer than a write may stall. It also bounds the wait on a dead connection.
-PAUSE_S = 0.05  # Delay before retrying a failed write.
+REPLY_TIMEOUT_S = 5.0  # Longer than a write may stall. It also bounds the wait on a dead connection.
+RETRY_DELAY_S = 0.05  # Delay before retrying a failed write.
 
 
-class Records:
+class RecordWriter:
     """Handle to a process that writes numbered records, and to its log of acknowledgements."""
 
     PROGRAM = "tests.machines.records"
@@ -43,10 +43,10 @@ class Records:
         answered = pairwise(at for _, at in self._lines())
         return max((after - before for before, after in answered if after > since_s), default=0.0)
 
-    def wait_more(self, more: int, within_s: float) -> None:
+    def wait_more(self, more: int, timeout_s: float) -> None:
         """Wait until `more` additional records have been acknowledged."""
         until = len(self.acknowledged()) + more
-        wait_until(lambda: len(self.acknowledged()) >= until, within_s, f"{more} more records are stored")
+        wait_until(lambda: len(self.acknowledged()) >= until, timeout_s, f"{more} more records are stored")
 
     def stop(self) -> None:
         """Stop the writer process."""
@@ -65,22 +65,22 @@ def missing(acknowledged: list[int], stored: str) -> list[int]:
     return [number for number in acknowledged if str(number) not in found]
 
 
-def write_for_ever(stored: Callable[[int], bool], path: Path, first: int, pause: float) -> None:
+def write_forever(try_store: Callable[[int], bool], path: Path, first: int, pause: float) -> None:
     """Store consecutive numbers from `first` forever, and log each acknowledged number to `path`.
 
     `try_store` attempts one write and returns whether it was acknowledged. A failed write is retried.
     """
     with path.open("a", buffering=1) as acknowledged:
         for number in count(first):
-            while not stored(number):
-                time.sleep(PAUSE_S)
+            while not try_store(number):
+                time.sleep(RETRY_DELAY_S)
             acknowledged.write(f"{number} {time.clock_gettime(time.CLOCK_BOOTTIME):.6f}\n")
             time.sleep(pause)
 
 
-def _stored(number: int, address: str, port: int, source: str) -> bool:
+def _try_store(number: int, address: str, port: int, source: str) -> bool:
     try:
-        with socket.create_connection((address, port), ANSWER_LIMIT_S, (source, 0)) as connection:
+        with socket.create_connection((address, port), REPLY_TIMEOUT_S, (source, 0)) as connection:
             connection.sendall(f"record {number}\n".encode())
             return connection.recv(64).startswith(b"ok ")
     except OSError:
@@ -89,4 +89,6 @@ def _stored(number: int, address: str, port: int, source: str) -> bool:
 
 if __name__ == "__main__":
     file, begin, wait, to, to_port, by = sys.argv[1:]
-    write_for_ever(lambda number: _stored(number, to, int(to_port), by), Path(file), int(begin), float(wait))
+    write_forever(
+        lambda number: _try_store(number, to, int(to_port), by), Path(file), int(begin), float(wait)
+    )

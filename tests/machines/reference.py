@@ -23,15 +23,15 @@ from agent.api.errors import ApiError
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport
 from tests.aws_server import REGION, World
 from tests.machines import cloud, machine
-from tests.machines.client import EVERY_S, Client
-from tests.machines.lifetime import Lifetime
+from tests.machines.client import WRITE_INTERVAL_S, Client
 from tests.machines.logs import tails
 from tests.machines.machine import PROJECT, Machine, Process
+from tests.machines.managed_environment import ManagedEnvironment
 from tests.machines.network import Device, Network
-from tests.machines.runs import Runs
+from tests.machines.protocols import MachineLike
 from tests.machines.settings import Settings, overlay
-from tests.machines.supervisor import Supervised
-from tests.released.checkout import on_path
+from tests.machines.supervisor import SupervisedAgent
+from tests.released.checkout import release_environment
 from tests.support.reset_guard import PROGRAM
 
 EXAMPLE = PROJECT / "examples/garoon"
@@ -48,7 +48,7 @@ WITHOUT_QUORUM: Settings = {"cluster.quorum": "none", "arbiter": None}
 # Overrides that make the example's configuration run in the lab.
 SETTINGS: Settings = {
     "cluster.key_file": "/mnt/disk/etc/cluster.key",
-    "self_fence.command": machine.CUT_MY_POWER,
+    "self_fence.command": machine.POWER_OFF_COMMAND,
     # A watchdog device would reset the host, whose kernel the nodes share. The guardian still runs.
     "watchdog": None,
     f"{RESOURCE}.fs-dir1.device": "/mnt/disk/DIR1",
@@ -59,26 +59,26 @@ SETTINGS: Settings = {
 }
 
 
-M = TypeVar("M", bound=Runs)
+M = TypeVar("M", bound=MachineLike)
 
 
-class ReferenceCluster(Lifetime, Generic[M]):
+class ReferenceCluster(ManagedEnvironment, Generic[M]):
     """A context manager that runs the two-node reference cluster, with its VPC and fake AWS, on the local
     host.
     """
 
-    LOOK_EVERY_S = 0.02  # Used by `wait_until`.
-    WRITE_EVERY_S = EVERY_S  # Used by the client from `start_client`.
-    BEFORE_AN_AGENT: tuple[str, ...] = (*PROGRAM, CONFIG)  # Verifies that the agent cannot reset the host.
-    SUPERVISED = Supervised
+    POLL_INTERVAL_S = 0.02  # Used by `wait_until`.
+    CLIENT_INTERVAL_S = WRITE_INTERVAL_S  # Used by the client from `start_client`.
+    PRE_START_CHECK: tuple[str, ...] = (*PROGRAM, CONFIG)  # Verifies that the agent cannot reset the host.
+    SUPERVISOR_CLASS = SupervisedAgent
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.nodes = NODES
         self.directory = Path(tempfile.mkdtemp(prefix="kage-lab-"))
         self.logs = self.directory / "logs"
         self.vpc = Machine("vpc", self.logs)
-        self.machines: dict[str, M] = {name: self._machine(name) for name in NODES}
-        self.agents = {name: self._supervised(name) for name in NODES}
+        self.machines: dict[str, M] = {name: self._create_machine(name) for name in NODES}
+        self.agents = {name: self._create_agent(name) for name in NODES}
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
         self._settings = dict(settings or {})
         self.world: World
@@ -88,22 +88,22 @@ class ReferenceCluster(Lifetime, Generic[M]):
     def _build(self) -> None:
         self.vpc.boot()
         self.network = Network(self.vpc, (cloud.ADDRESS, *CLIENTS))
-        self.world = self._furnish()
+        self.world = self._provision_aws()
         for node in self.world.nodes:
             devices = (
                 Device(interface.device, IPv4Interface(f"{interface.address}/24"), interface.mac)
                 for interface in node.interfaces
             )
             self.network.add(node.name, tuple(devices))
-        self.cloud.begin_routing()
+        self.cloud.start_routing()
         self._prepare()
 
     def _prepare(self) -> None:
         """Write the cluster key and the configuration to the nodes' disks before their first boot."""
-        self._hand_out_key()
+        self._distribute_key()
         self.configure({})
 
-    def renew(self, settings: Settings) -> None:
+    def reset(self, settings: Settings) -> None:
         """Reset the lab for a new cluster: power off the nodes, empty their disks, and reset the network and
         AWS.
 
@@ -112,19 +112,19 @@ class ReferenceCluster(Lifetime, Generic[M]):
         """
         for node_machine in self.machines.values():
             node_machine.power_off()
-        self.vpc.end_spawned(but=self._server)
+        self.vpc.stop_spawned(keep=self._server)
         for name in NODES:
             shutil.rmtree(self.directory / name, ignore_errors=True)
             for log in self.logs.glob(f"{name}.*"):
                 log.unlink()
-        self.machines = {name: self._machine(name) for name in NODES}
-        self.agents = {name: self._supervised(name) for name in NODES}
+        self.machines = {name: self._create_machine(name) for name in NODES}
+        self.agents = {name: self._create_agent(name) for name in NODES}
         self.network.heal()
-        self.cloud.renew()
+        self.cloud.reset_resources()
         self._settings = dict(settings)
         self._prepare()
 
-    def _furnish(self) -> World:
+    def _provision_aws(self) -> World:
         """Start fake AWS with the resources that the cluster needs, and return their ids."""
         self._start_cloud()
         return self.cloud.world()
@@ -132,10 +132,10 @@ class ReferenceCluster(Lifetime, Generic[M]):
     def _start_cloud(self, *options: str) -> None:
         self._server = self.cloud.start(self.vpc, *options)
 
-    def _hand_out_key(self) -> None:
+    def _distribute_key(self) -> None:
         key = secrets.token_hex(32) + "\n"
         for name in NODES:
-            self._put(name, "etc/cluster.key", key, 0o400)
+            self._write_file(name, "etc/cluster.key", key, 0o400)
 
     def close(self) -> None:
         """Power off all machines and delete the lab's temporary directory."""
@@ -144,22 +144,22 @@ class ReferenceCluster(Lifetime, Generic[M]):
         self.vpc.power_off()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _supervised(self, name: str, **env: str) -> Supervised:
+    def _create_agent(self, name: str, **env: str) -> SupervisedAgent:
         """Create the supervisor for a node's agent without starting it. `env` extends the agent's
         environment.
         """
         # PYTHONPATH selects another release, which cannot be forked from the preloaded code.
-        kind = Supervised if "PYTHONPATH" in env else self.SUPERVISED
-        return kind(self.machines[name], agent_argv(name), environment(name) | env, self.BEFORE_AN_AGENT)
+        kind = SupervisedAgent if "PYTHONPATH" in env else self.SUPERVISOR_CLASS
+        return kind(self.machines[name], agent_argv(name), environment(name) | env, self.PRE_START_CHECK)
 
     # Machine-specific operations
 
     @abstractmethod
-    def _machine(self, name: str) -> M:
+    def _create_machine(self, name: str) -> M:
         """Create the machine for a node, powered off and with an empty disk."""
 
     @abstractmethod
-    def _put(self, node: str, path: str, text: str, mode: int) -> None:
+    def _write_file(self, node: str, path: str, text: str, mode: int) -> None:
         """Atomically create or replace a file on the node's persistent disk. The node may be powered off."""
 
     @abstractmethod
@@ -187,7 +187,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
         resetting the host lies in the machine and its configuration file, so it applies to every version.
         """
         self.agents[node].stop()
-        self.agents[node] = self._supervised(node, **(on_path(release) if release else {}))
+        self.agents[node] = self._create_agent(node, **(release_environment(release) if release else {}))
 
     def power_off(self, node: str) -> None:
         """Simulate a power cut of the node, which kills all its processes and removes its links."""
@@ -195,12 +195,12 @@ class ReferenceCluster(Lifetime, Generic[M]):
 
     def processes(self) -> list[int]:
         """Return the host pids of all processes in the lab."""
-        machines: list[Runs] = [self.vpc, *self.machines.values()]
+        machines: list[MachineLike] = [self.vpc, *self.machines.values()]
         return [pid for lab_machine in machines for pid in lab_machine.everything()]
 
     def start_client(self) -> Client:
         """Start a client that writes through the virtual IP address until it is stopped or the lab closes."""
-        return Client(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS, self.WRITE_EVERY_S)
+        return Client(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS, self.CLIENT_INTERVAL_S)
 
     # Configuration
 
@@ -209,10 +209,10 @@ class ReferenceCluster(Lifetime, Generic[M]):
         all).
         """
         self._settings.update(changes)
-        text = self._original().replace("/opt/kagemusha/scripts", str(EXAMPLE / "scripts"))
+        text = self._base_config().replace("/opt/kagemusha/scripts", str(EXAMPLE / "scripts"))
         self.write_config(overlay(text, SETTINGS, self._settings), *nodes)
 
-    def _original(self) -> str:
+    def _base_config(self) -> str:
         """Return the text of the cluster.toml to which the overrides apply, with this lab's route table
         ids.
         """
@@ -222,7 +222,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
     def write_config(self, text: str, *nodes: str) -> None:
         """Write `text` verbatim as cluster.toml on the given nodes (default: all)."""
         for name in nodes or NODES:
-            self._put(name, "etc/cluster.toml", text, 0o644)
+            self._write_file(name, "etc/cluster.toml", text, 0o644)
 
     # Agent queries
 
@@ -233,10 +233,10 @@ class ReferenceCluster(Lifetime, Generic[M]):
         argv = (KAGE, "--socket", f"{RUNTIME}/agent.sock", *arguments, "--json")
         return json.loads(self.machines[node].run(*argv, env=environment(node)))
 
-    def kage_text(self, node: str, *arguments: str, within_s: float = 60.0) -> str:
+    def kage_text(self, node: str, *arguments: str, timeout_s: float = 60.0) -> str:
         """Run `kage` on a node and return its human-readable output."""
         argv = (KAGE, "--socket", f"{RUNTIME}/agent.sock", *arguments)
-        return self.machines[node].run(*argv, env=environment(node), within_s=within_s)
+        return self.machines[node].run(*argv, env=environment(node), timeout_s=timeout_s)
 
     def status(self, node: str) -> StatusReport:
         """Return the cluster status as the node reports it. Raise `Unreachable` if its agent does not
@@ -249,8 +249,8 @@ class ReferenceCluster(Lifetime, Generic[M]):
         return next(view for view in self.status(node).hierarchies if view.name == name)
 
     def state(self, tag: str, on: str, seen_by: str | None = None) -> str:
-        """Return the state (such as "ISP") of a resource on node `on`, as reported by `seen_by` (default:
-        `on`).
+        """Return the state (such as "ISP") of a resource on node `on`, as reported by `config_for_node`
+        (default: `on`).
         """
         for hierarchy in self.status(seen_by or on).hierarchies:
             for resource in hierarchy.resources:
@@ -275,21 +275,23 @@ class ReferenceCluster(Lifetime, Generic[M]):
         states = {resource.nodes[node].state for resource in view.resources}
         return view.nodes[node].phase == "running" and states <= {"ISP", "ISU"}
 
-    def wait_until(self, condition: Callable[[], object], within_s: float, what: str) -> None:
+    def wait_until(self, condition: Callable[[], object], timeout_s: float, description: str) -> None:
         """Poll `condition` until it is true, treating API errors as false.
 
         On timeout, raise WaitTimeoutError with the most recent events of both nodes.
         """
 
         try:
-            machine.wait_until(answered(condition), within_s, what, self.LOOK_EVERY_S)
-        except machine.TimedOut as exc:
-            raise machine.TimedOut(f"{exc}; {'; '.join(self._told(node) for node in NODES)}") from None
+            machine.wait_until(false_on_api_error(condition), timeout_s, description, self.POLL_INTERVAL_S)
+        except machine.WaitTimeoutError as exc:
+            raise machine.WaitTimeoutError(
+                f"{exc}; {'; '.join(self._recent_events(node) for node in NODES)}"
+            ) from None
 
-    def wait_in_service(self, node: str, within_s: float = 30.0, hierarchy: str = HIERARCHY) -> None:
+    def wait_in_service(self, node: str, timeout_s: float = 30.0, hierarchy: str = HIERARCHY) -> None:
         """Wait until every resource of the hierarchy is in service on the node."""
         self.wait_until(
-            lambda: self.in_service(node, hierarchy), within_s, f"{hierarchy} in service on {node}"
+            lambda: self.in_service(node, hierarchy), timeout_s, f"{hierarchy} in service on {node}"
         )
 
     def begin_on(self, node: str, hierarchy: str = HIERARCHY) -> None:
@@ -314,7 +316,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
             self.kage(node, "in-service", hierarchy, "--node", node)
             self.wait_in_service(node, hierarchy=hierarchy)
 
-    def _told(self, node: str) -> str:
+    def _recent_events(self, node: str) -> str:
         """Return the node's last five events, or the API error, as one line."""
         try:
             summaries = [f"{event.kind} {event.text}" for event in self.events(node, limit=5)]
@@ -327,7 +329,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
         return tails(self.logs)
 
 
-def answered(condition: Callable[[], object]) -> Callable[[], object]:
+def false_on_api_error(condition: Callable[[], object]) -> Callable[[], object]:
     """Wrap `condition` so that it returns False instead of raising ApiError, as when an agent is not up
     yet.
     """

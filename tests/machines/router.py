@@ -15,7 +15,7 @@ from moto.ec2.models.route_tables import Route
 from tests.aws_server import World
 
 FIRST_TABLE = 101
-COMMAND_LIMIT_S = 5.0
+COMMAND_TIMEOUT_S = 5.0
 
 Routes = dict[tuple[int, str], str]  # (Linux table, destination) -> "10.1.0.10/32 via 10.0.3.4"
 
@@ -29,20 +29,20 @@ class Router:
     def __init__(self, region: str) -> None:
         self._region = region
         self._wake = threading.Event()
-        self._ending = False
+        self._stopping = False
         self._sources: set[tuple[int, str]] = set()
         self._routes: Routes = {}
         self._thread = threading.Thread(target=self._work, name="router")
         self._thread.start()
 
-    def applied(self, operation: str) -> None:
+    def on_call_applied(self, operation: str) -> None:
         """Schedule a route update after the test server has applied an EC2 call, unless the call is
         read-only.
         """
         if operation.startswith("ec2:") and not operation.startswith("ec2:Describe"):
-            self.program()
+            self.schedule_update()
 
-    def program(self) -> None:
+    def schedule_update(self) -> None:
         """Schedule an update of the Linux routing tables. The subnets that the routes point into must
         exist.
         """
@@ -50,7 +50,7 @@ class Router:
 
     def close(self) -> None:
         """Stop the router thread and wait for it to exit."""
-        self._ending = True
+        self._stopping = True
         self._wake.set()
         self._thread.join()
 
@@ -59,9 +59,9 @@ class Router:
             self._wake.wait()
             # Clear before reading the tables, so that a concurrent change triggers another pass.
             self._wake.clear()
-            if self._ending:
+            if self._stopping:
                 return
-            sources, routes = _wanted(self._region)
+            sources, routes = _desired_routes(self._region)
             self._apply(sources, routes)
             self._sources, self._routes = sources, routes
 
@@ -79,11 +79,15 @@ class Router:
         gone = (f"route delete {to} table {table}" for table, to in self._routes.keys() - routes.keys())
         if batch := [*new, *moved, *gone]:
             subprocess.run(
-                ["ip", "-batch", "-"], input="\n".join(batch), text=True, check=True, timeout=COMMAND_LIMIT_S
+                ["ip", "-batch", "-"],
+                input="\n".join(batch),
+                text=True,
+                check=True,
+                timeout=COMMAND_TIMEOUT_S,
             )
 
 
-def _wanted(region: str) -> tuple[set[tuple[int, str]], Routes]:
+def _desired_routes(region: str) -> tuple[set[tuple[int, str]], Routes]:
     """Return the (Linux table, source CIDR) rules and the routes that match the current route tables in
     moto.
     """
@@ -103,14 +107,14 @@ def _wanted(region: str) -> tuple[set[tuple[int, str]], Routes]:
             }
             sources |= {(number, source) for source in used}
             for route in table.routes if used else ():
-                if route.destination_cidr_block and not _leaves(route):
+                if route.destination_cidr_block and not _is_local_or_gateway(route):
                     target = route.interface.private_ip_address if route.interface else None
                     to = route.destination_cidr_block
                     routes[number, to] = f"{to} via {target}" if target else f"unreachable {to}"
     return sources, routes
 
 
-def _leaves(route: Route) -> bool:
+def _is_local_or_gateway(route: Route) -> bool:
     """Return whether the route is the VPC's local route or leads to a gateway. The router skips both
     kinds.
     """
@@ -118,7 +122,7 @@ def _leaves(route: Route) -> bool:
     return route.local or any(gateways)
 
 
-def targets(world: World) -> dict[str, dict[str, str]]:
+def route_targets(world: World) -> dict[str, dict[str, str]]:
     """Return the application subnets' routes in moto as table id -> destination -> ENI id, or "" without an
     ENI.
     """
@@ -134,7 +138,7 @@ def targets(world: World) -> dict[str, dict[str, str]]:
     return found
 
 
-def running(region: str) -> list[str]:
+def running_instances(region: str) -> list[str]:
     """Return the ids of the running EC2 instances in moto."""
     backends = [account[region] for account in list(ec2_backends.values())]
     return [

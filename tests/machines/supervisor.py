@@ -10,7 +10,7 @@ import signal
 from collections.abc import Mapping
 
 from tests.machines.machine import Machine, wait_until
-from tests.machines.runs import Running, Runs
+from tests.machines.protocols import MachineLike, ProcessLike
 
 # $1 is the agent's pid file. The sleep keeps an agent in a crash loop from saturating a core.
 _SUPERVISE = """
@@ -30,20 +30,24 @@ until [ "$stopping" ]; do
 done
 """
 
-PID_LIMIT_S = 20.0
+PID_TIMEOUT_S = 20.0
 
 
-class Supervised:
+class SupervisedAgent:
     """An agent that runs on a lab machine under a supervisor, which restarts it whenever it exits."""
 
     def __init__(
-        self, machine: Runs, argv: tuple[str, ...], env: Mapping[str, str], first: tuple[str, ...] = ()
+        self,
+        machine: MachineLike,
+        argv: tuple[str, ...],
+        env: Mapping[str, str],
+        pre_start_check: tuple[str, ...] = (),
     ) -> None:
         """Store the agent's command. `pre_start_check` is an optional command that must succeed before each
         `start`.
         """
-        self._machine, self._argv, self._env, self._first = machine, argv, env, first
-        self._process: Running | None = None
+        self._machine, self._argv, self._env, self._pre_start_check = machine, argv, env, pre_start_check
+        self._process: ProcessLike | None = None
         self._pid_file = "/run/supervised.pid"
 
     def start(self, **env: str) -> None:
@@ -51,11 +55,11 @@ class Supervised:
 
         `env` extends the agent's environment.
         """
-        if self._first:
-            self._machine.run(*self._first)
-        self._process = self._begin({**self._env, **env})
+        if self._pre_start_check:
+            self._machine.run(*self._pre_start_check)
+        self._process = self._spawn({**self._env, **env})
 
-    def _begin(self, env: Mapping[str, str]) -> Running:
+    def _spawn(self, env: Mapping[str, str]) -> ProcessLike:
         argv = ("sh", "-c", _SUPERVISE, "supervisor", self._pid_file, *self._argv)
         return self._machine.spawn(*argv, log=self.log, env=env)
 
@@ -69,7 +73,7 @@ class Supervised:
         read = list[str]()  # The pid file is briefly empty at each start.
         wait_until(
             lambda: read.append(self._read_pid()) or read[-1],
-            PID_LIMIT_S,
+            PID_TIMEOUT_S,
             f"{self._machine.name}: agent started",
         )
         return int(read[-1])
@@ -85,23 +89,23 @@ class Supervised:
         self.signal(signal.SIGKILL)
         self._process = None
 
-    def stop(self, within_s: float = 15.0) -> None:
+    def stop(self, timeout_s: float = 15.0) -> None:
         """Stop the agent gracefully without restarting it, as `systemctl stop` does."""
         if self._process:
-            self._process.stop(within_s)
+            self._process.stop(timeout_s)
             self._process = None
 
     def _read_pid(self) -> str:
         return self._machine.run("cat", self._pid_file, check=False)
 
 
-class ForkedSupervised(Supervised):
+class ForkedAgent(SupervisedAgent):
     """A supervised agent that is forked from a preloaded process to save startup time
     (`tests.support.forked`).
 
     This works only for the working tree's `kage`, and only on a namespace machine.
     """
 
-    def _begin(self, env: Mapping[str, str]) -> Running:
+    def _spawn(self, env: Mapping[str, str]) -> ProcessLike:
         assert isinstance(self._machine, Machine)
         return self._machine.fork_agent(self._argv[1:], log=self.log, env=env, pid_file=self._pid_file)

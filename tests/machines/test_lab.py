@@ -15,9 +15,9 @@ import pytest
 from tests.machines import cloud
 from tests.machines.client import Client
 from tests.machines.lab import CLIENTS, EXAMPLE, VIRTUAL_ADDRESS, ClusterLab
-from tests.machines.machine import END_S, CommandFailed, Machine, wait_until
+from tests.machines.machine import OPERATION_TIMEOUT_S, CommandFailedError, Machine, wait_until
 from tests.machines.settings import overlay
-from tests.machines.supervisor import Supervised
+from tests.machines.supervisor import SupervisedAgent
 
 REPLACE_ROUTE = """
 import boto3, sys
@@ -25,7 +25,7 @@ session = boto3.Session(aws_access_key_id="key", aws_secret_access_key="secret",
 ec2 = session.client("ec2", endpoint_url=sys.argv[2])
 ec2.replace_route(RouteTableId=sys.argv[3], DestinationCidrBlock=sys.argv[4], NetworkInterfaceId=sys.argv[5])
 """
-WHO_ANSWERS = """
+NAME_QUERY_SCRIPT = """
 import socket, sys
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
     udp.bind((sys.argv[1], 0))
@@ -37,7 +37,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
     except OSError:
         print("nobody")
 """
-SAY_NAME = """
+NAME_SERVER_SCRIPT = """
 import socket
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
     udp.bind(("10.1.0.10", 7))
@@ -52,11 +52,11 @@ def test_each_app_subnet_is_routed_by_its_own_route_table() -> None:
         for name in lab.nodes:
             lab.boot(name)
             lab.machines[name].run("ip", "address", "add", f"{VIRTUAL_ADDRESS}/32", "dev", "lo")
-            lab.machines[name].spawn("/usr/bin/python3", "-c", SAY_NAME, log="name.log")
+            lab.machines[name].spawn("/usr/bin/python3", "-c", NAME_SERVER_SCRIPT, log="name.log")
 
         def answers() -> tuple[str, ...]:
             """Return the names of the nodes that reply to the clients in subnets a and c."""
-            ask = ("/usr/bin/python3", "-c", WHO_ANSWERS)
+            ask = ("/usr/bin/python3", "-c", NAME_QUERY_SCRIPT)
             return tuple(lab.vpc.run(*ask, client, VIRTUAL_ADDRESS).strip() for client in CLIENTS)
 
         def move(table: str, node: str) -> None:
@@ -66,11 +66,13 @@ def test_each_app_subnet_is_routed_by_its_own_route_table() -> None:
             assert lab.cloud.routes()[table] == {lab.world.destination: eni}
 
         first, second = lab.world.route_tables
-        wait_until(lambda: answers() == ("db-01", "db-01"), END_S, "both tables lead to db-01")
+        wait_until(lambda: answers() == ("db-01", "db-01"), OPERATION_TIMEOUT_S, "both tables lead to db-01")
         move(second, "db-02")
-        wait_until(lambda: answers() == ("db-01", "db-02"), END_S, "the second table leads to db-02")
+        wait_until(
+            lambda: answers() == ("db-01", "db-02"), OPERATION_TIMEOUT_S, "the second table leads to db-02"
+        )
         move(first, "db-02")
-        wait_until(lambda: answers() == ("db-02", "db-02"), END_S, "both tables lead to db-02")
+        wait_until(lambda: answers() == ("db-02", "db-02"), OPERATION_TIMEOUT_S, "both tables lead to db-02")
         lab.power_off("db-02")
         assert answers() == ("nobody", "nobody")
 
@@ -79,7 +81,7 @@ def test_each_app_subnet_is_routed_by_its_own_route_table() -> None:
 def test_lab_refuses_to_start_agent_without_self_fence_command() -> None:
     with ClusterLab({"self_fence": None}) as lab:
         lab.boot("db-01")
-        with pytest.raises(CommandFailed, match=r"no agent is started without a \[self_fence\] command"):
+        with pytest.raises(CommandFailedError, match=r"no agent is started without a \[self_fence\] command"):
             lab.agents["db-01"].start()
 
 
@@ -95,25 +97,25 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 @pytest.mark.cluster
 def test_supervisor_restarts_killed_agent_until_stopped(machine: Machine) -> None:
-    agent = Supervised(machine, ("sleep", "1000"), {})
+    agent = SupervisedAgent(machine, ("sleep", "1000"), {})
     agent.start()
     first = agent.pid()
     agent.signal(signal.SIGKILL)
-    wait_until(lambda: agent.pid() != first, END_S, "it was started again")
+    wait_until(lambda: agent.pid() != first, OPERATION_TIMEOUT_S, "it was started again")
     # Before its exec, the process is a shell whose trap may swallow SIGTERM.
     name = ("cat", f"/proc/{agent.pid()}/comm")
-    wait_until(lambda: machine.run(*name) == "sleep\n", END_S, "it runs")
+    wait_until(lambda: machine.run(*name) == "sleep\n", OPERATION_TIMEOUT_S, "it runs")
     agent.stop()
     assert machine.processes() == []
 
 
 @pytest.mark.cluster
 def test_supervisor_does_not_restart_agent_after_exit_code_2(machine: Machine) -> None:
-    agent = Supervised(machine, ("sh", "-c", "exit 2"), {})
+    agent = SupervisedAgent(machine, ("sh", "-c", "exit 2"), {})
     agent.start()
     log = machine.logs / agent.log
-    wait_until(lambda: log.exists() and log.read_text(), END_S, "the supervisor said something")
-    wait_until(lambda: not machine.processes(), END_S, "the supervisor ended")
+    wait_until(lambda: log.exists() and log.read_text(), OPERATION_TIMEOUT_S, "the supervisor said something")
+    wait_until(lambda: not machine.processes(), OPERATION_TIMEOUT_S, "the supervisor ended")
     assert log.read_text() == "supervisor: the agent ended with 2\n"
 
 
@@ -125,7 +127,7 @@ def test_outage_is_longest_gap_of_worst_affected_subnet(
     client = Client(vpc, VIRTUAL_ADDRESS, 1, ("a", "c"))
     half_written = "c"
     lines = ("a 1.0", "a 2.0", "a 3.0", "c 1.0", "c 1.5", "c 3.0", "a 9.0", half_written)
-    client.seen.write_text("\n".join(lines))
+    client.success_log.write_text("\n".join(lines))
     assert client.outage_s(since_s=0.9, until_s=3.1) == pytest.approx(1.5)
     assert client.outage_s(since_s=2.0, until_s=8.0) == pytest.approx(5.0), "an outage that goes on counts"
     assert client.working_since(2.9)

@@ -13,8 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.machines.leftovers import HostState
-from tests.machines.machine import CUT_MY_POWER, END_S, PROJECT, CommandFailed, Machine, wait_until
+from tests.machines.leaks import HostState
+from tests.machines.machine import (
+    OPERATION_TIMEOUT_S,
+    POWER_OFF_COMMAND,
+    PROJECT,
+    CommandFailedError,
+    Machine,
+    wait_until,
+)
 from tests.machines.network import Device, Fault, Network
 
 pytestmark = pytest.mark.cluster
@@ -40,7 +47,7 @@ def serve(address):
 for address in ("10.0.6.4", "10.0.14.4"):
     threading.Thread(target=serve, args=(address,)).start()
 """
-ASK = """
+ECHO_CLIENT = """
 import socket, sys
 answers = 0
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
@@ -55,7 +62,9 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             pass
 print(answers)
 """
-SOON_S = 0.3  # A working path replies within this time unless the host is busy; a cut path never replies.
+REPLY_TIMEOUT_S = (
+    0.3  # A working path replies within this time unless the host is busy; a cut path never replies.
+)
 # (source, destination) from db-01 to db-02.
 FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")
 
@@ -75,19 +84,21 @@ class Rig:
         if name == "db-02":
             self.machines[name].spawn("/usr/bin/python3", "-c", ECHO, log="echo.log")
 
-    def answers(self, way: tuple[str, str], times: int = 1, within_s: float = SOON_S) -> int:
+    def count_replies(self, path: tuple[str, str], times: int = 1, timeout_s: float = REPLY_TIMEOUT_S) -> int:
         """Send `times` datagrams from db-01 to db-02 and return the number of replies."""
-        argv = ("/usr/bin/python3", "-c", ASK, *way, str(times), str(within_s))
+        argv = ("/usr/bin/python3", "-c", ECHO_CLIENT, *path, str(times), str(timeout_s))
         return int(self.machines["db-01"].run(*argv))
 
-    def works(self, way: tuple[str, str]) -> bool:
+    def is_reachable(self, path: tuple[str, str]) -> bool:
         """Return whether db-02 replies on the path, with a timeout that allows for a busy host."""
-        return self.answers(way, within_s=END_S / 4) == 1
+        return self.count_replies(path, timeout_s=OPERATION_TIMEOUT_S / 4) == 1
 
     def wait_for_echo(self) -> None:
         """Wait until db-02 replies on both networks."""
         wait_until(
-            lambda: self.answers(FIRST) and self.answers(SECOND), END_S, "db-02 echoes on both networks"
+            lambda: self.count_replies(FIRST) and self.count_replies(SECOND),
+            OPERATION_TIMEOUT_S,
+            "db-02 echoes on both networks",
         )
 
 
@@ -117,19 +128,19 @@ def test_machine_has_own_hostname_devices_and_runtime_directory(rig: Rig) -> Non
 
 
 def test_failed_command_reports_machine_exit_code_and_output(rig: Rig) -> None:
-    with pytest.raises(CommandFailed, match=r"db-01: ls /none: exit 2: .*No such file"):
+    with pytest.raises(CommandFailedError, match=r"db-01: ls /none: exit 2: .*No such file"):
         rig.machines["db-01"].run("ls", "/none")
 
 
 def test_cut_drops_packets_only_on_named_devices(rig: Rig) -> None:
     rig.network.cut("db-02", "eth1")
-    assert rig.works(FIRST)
-    assert rig.answers(SECOND) == 0
+    assert rig.is_reachable(FIRST)
+    assert rig.count_replies(SECOND) == 0
     rig.network.cut("db-02")
-    assert (rig.answers(FIRST), rig.answers(SECOND)) == (0, 0)
+    assert (rig.count_replies(FIRST), rig.count_replies(SECOND)) == (0, 0)
     rig.network.heal("db-02")
-    assert rig.works(FIRST)
-    assert rig.works(SECOND)
+    assert rig.is_reachable(FIRST)
+    assert rig.is_reachable(SECOND)
 
 
 @pytest.mark.parametrize("direction", ["from", "to"])
@@ -137,9 +148,9 @@ def test_one_way_fault_passes_packets_in_opposite_direction(rig: Rig, direction:
     node = rig.machines["db-02"]
     rig.network.set_faults(Fault("db-02", "eth0", "from" if direction == "from" else "to"))
     before = _received(node)
-    assert rig.answers(FIRST) == 0
+    assert rig.count_replies(FIRST) == 0
     if direction == "from":
-        wait_until(lambda: _received(node) > before, END_S, "what was sent to db-02 arrives")
+        wait_until(lambda: _received(node) > before, OPERATION_TIMEOUT_S, "what was sent to db-02 arrives")
     else:
         assert _received(node) == before
 
@@ -148,8 +159,8 @@ def test_partial_loss_drops_about_configured_percentage(rig: Rig) -> None:
     rig.network.set_faults(Fault("db-02", "eth0", "to", loss_percent=50))
     node = rig.machines["db-02"]
     before = _received(node)
-    assert rig.answers(FIRST, times=200, within_s=0.01) <= 140
-    wait_until(lambda: _received(node) - before >= 60, END_S, "the others arrive")
+    assert rig.count_replies(FIRST, times=200, timeout_s=0.01) <= 140
+    wait_until(lambda: _received(node) - before >= 60, OPERATION_TIMEOUT_S, "the others arrive")
     assert _received(node) - before <= 140
 
 
@@ -161,8 +172,8 @@ def test_power_cut_kills_all_processes_and_preserves_only_disk(rig: Rig) -> None
     pids, boot = machine.everything(), machine.run("cat", "/proc/sys/kernel/random/boot_id")
     assert len(pids) >= 3, "init, the echo and the sleeper"
     machine.power_off()
-    assert HostState.now().left(pids) == []
-    assert rig.answers(FIRST) == 0
+    assert HostState.capture().find_leaks(pids) == []
+    assert rig.count_replies(FIRST) == 0
     rig.boot("db-02")
     rig.wait_for_echo()
     assert machine.run("cat", "/mnt/disk/file") == "kept\n"
@@ -173,15 +184,15 @@ def test_power_cut_kills_all_processes_and_preserves_only_disk(rig: Rig) -> None
 def test_reboot_syscall_inside_machine_powers_it_off(rig: Rig) -> None:
     machine = rig.machines["db-02"]
     pids = machine.everything()
-    machine.run(*CUT_MY_POWER, check=False)
-    wait_until(lambda: not machine.on, END_S, "the machine is off")
+    machine.run(*POWER_OFF_COMMAND, check=False)
+    wait_until(lambda: not machine.on, OPERATION_TIMEOUT_S, "the machine is off")
     machine.power_off()
-    assert HostState.now().left(pids) == []
+    assert HostState.capture().find_leaks(pids) == []
 
 
 def test_frozen_machine_does_not_respond_until_thawed(rig: Rig) -> None:
     rig.machines["db-02"].freeze()
-    assert rig.answers(FIRST) == 0
+    assert rig.count_replies(FIRST) == 0
     rig.machines["db-02"].thaw()
     rig.wait_for_echo()
 
@@ -192,7 +203,7 @@ def test_frozen_machine_can_be_powered_off(rig: Rig) -> None:
     assert not rig.machines["db-02"].on
 
 
-USER = """
+LAB_OWNER_SCRIPT = """
 import json, sys, time
 from pathlib import Path
 from tests.machines.machine import Machine
@@ -209,9 +220,9 @@ time.sleep(1000)
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_lab_leaks_nothing_when_owning_process_is_killed(tmp_path: Path, number: signal.Signals) -> None:
-    host = HostState.now()
+    host = HostState.capture()
     with subprocess.Popen(
-        [sys.executable, "-c", USER, str(tmp_path)],
+        [sys.executable, "-c", LAB_OWNER_SCRIPT, str(tmp_path)],
         cwd=PROJECT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -221,8 +232,8 @@ def test_lab_leaks_nothing_when_owning_process_is_killed(tmp_path: Path, number:
             pids = json.loads(user.stdout.readline())
             assert len(pids) >= 4, "two inits and two sleepers"
             user.send_signal(number)
-            user.wait(END_S)
-            wait_until(lambda: not host.left(pids), END_S, f"nothing is left of {pids}")
+            user.wait(OPERATION_TIMEOUT_S)
+            wait_until(lambda: not host.find_leaks(pids), OPERATION_TIMEOUT_S, f"nothing is left of {pids}")
         finally:
             user.kill()
 

@@ -20,11 +20,11 @@ from typing import TextIO
 from tests.machines.client import now_s
 from tests.machines.machine import Machine, Process
 
-ANSWER_LIMIT_S = 30.0
+REQUEST_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
-class Visit:
+class RequestResult:
     """The result of one HTTP request of the load generator."""
 
     due_s: float  # Scheduled send time (CLOCK_BOOTTIME).
@@ -32,30 +32,30 @@ class Visit:
     took_ms: float  # Latency, measured from the scheduled send time.
     status: int  # HTTP status, or 0 if there was no response.
     path: str
-    who: str  # The response body, which is the backend's name, or a description of the error.
+    responder: str  # The response body, which is the backend's name, or a description of the error.
 
     def line(self) -> str:
         """Serialize the result as one line of the results file."""
         numbers = f"{self.due_s:.4f} {self.late_ms:.2f} {self.took_ms:.2f} {self.status}"
-        return f"{numbers} {self.path} {self.who}\n"
+        return f"{numbers} {self.path} {self.responder}\n"
 
 
-class Visitors:
+class LoadGenerator:
     """Handle to the HTTP load generator process and to its results file."""
 
     def __init__(
         self, vpc: Machine, to: tuple[str, int], source: str, rate: float, paths: Sequence[str] = ("/",)
     ) -> None:
-        self._seen = vpc.logs / f"visitors-{now_s()}.txt"
-        self._seen.touch()
-        arguments = (str(self._seen), to[0], str(to[1]), source, str(rate))
+        self._results_file = vpc.logs / f"visitors-{now_s()}.txt"
+        self._results_file.touch()
+        arguments = (str(self._results_file), to[0], str(to[1]), source, str(rate))
         argv = (sys.executable, "-m", "tests.machines.visitors", *arguments, *paths)
         self._process: Process = vpc.spawn(*argv, log="visitors.log")
 
-    def visits(self, since_s: float = 0.0) -> list[Visit]:
+    def results(self, since_s: float = 0.0) -> list[RequestResult]:
         """Return the results of the completed requests that were scheduled at or after `since_s`."""
-        text = self._seen.read_text()
-        found = map(_read, text[: text.rfind("\n") + 1].splitlines())
+        text = self._results_file.read_text()
+        found = map(_parse_result, text[: text.rfind("\n") + 1].splitlines())
         return [result for result in found if result.due_s >= since_s]
 
     def stop(self) -> None:
@@ -63,26 +63,26 @@ class Visitors:
         self._process.stop()
 
 
-def summary(visits: Sequence[Visit]) -> str:
+def summary(results: Sequence[RequestResult]) -> str:
     """Return a one-line summary with the number of responses per backend and the number of errors per
     kind.
     """
-    answered = Counter(result.who for result in visits if result.status == 200)
-    errors = Counter(f"{result.status} {result.who}" for result in visits if result.status != 200)
+    answered = Counter(result.responder for result in results if result.status == 200)
+    errors = Counter(f"{result.status} {result.responder}" for result in results if result.status != 200)
     backends = ", ".join(f"{name} {times}" for name, times in sorted(answered.items())) or "no backend"
     details = "".join(f"; {times} times {error}" for error, times in errors.items())
-    return f"{len(visits)} requests, answered by {backends}; {errors.total()} errors{details}"
+    return f"{len(results)} requests, answered by {backends}; {errors.total()} errors{details}"
 
 
-def _read(line: str) -> Visit:
+def _parse_result(line: str) -> RequestResult:
     due_s, late_ms, took_ms, status, path, responder = line.split(" ", 5)
-    return Visit(float(due_s), float(late_ms), float(took_ms), int(status), path, responder)
+    return RequestResult(float(due_s), float(late_ms), float(took_ms), int(status), path, responder)
 
 
-async def _visit(to: tuple[str, int], source: str, path: str, due_s: float, seen: TextIO) -> None:
+async def _send_request(to: tuple[str, int], source: str, path: str, due_s: float, output: TextIO) -> None:
     late_ms, status, responder, writer = (now_s() - due_s) * 1_000, 0, "", None
     try:
-        async with asyncio.timeout(ANSWER_LIMIT_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(*to, local_addr=(source, 0))
             writer.write(f"GET {path} HTTP/1.1\r\nHost: {to[0]}\r\nConnection: close\r\n\r\n".encode())
             head, _, body = (await reader.read()).partition(b"\r\n\r\n")
@@ -95,20 +95,28 @@ async def _visit(to: tuple[str, int], source: str, path: str, due_s: float, seen
     finally:
         if writer is not None:
             writer.close()
-    seen.write(Visit(due_s, late_ms, (now_s() - due_s) * 1_000, status, path, responder or "-").line())
+    output.write(
+        RequestResult(due_s, late_ms, (now_s() - due_s) * 1_000, status, path, responder or "-").line()
+    )
 
 
-async def _come(to: tuple[str, int], source: str, rate: float, paths: Sequence[str], seen: TextIO) -> None:
+async def _generate_load(
+    to: tuple[str, int], source: str, rate: float, paths: Sequence[str], output: TextIO
+) -> None:
     start_s, in_flight = now_s(), set[asyncio.Task[None]]()
     for number, path in zip(count(), cycle(paths), strict=False):
         due_s = start_s + number / rate
         await asyncio.sleep(max(0.0, due_s - now_s()))
-        task = asyncio.create_task(_visit(to, source, path, due_s, seen))
+        task = asyncio.create_task(_send_request(to, source, path, due_s, output))
         in_flight.add(task)  # Holds at most RATE x REQUEST_TIMEOUT_S tasks.
         task.add_done_callback(in_flight.discard)
 
 
 if __name__ == "__main__":
-    with Path(sys.argv[1]).open("a", buffering=1) as seen_file:
-        where, port, from_address, per_second, *asked = sys.argv[2:]
-        asyncio.run(_come((where, int(port)), from_address, float(per_second), asked, seen_file))
+    with Path(sys.argv[1]).open("a", buffering=1) as results_file:
+        to_address, port, from_address, per_second, *request_paths = sys.argv[2:]
+        asyncio.run(
+            _generate_load(
+                (to_address, int(port)), from_address, float(per_second), request_paths, results_file
+            )
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
-from agent.notify.message import NoticeMessage, message_of
+from agent.notify.message import NoticeMessage, build_message
 from agent.storage.notice_log import LoggedNotice
 
 ME = NodeId("db-01")
@@ -30,5 +30,5 @@ def notice(
     )
 
 
-def message(text: str = "it broke", number: int = 7) -> NoticeMessage:
-    return message_of(LoggedNotice(number, 1_795_000_000.25, ME, notice(text)), "shop")
+def make_message(text: str = "it broke", number: int = 7) -> NoticeMessage:
+    return build_message(LoggedNotice(number, 1_795_000_000.25, ME, notice(text)), "shop")

@@ -100,7 +100,7 @@ class Post:
 
 
 @dataclass
-class Web:
+class WebServerState:
     """The state of a test web server: the status that it responds with, and the requests that it has
     received.
     """
@@ -111,8 +111,8 @@ class Web:
 
 
 @contextmanager
-def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
-    web = Web()
+def web_server(context: ssl.SSLContext | None = None) -> Iterator[WebServerState]:
+    web = WebServerState()
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -147,14 +147,14 @@ def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
 
 
 @contextmanager
-def odd_server(say: Callable[[socket.socket], None]) -> Iterator[int]:
+def raw_tcp_server(handler: Callable[[socket.socket], None]) -> Iterator[int]:
     """Run a raw TCP server that passes each connection to `handler`, and yield its port."""
-    with serving(_Server(say)) as port:
+    with serving(_Server(handler)) as port:
         yield port
 
 
 @dataclass
-class PostOffice:
+class SmtpServerState:
     """The settings of a test SMTP server, and a record of what it has received."""
 
     tls: str = "none"  # "none" | "starttls" | "tls"
@@ -166,33 +166,33 @@ class PostOffice:
     mails: list[EmailMessage] = field(default_factory=list)
     envelopes: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     logins: list[str] = field(default_factory=list)
-    in_the_clear: list[str] = field(default_factory=list)  # The commands received without TLS.
+    plaintext_commands: list[str] = field(default_factory=list)  # The commands received without TLS.
 
 
 @contextmanager
-def mail_server(office: PostOffice, certificate: tuple[Path, Path]) -> Iterator[PostOffice]:
+def mail_server(state: SmtpServerState, certificate: tuple[Path, Path]) -> Iterator[SmtpServerState]:
     context = server_context(certificate)
 
     def handle(connection: socket.socket) -> None:
-        if office.tls == "tls":
+        if state.tls == "tls":
             connection = context.wrap_socket(connection, server_side=True)
-        with closing(_Dialogue(office, connection, context)) as dialogue:
+        with closing(_SmtpSession(state, connection, context)) as dialogue:
             dialogue.run()
 
     with serving(_Server(handle)) as port:
-        office.port = port
-        yield office
+        state.port = port
+        yield state
 
 
-class _Dialogue:
+class _SmtpSession:
     """The server side of one SMTP session (RFC 5321), limited to the commands that the agent's client
     uses.
     """
 
-    def __init__(self, office: PostOffice, connection: socket.socket, context: ssl.SSLContext) -> None:
-        self._office, self._connection, self._context = office, connection, context
+    def __init__(self, state: SmtpServerState, connection: socket.socket, context: ssl.SSLContext) -> None:
+        self._state, self._connection, self._context = state, connection, context
         self._file = connection.makefile("rb")
-        self._sealed = office.tls == "tls"
+        self._encrypted = state.tls == "tls"
         self._sender, self._to = "", list[str]()
 
     def close(self) -> None:
@@ -200,65 +200,65 @@ class _Dialogue:
         self._connection.close()
 
     def run(self) -> None:
-        self._say(self._office.replies.get("greeting", "220 here"))
+        self._reply(self._state.replies.get("greeting", "220 here"))
         while line := self._file.readline().decode().strip():
-            if not self._sealed:
-                self._office.in_the_clear.append(line)
+            if not self._encrypted:
+                self._state.plaintext_commands.append(line)
             command = line.split()[0].upper()
             reply = next(
                 (
                     override
-                    for prefix, override in self._office.replies.items()
+                    for prefix, override in self._state.replies.items()
                     if line.upper().startswith(prefix)
                 ),
                 None,
             )
             if reply is not None:
-                self._say(reply)
+                self._reply(reply)
             elif command == "QUIT":
                 return
             else:
                 getattr(self, f"_{command.lower()}")(line)
 
-    def _say(self, text: str) -> None:
+    def _reply(self, text: str) -> None:
         if not text:
             raise ConnectionAbortedError
         self._connection.sendall(text.encode() + b"\r\n")
 
     def _ehlo(self, _line: str) -> None:
         offers = ["here"]
-        if self._office.tls == "starttls" and not self._sealed:
+        if self._state.tls == "starttls" and not self._encrypted:
             offers.append("STARTTLS")
-        if self._office.login:
+        if self._state.login:
             offers.append("AUTH PLAIN")
         for offer in offers[:-1]:
-            self._say(f"250-{offer}")
-        self._say(f"250 {offers[-1]}")
+            self._reply(f"250-{offer}")
+        self._reply(f"250 {offers[-1]}")
 
     def _helo(self, _line: str) -> None:
-        self._say("500 what?")
+        self._reply("500 what?")
 
     def _starttls(self, _line: str) -> None:
-        self._say("220 go on")
+        self._reply("220 go on")
         self._file.close()
         self._connection = self._context.wrap_socket(self._connection, server_side=True)
-        self._file, self._sealed = self._connection.makefile("rb"), True
+        self._file, self._encrypted = self._connection.makefile("rb"), True
 
     def _auth(self, line: str) -> None:
         _, user, password = base64.b64decode(line.split()[2]).decode().split("\0")
-        self._office.logins.append(user)
-        self._say("235 yes" if (user, password) == self._office.login else f"535 not {password}")
+        self._state.logins.append(user)
+        self._reply("235 yes" if (user, password) == self._state.login else f"535 not {password}")
 
     def _mail(self, line: str) -> None:
         self._sender, self._to = line, []
-        self._say("250 yes")
+        self._reply("250 yes")
 
     def _rcpt(self, line: str) -> None:
         self._to.append(line[line.index("<") + 1 : line.index(">")])
-        self._say("250 yes")
+        self._reply("250 yes")
 
     def _data(self, _line: str) -> None:
-        self._say("354 go on")
+        self._reply("354 go on")
         lines = []
         while (line := self._file.readline()) != b".\r\n":
             if not line:
@@ -266,9 +266,9 @@ class _Dialogue:
             lines.append(line[1:] if line.startswith(b".") else line)
         mail = email.message_from_bytes(b"".join(lines), policy=email.policy.default)
         assert isinstance(mail, EmailMessage)
-        self._office.mails.append(mail)
-        self._office.envelopes.append((self._sender, tuple(self._to)))
-        self._say(self._office.replies.get("taken", "250 taken"))
+        self._state.mails.append(mail)
+        self._state.envelopes.append((self._sender, tuple(self._to)))
+        self._reply(self._state.replies.get("taken", "250 taken"))
 
     def _rset(self, _line: str) -> None:
-        self._say("250 yes")
+        self._reply("250 yes")

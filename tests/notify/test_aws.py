@@ -25,25 +25,25 @@ from agent.config.schema.notify import (
     SnsParameters,
 )
 from agent.core.effects import Severity
-from agent.notify.aws import SesMail, Topic
-from agent.notify.cloudwatch import CloudWatch, NodeFigures
-from agent.notify.contract import NotSent
-from agent.notify.factory import Sessions, open_destination
-from agent.notify.filters import Wants
-from agent.notify.metrics_publisher import Meter
+from agent.notify.aws import SesDestination, SnsDestination
+from agent.notify.cloudwatch import CloudWatch, NodeMetrics
+from agent.notify.contract import NotSentError
+from agent.notify.factory import RegionalSessions, open_destination
+from agent.notify.filters import NoticeFilter
+from agent.notify.metrics_publisher import MetricsPublisher
 from agent.notify.permissions import notice_permissions
 from agent.storage.notice_log import NoticeLog
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.config.fakes import GOOD, KITS, SOURCE
-from tests.notify.messages import ME, message, notice
+from tests.notify.messages import ME, make_message, notice
 from tests.support.waiting import on_loop, until
 
 if TYPE_CHECKING:
     from mypy_boto3_cloudwatch import CloudWatchClient
     from mypy_boto3_ses import SESClient
 
-FIGURES = NodeFigures(nodes_alive=2, in_service={"garoon": True, "mail": False})
-ABSENT = f"arn:aws:sns:{REGION}:123456789012:none"
+METRICS = NodeMetrics(nodes_alive=2, in_service={"garoon": True, "mail": False})
+MISSING_TOPIC = f"arn:aws:sns:{REGION}:123456789012:none"
 
 
 @asynccontextmanager
@@ -80,10 +80,10 @@ def subscribe(clients: Any, name: str) -> tuple[str, str]:
 async def test_sns_subscribers_receive_subject_body_and_attributes(clients: Any, name: str) -> None:
     topic, queue = subscribe(clients, name)
     async with session() as aws:
-        destination = Topic(SnsParameters(topic=topic), aws)
+        destination = SnsDestination(SnsParameters(topic=topic), aws)
         await destination.warm_up()
-        await destination.send(message())
-        await destination.send(message("then this", 8))
+        await destination.send(make_message())
+        await destination.send(make_message("then this", 8))
     got = clients("sqs").receive_message(QueueUrl=queue, MaxNumberOfMessages=10)["Messages"]
     told = [json.loads(each["Body"]) for each in got]
     if not name.endswith(".fifo"):  # Only a FIFO topic preserves the order of delivery.
@@ -91,7 +91,7 @@ async def test_sns_subscribers_receive_subject_body_and_attributes(clients: Any,
     first, second = told
     assert "then this" in second["Message"]
     assert first["Subject"] == "[shop] ALARM db-01: resource-failed garoon/ip-vip"
-    assert first["Message"] == message().body
+    assert first["Message"] == make_message().body
     attributes_told = {key: value["Value"] for key, value in first["MessageAttributes"].items()}
     assert attributes_told == {
         "cluster": "shop",
@@ -109,10 +109,10 @@ async def test_fifo_topic_deduplicates_retry_but_not_reused_id(clients: Any) -> 
     """
     topic, queue = subscribe(clients, "again.fifo")
     async with session() as aws:
-        destination = Topic(SnsParameters(topic=topic), aws)
-        await destination.send(message())
-        await destination.send(replace(message("once more"), time="2026-11-22T15:23:45.000Z"))
-        await destination.send(message())  # A retry after a lost response is deduplicated.
+        destination = SnsDestination(SnsParameters(topic=topic), aws)
+        await destination.send(make_message())
+        await destination.send(replace(make_message("once more"), time="2026-11-22T15:23:45.000Z"))
+        await destination.send(make_message())  # A retry after a lost response is deduplicated.
     got = clients("sqs").receive_message(QueueUrl=queue, MaxNumberOfMessages=10)["Messages"]
     assert [("once more" in each["Body"]) for each in got] == [False, True]
 
@@ -135,9 +135,9 @@ async def test_sns_publish_failure_names_topic_and_cause(
     if rule is not None:
         aws_server.control.set_faults(rule)
     async with session() as aws:
-        with pytest.raises(NotSent, match=words) as caught:
-            await Topic(SnsParameters(topic=ABSENT), aws).send(message())
-    assert str(caught.value).startswith(f"{ABSENT}: Publish: ")
+        with pytest.raises(NotSentError, match=words) as caught:
+            await SnsDestination(SnsParameters(topic=MISSING_TOPIC), aws).send(make_message())
+    assert str(caught.value).startswith(f"{MISSING_TOPIC}: Publish: ")
 
 
 @on_loop
@@ -145,12 +145,12 @@ async def test_ses_sends_mail_only_from_verified_sender(clients: Any) -> None:
     ses = cast("SESClient", clients("ses"))
     parameters = SesParameters(sender="kage@example.com", to=("ops@example.com", "boss@example.com"))
     async with session() as aws:
-        destination = SesMail(parameters, aws)
+        destination = SesDestination(parameters, aws)
         await destination.warm_up()
-        with pytest.raises(NotSent, match="SES: SendEmail: MessageRejected"):
-            await destination.send(message())
+        with pytest.raises(NotSentError, match="SES: SendEmail: MessageRejected"):
+            await destination.send(make_message())
         ses.verify_email_identity(EmailAddress="kage@example.com")
-        await destination.send(message())
+        await destination.send(make_message())
     assert ses.get_send_quota()["SentLast24Hours"] == 2.0, "one for each recipient"
 
 
@@ -163,11 +163,11 @@ def dimensions(cloudwatch: CloudWatchClient, metric: str) -> list[dict[str, str]
 @on_loop
 async def test_cloudwatch_receives_metrics_and_alarms(clients: Any, aws_server: AwsServer) -> None:
     cloudwatch = cast("CloudWatchClient", clients("cloudwatch"))
-    parameters = CloudWatchParameters(alarm_topics=(ABSENT,), interval_ms=90_000)
+    parameters = CloudWatchParameters(alarm_topics=(MISSING_TOPIC,), interval_ms=90_000)
     async with session() as aws:
         destination = CloudWatch(parameters, "shop", "db-01", aws)
         await destination.warm_up()
-        await destination.put(3, FIGURES)
+        await destination.put(3, METRICS)
         for _ in range(2):
             await destination.put_alarms(("garoon", "mail"))
     here = {"Cluster": "shop", "Node": "db-01"}
@@ -183,7 +183,11 @@ async def test_cloudwatch_receives_metrics_and_alarms(clients: Any, aws_server: 
     }
     for alarm in alarms.values():
         assert (alarm["TreatMissingData"], alarm["ComparisonOperator"]) == ("breaching", "LessThanThreshold")
-        assert (alarm["AlarmActions"], alarm["OKActions"], alarm["Period"]) == ([ABSENT], [ABSENT], 120)
+        assert (alarm["AlarmActions"], alarm["OKActions"], alarm["Period"]) == (
+            [MISSING_TOPIC],
+            [MISSING_TOPIC],
+            120,
+        )
     assert alarms["kagemusha shop: garoon is not in service"]["Statistic"] == "Maximum"
 
 
@@ -204,14 +208,20 @@ async def test_notice_count_accumulates_until_metrics_are_published(
         cloudwatch = CloudWatch(CloudWatchParameters(), "shop", "db-01", aws)
         put = cloudwatch.put
 
-        async def counted(notices: int, figures: NodeFigures | None = None) -> None:
+        async def counted(notices: int, figures: NodeMetrics | None = None) -> None:
             await put(notices, figures)
             puts.append(notices)
 
         cloudwatch.put = counted  # type: ignore[method-assign]
-        wants = Wants(NotifyTable(kind="cloudwatch", severity=Severity.ALARM), {})
-        meter = Meter(
-            "figures", cloudwatch, wants, log, figures=lambda: FIGURES, hierarchies=("garoon",), interval_ms=5
+        wants = NoticeFilter(NotifyTable(kind="cloudwatch", severity=Severity.ALARM), {})
+        meter = MetricsPublisher(
+            "figures",
+            cloudwatch,
+            wants,
+            log,
+            get_metrics=lambda: METRICS,
+            hierarchies=("garoon",),
+            interval_ms=5,
         )
         aws_server.control.set_faults(
             Rule(operation="*:PutMetricData", fault="error", status=500, code="InternalError")
@@ -236,19 +246,23 @@ async def test_notice_count_accumulates_until_metrics_are_published(
 async def test_declared_permissions_match_aws_calls_made(aws_server: AwsServer) -> None:
     table = NotifyTable(kind="sns")
     setups = (
-        NotifySetup(name="topic", table=table, parameters=SnsParameters(topic=ABSENT)),
+        NotifySetup(name="topic", table=table, parameters=SnsParameters(topic=MISSING_TOPIC)),
         NotifySetup(name="mail", table=table, parameters=SesParameters(sender="a@b.c", to=("a@b.c",))),
-        NotifySetup(name="figures", table=table, parameters=CloudWatchParameters(alarm_topics=(ABSENT,))),
+        NotifySetup(
+            name="figures", table=table, parameters=CloudWatchParameters(alarm_topics=(MISSING_TOPIC,))
+        ),
     )
     config = replace(parse(f'{GOOD}[aws]\nregion = "{REGION}"\n', SOURCE, KITS), notify=setups)
-    with closing(Sessions(config)) as sessions:
+    with closing(RegionalSessions(config)) as sessions:
         for setup in setups:
             destination = open_destination(setup, "shop", "db-01", sessions)
-            with suppress(NotSent):  # Only the calls matter, so errors for missing resources are ignored.
+            with suppress(
+                NotSentError
+            ):  # Only the calls matter, so errors for missing resources are ignored.
                 if isinstance(destination, CloudWatch):
-                    await destination.put(1, FIGURES)
+                    await destination.put(1, METRICS)
                     await destination.put_alarms(("app",))
                 else:
-                    await destination.send(message())
+                    await destination.send(make_message())
     called = {each.operation.replace("monitoring:", "cloudwatch:") for each in aws_server.control.journal()}
     assert called == {action for each in notice_permissions(config, None) for action in each.actions}

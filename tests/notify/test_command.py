@@ -12,7 +12,7 @@ from agent.cli.main import main
 from agent.notify.validation import findings
 from tests.notify.destinations import HOOK, script
 from tests.notify.servers import web_server
-from tests.support.inside import read_config, write_config
+from tests.support.in_process_agent import read_config, write_config
 
 
 def kage(path: Path, *argv: str) -> int:
@@ -60,7 +60,7 @@ def test_notify_test_reports_unknown_destination_and_invalid_configuration(
     assert "notify.ops.kind: missing" in capsys.readouterr().err
 
 
-def look(path: Path) -> list[str]:
+def destination_problems(path: Path) -> list[str]:
     return [each.problem for setup in read_config(path).notify for each in asyncio.run(findings(setup))]
 
 
@@ -72,18 +72,18 @@ def test_missing_or_insecure_destination_files_are_findings(tmp_path: Path, secr
         f'[notify.tell]\nkind = "script"\ncommand = ["{tmp_path}/tell"]\n'
     )
     path = write_config(tmp_path, more=more)
-    assert look(path) == [
+    assert destination_problems(path) == [
         f"{tmp_path}/ca.pem holds no certificates that can be used: No such file or directory",
         f"{tmp_path}/none can't be opened: No such file or directory",
         f"{tmp_path}/tell doesn't exist or isn't executable",
     ]
     secret_file.chmod(0o440)
-    assert look(path)[0] == f"{secret_file} has mode 0440"
+    assert destination_problems(path)[0] == f"{secret_file} has mode 0440"
 
 
 def test_valid_destination_files_yield_no_findings(tmp_path: Path, secret_file: Path) -> None:
     hook = f'[notify.hook]\nkind = "webhook"\nurl = "https://a.b"\nsecret_file = "{secret_file}"\n'
-    assert look(write_config(tmp_path, more=hook + script(tmp_path, "ops"))) == []
+    assert destination_problems(write_config(tmp_path, more=hook + script(tmp_path, "ops"))) == []
 
 
 def test_kage_check_reports_destination_findings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -26,7 +26,7 @@ from agent.notify.permissions import notice_permissions
 from tests.config.fakes import GOOD, KITS, SOURCE
 
 TOPIC = "arn:aws:sns:ap-northeast-1:123456789012:ops"
-ALL = f"""
+ALL_DESTINATIONS = f"""
 [notify.topic]
 kind = "sns"
 topic = "{TOPIC}"
@@ -69,14 +69,14 @@ def config(more: str) -> Config:
     return parse(GOOD + more, SOURCE, KITS)
 
 
-def refusal(more: str) -> str:
+def config_error(more: str) -> str:
     with pytest.raises(ConfigError) as refused:
         config(more)
     return str(refused.value)
 
 
 def test_all_destination_kinds_are_parsed_in_file_order() -> None:
-    topic, ses, smtp, hook, script, figures = config(ALL).notify
+    topic, ses, smtp, hook, script, figures = config(ALL_DESTINATIONS).notify
     assert (topic.name, topic.table.severity, topic.table.hierarchies) == ("topic", Severity.ALARM, ("app",))
     assert topic.table.notices == (Kind.PEER_LOST, Kind.RESOURCE_FAILED)
     assert topic.parameters == SnsParameters(topic=TOPIC)
@@ -91,7 +91,7 @@ def test_all_destination_kinds_are_parsed_in_file_order() -> None:
 
 def test_adding_destinations_requires_no_restart_or_stop() -> None:
     running = {HierarchyId("app"): InService(NodeId("db-01"), [Tag("server")])}
-    found = plan(config(""), config(ALL), running)
+    found = plan(config(""), config(ALL_DESTINATIONS), running)
     assert (found.restarts, found.stops, found.refusals, found.retiring) == ((), (), (), ())
 
 
@@ -112,7 +112,7 @@ def test_adding_destinations_requires_no_restart_or_stop() -> None:
     ],
 )
 def test_invalid_webhook_url_error_gives_line_but_not_url(url: str) -> None:
-    told = refusal(f'\n[notify.hook]\nkind = "webhook"\nurl = "{url}"\n')
+    told = config_error(f'\n[notify.hook]\nkind = "webhook"\nurl = "{url}"\n')
     line = (GOOD + "\n[notify.hook]\nkind\n").count("\n") + 1
     assert told.startswith(f"{SOURCE}:{line}: notify.hook.url: ")
     assert "s3cret" not in told
@@ -140,7 +140,7 @@ def test_ses_permission_covers_sender_recipients_and_parent_domains() -> None:
 def test_permissions_are_limited_to_configured_destinations() -> None:
     own = "arn:{partition}:ses:eu-west-1:{account}:"
     identities = [f"{own}identity/{each}" for each in ("example.com", "kage@example.com", "ops@example.com")]
-    assert permissions(ALL) == [
+    assert permissions(ALL_DESTINATIONS) == [
         ("NotifyTopic", ("sns:Publish",), (TOPIC,)),
         ("NotifyMail1", ("ses:SendEmail",), (*identities, f"{own}configuration-set/*")),
         ("NotifyFigures", ("cloudwatch:PutMetricData",), ("*",)),
@@ -150,7 +150,7 @@ def test_permissions_are_limited_to_configured_destinations() -> None:
             ("arn:{partition}:cloudwatch:{region}:{account}:alarm:kagemusha shop: *",),
         ),
     ]
-    (_, mail, figures, _) = notice_permissions(config(ALL), None)
+    (_, mail, figures, _) = notice_permissions(config(ALL_DESTINATIONS), None)
     assert mail.conditions == {"StringEquals": {"ses:FromAddress": "kage@example.com"}}
     assert figures.conditions == {"StringEquals": {"cloudwatch:namespace": "Kagemusha"}}
     assert permissions("") == []

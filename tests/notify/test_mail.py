@@ -13,31 +13,31 @@ from typing import Any
 import pytest
 
 from agent.config.schema.notify import SmtpParameters
-from agent.notify.contract import NotSent
-from agent.notify.mail import Mail
-from tests.notify.messages import message
-from tests.notify.servers import PostOffice, mail_server, odd_server
+from agent.notify.contract import NotSentError
+from agent.notify.mail import SmtpDestination
+from tests.notify.messages import make_message
+from tests.notify.servers import SmtpServerState, mail_server, raw_tcp_server
 from tests.support.messages import shows
 from tests.support.waiting import on_loop
 
 TO = ("ops@example.com", "boss@example.com")
 
 
-def mail(office: PostOffice, **more: Any) -> Mail:
-    settings = {"host": "127.0.0.1", "port": office.port, "sender": "kage@example.com", "to": TO, **more}
-    return Mail(SmtpParameters(**{"tls": office.tls, **settings}))
+def smtp_destination(server: SmtpServerState, **more: Any) -> SmtpDestination:
+    settings = {"host": "127.0.0.1", "port": server.port, "sender": "kage@example.com", "to": TO, **more}
+    return SmtpDestination(SmtpParameters(**{"tls": server.tls, **settings}))
 
 
-async def refused(destination: Mail) -> str:
-    with pytest.raises(NotSent) as caught:
-        await destination.send(message())
+async def send_error(destination: SmtpDestination) -> str:
+    with pytest.raises(NotSentError) as caught:
+        await destination.send(make_message())
     return str(caught.value)
 
 
 @on_loop
 async def test_mail_is_sent_once_with_expected_headers_and_body(certificate: tuple[Path, Path]) -> None:
-    with mail_server(PostOffice(), certificate) as office:
-        await mail(office).send(message("日本語\r\nBcc: nobody@example.com"))
+    with mail_server(SmtpServerState(), certificate) as office:
+        await smtp_destination(office).send(make_message("日本語\r\nBcc: nobody@example.com"))
     (got,) = office.mails
     assert got["Subject"] == "[shop] ALARM db-01: resource-failed garoon/ip-vip"
     assert (got["From"], got["To"]) == ("kage@example.com", "ops@example.com, boss@example.com")
@@ -59,9 +59,9 @@ async def test_message_id_differs_for_reused_notice_id_but_not_for_retry(
 
     All test notifications share one ID, and a recreated notice log starts at 1 again.
     """
-    with mail_server(PostOffice(), certificate) as office:
+    with mail_server(SmtpServerState(), certificate) as office:
         for time in ("2026-11-22T15:23:45.000Z", "2026-11-22T15:23:46.000Z", "2026-11-22T15:23:46.000Z"):
-            await mail(office).send(replace(message(), time=time))
+            await smtp_destination(office).send(replace(make_message(), time=time))
     first, second, again = (each["Message-ID"] for each in office.mails)
     assert first != second == again
 
@@ -71,12 +71,14 @@ async def test_message_id_differs_for_reused_notice_id_but_not_for_retry(
 async def test_smtp_password_is_sent_only_over_tls(
     tls: str, certificate: tuple[Path, Path], secret_file: Path
 ) -> None:
-    office = PostOffice(tls=tls, login=("kage", "swordfish"))
+    office = SmtpServerState(tls=tls, login=("kage", "swordfish"))
     with mail_server(office, certificate):
-        await mail(office, user="kage", password_file=secret_file, ca_file=certificate[0]).send(message())
+        await smtp_destination(office, user="kage", password_file=secret_file, ca_file=certificate[0]).send(
+            make_message()
+        )
     assert office.logins == ["kage"]
     assert len(office.mails) == 1
-    assert [line.split()[0] for line in office.in_the_clear] == (
+    assert [line.split()[0] for line in office.plaintext_commands] == (
         ["ehlo", "STARTTLS"] if tls == "starttls" else []
     )
 
@@ -84,15 +86,15 @@ async def test_smtp_password_is_sent_only_over_tls(
 @pytest.mark.parametrize("tls", ["starttls", "tls"])
 @on_loop
 async def test_untrusted_smtp_server_receives_no_mail(tls: str, certificate: tuple[Path, Path]) -> None:
-    with mail_server(PostOffice(tls=tls), certificate) as office:
-        assert "certificate isn't trusted: self-signed" in await refused(mail(office))
+    with mail_server(SmtpServerState(tls=tls), certificate) as office:
+        assert "certificate isn't trusted: self-signed" in await send_error(smtp_destination(office))
     assert not office.mails
 
 
 @on_loop
 async def test_smtp_server_without_starttls_receives_no_mail(certificate: tuple[Path, Path]) -> None:
-    with mail_server(PostOffice(), certificate) as office:
-        why = await refused(mail(office, tls="starttls"))
+    with mail_server(SmtpServerState(), certificate) as office:
+        why = await send_error(smtp_destination(office, tls="starttls"))
     assert "correct tls and port" in why
     assert not office.mails
 
@@ -101,8 +103,10 @@ async def test_smtp_server_without_starttls_receives_no_mail(certificate: tuple[
 async def test_failed_login_is_reported_without_password(
     certificate: tuple[Path, Path], secret_file: Path
 ) -> None:
-    with mail_server(PostOffice(tls="tls", login=("kage", "another")), certificate) as office:
-        why = await refused(mail(office, user="kage", password_file=secret_file, ca_file=certificate[0]))
+    with mail_server(SmtpServerState(tls="tls", login=("kage", "another")), certificate) as office:
+        why = await send_error(
+            smtp_destination(office, user="kage", password_file=secret_file, ca_file=certificate[0])
+        )
     assert "the login was refused: 535 (correct user, or the first line of password_file)" in why
     assert "swordfish" not in why
 
@@ -128,27 +132,27 @@ async def test_failed_login_is_reported_without_password(
 async def test_rejection_at_each_smtp_stage_is_reported(
     at: str, reply: str, words: str, certificate: tuple[Path, Path]
 ) -> None:
-    office = PostOffice(replies={at: reply})
+    office = SmtpServerState(replies={at: reply})
     with mail_server(office, certificate):
-        assert words in await refused(mail(office))
+        assert words in await send_error(smtp_destination(office))
         office.replies.clear()
-        await mail(office).send(message())
+        await smtp_destination(office).send(make_message())
 
 
 @on_loop
 async def test_rejected_recipient_does_not_block_other_recipients(
     certificate: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
-    with mail_server(PostOffice(replies={"RCPT TO:<BOSS": "550 gone"}), certificate) as office:
-        await mail(office).send(message())
+    with mail_server(SmtpServerState(replies={"RCPT TO:<BOSS": "550 gone"}), certificate) as office:
+        await smtp_destination(office).send(make_message())
     assert [to for _, to in office.envelopes] == [("ops@example.com",)]
     assert "refuses boss@example.com: 550 gone" in caplog.text
 
 
 @on_loop
 async def test_send_succeeds_although_quit_hangs(certificate: tuple[Path, Path]) -> None:
-    with mail_server(PostOffice(replies={"QUIT": "250-"}), certificate) as office:
-        await mail(office, limit_ms=5_000).send(message())
+    with mail_server(SmtpServerState(replies={"QUIT": "250-"}), certificate) as office:
+        await smtp_destination(office, limit_ms=5_000).send(make_message())
     assert len(office.mails) == 1
 
 
@@ -158,6 +162,6 @@ async def test_send_to_unresponsive_smtp_server_times_out() -> None:
         while connection.recv(4_096):
             pass
 
-    with odd_server(silence) as port:
-        office = PostOffice(port=port)
-        assert "127.0.0.1" in await refused(mail(office, limit_ms=200))
+    with raw_tcp_server(silence) as port:
+        office = SmtpServerState(port=port)
+        assert "127.0.0.1" in await send_error(smtp_destination(office, limit_ms=200))

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema.notify import WebhookParameters
-from agent.notify.contract import NotSent
-from agent.notify.webhook import SIGNATURE, Webhook
-from tests.notify.messages import message
-from tests.notify.servers import odd_server, server_context, web_server
+from agent.notify.contract import NotSentError
+from agent.notify.webhook import SIGNATURE_HEADER, WebhookDestination
+from tests.notify.messages import make_message
+from tests.notify.servers import raw_tcp_server, server_context, web_server
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
@@ -32,14 +32,16 @@ def webhook(
     secret_file: Path | None = None,
     ca_file: Path | None = None,
     limit_ms: int = 10_000,
-) -> Webhook:
+) -> WebhookDestination:
     url = f"{scheme}://127.0.0.1:{port}/hook/{TOKEN}?to=ops"
-    return Webhook(WebhookParameters(url=url, secret_file=secret_file, ca_file=ca_file, limit_ms=limit_ms))
+    return WebhookDestination(
+        WebhookParameters(url=url, secret_file=secret_file, ca_file=ca_file, limit_ms=limit_ms)
+    )
 
 
-async def refused(hook: Webhook) -> str:
-    with pytest.raises(NotSent) as caught:
-        await hook.send(message())
+async def send_error(hook: WebhookDestination) -> str:
+    with pytest.raises(NotSentError) as caught:
+        await hook.send(make_message())
     assert TOKEN not in str(caught.value)
     assert caught.value.__suppress_context__ or caught.value.__cause__ is None
     return str(caught.value)
@@ -48,25 +50,25 @@ async def refused(hook: Webhook) -> str:
 @on_loop
 async def test_webhook_posts_json_and_signs_it_if_secret_is_set(secret_file: Path) -> None:
     with web_server() as web:
-        await webhook(web.port, secret_file=secret_file).send(message())
-        await webhook(web.port).send(message())
+        await webhook(web.port, secret_file=secret_file).send(make_message())
+        await webhook(web.port).send(make_message())
     signed, plain = web.posts
     assert signed.path == f"/hook/{TOKEN}?to=ops"
     assert signed.headers["Content-Type"] == "application/json"
     assert signed.headers["Host"] == f"127.0.0.1:{web.port}"
     assert json.loads(signed.body)["kind"] == "resource-failed"
     expected = hmac.new(b"swordfish", signed.body, hashlib.sha256).hexdigest()
-    assert signed.headers[SIGNATURE] == f"sha256={expected}"
-    assert SIGNATURE not in plain.headers
+    assert signed.headers[SIGNATURE_HEADER] == f"sha256={expected}"
+    assert SIGNATURE_HEADER not in plain.headers
     assert b"swordfish" not in signed.body
 
 
 @on_loop
 async def test_https_webhook_requires_trusted_certificate(certificate: tuple[Path, Path]) -> None:
     with web_server(server_context(certificate)) as web:
-        await webhook(web.port, scheme="https", ca_file=certificate[0]).send(message())
+        await webhook(web.port, scheme="https", ca_file=certificate[0]).send(make_message())
         assert len(web.posts) == 1
-        assert "certificate isn't trusted: self-signed" in await refused(webhook(web.port, scheme="https"))
+        assert "certificate isn't trusted: self-signed" in await send_error(webhook(web.port, scheme="https"))
         assert len(web.posts) == 1
 
 
@@ -74,7 +76,7 @@ async def test_https_webhook_requires_trusted_certificate(certificate: tuple[Pat
 async def test_certificate_for_another_hostname_is_rejected(certificate: tuple[Path, Path]) -> None:
     with web_server(server_context(certificate)) as web:
         url = f"https://localhost:{web.port}/"
-        why = await refused(Webhook(WebhookParameters(url=url, ca_file=certificate[0])))
+        why = await send_error(WebhookDestination(WebhookParameters(url=url, ca_file=certificate[0])))
     assert "isn't trusted" in why
     assert not web.posts
 
@@ -92,10 +94,10 @@ async def test_certificate_for_another_hostname_is_rejected(certificate: tuple[P
 async def test_only_2xx_succeeds_and_redirects_are_not_followed(status: int, words: str) -> None:
     with web_server() as web:
         web.status = status
-        assert words in await refused(webhook(web.port))
+        assert words in await send_error(webhook(web.port))
         assert len(web.posts) == 1
         web.status = 204
-        await webhook(web.port).send(message())
+        await webhook(web.port).send(make_message())
 
 
 def trickle(connection: socket.socket) -> None:
@@ -109,23 +111,23 @@ def silence(connection: socket.socket) -> None:
         pass
 
 
-def endless_hundreds(connection: socket.socket) -> None:
+def endless_100_continue(connection: socket.socket) -> None:
     while connection.send(b"HTTP/1.1 100 Continue\r\n\r\n" * 100):
         pass
 
 
-@pytest.mark.parametrize("manners", [trickle, silence, endless_hundreds])
+@pytest.mark.parametrize("manners", [trickle, silence, endless_100_continue])
 @on_loop
 async def test_stalling_server_times_out_without_leaking_thread(
     manners: Callable[[socket.socket], None],
 ) -> None:
-    with odd_server(manners) as port:
+    with raw_tcp_server(manners) as port:
         hook = webhook(port, limit_ms=200)
         # If an attempt leaked its thread, the next attempt would fail with a different error.
         for _ in range(3):
-            why = await refused(hook)
+            why = await send_error(hook)
             assert "didn't answer within 0.2 s" in why or "timed out" in why
-            await until(lambda: all(each.done() for each in hook._threads._hanging))
+            await until(lambda: all(each.done() for each in hook._threads._pending))
 
 
 @pytest.mark.parametrize(
@@ -137,13 +139,13 @@ async def test_malformed_http_response_fails_send(said: bytes) -> None:
         connection.recv(65_536)
         connection.sendall(said)
 
-    with odd_server(answer) as port:
-        await refused(webhook(port))
+    with raw_tcp_server(answer) as port:
+        await send_error(webhook(port))
 
 
 @on_loop
 async def test_refused_connection_is_reported_without_url_path() -> None:
-    assert "Connection refused" in await refused(webhook(free_port()))
+    assert "Connection refused" in await send_error(webhook(free_port()))
 
 
 @pytest.mark.parametrize(
@@ -163,9 +165,9 @@ async def test_insecure_or_invalid_secret_file_prevents_sending(
     path.write_bytes(content)
     path.chmod(mode)
     with web_server() as web:
-        assert words in await refused(webhook(web.port, secret_file=path))
-        assert "can't be opened" in await refused(webhook(web.port, secret_file=tmp_path / "none"))
-        assert "isn't a" in (await refused(webhook(web.port, secret_file=tmp_path))).replace(
+        assert words in await send_error(webhook(web.port, secret_file=path))
+        assert "can't be opened" in await send_error(webhook(web.port, secret_file=tmp_path / "none"))
+        assert "isn't a" in (await send_error(webhook(web.port, secret_file=tmp_path))).replace(
             "is not", "isn't"
         )
     assert not web.posts
@@ -177,9 +179,11 @@ async def test_secret_file_in_windows_encoding_yields_same_signature(tmp_path: P
     (tmp_path / "secret").write_bytes("swordfish\r\n".encode(encoding))
     (tmp_path / "secret").chmod(0o400)
     with web_server() as web:
-        await webhook(web.port, secret_file=tmp_path / "secret").send(message())
+        await webhook(web.port, secret_file=tmp_path / "secret").send(make_message())
     (post,) = web.posts
-    assert post.headers[SIGNATURE] == f"sha256={hmac.new(b'swordfish', post.body, 'sha256').hexdigest()}"
+    assert (
+        post.headers[SIGNATURE_HEADER] == f"sha256={hmac.new(b'swordfish', post.body, 'sha256').hexdigest()}"
+    )
 
 
 def test_webhook_parameters_repr_hides_url() -> None:

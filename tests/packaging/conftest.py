@@ -14,17 +14,17 @@ from pathlib import Path
 import pytest
 
 from packages.deb import build_deb
-from packages.target import MachineKind
-from packages.wheel import source_date_epoch, version_of
-from tests.packaging import made
+from packages.target import BuildTarget
+from packages.wheel import source_date_epoch, wheel_version
+from tests.packaging import build_cache
 from tests.packaging.scratch import ScratchRoot
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-Build = Callable[..., Path]
+PackageBuilder = Callable[..., Path]
 
 
 @dataclass(frozen=True)
-class Built:
+class BuildArtifacts:
     """The wheel, the Debian package and the staged tree of a build, with the settings to package the tree
     again.
     """
@@ -32,17 +32,17 @@ class Built:
     wheel: Path
     deb: Path
     tree: Path
-    target: MachineKind
+    target: BuildTarget
     epoch: str
     out: Path
 
-    def package(self, build: Build, version: str) -> Path:
+    def package(self, build: PackageBuilder, version: str) -> Path:
         """Package the staged tree as `version` with the builder `build`, and return the package file."""
-        if build is build_deb and version == version_of(self.wheel):
+        if build is build_deb and version == wheel_version(self.wheel):
             return self.deb
         return build(self.tree, version, self.target, epoch=self.epoch, out=self.out)
 
-    def without_libraries(self) -> Built:
+    def without_libraries(self) -> BuildArtifacts:
         """Return a copy without site-packages, for tests that install the package but do not run it."""
         tree = self.out / "bare"
         if not tree.exists():
@@ -51,13 +51,15 @@ class Built:
 
 
 @pytest.fixture(scope="session")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
+def built(tmp_path_factory: pytest.TempPathFactory) -> BuildArtifacts:
     if shutil.which("dpkg-deb") is None or shutil.which("rpmbuild") is None:
         pytest.skip("dpkg-deb or rpmbuild is missing (make setup installs them, as root)")
-    folder = made.current()
+    folder = build_cache.current()
     (wheel,), (deb,) = folder.glob("*.whl"), folder.glob("*.deb")
-    target = MachineKind(python=PYTHON, machine=platform.machine())
-    return Built(wheel, deb, folder / "tree", target, source_date_epoch(), tmp_path_factory.mktemp("dist"))
+    target = BuildTarget(python=PYTHON, machine=platform.machine())
+    return BuildArtifacts(
+        wheel, deb, folder / "tree", target, source_date_epoch(), tmp_path_factory.mktemp("dist")
+    )
 
 
 @pytest.fixture

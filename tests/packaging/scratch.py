@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.machines.lifetime import Lifetime
 from tests.machines.machine import Machine
+from tests.machines.managed_environment import ManagedEnvironment
 
-LIMIT_S = 240.0
+TIMEOUT_S = 240.0
 # Arguments: $1 is an empty directory; $2 is an image file, a directory, or "" for the host's root filesystem.
-LAYER = """
+MOUNT_OVERLAY_SCRIPT = """
 mount -t tmpfs tmpfs "$1"
 mkdir "$1/image" "$1/upper" "$1/work" "$1/root"
 below=${2:-/}
@@ -35,7 +35,7 @@ echo "$@" >>/tmp/systemctl.log
 """
 
 
-class ScratchRoot(Lifetime):
+class ScratchRoot(ManagedEnvironment):
     """A context manager that provides a disposable root filesystem, in which `run` executes shell scripts."""
 
     def __init__(self, place: Path, image: Path | None = None) -> None:
@@ -45,7 +45,7 @@ class ScratchRoot(Lifetime):
     def _build(self) -> None:
         self.machine.boot()
         self._place.mkdir()
-        self.machine.run("sh", "-ec", LAYER, "sh", str(self._place), str(self._image or ""))
+        self.machine.run("sh", "-ec", MOUNT_OVERLAY_SCRIPT, "sh", str(self._place), str(self._image or ""))
 
     def close(self) -> None:
         """Stop all processes in the root and discard all writes."""
@@ -56,29 +56,29 @@ class ScratchRoot(Lifetime):
         fails.
         """
         inside = ("chroot", str(self._place / "root"), "sh", "-ec", f"exec 2>&1\n{script}", "sh", *arguments)
-        return self.machine.run(*inside, env={"HOME": "/root", "LANG": "C.UTF-8"}, within_s=LIMIT_S)
+        return self.machine.run(*inside, env={"HOME": "/root", "LANG": "C.UTF-8"}, within_s=TIMEOUT_S)
 
-    def add(self, source: Path) -> str:
+    def copy_in(self, source: Path) -> str:
         """Copy a file into the root's /tmp, and return its path inside the root."""
         self.machine.run("cp", str(source), str(self._place / "root/tmp"))
         return f"/tmp/{source.name}"
 
-    def show(self, folder: Path) -> None:
+    def bind_read_only(self, folder: Path) -> None:
         """Bind-mount a directory of the host read-only at the same path inside the root."""
         target = f"{self._place}/root{folder}"
         self.machine.run("sh", "-ec", 'mkdir -p "$2"; mount -o bind,ro "$1" "$2"', "sh", str(folder), target)
 
-    def pretend_systemd(self, agent_is: str) -> None:
+    def fake_systemd(self, agent_state: str) -> None:
         """Install a fake `systemctl` that records its calls and reports the agent as "active" or
         "inactive".
         """
         self.run(
             "mkdir -p /run/systemd/system; rm -f /tmp/systemctl.log; echo $1 >/tmp/is-active;"
             'rm -f /usr/bin/systemctl; printf %s "$2" >/usr/bin/systemctl; chmod 755 /usr/bin/systemctl',
-            agent_is,
+            agent_state,
             SYSTEMCTL,
         )
 
-    def asked_of_systemd(self) -> list[str]:
+    def systemctl_calls(self) -> list[str]:
         """Return the arguments of each `systemctl` call since `fake_systemd`."""
         return self.run("cat /tmp/systemctl.log 2>/dev/null || true").splitlines()

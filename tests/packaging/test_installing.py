@@ -16,24 +16,24 @@ import pytest
 from msgspec import structs
 
 from agent.cli.parser import build_parser
-from agent.cli.parser.introspection import verbs
+from agent.cli.parser.introspection import iter_subcommands
 from packages.deb import build_deb
 from packages.rpm import build_rpm
-from packages.wheel import version_of
+from packages.wheel import wheel_version
 from tests.api.example_reports import peer, status
-from tests.packaging.conftest import Build, Built
+from tests.packaging.conftest import BuildArtifacts, PackageBuilder
 from tests.packaging.scratch import ScratchRoot
 
-NOBODY = "setpriv --reuid 65534 --regid 65534 --clear-groups"
+AS_UNPRIVILEGED_USER = "setpriv --reuid 65534 --regid 65534 --clear-groups"
 CLUSTER = "/usr/share/doc/kagemusha/examples/garoon/cluster.toml"
 
 
 @dataclass(frozen=True)
-class Manager:
+class PackageManager:
     """The build function and the install, upgrade and remove commands of one package manager."""
 
     name: str
-    build: Build
+    build: PackageBuilder
     install: str
     upgrade: str
     remove: str
@@ -42,8 +42,8 @@ class Manager:
 # On Debian, rpm does not know the host's packages, so the RPM's dependencies are not resolved.
 RPM = "rpm --dbpath /var/lib/rpm-scratch"
 MANAGERS = (
-    Manager("dpkg", build_deb, "dpkg --install", "dpkg --install", "dpkg --remove kagemusha"),
-    Manager("rpm", build_rpm, f"{RPM} -i --nodeps", f"{RPM} -U --nodeps", f"{RPM} -e kagemusha"),
+    PackageManager("dpkg", build_deb, "dpkg --install", "dpkg --install", "dpkg --remove kagemusha"),
+    PackageManager("rpm", build_rpm, f"{RPM} -i --nodeps", f"{RPM} -U --nodeps", f"{RPM} -e kagemusha"),
 )
 
 
@@ -51,62 +51,64 @@ CONSOLE = "try-restart kagemusha-console.service"  # Restarts the console only i
 
 
 @pytest.fixture(scope="session", params=MANAGERS, ids=lambda each: each.name)
-def manager(request: pytest.FixtureRequest) -> Manager:
-    manager: Manager = request.param
+def manager(request: pytest.FixtureRequest) -> PackageManager:
+    manager: PackageManager = request.param
     return manager
 
 
 @pytest.fixture(scope="session")
-def versions(built: Built, manager: Manager) -> tuple[Path, Path]:
+def versions(built: BuildArtifacts, manager: PackageManager) -> tuple[Path, Path]:
     """Build packages of an older and a newer version, without libraries so that they install quickly."""
     bare = built.without_libraries()
     return bare.package(manager.build, "0.9.0rc1"), bare.package(manager.build, "0.9.0")
 
 
-def test_installed_package_is_self_contained(root: ScratchRoot, manager: Manager, built: Built) -> None:
-    package = built.package(manager.build, version_of(built.wheel))
-    root.run(f"{manager.install} {root.add(package)}")
+def test_installed_package_is_self_contained(
+    root: ScratchRoot, manager: PackageManager, built: BuildArtifacts
+) -> None:
+    package = built.package(manager.build, wheel_version(built.wheel))
+    root.run(f"{manager.install} {root.copy_in(package)}")
     assert root.run("touch /tmp/begun; kage version").startswith("kage ")
     modes = root.run("stat --format '%a %U %G' /etc/kagemusha /var/lib/kagemusha")
     assert modes == "700 root root\n" * 2
     assert "ExecStart=/usr/bin/kage agent" in root.run("cat /usr/lib/systemd/system/kagemusha.service")
     assert "ec2:ReplaceRoute" in root.run(f"PYTHONHOME=/nowhere kage --config {CLUSTER} iam-policy")
     root.run("echo 'nam = 1' >/tmp/cluster.toml")
-    told = root.run(f"{NOBODY} kage --config /tmp/cluster.toml check || test $? = 2")
+    told = root.run(f"{AS_UNPRIVILEGED_USER} kage --config /tmp/cluster.toml check || test $? = 2")
     assert "nam" in told
     assert root.run("find /opt/kagemusha -newer /tmp/begun") == ""  # All bytecode was precompiled.
 
 
-def test_package_includes_shell_completions_and_manual_page(built: Built) -> None:
+def test_package_includes_shell_completions_and_manual_page(built: BuildArtifacts) -> None:
     share = built.tree / "usr/share"
     words = "COMP_WORDS=(kage in-s) COMP_CWORD=1; _kage; echo $COMPREPLY"
     completing = f". {share}/bash-completion/completions/kage; {words}"
-    assert _printed("bash", "--norc", "-c", completing) == "in-service\n"
+    assert _output_of("bash", "--norc", "-c", completing) == "in-service\n"
     for place in ("vendor-completions", "site-functions"):
-        assert _printed("zsh", "-fn", f"{share}/zsh/{place}/_kage") == ""  # Checks the syntax only.
+        assert _output_of("zsh", "-fn", f"{share}/zsh/{place}/_kage") == ""  # Checks the syntax only.
     [program] = re.findall(r"-S (/\S+)", (share / "bash-completion/completions/kage").read_text())
     assert (built.tree / program.lstrip("/")).is_file()
     page = gzip.decompress((share / "man/man1/kage.1.gz").read_bytes()).decode()
-    assert f"Kagemusha {version_of(built.wheel)}".replace("-", r"\-") in page
-    for verb in verbs(build_parser()):
+    assert f"Kagemusha {wheel_version(built.wheel)}".replace("-", r"\-") in page
+    for verb in iter_subcommands(build_parser()):
         assert f".SS kage {verb.name}".replace("-", r"\-") in page
 
 
-def _printed(*argv: str) -> str:
+def _output_of(*argv: str) -> str:
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True)
     assert done.stderr == ""
     return done.stdout
 
 
 def test_upgrade_stops_and_restarts_agent_and_keeps_configuration(
-    root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
+    root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
-    root.run(f"{manager.install} {root.add(older)}")
+    root.run(f"{manager.install} {root.copy_in(older)}")
     root.run("echo mine >/etc/kagemusha/cluster.toml; rm /usr/share/doc/kagemusha/README.md")
-    root.pretend_systemd("active")
-    root.run(f"{manager.upgrade} {root.add(newer)}")
-    assert root.asked_of_systemd() == [
+    root.fake_systemd("active")
+    root.run(f"{manager.upgrade} {root.copy_in(newer)}")
+    assert root.systemctl_calls() == [
         "is-active kagemusha.service",
         "stop kagemusha.service",
         "daemon-reload",
@@ -118,44 +120,44 @@ def test_upgrade_stops_and_restarts_agent_and_keeps_configuration(
 
 
 def test_upgrading_owner_before_standby_prints_warning(
-    root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
+    root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
     for standby, warned in (("0.9.0rc1", True), ("0.9.0", False)):
-        root.run(f"{manager.install} {root.add(older)}")
-        root.pretend_systemd("active")
+        root.run(f"{manager.install} {root.copy_in(older)}")
+        root.fake_systemd("active")
         report = structs.replace(
             status(), version="0.9.0rc1", nodes=[structs.replace(peer(), version=standby)]
         )
         agent = f"#!/bin/sh\ncat <<'END'\n{msgspec.json.encode(report).decode()}\nEND"
         root.run('printf %s "$1" >/opt/kagemusha/bin/kage', agent)
-        said = root.run(f"{manager.upgrade} {root.add(newer)}")
+        said = root.run(f"{manager.upgrade} {root.copy_in(newer)}")
         assert ("runs groupware, and db-02 still has version 0.9.0rc1" in said) is warned, said
         root.run(manager.remove)
 
 
 def test_upgrade_does_not_start_stopped_agent(
-    root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
+    root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
-    root.run(f"{manager.install} {root.add(older)}")
-    root.pretend_systemd("inactive")
-    root.run(f"{manager.upgrade} {root.add(newer)}")
-    assert root.asked_of_systemd() == ["is-active kagemusha.service", "daemon-reload", CONSOLE]
+    root.run(f"{manager.install} {root.copy_in(older)}")
+    root.fake_systemd("inactive")
+    root.run(f"{manager.upgrade} {root.copy_in(newer)}")
+    assert root.systemctl_calls() == ["is-active kagemusha.service", "daemon-reload", CONSOLE]
 
 
 def test_removal_stops_agent_and_keeps_configuration_and_state(
-    root: ScratchRoot, manager: Manager, versions: tuple[Path, Path]
+    root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
 ) -> None:
-    root.run(f"{manager.install} {root.add(versions[0])}")
+    root.run(f"{manager.install} {root.copy_in(versions[0])}")
     root.run("mkdir -p /var/lib/kagemusha; touch /etc/kagemusha/cluster.key /var/lib/kagemusha/promises")
     wants, timer = "/etc/systemd/system/timers.target.wants", "kagemusha-drill@groupware.timer"
     root.run(f"mkdir -p {wants}; ln -s /usr/lib/systemd/system/kagemusha-drill@.timer {wants}/{timer}")
-    root.pretend_systemd("active")
+    root.fake_systemd("active")
     root.run(manager.remove)
     others = ("kagemusha-softdog.service", "kagemusha-metadata.service", "kagemusha-console.service", timer)
     disabled = f"disable --quiet --now kagemusha.service {' '.join(others)}"
-    assert root.asked_of_systemd() == [disabled, "daemon-reload"]
+    assert root.systemctl_calls() == [disabled, "daemon-reload"]
     assert root.run("ls /etc/kagemusha /var/lib/kagemusha").split() == [
         *("/etc/kagemusha:", "cluster.key"),
         *("/var/lib/kagemusha:", "promises"),
@@ -163,8 +165,8 @@ def test_removal_stops_agent_and_keeps_configuration_and_state(
     assert root.run("ls -d /opt/kagemusha /usr/bin/kage 2>/dev/null || true") == ""
 
 
-def test_purge_removes_all_files(root: ScratchRoot, built: Built) -> None:
-    package = root.add(built.without_libraries().package(build_deb, "0.9.0"))
+def test_purge_removes_all_files(root: ScratchRoot, built: BuildArtifacts) -> None:
+    package = root.copy_in(built.without_libraries().package(build_deb, "0.9.0"))
     root.run(f"dpkg --install {package}; mkdir -p /var/lib/kagemusha; touch /etc/kagemusha/cluster.key")
     root.run("dpkg --purge kagemusha")
     places = "/etc /opt/kagemusha /usr/bin /usr/lib/systemd /usr/share/doc /var/lib"
@@ -172,7 +174,7 @@ def test_purge_removes_all_files(root: ScratchRoot, built: Built) -> None:
     assert [each for each in left.splitlines() if "kagemusha" in each] == []
 
 
-def test_staged_tree_contains_no_build_host_paths(built: Built) -> None:
+def test_staged_tree_contains_no_build_host_paths(built: BuildArtifacts) -> None:
     """No installed file may contain the path of the build directory or of the source tree."""
     here = [str(built.out).encode(), str(Path(__file__).parents[2]).encode(), os.fsencode(built.tree)]
     small = [each for each in built.tree.rglob("*") if each.is_file() and not each.is_symlink()]

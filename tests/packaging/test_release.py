@@ -14,12 +14,12 @@ from packages import __main__ as builder
 from packages import audit
 from packages.papers import sign, write_checksums, write_sbom
 from packages.target import ROOT
-from packages.wheel import version_of
-from tests.packaging.conftest import Built
+from packages.wheel import wheel_version
+from tests.packaging.conftest import BuildArtifacts
 
 
-def test_sbom_lists_every_installed_library_at_locked_version(built: Built, tmp_path: Path) -> None:
-    version = version_of(built.wheel)
+def test_sbom_lists_every_installed_library_at_locked_version(built: BuildArtifacts, tmp_path: Path) -> None:
+    version = wheel_version(built.wheel)
     document = json.loads(write_sbom(built.tree, version, built.epoch, tmp_path).read_text())
     assert document["bomFormat"] == "CycloneDX"
     assert document["metadata"]["component"]["version"] == version
@@ -60,7 +60,7 @@ def test_signed_release_verifies_with_documented_commands(tmp_path: Path, key: P
     (tmp_path / "kagemusha.deb").write_text("a package")
     sums = write_checksums([tmp_path / "kagemusha.deb"], tmp_path)
     sign(sums, key, signers)
-    page = (ROOT / "docs/packages.md").read_text()
+    page = (ROOT / "docs/how-to/install.md").read_text()
     (commands,) = re.findall(r"```sh\n(ssh-keygen -Y verify .*?)```", page, re.DOTALL)
     check = ["sh", "-ec", commands]
     subprocess.run(check, cwd=tmp_path, timeout=60, check=True, capture_output=True)

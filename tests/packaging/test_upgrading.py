@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from packages.wheel import version_of
+from packages.wheel import wheel_version
 from tests.machines.machine import Machine, wait_until
-from tests.packaging import made
-from tests.packaging.conftest import Built
-from tests.packaging.trying import CONFIG
-from tests.released.checkout import RELEASED, NotThere
+from tests.packaging import build_cache
+from tests.packaging.conftest import BuildArtifacts
+from tests.packaging.smoke import CONFIG
+from tests.released.checkout import RELEASED, ReleaseNotFoundError
 from tests.support.reset_guard import PROGRAM
-from tests.systemd import box
-from tests.systemd.box import WITHIN_S, Box
+from tests.systemd import systemd_container
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 SHOP = """
 [hierarchy.shop]
@@ -48,30 +48,30 @@ class Node:
 
     def __init__(self, folder: Path, packages: dict[str, Path]) -> None:
         self._machine = Machine("db-01", folder / "logs", disk=folder / "disk")
-        self.box = Box(self._machine, self._tree(folder / "tree", packages))
+        self.box = SystemdContainer(self._machine, self._tree(folder / "tree", packages))
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self._machine.boot()
         self.box.boot()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._machine.power_off()
         self.box.close()
 
     def sh(self, script: str, code: int = 0) -> str:
         """Run `script`, assert that it exits with `code`, and return its stdout and stderr combined."""
         wrapper = f'exec 2>&1\n({script}\n) || ended=$?\necho "ended with ${{ended:-0}}"'
-        output, _, status = self.box.run("sh", "-c", wrapper, within_s=WITHIN_S).rpartition("ended with ")
+        output, _, status = self.box.run("sh", "-c", wrapper, within_s=TIMEOUT_S).rpartition("ended with ")
         assert int(status) == code, output
         return output
 
-    def agent(self) -> str:
+    def agent_pid(self) -> str:
         """Return the agent's PID, or "0" if the agent is not running."""
-        return self.box.shown("kagemusha", "MainPID")
+        return self.box.unit_property("kagemusha", "MainPID")
 
     def wait_in_service(self) -> None:
         """Wait until the agent reports that the hierarchy is running."""
-        wait_until(self._in_service, WITHIN_S, "the shop is in service", 0.5)
+        wait_until(self._in_service, TIMEOUT_S, "the shop is in service", 0.5)
 
     def _in_service(self) -> bool:
         output = self.box.run("kage", "--json", "status", check=False)
@@ -91,33 +91,35 @@ class Node:
 
 
 @pytest.fixture(params=RELEASED)
-def node(built: Built, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
-    if reason := box.why_not():
+def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
+    if reason := systemd_container.skip_reason():
         pytest.skip(reason)
-    (released,) = made.released(request.param).glob("*.deb")
+    (released,) = build_cache.released(request.param).glob("*.deb")
     node = Node(tmp_path, {"released.deb": released, "new.deb": built.deb})
     try:
-        node.begin()
+        node.start()
         yield node
     finally:
         node.end()
 
 
 @pytest.mark.cluster
-def test_application_keeps_running_through_failed_and_repeated_upgrades(node: Node, built: Built) -> None:
+def test_application_keeps_running_through_failed_and_repeated_upgrades(
+    node: Node, built: BuildArtifacts
+) -> None:
     config = CONFIG.replace('quorum = "none"', 'quorum = "none"\nstartup_grace = "1s"') + SHOP
     node.sh("dpkg --install /opt/released.deb && kage keygen")
     node.sh(f"cat >/etc/kagemusha/cluster.toml <<'END'\n{config}\nEND\nkage check")
     node.box.run(*PROGRAM, "/etc/kagemusha/cluster.toml")
     node.sh("systemctl enable --now kagemusha")
     node.wait_in_service()
-    till, agent = node.sh("cat /run/till.pid"), node.agent()
+    till, agent = node.sh("cat /run/till.pid"), node.agent_pid()
     identity = node.sh("cd /etc/kagemusha; sha256sum *")
 
     # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")
     node.sh("dpkg --install /opt/damaged.deb", code=1)
-    assert node.agent() not in ("0", agent)
+    assert node.agent_pid() not in ("0", agent)
     node.wait_in_service()
 
     # If the new agent does not start, dpkg reports an error, and `dpkg --configure` retries.
@@ -128,13 +130,13 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(node: No
     assert "the agent was running before and doesn't start now; what it protects goes on" in said
     node.sh("cp /opt/cluster.toml /etc/kagemusha; dpkg --configure kagemusha")
     node.wait_in_service()
-    assert node.sh("kage --version") == f"kage {version_of(built.wheel)}\n"
+    assert node.sh("kage --version") == f"kage {wheel_version(built.wheel)}\n"
     node.sh("kage check")
 
     # Reinstall the same version.
-    agent = node.agent()
+    agent = node.agent_pid()
     node.sh("dpkg --install /opt/new.deb")
-    assert node.agent() not in ("0", agent)
+    assert node.agent_pid() not in ("0", agent)
     node.wait_in_service()
 
     assert node.sh("cat /run/till.pid; kill -0 $(cat /run/till.pid)") == till
@@ -143,5 +145,5 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(node: No
 
 
 def test_missing_release_commit_error_suggests_git_fetch() -> None:
-    with pytest.raises(NotThere, match=r"no commit 0123abc.*git fetch --unshallow"):
-        made.released("0123abc")
+    with pytest.raises(ReleaseNotFoundError, match=r"no commit 0123abc.*git fetch --unshallow"):
+        build_cache.released("0123abc")

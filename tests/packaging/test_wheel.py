@@ -13,8 +13,8 @@ import pytest
 
 from packages.target import ROOT, native_version
 from packages.wheel import build_sdist, build_wheel, source_date_epoch
-from tests.packaging.conftest import Built
-from tests.packaging.wheel_versions import LIMIT_S, git, version_in
+from tests.packaging.conftest import BuildArtifacts
+from tests.packaging.wheel_versions import TIMEOUT_S, git, version_in
 
 
 def clone(to: Path, *options: str) -> Path:
@@ -29,7 +29,7 @@ def unpacked(archive: Path, to: Path) -> Path:
     versions.
     """
     to.mkdir()
-    subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=LIMIT_S)
+    subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=TIMEOUT_S)
     return to
 
 
@@ -90,16 +90,16 @@ def test_dpkg_and_rpm_sort_versions_as_python_does() -> None:
     ]
     natives = [native_version(each) for each in rising]
     for older, newer in pairwise(natives):
-        subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True, timeout=LIMIT_S)
+        subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True, timeout=TIMEOUT_S)
         # Use rpm's own comparison through its Lua interpreter, in which -1 means older.
         asked = f'%{{lua:print(rpm.vercmp("{older}", "{newer}"))}}'
         done = subprocess.run(
-            ["rpm", "--eval", asked], check=True, capture_output=True, text=True, timeout=LIMIT_S
+            ["rpm", "--eval", asked], check=True, capture_output=True, text=True, timeout=TIMEOUT_S
         )
         assert done.stdout.strip() == "-1", (older, newer)
 
 
-def test_wheel_contains_only_project_packages_and_examples(built: Built) -> None:
+def test_wheel_contains_only_project_packages_and_examples(built: BuildArtifacts) -> None:
     with zipfile.ZipFile(built.wheel) as wheel:
         names = wheel.namelist()
     tops = {name.split("/")[0].rsplit("-", 1)[0] for name in names}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from packages.target import ROOT
 
-LIMIT_S = 240
+TIMEOUT_S = 240
 
 
 def git(*argv: str | Path, cwd: Path = ROOT) -> str:
@@ -21,12 +21,12 @@ def git(*argv: str | Path, cwd: Path = ROOT) -> str:
         "advice.detachedHead=false",
     )
     argv = ("git", *identity, *(str(argument) for argument in argv))
-    return subprocess.run(argv, cwd=cwd, check=True, capture_output=True, text=True, timeout=LIMIT_S).stdout
+    return subprocess.run(argv, cwd=cwd, check=True, capture_output=True, text=True, timeout=TIMEOUT_S).stdout
 
 
 def version_in(tree: Path) -> str:
     """Return the version that hatchling derives for the source tree."""
     argv = [sys.executable, "-m", "hatchling", "version"]
     return subprocess.run(
-        argv, cwd=tree, check=True, capture_output=True, text=True, timeout=LIMIT_S
+        argv, cwd=tree, check=True, capture_output=True, text=True, timeout=TIMEOUT_S
     ).stdout.strip()

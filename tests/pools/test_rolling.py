@@ -11,7 +11,7 @@ from agent.core.model import Hierarchy
 from agent.i18n import in_english
 from agent.pools import rolling
 from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.rolling import AWAY_FOR_MS, Halt, Look
+from agent.pools.rolling import UNREACHABLE_TIMEOUT_MS, Halt, PoolObservation
 from agent.pools.state import PoolState, Roll, Step
 from agent.services.pools.commands import progress
 from tests.support.messages import english, shows
@@ -21,69 +21,77 @@ ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=SHOP, resources=(), nodes=NODES), least=2, most=3)
 
 
-def noted(after: PoolState | Halt) -> PoolState:
+def stored_state(after: PoolState | Halt) -> PoolState:
     """Return the pool state that the coordinator would store, with the reason recorded if the update
     halted.
     """
-    return after.noted(in_english(after.why)) if isinstance(after, Halt) else after
+    return after.halted_state(in_english(after.reason)) if isinstance(after, Halt) else after
 
 
-def go_on(spec: PoolSpec, page: PoolState, look: Look) -> PoolState:
-    return noted(rolling.go_on(spec, page, look))
+def advance_update(spec: PoolSpec, pool_state: PoolState, observation: PoolObservation) -> PoolState:
+    return stored_state(rolling.advance(spec, pool_state, observation))
 
 
-def ran(page: PoolState, node: NodeId, trouble: str, at_ms: int) -> PoolState:
-    return noted(rolling.ran(page, node, trouble, at_ms))
+def program_exited(pool_state: PoolState, node: NodeId, error: str, at_ms: int) -> PoolState:
+    return stored_state(rolling.handle_program_exit(pool_state, node, error, at_ms))
 
 
-class Shop:
+class SimulatedPool:
     """A simulated pool whose workers follow a rolling update. On the `broken` nodes, a restarted instance
     fails.
     """
 
     def __init__(self, roll: Roll, *runs: NodeId, broken: tuple[NodeId, ...] = ()) -> None:
-        self.page, self.at_ms, self.broken = PoolState(runs=runs, roll=roll), 0, broken
-        self.least_up, self.stopped, self.programs = len(runs), list[NodeId](), list[NodeId]()
+        self.pool_state, self.at_ms, self.broken = PoolState(runs=runs, roll=roll), 0, broken
+        self.min_running, self.stopped, self.programs = len(runs), list[NodeId](), list[NodeId]()
         self.workers = {node: self._worker(node) for node in NODES}
 
     def _worker(self, node: NodeId) -> Worker:
         state = InstanceState.FAILED if node in self.broken and node in self.stopped else InstanceState.UP
-        return Worker(node=node, instances={SHOP: state if node in self.page.runs else InstanceState.DOWN})
+        return Worker(
+            node=node, instances={SHOP: state if node in self.pool_state.runs else InstanceState.DOWN}
+        )
 
     def step(self, roll: Roll) -> None:
-        free = [node for node in NODES if node not in (*self.page.runs, roll.now)]
-        self.page = go_on(SPEC, self.page, Look(at_ms=self.at_ms, workers=self.workers, free=free))
-        if self.page.roll is not None and self.page.roll.step is Step.RUN and self.page.roll.now is not None:
-            self.programs.append(self.page.roll.now)
-            self.page = ran(self.page, self.page.roll.now, "", self.at_ms)
-        self.stopped += [node for node in NODES if node not in (*self.page.runs, *self.stopped)]
+        free = [node for node in NODES if node not in (*self.pool_state.runs, roll.now)]
+        self.pool_state = advance_update(
+            SPEC, self.pool_state, PoolObservation(at_ms=self.at_ms, workers=self.workers, free=free)
+        )
+        if (
+            self.pool_state.roll is not None
+            and self.pool_state.roll.step is Step.RUN
+            and self.pool_state.roll.now is not None
+        ):
+            self.programs.append(self.pool_state.roll.now)
+            self.pool_state = program_exited(self.pool_state, self.pool_state.roll.now, "", self.at_ms)
+        self.stopped += [node for node in NODES if node not in (*self.pool_state.runs, *self.stopped)]
         self.workers = {node: self._worker(node) for node in NODES}
-        self.least_up = min(self.least_up, len(self.page.runs))
+        self.min_running = min(self.min_running, len(self.pool_state.runs))
         self.at_ms += 10_000
 
     def finish(self) -> Roll | None:
         """Run the update. Return None if it completes, and otherwise its state when it halted."""
         for _ in range(100):
-            if self.page.roll is None or self.page.roll.halted:
-                return self.page.roll
-            self.step(self.page.roll)
-        raise AssertionError(self.page)
+            if self.pool_state.roll is None or self.pool_state.roll.halted:
+                return self.pool_state.roll
+            self.step(self.pool_state.roll)
+        raise AssertionError(self.pool_state)
 
 
 def test_update_visits_each_instance_and_keeps_minimum_running() -> None:
-    shop = Shop(Roll(number=1, left=(ONE, TWO), program="upgrade"), ONE, TWO)
+    shop = SimulatedPool(Roll(number=1, left=(ONE, TWO), program="upgrade"), ONE, TWO)
     assert shop.finish() is None
-    assert (set(shop.page.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO])
-    assert shop.least_up == SPEC.least
+    assert (set(shop.pool_state.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO])
+    assert shop.min_running == SPEC.least
 
 
 def test_program_runs_last_on_spare_nodes_without_starting_instances() -> None:
-    shop = Shop(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO)
+    shop = SimulatedPool(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO)
     assert shop.finish() is None
-    assert (set(shop.page.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO, THREE])
-    assert shop.least_up == SPEC.least
+    assert (set(shop.pool_state.runs), shop.programs) == ({ONE, TWO}, [ONE, TWO, THREE])
+    assert shop.min_running == SPEC.least
 
-    shop = Shop(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO, broken=NODES)
+    shop = SimulatedPool(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO, broken=NODES)
     roll = shop.finish()
     assert roll is not None
     assert (roll.halted, shop.programs) == (english("halt-failed", node=ONE), [ONE]), (
@@ -96,21 +104,23 @@ def test_offline_spare_node_halts_update_only_after_all_others() -> None:
     off, idle = Worker(node=TWO, heard=False), Worker(node=THREE, instances={SHOP: InstanceState.DOWN})
     workers = {TWO: off, THREE: idle}
     for _ in range(2):
-        page = go_on(SPEC, page, Look(at_ms=0, workers=workers, free=()))
+        page = advance_update(SPEC, page, PoolObservation(at_ms=0, workers=workers, free=()))
         assert page.roll is not None
         assert page.roll.now == THREE
-    page = ran(page, THREE, "", 0)
+    page = program_exited(page, THREE, "", 0)
     told = ["", f"{TWO} isn't heard, and the program has yet to run there"]
-    assert [halted(page, off, idle, at_ms=AWAY_FOR_MS + each) for each in (0, 1)] == told
+    assert [halt_reason(page, off, idle, at_ms=UNREACHABLE_TIMEOUT_MS + each) for each in (0, 1)] == told
     back = {**workers, TWO: replace(off, heard=True)}
     for _ in range(2):
-        page = go_on(SPEC, page, Look(at_ms=0, workers=back, free=()))
-    page = go_on(SPEC, ran(page, TWO, "", 0), Look(at_ms=0, workers=back, free=()))
+        page = advance_update(SPEC, page, PoolObservation(at_ms=0, workers=back, free=()))
+    page = advance_update(
+        SPEC, program_exited(page, TWO, "", 0), PoolObservation(at_ms=0, workers=back, free=())
+    )
     assert page == PoolState(runs=(ONE,), not_on=(TWO,)), "where an operator stopped it, too"
 
 
 def test_broken_version_halts_update_at_first_node() -> None:
-    shop = Shop(Roll(number=1, left=NODES), *NODES, broken=NODES)
+    shop = SimulatedPool(Roll(number=1, left=NODES), *NODES, broken=NODES)
     roll = shop.finish()
     assert roll is not None
     assert roll.halted == english("halt-failed", node=ONE)
@@ -123,7 +133,7 @@ def test_instance_failing_balancer_check_is_updated_first() -> None:
 
     def after(page: PoolState, first: Worker, *down: NodeId, heard: bool = True) -> tuple[NodeId, ...]:
         workers = {ONE: first, TWO: Worker(node=TWO, instances=ill, heard=heard)}
-        return go_on(SPEC, page, Look(at_ms=0, workers=workers, free=(), down=down)).runs
+        return advance_update(SPEC, page, PoolObservation(at_ms=0, workers=workers, free=(), down=down)).runs
 
     well = Worker(node=ONE, instances=up)
     assert after(page, well, TWO) == (ONE,)
@@ -137,21 +147,21 @@ def test_instance_failing_balancer_check_is_updated_first() -> None:
 
 def test_program_failure_halts_update_and_result_from_other_node_is_ignored() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE, TWO), now=ONE, step=Step.RUN))
-    after = ran(page, ONE, "exit 1", 0)
+    after = program_exited(page, ONE, "exit 1", 0)
     assert after.runs == page.runs
     assert after.roll is not None
     assert after.roll.halted == english("halt-program", node=ONE, why="exit 1")
-    assert ran(page, TWO, "", 0) == page
+    assert program_exited(page, TWO, "", 0) == page
 
 
 def test_halt_without_free_node_suggests_adding_or_freeing_one() -> None:
-    look = Look(
+    look = PoolObservation(
         at_ms=0, workers={n: Worker(node=n, instances={SHOP: InstanceState.UP}) for n in NODES}, free=()
     )
     page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
     cures = {(): english("add-a-node"), (THREE,): english("free-a-node", pool="shop", node=THREE)}
     for not_on, cure in cures.items():
-        roll = go_on(SPEC, replace(page, not_on=not_on), look).roll
+        roll = advance_update(SPEC, replace(page, not_on=not_on), look).roll
         assert roll is not None
         assert cure in roll.halted
 
@@ -161,35 +171,39 @@ def test_update_continues_if_current_instance_was_moved_elsewhere(step: Step) ->
     roll = Roll(number=1, left=(ONE, TWO), now=ONE, step=step)
     workers = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (TWO, THREE)}
     workers[ONE] = Worker(node=ONE, instances={SHOP: InstanceState.DOWN})
-    after = go_on(SPEC, PoolState(runs=(TWO, THREE), roll=roll), Look(at_ms=0, workers=workers, free=()))
+    after = advance_update(
+        SPEC, PoolState(runs=(TWO, THREE), roll=roll), PoolObservation(at_ms=0, workers=workers, free=())
+    )
     assert after.roll == Roll(number=1, left=(TWO,), step=step)
 
 
 def test_update_halts_without_stopping_instance_if_no_node_is_free() -> None:
     up = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (ONE, TWO)}
     page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,)))
-    after = go_on(SPEC, page, Look(at_ms=0, workers=up, free=()))
+    after = advance_update(SPEC, page, PoolObservation(at_ms=0, workers=up, free=()))
     assert after.runs == page.runs
     assert after.roll is not None
     assert shows(after.roll.halted, "halt-no-room")
 
 
-def halted(page: PoolState, *workers: Worker, at_ms: int = 0) -> str:
+def halt_reason(pool_state: PoolState, *workers: Worker, at_ms: int = 0) -> str:
     """Advance the update once, and return the reason why it halts, or "" if it continues."""
-    roll = go_on(SPEC, page, Look(at_ms=at_ms, workers={each.node: each for each in workers}, free=())).roll
+    roll = advance_update(
+        SPEC, pool_state, PoolObservation(at_ms=at_ms, workers={each.node: each for each in workers}, free=())
+    ).roll
     assert roll is not None
     return roll.halted
 
 
 def test_lost_current_worker_halts_update_after_timeout() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), now=ONE))
-    assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS)) == ""
-    assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS + 1)) == english(
+    assert halt_reason(page, Worker(node=ONE, heard=False, silent_ms=UNREACHABLE_TIMEOUT_MS)) == ""
+    assert halt_reason(page, Worker(node=ONE, heard=False, silent_ms=UNREACHABLE_TIMEOUT_MS + 1)) == english(
         "node-lost", node=ONE
     )
     # This coordinator took over after the worker was lost, so it does not know for how long.
     unknown = Worker(node=ONE, heard=False)
-    assert [halted(page, unknown, at_ms=AWAY_FOR_MS + each) for each in (0, 1)] == [
+    assert [halt_reason(page, unknown, at_ms=UNREACHABLE_TIMEOUT_MS + each) for each in (0, 1)] == [
         "",
         english("node-lost", node=ONE),
     ]
@@ -198,25 +212,27 @@ def test_lost_current_worker_halts_update_after_timeout() -> None:
 def test_update_halts_before_program_if_instance_cannot_stop() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), program="upgrade", now=ONE))
     stuck = Worker(node=ONE, instances={SHOP: InstanceState.FAILED})
-    assert halted(page, stuck) == english("halt-stuck", node=ONE)
+    assert halt_reason(page, stuck) == english("halt-stuck", node=ONE)
 
 
 def test_failed_or_manually_stopped_instance_halts_update() -> None:
     ill = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
     well = Worker(node=ONE, instances={SHOP: InstanceState.UP})
-    assert halted(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well) == english(
+    assert halt_reason(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well) == english(
         "halt-has-failed", node=TWO
     )
     stopped = PoolState(
         runs=(TWO,), not_on=(ONE,), roll=Roll(number=1, left=(ONE,), now=ONE, step=Step.START)
     )
-    assert halted(stopped, well) == english("halt-stopped", node=ONE)
+    assert halt_reason(stopped, well) == english("halt-stopped", node=ONE)
 
 
 def test_recovery_during_settling_restarts_settle_time() -> None:
     roll = Roll(number=1, left=(ONE,), now=ONE, step=Step.SETTLE, settle_ms=10)
     repaired = {ONE: Worker(node=ONE, instances={SHOP: InstanceState.STARTING})}
-    after = go_on(SPEC, PoolState(runs=(ONE,), roll=roll), Look(at_ms=11, workers=repaired, free=())).roll
+    after = advance_update(
+        SPEC, PoolState(runs=(ONE,), roll=roll), PoolObservation(at_ms=11, workers=repaired, free=())
+    ).roll
     assert after is not None
     assert after.step is Step.START
 
@@ -229,6 +245,6 @@ def test_pruning_drops_removed_nodes_and_expired_failures() -> None:
         failed_on=((ONE, 9), (TWO, 4), (THREE, 9)),
         roll=Roll(number=1, left=(ONE, TWO), now=ONE),
     )
-    assert page.within((TWO, THREE), 5) == PoolState(
+    assert page.pruned((TWO, THREE), 5) == PoolState(
         runs=(TWO,), not_on=(THREE,), failed_on=((THREE, 9),), roll=Roll(number=1, left=(TWO,))
     )

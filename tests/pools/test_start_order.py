@@ -9,19 +9,19 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.pools.start_order import Together, in_order
+from agent.pools.start_order import Together, ordering_constraints
 from tests.support.loopback import KAGE, ROOT
 from tests.support.waiting import wait_until
-from tests.support.workers import WITHIN_S, Workers, workers
+from tests.support.workers import POOL_TIMEOUT_S, WorkerCluster, workers
 
 
-def order(after: dict[str, list[str]], *balancers: str) -> dict[str, Together]:
-    found = in_order(after, pools=("shop",), balancers=balancers, stopped_with_all=())
+def constraints_by_name(after: dict[str, list[str]], *balancers: str) -> dict[str, Together]:
+    found = ordering_constraints(after, pools=("shop",), balancers=balancers, stopped_with_all=())
     return {each.name: each for each in found}
 
 
 def test_database_stops_after_dependents_and_balancer_stops_last() -> None:
-    found = order({"db": [], "web": [], "shop": ["db"]}, "web")
+    found = constraints_by_name({"db": [], "web": [], "shop": ["db"]}, "web")
     assert found["shop"].is_pool
     assert {name: each.starts_after for name, each in found.items()} == {"db": [], "web": [], "shop": ["db"]}
     assert {name: each.stops_after for name, each in found.items()} == {
@@ -34,7 +34,7 @@ def test_database_stops_after_dependents_and_balancer_stops_last() -> None:
 @given(st.lists(st.tuples(st.sets(st.integers(0, 6)), st.booleans()), min_size=1, max_size=7))
 def test_stop_order_has_no_cycles_and_respects_dependencies(drawn: list[tuple[set[int], bool]]) -> None:
     after = {str(i): [str(j) for j in waits if j < i] for i, (waits, _) in enumerate(drawn)}
-    found = order(after, *(str(i) for i, (_, is_balancer) in enumerate(drawn) if is_balancer))
+    found = constraints_by_name(after, *(str(i) for i, (_, is_balancer) in enumerate(drawn) if is_balancer))
     stopped = list[str]()
     while len(stopped) < len(found):
         able = [each.name for each in found.values() if set(each.stops_after) <= {*stopped}]
@@ -44,11 +44,11 @@ def test_stop_order_has_no_cycles_and_respects_dependencies(drawn: list[tuple[se
     assert all(stopped.index(name) < stopped.index(each) for name in after for each in after[name])
 
 
-def kage(made: Workers, node: str, *words: str) -> subprocess.Popen[str]:
+def kage(made: WorkerCluster, node: str, *arguments: str) -> subprocess.Popen[str]:
     """Start a `kage` subprocess against the node's agent."""
     socket = str(made.agents[node].runtime / "agent.sock")
     return subprocess.Popen(
-        [*KAGE, "--socket", socket, *words],
+        [*KAGE, "--socket", socket, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -56,15 +56,15 @@ def kage(made: Workers, node: str, *words: str) -> subprocess.Popen[str]:
     )
 
 
-def said(made: Workers, node: str, *words: str) -> str:
+def kage_output(made: WorkerCluster, node: str, *arguments: str) -> str:
     """Run `kage` against the node's agent, assert that it succeeds, and return its output."""
-    command = kage(made, node, *words)
-    text, _ = command.communicate(timeout=WITHIN_S)
+    command = kage(made, node, *arguments)
+    text, _ = command.communicate(timeout=POOL_TIMEOUT_S)
     assert command.returncode == 0, text
     return text
 
 
-def but_for(action: str) -> set[str]:
+def actions_except(action: str) -> set[str]:
     return {"restore", "remove", "recover", "quick-check"} - {action}
 
 
@@ -103,15 +103,15 @@ def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_p
 
     with workers(tmp_path) as made:
         add_hierarchies(tmp_path)
-        made.begin("a", "b", "w1", "w2")
-        made.wait_up("w1", "w2")
-        wait_until(lambda: runs("relic") and runs("cron") and runs("web"), WITHIN_S)
-        said(made, "a", "out-of-service", "old")
+        made.start_agents("a", "b", "w1", "w2")
+        made.wait_active_on("w1", "w2")
+        wait_until(lambda: runs("relic") and runs("cron") and runs("web"), POOL_TIMEOUT_S)
+        kage_output(made, "a", "out-of-service", "old")
 
-        before = len(made.calls(*but_for("remove")))
+        before = len(made.calls(*actions_except("remove")))
         (tmp_path / "w2.shop-app.remove.hangs").touch()
         asked = kage(made, "b", "out-of-service", "--all")
-        wait_until(lambda: made.up() == {"w2"}, WITHIN_S)
+        wait_until(lambda: made.active_workers() == {"w2"}, POOL_TIMEOUT_S)
         assert asked.stdout is not None
         assert any("jobs is out of service" in line for line in asked.stdout), "else it continues, too"
         assert not runs("cron")
@@ -122,17 +122,17 @@ def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_p
         assert runs("web"), "what the shop needs runs while the shop does"
 
         (tmp_path / "w2.shop-app.remove.hangs").unlink()
-        assert "everything is out of service" in said(made, "a", "out-of-service", "--all")
+        assert "everything is out of service" in kage_output(made, "a", "out-of-service", "--all")
         assert not runs("web")
-        assert made.up() == set()
-        removed = [each.split()[2] for each in made.calls(*but_for("remove"))[before:]]
+        assert made.active_workers() == set()
+        removed = [each.split()[2] for each in made.calls(*actions_except("remove"))[before:]]
         assert removed[-2:] == ["web", "db"]
 
-        before = len(made.calls(*but_for("restore")))
-        told = said(made, "b", "in-service", "--all")
+        before = len(made.calls(*actions_except("restore")))
+        told = kage_output(made, "b", "in-service", "--all")
         assert "old stays out of service, as an operator stopped it alone" in told
         assert told.endswith("everything else is in service\n")
-        made.wait_up("w1", "w2")
-        restored = [each.split()[2] for each in made.calls(*but_for("restore"))[before:]]
+        made.wait_active_on("w1", "w2")
+        restored = [each.split()[2] for each in made.calls(*actions_except("restore"))[before:]]
         assert restored[:2] == ["db", "web"]
         assert sorted(restored[2:]) == ["cron", "shop-app", "shop-app"]

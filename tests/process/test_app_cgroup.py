@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.fencing.guardian_ipc import PROGRAM
-from agent.process.app_cgroup import VARIABLE, Apart
+from agent.process.app_cgroup import APPS_CGROUP_VARIABLE, AppCgroupMover
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def test_sweep_moves_all_processes_except_agent_and_guardian(groups: tuple[Path,
     try:
         pids = (os.getpid(), guardian.pid, application.pid)
         (own / "cgroup.procs").write_text("".join(f"{pid}\n" for pid in pids))
-        Apart(own, apps).sweep()
+        AppCgroupMover(own, apps).sweep()
         assert (apps / "cgroup.procs").read_text().split() == [str(application.pid)]
     finally:
         for each in (application, guardian):
@@ -51,12 +51,12 @@ def test_unwritable_cgroup_is_logged_once(
 ) -> None:
     own, apps = groups
     (own / "cgroup.procs").write_text("1\n")
-    apart = Apart(own, apps / "gone")
+    apart = AppCgroupMover(own, apps / "gone")
     apart.sweep()
     apart.sweep()
     assert [each.levelname for each in caplog.records] == ["WARNING"]
 
 
 def test_mover_is_disabled_without_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(VARIABLE, raising=False)
-    assert Apart.from_environment() is None
+    monkeypatch.delenv(APPS_CGROUP_VARIABLE, raising=False)
+    assert AppCgroupMover.from_environment() is None

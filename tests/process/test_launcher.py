@@ -11,17 +11,17 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.process.launcher import MOST_DIRECT, is_in_memory
+from agent.process.launcher import MAX_DIRECT_COMMANDS, is_in_memory
 from agent.process.runner import Runner
 from recovery_kits.contract import CommandFailed
-from tests.support.commands import lives, pids_in, script
+from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
 DIRECTLY, BY_SETPRIV = "/bin/sh", "sh"  # A bare name is never looked up in PATH on the event loop.
-EITHER_WAY = pytest.mark.parametrize("shell", [DIRECTLY, BY_SETPRIV])
+BOTH_LAUNCH_METHODS = pytest.mark.parametrize("shell", [DIRECTLY, BY_SETPRIV])
 
 
-def comes_into_memory(program: str) -> bool:
+def load_into_cache(program: str) -> bool:
     """Read `program` and return whether it is then reported as cached.
 
     Retries, because the kernel also reports a cache miss while any process mounts a filesystem.
@@ -32,7 +32,7 @@ def comes_into_memory(program: str) -> bool:
 @pytest.fixture
 def run(tmp_path: Path) -> Runner:
     """Return a runner, or skip the test if the shell is not reported as cached."""
-    if not comes_into_memory(DIRECTLY):
+    if not load_into_cache(DIRECTLY):
         pytest.skip("this kernel, or its root filesystem, doesn't tell what it has in memory")
     return Runner(tmp_path / "output")
 
@@ -47,14 +47,14 @@ def on_root(run: Runner, tmp_path: Path) -> Path:
 
 def test_cached_program_starts_without_setpriv(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.process.launcher._LAUNCHER", ("/bin/echo", "launched"))
-    said = [asyncio.run(run(DIRECTLY, "-c", "echo itself")) for _ in range(2 * MOST_DIRECT)]
-    assert said.count("itself\n") > MOST_DIRECT, "each gives its place back"
+    said = [asyncio.run(run(DIRECTLY, "-c", "echo itself")) for _ in range(2 * MAX_DIRECT_COMMANDS)]
+    assert said.count("itself\n") > MAX_DIRECT_COMMANDS, "each gives its place back"
     assert asyncio.run(run(BY_SETPRIV)) == "launched sh\n"
 
 
 def test_script_evicted_from_page_cache_is_not_in_memory(on_root: Path) -> None:
     path = script(on_root, "true")
-    assert comes_into_memory(path)
+    assert load_into_cache(path)
     with Path(path).open() as file:
         os.fsync(file.fileno())
         for _ in range(100):  # The query triggers readahead, which a fast disk may complete at once.
@@ -82,7 +82,7 @@ def test_failed_direct_exec_gives_same_result_as_setpriv(run: Runner, on_root: P
     assert asyncio.run(run(str(path))) == "without a first line\n"
 
 
-@EITHER_WAY
+@BOTH_LAUNCH_METHODS
 def test_command_inherits_only_stdio_and_leaks_no_descriptors(run: Runner, shell: str) -> None:
     async def body() -> None:
         before = psutil.Process().num_fds()
@@ -92,7 +92,7 @@ def test_command_inherits_only_stdio_and_leaks_no_descriptors(run: Runner, shell
     asyncio.run(body())
 
 
-@EITHER_WAY
+@BOTH_LAUNCH_METHODS
 @pytest.mark.usefixtures("run")
 def test_command_dies_with_killed_agent_but_its_children_survive(tmp_path: Path, shell: str) -> None:
     note, logged = tmp_path / "pids", b"begun\n"
@@ -108,13 +108,13 @@ def test_command_dies_with_killed_agent_but_its_children_survive(tmp_path: Path,
         agent.kill()
     itself, application = pids_in(note, 2)
     try:
-        asyncio.run(until(lambda: not lives(itself)))
-        assert lives(application)
+        asyncio.run(until(lambda: not is_process_running(itself)))
+        assert is_process_running(application)
     finally:
         psutil.Process(application).kill()
 
 
-@EITHER_WAY
+@BOTH_LAUNCH_METHODS
 def test_command_does_not_inherit_agent_oom_score(
     run: Runner, tmp_path: Path, shell: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

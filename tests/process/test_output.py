@@ -13,7 +13,7 @@ import pytest
 
 from agent.process import output, spool
 from agent.process.runner import Runner
-from tests.support.commands import lives, pids_in, script
+from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
 
@@ -83,7 +83,7 @@ def test_daemon_keeps_writing_to_inherited_output_files(run: Runner, folder: Pat
             assert empty == 0
             await until(lambda: lengths(folder)[1] > length)
             assert len(tidied(folder)) == 2
-            assert lives(pid)
+            assert is_process_running(pid)
         finally:
             psutil.Process(pid).kill()
         await until(lambda: not tidied(folder))
@@ -168,7 +168,7 @@ def test_output_written_during_read_or_tidy_is_not_lost(
         stream.poll()
         assert len(read) > before, f"lost: {words[before][:3]}"
     os.close(script_end)
-    stream.end()
+    stream.flush()
     assert read == words
     assert stream.text().splitlines()[-200:] == [*words[-199:], ""]
     stream.close()

@@ -13,7 +13,7 @@ from agent.process.runner import Runner
 from recovery_kits.contract import CommandFailed
 from recovery_kits.generic.kit import GenericKit, GenericParameters
 from recovery_kits.testing import tools
-from tests.kits.fakes import Table
+from tests.kits.fakes import ScriptedRunner
 from tests.support.control_groups import apps
 
 __all__ = ["apps"]
@@ -100,9 +100,9 @@ def test_command_runs_when_group_cannot_be_created(tmp_path: Path, run: Runner) 
 
 def test_only_restore_and_recover_scripts_run_in_group(tmp_path: Path) -> None:
     async def scenario() -> None:
-        inside, outside = Table(), Table()
+        inside, outside = ScriptedRunner(), ScriptedRunner()
         for each in (inside, outside):
-            each.answer()
+            each.respond()
 
         class Group:
             run = inside

@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.process.runner import MOST_AT_ONCE, Runner
+from agent.process.runner import MAX_CONCURRENT_COMMANDS, Runner
 from recovery_kits.contract import CommandFailed
-from tests.support.commands import lives, pids_in, script
+from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
 
 
@@ -81,7 +81,7 @@ def test_cancellation_kills_command_and_all_descendants(run: Runner, tmp_path: P
         while :; do sleep 0.1; done""",
     )
     asyncio.run(cancel_after(run, lambda: bool(pids_in(note, 3)), start))
-    assert [pid for pid in pids_in(note, 3) if lives(pid)] == []
+    assert [pid for pid in pids_in(note, 3) if is_process_running(pid)] == []
 
 
 def test_a_command_may_clean_up_after_sigterm(folder: Path, tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_repeated_cancellation_still_kills_command(folder: Path, tmp_path: Path)
             await asyncio.sleep(0.02)
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert not lives(pids_in(note, 1)[0])
+        assert not is_process_running(pids_in(note, 1)[0])
 
     asyncio.run(body())
 
@@ -118,7 +118,7 @@ def test_detached_daemon_survives_cancellation_of_command(run: Runner, tmp_path:
     asyncio.run(cancel_after(run, lambda: left.exists() and bool(pids_in(note, 1)), start))
     (pid,) = pids_in(note, 1)
     try:
-        assert lives(pid)
+        assert is_process_running(pid)
     finally:
         psutil.Process(pid).kill()
 
@@ -172,7 +172,7 @@ def test_excess_commands_queue_instead_of_exhausting_descriptors(run: Runner, tm
     async def body() -> None:
         with (tmp_path / "gate").open("r+b", buffering=0) as gate:
             commands = asyncio.gather(*(run(*command) for _ in range(count)))
-            await until(lambda: commands.done() or len(pids_in(begun, MOST_AT_ONCE)) > 0)
+            await until(lambda: commands.done() or len(pids_in(begun, MAX_CONCURRENT_COMMANDS)) > 0)
             gate.write(b"\n" * count)
             await commands
 

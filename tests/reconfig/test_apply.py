@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.edit import with_machine, with_node
+from agent.config.edit import with_node, with_replacement_host
 from agent.config.load import digest_of
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.daemon import build_reloader
 from agent.i18n import in_english
-from agent.reconfig.apply import CHECK_S, CONFIGURATION
-from agent.reconfig.drift import LASTS_S
-from agent.reconfig.startup import begin_with
-from tests.support.inside import ME, NAME, PEER, make_agent, running, told
-from tests.support.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
+from agent.reconfig.apply import CONFIGURATION, VALIDATE_TIMEOUT_S
+from agent.reconfig.drift import DRIFT_AFTER_S
+from agent.reconfig.startup import select_startup_config
+from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
+from tests.support.in_process_pair import DEAD_AFTER, WEB, running_node, running_pair, text, until_b_stands_by
 from tests.support.messages import english, fields, shows
 from tests.support.waiting import on_loop, until
 
@@ -27,25 +27,25 @@ __all__ = ["text"]
 @pytest.fixture
 def compared_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Suppress the agents' periodic comparison of configurations, so that only the test triggers it."""
-    monkeypatch.setattr("agent.reconfig.apply.LOOK_EVERY_S", 600.0)
+    monkeypatch.setattr("agent.reconfig.apply.POLL_INTERVAL_S", 600.0)
 
 
 @on_loop
 async def test_apply_activates_and_writes_configuration_on_every_node(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         before = a.digest
-        would = await a.applying.apply(text + WEB, dry_run=True)
+        would = await a.coordinator.apply(text + WEB, dry_run=True)
         assert would.accepted, would.text
         assert f"b: {english('would-add', tags='web')}" in would.text
         assert (a.digest, b.digest) == (before, before)
-        result = await a.applying.apply(text + WEB, dry_run=False)
+        result = await a.coordinator.apply(text + WEB, dry_run=False)
         assert result.accepted, result.text
         assert result.text.startswith(f"{english('apply-version', number=2)}\na, b: ")
         assert shows(result.text.splitlines()[1], "config-activated")
         assert a.digest == b.digest != before
         assert a.file.read_text() == b.file.read_text() == text + WEB
         for each in (a, b):
-            newest = each.applying.versions.newest
+            newest = each.coordinator.versions.newest
             assert newest is not None
             assert (newest.number, newest.node, newest.applied) == (2, "a", True)
 
@@ -54,12 +54,12 @@ async def test_apply_activates_and_writes_configuration_on_every_node(tmp_path: 
 async def test_dry_run_and_apply_report_only_new_warnings(tmp_path: Path, text: str) -> None:
     unwise = f'{text}{WEB}check_interval = "5s"\n'
     warning = "\nwarning: web has no check, so its check_interval is ignored."
-    async with both(tmp_path, text) as (a, _):
+    async with running_pair(tmp_path, text) as (a, _):
         for dry_run in (True, False):
-            result = await a.applying.apply(unwise, dry_run=dry_run)
+            result = await a.coordinator.apply(unwise, dry_run=dry_run)
             assert result.accepted, result.text
             assert result.all_text.endswith(warning)
-        known = await a.applying.apply(f"{unwise}# the same", dry_run=False)
+        known = await a.coordinator.apply(f"{unwise}# the same", dry_run=False)
         assert fields(known, "apply-replaces").items() >= {"number": 2, "node": "a"}.items(), (
             "a colleague may have made it"
         )
@@ -68,43 +68,43 @@ async def test_dry_run_and_apply_report_only_new_warnings(tmp_path: Path, text: 
 
 @on_loop
 async def test_rejection_by_one_node_cancels_apply_on_all(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         before = a.digest
         lacking = WEB.replace('remove = "/bin/true"', 'remove = "/bin/true"\nnode.b.restore = "/no/such"')
-        refused = await a.applying.apply(text + lacking, dry_run=False)
+        refused = await a.coordinator.apply(text + lacking, dry_run=False)
         assert not refused.accepted
         assert "b: web: " in refused.text
         assert "a: " not in refused.text
         assert refused.text.endswith(f"\n{english('apply-unchanged')}")
         assert (a.digest, b.digest, b.file.read_text()) == (before, before, text)
-        assert (await b.applying.apply(text + WEB, dry_run=False)).accepted, (
+        assert (await b.coordinator.apply(text + WEB, dry_run=False)).accepted, (
             "nobody waits for the refused one"
         )
 
 
 @on_loop
 async def test_apply_rejects_stale_base_version(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         read = b.agent.config.text_digest
-        assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).accepted
         for dry_run in (True, False):
-            refused = await b.applying.apply(f"{text}# mine", dry_run=dry_run, instead_of=read)
+            refused = await b.coordinator.apply(f"{text}# mine", dry_run=dry_run, base_digest=read)
             assert not refused.accepted
-            assert refused.message == say("apply-stale-version", number=2, node="a")
+            assert refused.message == message("apply-stale-version", number=2, node="a")
         assert a.file.read_text() == b.file.read_text() == text + WEB
-        again = await b.applying.apply(
-            f"{text}{WEB}# mine", dry_run=False, instead_of=b.agent.config.text_digest
+        again = await b.coordinator.apply(
+            f"{text}{WEB}# mine", dry_run=False, base_digest=b.agent.config.text_digest
         )
         assert again.accepted, again.text
         assert shows(again.text, "changed-comments")
-        unseen = await a.applying.apply(text, dry_run=True, instead_of=digest_of(text + WEB))
+        unseen = await a.coordinator.apply(text, dry_run=True, base_digest=digest_of(text + WEB))
         assert not unseen.accepted, "a colleague's comment would be lost"
 
 
 @on_loop
 async def test_rejection_names_submitted_file(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, _):
-        refused = await a.applying.apply(f"{text}\nkitt = 1\n", dry_run=False, name="new.toml")
+    async with running_pair(tmp_path, text) as (a, _):
+        refused = await a.coordinator.apply(f"{text}\nkitt = 1\n", dry_run=False, name="new.toml")
         assert not refused.accepted
         assert f"{a.file}" not in refused.text
         assert "new.toml" in refused.text
@@ -112,7 +112,7 @@ async def test_rejection_names_submitted_file(tmp_path: Path, text: str) -> None
 
 @on_loop
 async def test_apply_fails_promptly_when_peer_stops_during_validation(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         asked = asyncio.Event()
 
         async def hang(_: bytes) -> bytes:
@@ -120,21 +120,21 @@ async def test_apply_fails_promptly_when_peer_stops_during_validation(tmp_path: 
             await asyncio.Event().wait()
             return b""
 
-        b.agent.colleagues.register(CONFIGURATION, hang)
-        applying = asyncio.create_task(a.applying.apply(text + WEB, dry_run=False))
+        b.agent.rpc.register(CONFIGURATION, hang)
+        applying = asyncio.create_task(a.coordinator.apply(text + WEB, dry_run=False))
         await asked.wait()
         b.agent.stop()
-        async with asyncio.timeout(CHECK_S / 2):
+        async with asyncio.timeout(VALIDATE_TIMEOUT_S / 2):
             refused = await applying
         assert "b: it isn't heard" in refused.text
 
 
 @on_loop
 async def test_change_needing_manual_restart_is_rejected_with_instructions(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         other = text.replace("[cluster]\nname = ", "[cluster]\nname = 'x' #", 1)
         assert other != text
-        refused = await a.applying.apply(other, dry_run=False)
+        refused = await a.coordinator.apply(other, dry_run=False)
         assert not refused.accepted
         for each in (a, b):
             assert english("restart-by-hand", steps="", source=each.file).splitlines()[-1] in refused.text
@@ -147,8 +147,10 @@ async def test_rejected_voter_change_does_not_advise_restart_with_running_servic
 ) -> None:
     three = with_node(text, "c", {"lo1": "127.92.1.3", "lo2": "127.92.2.3"})
     text = three.replace('quorum = "none"', 'quorum = "majority"')
-    async with both(tmp_path, text) as (a, _):
-        refused = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+    async with running_pair(tmp_path, text) as (a, _):
+        refused = await a.coordinator.apply(
+            with_replacement_host(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False
+        )
         assert not refused.accepted
         assert f"a: {english('restart-all-by-hand', source=a.file)}" in refused.text
         assert "applications keep running" not in refused.text
@@ -157,8 +159,10 @@ async def test_rejected_voter_change_does_not_advise_restart_with_running_servic
 
 @on_loop
 async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path, text: str) -> None:
-    async with member(tmp_path, ME, text) as a:
-        result = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+    async with running_node(tmp_path, ME, text) as a:
+        result = await a.coordinator.apply(
+            with_replacement_host(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False
+        )
         assert result.accepted, result.text
         assert "away" not in result.text
 
@@ -169,7 +173,7 @@ async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path,
         (lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'), "a may not run it any more"),
         (lambda text: text.replace("hierarchy.app", "hierarchy.shop"), "the new configuration"),
         (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration doesn't have it"),
-        (lambda text: with_machine(text, ME, {}), "another machine would take the place of a"),
+        (lambda text: with_replacement_host(text, ME, {}), "another machine would take the place of a"),
     ],
     ids=["unextended", "renamed", "deleted", "replaced"],
 )
@@ -177,21 +181,21 @@ async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path,
 async def test_disruptive_change_is_rejected_even_if_combined_with_restart(
     tmp_path: Path, text: str, change: Callable[[str], str], why: str
 ) -> None:
-    async with member(tmp_path, ME, text) as a:
-        await until(a.reloader.judge.active)
+    async with running_node(tmp_path, ME, text) as a:
+        await until(a.reloader.validator.active_resources)
         other = change(text).replace(f'dead_after = "{DEAD_AFTER}"', 'dead_after = "9s"')
-        refused = await a.applying.apply(other, dry_run=False)
+        refused = await a.coordinator.apply(other, dry_run=False)
         assert not refused.accepted
         assert f"a: app is in service on a, and {why}" in refused.text
-        assert (a.file.read_text(), a.reloader.renewal.next) == (text, None)
+        assert (a.file.read_text(), a.reloader.rolling_restart.pending_config) == (text, None)
 
 
 @on_loop
 async def test_explain_returns_one_explanation_from_each_node(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, _):
-        explaining = a.services.explaining
+    async with running_pair(tmp_path, text) as (a, _):
+        explaining = a.services.explainer
         await until_b_stands_by(a)
-        owner, other = sorted(await explaining.all(NAME), key=lambda each: not each.owns)
+        owner, other = sorted(await explaining.collect(NAME), key=lambda each: not each.owns)
         assert (owner.owns, other.owns, other.reason) == (True, False, "owner-runs-it")
         assert {owner.node, other.node} == {"a", "b"}
         assert other.why == "its owner is alive"
@@ -199,31 +203,31 @@ async def test_explain_returns_one_explanation_from_each_node(tmp_path: Path, te
 
 @on_loop
 async def test_version_number_increases_only_when_configuration_changes(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
-        assert (await a.applying.apply(text + WEB, dry_run=False)).text.startswith(
+    async with running_pair(tmp_path, text) as (a, b):
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).text.startswith(
             f"{english('apply-version', number=2)}\n"
         )
-        again = await b.applying.apply(text + WEB, dry_run=False)
+        again = await b.coordinator.apply(text + WEB, dry_run=False)
         assert again.accepted
         assert not shows(again.text.partition("\n")[0], "apply-version")
         for by_hand in (text, text + WEB):
             a.file.write_text(by_hand)
             assert (await a.reloader.reload()).accepted
-        assert [(each.number, each.applied) for each in a.applying.versions.all()] == [
+        assert [(each.number, each.applied) for each in a.coordinator.versions.all()] == [
             (1, False),
             (2, True),
             (3, False),
             (4, False),
         ]
-        assert [each.number for each in b.applying.versions.all()] == [1, 2]
+        assert [each.number for each in b.coordinator.versions.all()] == [1, 2]
 
 
 @on_loop
 async def test_concurrent_applies_leave_nodes_with_same_configuration(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         other = WEB.replace('id = "y"', 'id = "z"')
         await asyncio.gather(
-            a.applying.apply(text + WEB, dry_run=False), b.applying.apply(text + other, dry_run=False)
+            a.coordinator.apply(text + WEB, dry_run=False), b.coordinator.apply(text + other, dry_run=False)
         )
         assert a.digest == b.digest
 
@@ -233,29 +237,31 @@ async def test_concurrent_applies_leave_nodes_with_same_configuration(tmp_path: 
 async def test_lasting_drift_raises_one_alarm_with_working_rollback_commands(
     tmp_path: Path, text: str
 ) -> None:
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         b.file.write_text(text + WEB)
         assert (await b.reloader.reload()).accepted
         await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == b.digest)
-        for at_s in (0.0, LASTS_S - 1, LASTS_S, LASTS_S + 1):
-            await b.applying._compare(at_s)
-            await a.applying._compare(at_s)
-            assert len(told(a.agent, "config-apart")) == (at_s >= LASTS_S)
-        assert not told(b.agent, "config-apart"), "the other one has told it"
-        (alarm,) = told(a.agent, "config-apart")
+        for at_s in (0.0, DRIFT_AFTER_S - 1, DRIFT_AFTER_S, DRIFT_AFTER_S + 1):
+            await b.coordinator._compare_with_peers(at_s)
+            await a.coordinator._compare_with_peers(at_s)
+            assert len(notices_of_kind(a.agent, "config-apart")) == (at_s >= DRIFT_AFTER_S)
+        assert not notices_of_kind(b.agent, "config-apart"), "the other one has told it"
+        (alarm,) = notices_of_kind(a.agent, "config-apart")
         differs = {"peer": "b", "node": "a", "more": 7, "less": 0, "where": "b"}
         assert fields(alarm, "config-differs").items() >= differs.items()
         apart = fields(alarm, "config-apart")
         to_mine, to_theirs = apart["mine"], apart["its"]
         # Run both rollbacks that the alarm suggests, in turn.
         for member, number in ((b, to_theirs), (a, to_mine)):
-            chosen = member.applying.versions.find(int(number))
+            chosen = member.coordinator.versions.find(int(number))
             assert chosen is not None
-            assert (await member.applying.apply(chosen.text, dry_run=False)).accepted
+            assert (await member.coordinator.apply(chosen.text, dry_run=False)).accepted
             assert a.digest == b.digest == chosen.digest
         await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == a.digest)
-        await a.applying._compare(LASTS_S + 2)
-        assert told(a.agent, "config-apart")[-1].notice.phrase == say("config-same", peer="b", node="a")
+        await a.coordinator._compare_with_peers(DRIFT_AFTER_S + 2)
+        assert notices_of_kind(a.agent, "config-apart")[-1].notice.phrase == message(
+            "config-same", peer="b", node="a"
+        )
 
 
 @pytest.mark.usefixtures("compared_by_hand")
@@ -263,7 +269,7 @@ async def test_lasting_drift_raises_one_alarm_with_working_rollback_commands(
 async def test_drift_blocks_takeover_only_if_resource_identity_differs(tmp_path: Path, text: str) -> None:
     """A different id on the owner means that the resource db may be an entirely different database."""
     other = text.replace('id = "', 'id = "other-', 1)
-    async with both(tmp_path, text) as (a, b):
+    async with running_pair(tmp_path, text) as (a, b):
         assert b.agent.node is not None
         in_turn = ((a, text + WEB, ()), (a, other, (NAME,)), (b, other, ()))
         for start_s, (member, changed, unlike) in zip((0.0, 200.0, 400.0), in_turn, strict=True):
@@ -271,18 +277,18 @@ async def test_drift_blocks_takeover_only_if_resource_identity_differs(tmp_path:
             result = await member.reloader.reload()
             assert result.accepted, result.text
             await until(lambda: b.agent.comm.peer_info()[ME].config_digest == a.digest)
-            for at_s in (start_s, start_s + LASTS_S):
-                await b.applying._compare(at_s)
+            for at_s in (start_s, start_s + DRIFT_AFTER_S):
+                await b.coordinator._compare_with_peers(at_s)
             assert b.agent.node.state.peers[ME].unlike == unlike, changed
 
 
 @on_loop
 async def test_activation_notice_states_version_and_origin(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
-        assert (await b.applying.apply(text + WEB, dry_run=False)).accepted
+    async with running_pair(tmp_path, text) as (a, b):
+        assert (await b.coordinator.apply(text + WEB, dry_run=False)).accepted
         a.file.write_text(text)
         assert (await a.reloader.reload()).accepted
-        assert [each.notice.text for each in told(a.agent, "config-loaded")] == [
+        assert [each.notice.text for each in notices_of_kind(a.agent, "config-loaded")] == [
             "version 2, applied on b to all nodes, is in force",
             "version 3, from this node's file, is in force",
         ]
@@ -291,17 +297,17 @@ async def test_activation_notice_states_version_and_origin(tmp_path: Path, text:
 @on_loop
 async def test_pending_restart_is_restored_after_agent_is_killed(tmp_path: Path, text: str) -> None:
     longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
-    async with both(tmp_path, text) as (a, _):
-        result = await a.applying.apply(longer, dry_run=False)
-        assert in_english(say("restart-for-config")) in result.text, result.text
-        await a.reloader.keep()
+    async with running_pair(tmp_path, text) as (a, _):
+        result = await a.coordinator.apply(longer, dry_run=False)
+        assert in_english(message("restart-for-config")) in result.text, result.text
+        await a.reloader.save_active()
     home = tmp_path / "a"
-    beginning = await asyncio.to_thread(begin_with, a.file, home / "state", "0.1.0")
-    assert (beginning.config.text, beginning.refused) == (text, "")
+    beginning = await asyncio.to_thread(select_startup_config, a.file, home / "state", "0.1.0")
+    assert (beginning.config.text, beginning.rejection_reason) == (text, "")
     agent = await make_agent(home, beginning.config)
     reloader = build_reloader(agent, beginning)
     async with running(agent):
-        await reloader.begin()
-        assert reloader.renewal.next is not None
-        assert reloader.renewal.next.text == longer
-        assert not told(agent, "config-refused")
+        await reloader.start()
+        assert reloader.rolling_restart.pending_config is not None
+        assert reloader.rolling_restart.pending_config.text == longer
+        assert not notices_of_kind(agent, "config-refused")

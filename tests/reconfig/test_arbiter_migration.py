@@ -29,7 +29,7 @@ async def test_former_arbiter_is_added_in_worker_thread(monkeypatch: pytest.Monk
     monkeypatch.setattr(arbiter_migration, "with_former_arbiter", lambda *_: threading.current_thread().name)
     context = make_context("a", with_arbiter("old"))
     migration = ArbiterMigration(context, SimpleNamespace(read=read), Unavailable())
-    assert await migration.with_former("new", "") not in {"new", threading.current_thread().name}
+    assert await migration.add_former_arbiter("new", "") not in {"new", threading.current_thread().name}
 
 
 @pytest.mark.parametrize("changed_meanwhile", [False, True])
@@ -51,7 +51,7 @@ async def test_former_arbiter_is_removed_in_worker_thread_unless_configuration_c
         return Result.done()
 
     monkeypatch.setattr(arbiter_migration, "without_former_arbiter", edit)
-    await ArbiterMigration(make_context("a", get_config=lambda: configs[-1]), Unavailable(), apply).go_on(
+    await ArbiterMigration(make_context("a", get_config=lambda: configs[-1]), Unavailable(), apply).advance(
         {}, 0
     )
     (thread,) = threads

@@ -5,83 +5,83 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.core.enums import PeerStanding
-from agent.core.phrases import say
-from tests.support.inside import ME, PEER, told
-from tests.support.members import DEAD_AFTER, WEB, Member, both, member, text
+from agent.core.phrases import message
+from tests.support.in_process_agent import ME, PEER, notices_of_kind
+from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_node, running_pair, text
 from tests.support.messages import fields, shows
 from tests.support.waiting import on_loop, until
 
 __all__ = ["text"]
 
 
-async def was_here(a: Member, home: Path, text: str) -> None:
+async def connect_and_stop_peer(a: InProcessNode, home: Path, text: str) -> None:
     """Start node b, let it connect to `a` as a peer that supports versioned configurations, and stop it."""
-    async with member(home, PEER, text):
-        await until(lambda: not a.agent.colleagues.why_silent(PEER))
-    await until_b_is_away(a)
+    async with running_node(home, PEER, text):
+        await until(lambda: not a.agent.rpc.unavailable_reason(PEER))
+    await until_b_is_down(a)
 
 
-async def until_b_is_away(a: Member) -> None:
+async def until_b_is_down(a: InProcessNode) -> None:
     """Wait until `a` considers b either left or lost. With a slow disk, b may exit without a goodbye."""
-    await until(lambda: a.parts.standing_of(PEER) is not PeerStanding.ALIVE)
+    await until(lambda: a.node_context.peer_status(PEER) is not PeerStanding.ALIVE)
 
 
 @on_loop
 async def test_returning_node_activates_missed_configuration(tmp_path: Path, text: str) -> None:
-    async with member(tmp_path / "a", ME, text) as a:
-        await was_here(a, tmp_path / "b", text)
-        result = await a.applying.apply(text + WEB, dry_run=False)
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await connect_and_stop_peer(a, tmp_path / "b", text)
+        result = await a.coordinator.apply(text + WEB, dry_run=False)
         assert fields(result, "apply-later") == {"node": "b"}
-        async with member(tmp_path / "b", PEER, text) as b:
+        async with running_node(tmp_path / "b", PEER, text) as b:
             await until(lambda: b.digest == a.digest, 30)
             assert b.file.read_text() == text + WEB
-            (loaded,) = told(b.agent, "config-loaded")
+            (loaded,) = notices_of_kind(b.agent, "config-loaded")
             assert fields(loaded, "config-in-force") == {
-                "which": say("version-applied", number=2, node="a", how=say("applied-while-away"))
+                "which": message("version-applied", number=2, node="a", how=message("applied-while-away"))
             }
 
 
 @on_loop
 async def test_apply_advises_manual_copy_for_peer_of_unknown_version(tmp_path: Path, text: str) -> None:
-    async with member(tmp_path / "a", ME, text) as a:  # Node a has never been connected to b.
-        result = await a.applying.apply(text + WEB, dry_run=False)
+    async with running_node(tmp_path / "a", ME, text) as a:  # Node a has never been connected to b.
+        result = await a.coordinator.apply(text + WEB, dry_run=False)
         assert result.accepted
         assert fields(result, "apply-later-by-hand") == {"node": "b", "source": str(a.file)}
 
 
 @on_loop
 async def test_only_explicit_apply_overwrites_manually_changed_file(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
-        assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
+    async with running_pair(tmp_path, text) as (a, b):
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).accepted
         applied = b.digest
         a.file.write_text(text)  # The operator reverts the file manually.
         assert (await a.reloader.reload()).accepted
         by_hand = a.digest
-        await a.applying._catch_up(PEER)
-        await b.applying._catch_up(ME)
+        await a.coordinator._catch_up(PEER)
+        await b.coordinator._catch_up(ME)
         assert (a.digest, b.digest) == (by_hand, applied)
         assert by_hand != applied
-        assert await b.applying.of(ME) == text
-        healed = await b.applying.apply(b.file.read_text(), dry_run=False)
+        assert await b.coordinator.fetch_text(ME) == text
+        healed = await b.coordinator.apply(b.file.read_text(), dry_run=False)
         assert healed.accepted, healed.text
         assert a.digest == b.digest == applied
-        assert by_hand in [each.digest for each in a.applying.versions.all()], "what was given up is kept"
+        assert by_hand in [each.digest for each in a.coordinator.versions.all()], "what was given up is kept"
 
 
 @on_loop
 async def test_apply_saves_copy_of_rejected_local_edits(tmp_path: Path, text: str) -> None:
     edited = f"{text}# an hour of work\n{WEB.replace('/bin/true', '/no/such')}"
-    async with member(tmp_path / "a", ME, text) as a:
-        await was_here(a, tmp_path / "b", text)
-        assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
-        async with member(tmp_path / "b", PEER, text) as b:
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await connect_and_stop_peer(a, tmp_path / "b", text)
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).accepted
+        async with running_node(tmp_path / "b", PEER, text) as b:
             b.file.write_text(edited)
             assert not (await b.reloader.reload()).accepted
-            await until(lambda: not b.agent.colleagues.why_silent(ME))
-            await b.applying._catch_up(ME)
+            await until(lambda: not b.agent.rpc.unavailable_reason(ME))
+            await b.coordinator._catch_up(ME)
             assert b.file.read_text() == edited, "nobody asked for another one"
-            await until(lambda: not a.agent.colleagues.why_silent(PEER))
-            applied = await a.applying.apply(text + WEB, dry_run=False)
+            await until(lambda: not a.agent.rpc.unavailable_reason(PEER))
+            applied = await a.coordinator.apply(text + WEB, dry_run=False)
             assert applied.accepted, applied.text
             edits = b.file.with_name("cluster.toml.replaced")
             assert shows(applied.text, "config-edits-saved", copy=edits)
@@ -92,15 +92,17 @@ async def test_apply_saves_copy_of_rejected_local_edits(tmp_path: Path, text: st
 @on_loop
 async def test_failed_catch_up_is_reported_once(tmp_path: Path, text: str) -> None:
     lacking = WEB.replace('remove = "/bin/true"', 'remove = "/bin/true"\nnode.b.restore = "/no/such"')
-    async with member(tmp_path / "a", ME, text) as a:
-        await was_here(a, tmp_path / "b", text)
-        assert (await a.applying.apply(text + lacking, dry_run=False)).accepted
-        async with member(tmp_path / "b", PEER, text) as b:
-            await until(lambda: not b.agent.colleagues.why_silent(ME))
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await connect_and_stop_peer(a, tmp_path / "b", text)
+        assert (await a.coordinator.apply(text + lacking, dry_run=False)).accepted
+        async with running_node(tmp_path / "b", PEER, text) as b:
+            await until(lambda: not b.agent.rpc.unavailable_reason(ME))
             for _ in range(3):
-                await b.applying._catch_up(ME)
-                b.applying._untaken = b.applying._untaken._replace(again_at=0.0)  # Skip the retry delay.
-            (refused,) = told(b.agent, "config-refused")
+                await b.coordinator._catch_up(ME)
+                b.coordinator._rejected_catch_up = b.coordinator._rejected_catch_up._replace(
+                    retry_at=0.0
+                )  # Skip the retry delay.
+            (refused,) = notices_of_kind(b.agent, "config-refused")
             assert fields(refused, "config-not-taken")["number"] == 2
             assert "/no/such" in refused.notice.text
             assert b.file.read_text() == text
@@ -108,41 +110,41 @@ async def test_failed_catch_up_is_reported_once(tmp_path: Path, text: str) -> No
 
 @on_loop
 async def test_returning_node_catches_up_on_version_reloaded_then_applied(tmp_path: Path, text: str) -> None:
-    async with member(tmp_path / "a", ME, text) as a:
-        await was_here(a, tmp_path / "b", text)
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await connect_and_stop_peer(a, tmp_path / "b", text)
         a.file.write_text(text + WEB)
         assert (await a.reloader.reload()).accepted
-        assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
-        async with member(tmp_path / "b", PEER, text) as b:
+        assert (await a.coordinator.apply(text + WEB, dry_run=False)).accepted
+        async with running_node(tmp_path / "b", PEER, text) as b:
             await until(lambda: b.digest == a.digest, 30)
 
 
 @on_loop
 async def test_catch_up_copies_comments_unless_node_has_local_comments(tmp_path: Path, text: str) -> None:
     one, two, own = (f"{text}# {each}" for each in ("one", "two", "b's own"))
-    async with member(tmp_path / "a", ME, text) as a:
+    async with running_node(tmp_path / "a", ME, text) as a:
         for away, applied, expected in ((text, one, one), (own, two, own)):
-            async with member(tmp_path / "b", PEER, text) as b:
+            async with running_node(tmp_path / "b", PEER, text) as b:
                 b.file.write_text(away)
                 assert (await b.reloader.reload()).accepted
-            await until_b_is_away(a)
-            assert (await a.applying.apply(applied, dry_run=False)).accepted
-            async with member(tmp_path / "b", PEER, text) as b:
-                await until(lambda b=b: not b.agent.colleagues.why_silent(ME))
-                await b.applying._compare(0.0)
+            await until_b_is_down(a)
+            assert (await a.coordinator.apply(applied, dry_run=False)).accepted
+            async with running_node(tmp_path / "b", PEER, text) as b:
+                await until(lambda b=b: not b.agent.rpc.unavailable_reason(ME))
+                await b.coordinator._compare_with_peers(0.0)
                 assert b.file.read_text() == expected
 
 
 @on_loop
 async def test_returning_node_schedules_restart_if_missed_change_needs_one(tmp_path: Path, text: str) -> None:
     longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
-    async with member(tmp_path / "a", ME, text) as a:
-        await was_here(a, tmp_path / "b", text)
-        assert (await a.applying.apply(longer, dry_run=False)).accepted
-    a.reloader.renewal.finish()
-    async with member(tmp_path / "a", ME, text) as a:
-        await until(lambda: told(a.agent, "in-service"))
-        async with member(tmp_path / "b", PEER, text) as b:
-            await until(lambda: b.reloader.renewal.next, 30)
-            assert b.reloader.renewal.next is not None
-            assert b.reloader.renewal.next.text == longer == b.file.read_text()
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await connect_and_stop_peer(a, tmp_path / "b", text)
+        assert (await a.coordinator.apply(longer, dry_run=False)).accepted
+    a.reloader.rolling_restart.finish()
+    async with running_node(tmp_path / "a", ME, text) as a:
+        await until(lambda: notices_of_kind(a.agent, "in-service"))
+        async with running_node(tmp_path / "b", PEER, text) as b:
+            await until(lambda: b.reloader.rolling_restart.pending_config, 30)
+            assert b.reloader.rolling_restart.pending_config is not None
+            assert b.reloader.rolling_restart.pending_config.text == longer == b.file.read_text()

@@ -12,10 +12,17 @@ from agent.config.errors import ConfigError
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
 from agent.daemon import build_reloader
-from agent.reconfig.active import keep
-from agent.reconfig.startup import begin_with
-from tests.reconfig.saved_config import VERSION, remember
-from tests.support.inside import PEER, make_agent, read_config, running, told, write_config
+from agent.reconfig.active import save_config
+from agent.reconfig.startup import select_startup_config
+from tests.reconfig.saved_registers import VERSION, save_registers
+from tests.support.in_process_agent import (
+    PEER,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
 from tests.support.waiting import on_loop, until
 
 FENCING = """
@@ -58,7 +65,7 @@ async def test_reload_rejects_world_readable_secret(tmp_path: Path, secret: Path
 def test_new_node_does_not_start_with_world_readable_secret(tmp_path: Path, secret: Path) -> None:
     path = with_fencing(tmp_path, secret)
     with pytest.raises(ConfigError, match=f"chmod 0400 {secret}"):
-        begin_with(path, tmp_path / "state", VERSION)
+        select_startup_config(path, tmp_path / "state", VERSION)
 
 
 def test_new_node_does_not_start_with_secret_of_another_user(tmp_path: Path, secret: Path) -> None:
@@ -67,33 +74,33 @@ def test_new_node_does_not_start_with_secret_of_another_user(tmp_path: Path, sec
     secret.chmod(0o400)
     os.chown(secret, 65_534, -1)
     with pytest.raises(ConfigError, match=f"chown root {secret}"):
-        begin_with(with_fencing(tmp_path, secret), tmp_path / "state", VERSION)
+        select_startup_config(with_fencing(tmp_path, secret), tmp_path / "state", VERSION)
 
 
 def test_restart_activates_fencing_only_once_secret_is_private(tmp_path: Path, secret: Path) -> None:
     before = read_config(write_config(tmp_path))
     (tmp_path / "state").mkdir()
-    keep(tmp_path / "state", before, 1.0)
+    save_config(tmp_path / "state", before, 1.0)
     path = with_fencing(tmp_path, secret, before.paths[0].port)
-    beginning = begin_with(path, tmp_path / "state", VERSION)
+    beginning = select_startup_config(path, tmp_path / "state", VERSION)
     assert beginning.config.digest == before.digest
-    assert f"chmod 0400 {secret}" in beginning.refused
+    assert f"chmod 0400 {secret}" in beginning.rejection_reason
     secret.chmod(0o400)
-    assert begin_with(path, tmp_path / "state", VERSION).config.fencing_levels
+    assert select_startup_config(path, tmp_path / "state", VERSION).config.fencing_levels
 
 
 @on_loop
 async def test_node_already_using_exposed_secret_starts_with_alarm(tmp_path: Path, secret: Path) -> None:
     path = with_fencing(tmp_path, secret)
     register = Register(hierarchy=HierarchyId("app"), term=1, owner=PEER)
-    await asyncio.to_thread(remember, tmp_path / "state", register)
-    beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)
+    await asyncio.to_thread(save_registers, tmp_path / "state", register)
+    beginning = await asyncio.to_thread(select_startup_config, path, tmp_path / "state", VERSION)
     assert beginning.config.fencing_levels
-    assert not beginning.refused
+    assert not beginning.rejection_reason
     agent = await make_agent(tmp_path, beginning.config)
     reloader = build_reloader(agent, beginning)
     async with running(agent):
-        await reloader.begin()
-        await until(lambda: told(agent, "unguarded"))
-        assert str(secret) in told(agent, "unguarded")[0].notice.text
+        await reloader.start()
+        await until(lambda: notices_of_kind(agent, "unguarded"))
+        assert str(secret) in notices_of_kind(agent, "unguarded")[0].notice.text
         assert (await reloader.reload()).accepted

@@ -26,7 +26,7 @@ def renamed_over(path: Path, text: str) -> None:
     beside.replace(path)
 
 
-def away_for_a_moment(path: Path, text: str) -> None:
+def deleted_and_recreated(path: Path, text: str) -> None:
     path.unlink()
     path.write_text(text)
 
@@ -36,19 +36,19 @@ def renamed_with_backup(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def in_another_folder(path: Path, text: str) -> None:
+def directory_recreated(path: Path, text: str) -> None:
     shutil.rmtree(path.parent)
     path.parent.mkdir()
     path.write_text(text)
 
 
-WAYS: list[Callable[[Path, str], None]] = [
-    *(in_place, renamed_over, away_for_a_moment, renamed_with_backup),
-    in_another_folder,
+WRITE_METHODS: list[Callable[[Path, str], None]] = [
+    *(in_place, renamed_over, deleted_and_recreated, renamed_with_backup),
+    directory_recreated,
 ]
 
 
-class Watched:
+class CountingWatch:
     """A `ConfigWatch` with a count of its callbacks."""
 
     def __init__(self, path: Path) -> None:
@@ -65,17 +65,17 @@ class Watched:
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_watcher, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(file_watcher, "QUIET_S", 0.02)
+    monkeypatch.setattr(file_watcher, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(file_watcher, "DEBOUNCE_S", 0.02)
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", WRITE_METHODS)
 @on_loop
 async def test_watcher_detects_every_write(tmp_path: Path, way: Callable[[Path, str], None]) -> None:
     path = tmp_path / "etc" / "cluster.toml"
     path.parent.mkdir()
     path.write_text("0")
-    watched = Watched(path)
+    watched = CountingWatch(path)
     with watched.watch:
         for round_ in range(3):
             way(path, f"{round_} and more")
@@ -85,10 +85,10 @@ async def test_watcher_detects_every_write(tmp_path: Path, way: Callable[[Path, 
 
 @on_loop
 async def test_watcher_detects_deleted_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_watcher, "AWAY_S", 0.02)
+    monkeypatch.setattr(file_watcher, "MISSING_GRACE_S", 0.02)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
-    watched = Watched(path)
+    watched = CountingWatch(path)
     with watched.watch:
         path.unlink()
         await watched.until_called()
@@ -109,7 +109,7 @@ async def test_watcher_detects_repointed_directory_symlink(tmp_path: Path) -> No
 
     switch(0)
     (home / "cluster.toml").symlink_to("..data/cluster.toml")
-    watched = Watched(home / "cluster.toml")
+    watched = CountingWatch(home / "cluster.toml")
     with watched.watch:
         for number in range(1, 4):
             switch(number)
@@ -126,7 +126,7 @@ async def test_watcher_follows_symlink_to_other_directory(tmp_path: Path) -> Non
     path = tmp_path / "etc" / "cluster.toml"
     path.symlink_to("../one/real.toml")
     (tmp_path / "link").symlink_to("etc")
-    watched = Watched(tmp_path / "link" / "cluster.toml")
+    watched = CountingWatch(tmp_path / "link" / "cluster.toml")
     with watched.watch:
         in_place(tmp_path / "one" / "real.toml", "other")
         await watched.until_called()
@@ -149,7 +149,7 @@ async def test_watcher_detects_change_of_timestamps_or_mode(
     """A chmod alone fixes a key file that was rejected because other users could read it."""
     path = tmp_path / "cluster.key"
     path.write_text("0")
-    watched = Watched(path)
+    watched = CountingWatch(path)
     with watched.watch:
         touch(path)
         await watched.until_called()
@@ -159,11 +159,11 @@ async def test_watcher_detects_change_of_timestamps_or_mode(
 async def test_closing_watcher_stops_its_thread_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file_watcher, "QUIET_S", 60.0)
+    monkeypatch.setattr(file_watcher, "DEBOUNCE_S", 60.0)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
     before = set(threading.enumerate())
-    watched = Watched(path)
+    watched = CountingWatch(path)
     with watched.watch:
         path.write_text("1")
     assert set(threading.enumerate()) <= before  # Unrelated threads may exit in the meantime.

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.reconfig.history import MOST, ConfigHistory, Version, Versions
-from tests.support.inside import ME, read_config, write_config
-from tests.support.members import text
+from agent.reconfig.history import MAX_VERSIONS, ConfigHistory, Version, Versions
+from tests.support.in_process_agent import ME, read_config, write_config
+from tests.support.in_process_pair import text
 from tests.support.messages import fields
 from tests.support.waiting import on_loop
 
@@ -24,8 +24,8 @@ async def test_history_is_not_overwritten_before_slow_load_completes(
     before.load()
     before.add(version(7))
     before.save()
-    monkeypatch.setattr("agent.reconfig.history.LOAD_AGAIN_S", 0.01)
-    monkeypatch.setattr("agent.reconfig.history.OPEN_S", 0.01)
+    monkeypatch.setattr("agent.reconfig.history.LOAD_RETRY_S", 0.01)
+    monkeypatch.setattr("agent.reconfig.history.LOAD_WAIT_S", 0.01)
     load, tries = book.versions.load, list[str]()
 
     def slow() -> None:
@@ -36,7 +36,7 @@ async def test_history_is_not_overwritten_before_slow_load_completes(
 
     monkeypatch.setattr(book.versions, "load", slow)
     config = read_config(write_config(tmp_path))
-    assert book.enter(config) == "a new configuration"
+    assert book.record(config) == "a new configuration"
     assert fields(await book.check_loaded(), "history-unreadable")
     await book.open(config)
     assert await book.check_loaded() is None
@@ -50,9 +50,9 @@ def version(number: int, text: str = "x") -> Version:
 def test_history_is_persisted_and_bounded_in_count_and_size(tmp_path: Path) -> None:
     versions = Versions(tmp_path / "configurations.json")
     versions.load()
-    for number in range(1, MOST + 10):
+    for number in range(1, MAX_VERSIONS + 10):
         versions.add(version(number))
-    assert [each.number for each in versions.all()] == list(range(10, MOST + 10))
+    assert [each.number for each in versions.all()] == list(range(10, MAX_VERSIONS + 10))
     versions.save()
     again = Versions(tmp_path / "configurations.json")
     again.load()

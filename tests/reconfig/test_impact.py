@@ -12,19 +12,19 @@ from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
 from agent.core.ids import Instant
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.state import Goal
 from agent.daemon import build_reloader
 from agent.reconfig import reload as module
 from agent.reconfig import validation
-from agent.reconfig.impact import moved_by, stranded_by, works
+from agent.reconfig.impact import describe_lost_replicas, describe_moves, is_working
 from agent.reconfig.reload import Reloader
 from tests.core.host import APP, CLUSTER, DB, ME, PEER, SPEC, Host
 from tests.core.peer_reports import standby
 from tests.core.reference import A, B, C
-from tests.core.replicated import begun, replicated
+from tests.core.replicated import replicated, running_mirror
 from tests.reconfig.config_edits import WEB, rewrite
-from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.in_process_agent import make_agent, notices_of_kind, read_config, running, write_config
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
@@ -49,11 +49,11 @@ def script(home: Path, name: str, text: str) -> Path:
     return path
 
 
-async def refusal(reloader: Reloader) -> str:
+async def rejection_on_save(reloader: Reloader) -> str:
     """Simulate saving the file, and return the reason for its rejection. Fail if it is accepted."""
-    await reloader.changed()
-    assert reloader.refused is not None
-    return reloader.refused.why
+    await reloader.handle_file_change()
+    assert reloader.rejection is not None
+    return reloader.rejection.reason
 
 
 @on_loop
@@ -64,34 +64,34 @@ async def test_file_is_rejected_if_check_exceeds_new_timeout(tmp_path: Path) -> 
     agent = await make_agent(tmp_path, read_config(path))
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, (f'"{slow}"', f'"{slow}"\nlimits.quick_check = "20ms"'))
-        assert "db works, and" in (why := await refusal(reloader))
+        assert "db works, and" in (why := await rejection_on_save(reloader))
         assert "its check isn't done within 20ms (limits.quick_check)" in why
         rewrite(tmp_path, (f'"{slow}"', f'"{hangs}"'), ('"20ms"', '"300ms"'))
-        assert "its check isn't done within 300ms" in await refusal(reloader)
+        assert "its check isn't done within 300ms" in await rejection_on_save(reloader)
         rewrite(tmp_path, (f'"{hangs}"', f'"{slow}"'), ('"300ms"', '"10s"'))
         assert (await reloader.reload()).accepted
-        assert not told(agent, "resource-failed")
+        assert not notices_of_kind(agent, "resource-failed")
 
 
 @on_loop
 async def test_validation_waits_for_slow_check_beyond_response_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "ANSWER_S", 0.1)
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 0.1)
     fails = script(tmp_path, "fails", "sleep 0.5; exit 1")
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, (CHECK, f'quick_check = "{fails}"'))
         for text in (None, (tmp_path / "cluster.toml").read_text()):
             would = await reloader.preview(text)
             assert "with its new parameters its check fails" in would.text, "a slow check is waited for"
-        assert (await reloader.reload()).message == say("reload-in-progress")
-        await until(lambda: reloader.refused is not None)
-        assert not told(agent, "config-loaded")
+        assert (await reloader.reload()).message == message("reload-in-progress")
+        await until(lambda: reloader.rejection is not None)
+        assert not notices_of_kind(agent, "config-loaded")
 
 
 @pytest.mark.parametrize(
@@ -119,12 +119,12 @@ async def test_timeout_shorter_than_action_duration_is_rejected(
     agent = await make_agent(tmp_path, read_config(path))
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, (f'"{check}"', f'"{check}"\nlimits = {{ {limits} }}'))
-        assert why in await refusal(reloader)
+        assert why in await rejection_on_save(reloader)
         rewrite(tmp_path, (limits, 'restore = "10s", remove = "5s"'))
-        await reloader.changed()
-        assert reloader.refused is None
+        await reloader.handle_file_change()
+        assert reloader.rejection is None
 
 
 @on_loop
@@ -134,10 +134,10 @@ async def test_failing_new_check_is_accepted_if_hierarchy_is_already_down(tmp_pa
     agent = await make_agent(tmp_path, read_config(path))
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "nowhere-to-go"))
+        await until(lambda: notices_of_kind(agent, "nowhere-to-go"))
         rewrite(tmp_path, (CHECK, 'quick_check = "/bin/false"'))
-        await reloader.changed()
-        assert reloader.refused is None
+        await reloader.handle_file_change()
+        assert reloader.rejection is None
 
 
 @on_loop
@@ -149,36 +149,39 @@ async def test_resource_with_changed_monitoring_is_checked_on_save(
     rewrite(tmp_path, (CHECK, f'quick_check = "{check}"\ncheck_interval = "1h"'))
     agent = await make_agent(tmp_path, read_config(path))
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         before = looks.read_text()
         rewrite(tmp_path, ('"1h"', '"1h"\nlimits.quick_check = "30s"'))
-        await build_reloader(agent).changed()
+        await build_reloader(agent).handle_file_change()
         await until(lambda: looks.read_text() != before)
 
 
 def test_resource_found_running_counts_as_working_before_adoption() -> None:
     host = Host()
-    host.happens(Stopping(Instant(host.now)))
+    host.handle_event(Stopping(Instant(host.now)))
     at = Instant(host.now + 1_000)
     node = Node.starting(ME, CLUSTER, host.disk, at, same_boot=True)
     checks = [each for each in node.step(Tick(at)) if isinstance(each, StartAction)]
-    assert not works(node, APP), "nobody has looked"
+    assert not is_working(node, APP), "nobody has looked"
     for each in checks:
         node.step(ActionFinished(at, each.id, Outcome.OK))
     assert node.state.hierarchies[DB].goal is Goal.PROBE, "the disk hasn't taken that it goes on"
-    assert works(node, APP)
+    assert is_working(node, APP)
 
 
 def test_new_node_order_predicts_move_with_automatic_switchback() -> None:
     host = Host()
-    host.peer_says(standby())
+    host.receive_peer_report(standby())
     other_order = replace(SPEC, nodes=(PEER, ME), switchback=Switchback.AUTOMATIC)
     changed = replace(CLUSTER, hierarchies=(other_order,))
-    assert moved_by(host.node, changed) == ["db moves to b (switchback is automatic)"]
-    assert moved_by(host.node, replace(CLUSTER, hierarchies=(replace(other_order, nodes=(ME, PEER)),))) == []
+    assert describe_moves(host.node, changed) == ["db moves to b (switchback is automatic)"]
+    assert (
+        describe_moves(host.node, replace(CLUSTER, hierarchies=(replace(other_order, nodes=(ME, PEER)),)))
+        == []
+    )
     alone = Host()
-    alone.peer_says(standby(fit=False))
-    assert moved_by(alone.node, changed) == []
+    alone.receive_peer_report(standby(eligible=False))
+    assert describe_moves(alone.node, changed) == []
 
 
 @on_loop
@@ -190,9 +193,9 @@ async def test_change_that_moves_hierarchy_needs_explicit_reload(
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, ('nodes = ["a", "b"]', 'nodes = ["b", "a"]\nswitchback = "automatic"'))
-        assert english("saving-moves-nothing", clauses="app moves to b") in await refusal(reloader)
+        assert english("saving-moves-nothing", clauses="app moves to b") in await rejection_on_save(reloader)
         assert "app moves to b" in (await reloader.preview()).text
         assert (await reloader.reload()).text.endswith("; app moves to b")
 
@@ -209,17 +212,19 @@ async def test_change_that_stops_pool_instance_needs_explicit_reload(tmp_path: P
     agent = await make_agent(tmp_path, read_config(path))
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, ('["w1", "w2"]\nleast', '["w1"]\nleast'))
-        assert english("saving-stops-no-pool", clauses="pool shop ends on w2") in await refusal(reloader)
+        assert english("saving-stops-no-pool", clauses="pool shop ends on w2") in await rejection_on_save(
+            reloader
+        )
         rewrite(tmp_path, ("pool.shop", "pool.store"))
-        assert "pool shop ends on w1, w2" in await refusal(reloader)
+        assert "pool shop ends on w1, w2" in await rejection_on_save(reloader)
         assert "pool shop ends on w1, w2" in (await reloader.preview()).text
         assert (await reloader.reload()).accepted
 
 
 @pytest.mark.parametrize(("copies", "refused"), [((A,), True), ((A, C), False)])
 def test_removing_last_in_sync_replica_is_rejected(copies: tuple[str, ...], refused: bool) -> None:
-    world = begun(nodes=(A, B, C), copies=copies)
+    world = running_mirror(nodes=(A, B, C), replicas=copies)
     after = replace(world.cluster, hierarchies=(replicated(nodes=(B, C)),))
-    assert ("in sync (db-01)" in "".join(stranded_by(world.node(B), after))) is refused
+    assert ("in sync (db-01)" in "".join(describe_lost_replicas(world.node(B), after))) is refused

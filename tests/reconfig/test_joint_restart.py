@@ -1,31 +1,31 @@
 """Tests when an owner depends on a voter's vote, so that the two must restart together.
 
-tests/cluster/reconfig/test_needed_votes.py tests the joint restart itself.
+tests/cluster/reconfig/test_joint_restart.py tests the joint restart itself.
 """
 
 import pytest
 
 from agent.core.enums import Quorum
-from agent.reconfig.joint_restart import VoteNeed, need_of
+from agent.reconfig.joint_restart import VoteNeed, vote_need
 from tests.core.reference import A, B, C, running
 
 
 @pytest.mark.parametrize("arbiter", [False, True])
 def test_owner_needs_second_vote_once_third_node_is_dead(arbiter: bool) -> None:
     world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), arbiter=arbiter)
-    assert need_of(world.node(A).parts, B) is VoteNeed.SPARES_IT
+    assert vote_need(world.node(A).context, B) is VoteNeed.SPARES_IT
     world.power_off(C)
     world.run(10_000)
-    assert need_of(world.node(A).parts, B) is VoteNeed.NEEDS_IT
-    assert need_of(world.node(B).parts, A) is VoteNeed.SPARES_IT
+    assert vote_need(world.node(A).context, B) is VoteNeed.NEEDS_IT
+    assert vote_need(world.node(B).context, A) is VoteNeed.SPARES_IT
 
 
 def test_owner_needs_peer_vote_while_arbiter_is_unavailable() -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
-    assert need_of(world.node(A).parts, B) is VoteNeed.SPARES_IT
+    assert vote_need(world.node(A).context, B) is VoteNeed.SPARES_IT
     world.arbiter.away = True
     world.run(60_000)
-    assert need_of(world.node(A).parts, B) is VoteNeed.NEEDS_IT
+    assert vote_need(world.node(A).context, B) is VoteNeed.NEEDS_IT
 
 
 def test_owner_with_full_disk_blocks_restart_of_needed_voter() -> None:
@@ -35,4 +35,4 @@ def test_owner_with_full_disk_blocks_restart_of_needed_voter() -> None:
     world.crash(A)
     world.start(A)  # An agent writes its state at startup.
     world.run(10_000)
-    assert need_of(world.node(A).parts, B) is VoteNeed.CANT_STOP
+    assert vote_need(world.node(A).context, B) is VoteNeed.CANT_STOP

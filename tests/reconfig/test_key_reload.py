@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from agent.comm.keys import KEY_BYTES, Keyring
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.daemon import build_reloader
-from tests.support.inside import KEY, make_agent, running, told
+from tests.support.in_process_agent import KEY, make_agent, notices_of_kind, running
 from tests.support.messages import fields, shows
 from tests.support.waiting import on_loop
 
@@ -30,13 +30,13 @@ async def test_changed_key_file_is_activated_and_reported_by_key_ids(tmp_path: P
     async with running(agent):
         for keys in ((KEY, new), (new, KEY), (new,)):
             write_keys(tmp_path, *keys)
-            await reloader.changed()
+            await reloader.handle_file_change()
             assert agent.comm.key_ids == Keyring(keys).ids
-        assert [each.notice.phrase for each in told(agent, "config-loaded")] == [
-            say("keys-in-force", keys=str(Keyring(keys))) for keys in ((KEY, new), (new, KEY), (new,))
+        assert [each.notice.phrase for each in notices_of_kind(agent, "config-loaded")] == [
+            message("keys-in-force", keys=str(Keyring(keys))) for keys in ((KEY, new), (new, KEY), (new,))
         ]
-        await reloader.changed()
-        assert len(told(agent, "config-loaded")) == 3, "what says the same is no reload"
+        await reloader.handle_file_change()
+        assert len(notices_of_kind(agent, "config-loaded")) == 3, "what says the same is no reload"
 
 
 @on_loop
@@ -56,9 +56,9 @@ async def test_invalid_key_file_is_rejected_without_disclosing_its_contents(tmp_
         assert shows(result.text, "keys-missing", path=path)
         assert shows(result.text.partition("\n")[0], "changed-nothing"), "the configuration is another matter"
         assert agent.comm.key_ids == before
-        refused = told(agent, "config-refused")
+        refused = notices_of_kind(agent, "config-refused")
         assert len(refused) == 4
-        assert all(fields(each, "about")["what"] == say("keys-stay") for each in refused)
+        assert all(fields(each, "about")["what"] == message("keys-stay") for each in refused)
         assert not any("0202" in each.notice.text for each in refused)
         write_keys(tmp_path, KEY)
         assert (await reloader.reload()).accepted
@@ -92,7 +92,7 @@ async def test_reload_is_rejected_if_reading_new_key_file_times_out(
 
     async with running(agent):
         path.write_text(path.read_text().replace("cluster.key", "other.key"))
-        monkeypatch.setattr("agent.reconfig.validation.cut_off_by", fail)
+        monkeypatch.setattr("agent.reconfig.validation.connectivity_errors", fail)
         result = await reloader.reload()
         assert not result.accepted
         assert "other.key: the disk didn't answer" in result.text

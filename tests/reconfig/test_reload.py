@@ -15,18 +15,26 @@ from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.daemon import build_reloader
 from agent.reconfig import reload as module
 from agent.reconfig import validation
-from agent.reconfig.active import KEYS, keep, read_kept
+from agent.reconfig.active import SAVED_KEYS_FILE, read_saved_config, save_config
 from agent.reconfig.reload import Reloader
 from agent.reconfig.startup import StartupConfig
 from agent.runtime.result import Result, Status
 from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
 from tests.reconfig.config_edits import WEB, rewrite
-from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
+from tests.support.in_process_agent import (
+    ME,
+    NAME,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
 from tests.support.messages import english, fields
 from tests.support.waiting import on_loop, until
 
@@ -36,7 +44,7 @@ async def test_valid_change_is_activated_and_reported(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         assert fields(await reloader.reload(), "changed-nothing")
         loaded_time, digest = reloader.loaded_time, agent.config.digest
         write_config(tmp_path, port=port, more=WEB)
@@ -46,9 +54,9 @@ async def test_valid_change_is_activated_and_reported(tmp_path: Path) -> None:
         assert digest not in result.text
         assert WEB in agent.config.text
         assert reloader.loaded_time > loaded_time
-        assert told(agent, "config-loaded")
+        assert notices_of_kind(agent, "config-loaded")
         assert [each.tag for each in agent.node.state.cluster.hierarchies[0].resources] == ["db", "web"]
-        await until(lambda: agent.node and agent.node.parts.machines[NAME].all_active)
+        await until(lambda: agent.node and agent.node.context.machines[NAME].all_active)
 
 
 @on_loop
@@ -63,7 +71,7 @@ async def test_invalid_file_is_rejected_with_all_errors_and_changes_nothing(tmp_
         assert "hierarchies" in result.text
         assert f"{path}:" in result.text
         assert agent.config is before
-        (refused,) = told(agent, "config-refused")
+        (refused,) = notices_of_kind(agent, "config-refused")
         assert refused.notice.text == english("about", what=english("config-stays"), why=result.text)
         for broken in (b"", b"[", b"\xff\xfe"):
             path.write_bytes(broken)
@@ -75,9 +83,9 @@ async def test_invalid_file_is_rejected_with_all_errors_and_changes_nothing(tmp_
         assert fields(await reloader.reload(), "changed-nothing")
 
 
-def is_refused(reloader: Reloader, why: str = "") -> bool:
+def is_rejected(reloader: Reloader, reason: str = "") -> bool:
     """Return whether the reloader reports the file as rejected, with `reason` in its explanation."""
-    return reloader.refused is not None and why in reloader.refused.why
+    return reloader.rejection is not None and reason in reloader.rejection.reason
 
 
 @on_loop
@@ -94,17 +102,17 @@ async def test_hierarchy_rename_is_rejected_until_out_of_service(tmp_path: Path)
     agent = await make_agent(tmp_path)
     before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
         result = await reloader.reload()
         assert not result.accepted
         assert "app is in service on a, and the new configuration calls it shop" in result.text
         assert agent.config is before
-        assert is_refused(reloader, result.text)
+        assert is_rejected(reloader, result.text)
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
-        await until(lambda: told(agent, "out-of-service"))
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
         assert (await reloader.reload()).accepted
-        assert not is_refused(reloader)
+        assert not is_rejected(reloader)
         rewrite(tmp_path, ('"inside"', '"outside"'), ('"50ms"', '"60ms"'))
         result = await reloader.reload()
         assert "cluster.name changed" in result.text
@@ -116,9 +124,9 @@ async def test_stopping_agent_does_not_reload(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
-        await until(lambda: told(agent, "out-of-service"))
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
         rewrite(tmp_path, ('id = "x"', 'id = "z"'))
         agent.feed(Stopping(boottime_ms()))
         assert fields(await reloader.reload(), "reload-while-stopping") == {}
@@ -140,24 +148,24 @@ async def test_reload_is_rolled_back_if_hierarchy_starts_during_save(
     agent = await make_agent(tmp_path)
     reloader, before = build_reloader(agent), agent.config
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
-        await until(lambda: told(agent, "out-of-service"))
-        keep = reloader._keep
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
+        keep = reloader._save
 
         async def slowly(config: Config) -> None:
             await keep(config)
             if config is not before:
                 await agent.command(BringInService(hierarchy=NAME, node=ME))
-                await until(lambda: len(told(agent, "in-service")) == 2)
+                await until(lambda: len(notices_of_kind(agent, "in-service")) == 2)
 
-        monkeypatch.setattr(reloader, "_keep", slowly)
+        monkeypatch.setattr(reloader, "_save", slowly)
         rewrite(tmp_path, (was, now))
         result = await reloader.reload()
         assert not result.accepted
         assert why in result.text
         assert agent.config is before
-        kept = read_kept(tmp_path / "state")
+        kept = read_saved_config(tmp_path / "state")
         assert kept is not None
         assert kept.text == before.text
 
@@ -167,15 +175,15 @@ async def test_changed_check_script_must_pass_and_restarts_nothing(tmp_path: Pat
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
-        done = len(told(agent, "action-finished"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
+        done = len(notices_of_kind(agent, "action-finished"))
         rewrite(tmp_path, ('quick_check = "/bin/true"', 'quick_check = "/bin/false"'))
         refused = (await reloader.reload()).text
         assert "with its new parameters its check fails" in refused
         assert "if db really doesn't work: kage stop db --above" in refused
         rewrite(tmp_path, ('quick_check = "/bin/false"', 'quick_check = "/bin/echo"\ninfo = "other"'))
         assert (await reloader.reload()).accepted
-        assert len(told(agent, "action-finished")) == done
+        assert len(notices_of_kind(agent, "action-finished")) == done
 
 
 @on_loop
@@ -183,23 +191,23 @@ async def test_only_explicit_reload_restarts_changed_resource(tmp_path: Path) ->
     agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     reloader, before = build_reloader(agent), agent.config
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
-        mark = len(told(agent, "action-finished"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
+        mark = len(notices_of_kind(agent, "action-finished"))
         rewrite(tmp_path, ('id = "y"', 'id = "z"'))
-        await reloader.changed()
+        await reloader.handle_file_change()
         assert agent.config is before
-        assert is_refused(reloader, english("saving-stops-no-resource", tags="web"))
+        assert is_rejected(reloader, english("saving-stops-no-resource", tags="web"))
         preview = await reloader.preview()
         assert fields(preview, "would-restart") == {"tags": ["web"]}
         assert agent.config is before
         result = await reloader.reload()
         assert result.accepted
         assert fields(result, "resources-restarted") == {"tags": ["web"]}
-        await until(lambda: len(told(agent, "action-finished")) == mark + 2)
-        done = told(agent, "action-finished")[mark:]
+        await until(lambda: len(notices_of_kind(agent, "action-finished")) == mark + 2)
+        done = notices_of_kind(agent, "action-finished")[mark:]
         assert [(each.notice.tag, each.notice.phrase) for each in done] == [
-            ("web", say("action-ended", action="remove", outcome=say("outcome-ok"))),
-            ("web", say("action-ended", action="restore", outcome=say("outcome-ok"))),
+            ("web", message("action-ended", action="remove", outcome=message("outcome-ok"))),
+            ("web", message("action-ended", action="restore", outcome=message("outcome-ok"))),
         ]
 
 
@@ -208,13 +216,13 @@ async def test_missing_script_is_rejected_once_before_activation(tmp_path: Path)
     agent = await make_agent(tmp_path)
     reloader, before = build_reloader(agent), agent.config
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         write_config(tmp_path, port=agent.config.paths[0].port, more=WEB.replace("/bin/true", "/opt/strat"))
-        await reloader.changed()
-        assert is_refused(reloader, "web: /opt/strat: No such file or directory")
+        await reloader.handle_file_change()
+        assert is_rejected(reloader, "web: /opt/strat: No such file or directory")
         assert agent.config is before
-        await reloader.changed()
-        assert len(told(agent, "config-refused")) == 1, "the same refusal is told once"
+        await reloader.handle_file_change()
+        assert len(notices_of_kind(agent, "config-refused")) == 1, "the same refusal is told once"
 
 
 @on_loop
@@ -231,11 +239,11 @@ async def test_reload_is_rejected_when_disk_read_times_out(
     monkeypatch.setattr(validation, "read_text", hang)
     async with running(agent):
         # Shorten the timeout only while the disk hangs.
-        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):
+        with patch.object(reloader._disk._runner, "_timeout_s", 0.05):
             assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
-        await reloader.changed()
+        await reloader.handle_file_change()
         back.set()
-        await until(lambda: not reloader._disk.under_way)
+        await until(lambda: not reloader._disk.pending_count)
         assert (await reloader.reload()).accepted
 
 
@@ -248,21 +256,21 @@ async def test_late_write_of_rejected_configuration_is_reverted(
 
     async def impatiently(config: Config) -> None:
         # Shorten the timeout only while the disk hangs.
-        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):
-            await Reloader._keep(reloader, config)
+        with patch.object(reloader._disk._runner, "_timeout_s", 0.05):
+            await Reloader._save(reloader, config)
 
     def hang(directory: Path, config: Config, accepted_time: float) -> None:
         back.wait(30)
-        keep(directory, config, accepted_time)
+        save_config(directory, config, accepted_time)
 
-    monkeypatch.setattr(module, "keep", hang)
-    monkeypatch.setattr(reloader, "_keep", impatiently)
+    monkeypatch.setattr(module, "save_config", hang)
+    monkeypatch.setattr(reloader, "_save", impatiently)
     async with running(agent):
         write_config(tmp_path, port=before.paths[0].port, more=WEB)
         assert fields(await reloader.reload(), "config-unsavable")
         back.set()
-        await until(lambda: not reloader._disk.under_way)
-        kept = read_kept(tmp_path / "state")
+        await until(lambda: not reloader._disk.pending_count)
+        kept = read_saved_config(tmp_path / "state")
         assert kept is not None
         assert kept.text == before.text
 
@@ -272,12 +280,12 @@ async def test_unchanged_file_triggers_no_reload(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
-        await reloader.changed()
-        assert not told(agent, "config-loaded")
+        await reloader.handle_file_change()
+        assert not notices_of_kind(agent, "config-loaded")
         write_config(tmp_path, port=port, more=WEB)
-        await reloader.changed()
-        assert len(told(agent, "config-loaded")) == 1
-        assert reloader.refused is None
+        await reloader.handle_file_change()
+        assert len(notices_of_kind(agent, "config-loaded")) == 1
+        assert reloader.rejection is None
 
 
 @on_loop
@@ -291,15 +299,15 @@ async def test_later_apply_cancels_pending_restart(
     reloader = build_reloader(agent, StartupConfig(agent.config, "not by a restart alone", refused_digest))
     async with running(agent):
         for later in (before, f"{before}# another word", before + WEB):
-            assert (await reloader.apply(slower)) == Result(Status.PENDING, say("restart-for-config"))
-            assert reloader.renewal.next is not None
+            assert (await reloader.apply(slower)) == Result(Status.PENDING, message("restart-for-config"))
+            assert reloader.rolling_restart.pending_config is not None
             early = await reloader.preview(slower + WEB)
             assert fields(early, "restart-pending") == {
                 "digest": refused_digest,
-                "then": say("retry-after-restart"),
+                "then": message("retry-after-restart"),
             }
             assert (await reloader.apply(later)).accepted
-            assert reloader.renewal.next is None
+            assert reloader.rolling_restart.pending_config is None
         (tmp_path / "cluster.toml").write_text(slower)
         assert "not by a restart alone" in (await reloader.reload()).text
 
@@ -313,16 +321,16 @@ async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
     slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
     reloader = build_reloader(agent)
     async with running(agent):
-        await reloader.keep()
+        await reloader.save_active()
         assert (await reloader.apply(slower)).accepted
     with monkeypatch.context() as patched:
-        patched.setattr("agent.reconfig.active.replace_file", full)
-        reloader.renewal.finish()
+        patched.setattr("agent.reconfig.active.replace_file", raise_disk_full)
+        reloader.rolling_restart.finish()
     for text in (before, slower):
-        kept = read_kept(agent.state_dir)
+        kept = read_saved_config(agent.state_dir)
         assert kept is not None
         assert kept.text == text
-        reloader.renewal.finish()
+        reloader.rolling_restart.finish()
 
 
 @pytest.mark.parametrize(
@@ -337,24 +345,24 @@ async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
 async def test_restart_is_deferred_if_it_would_disrupt_newly_started_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
 ) -> None:
-    monkeypatch.setattr("agent.reconfig.rolling_restart.TELL_AFTER_S", 0.0)
+    monkeypatch.setattr("agent.reconfig.rolling_restart.WARN_AFTER_S", 0.0)
     agent = await make_agent(tmp_path)
     before, reloader = agent.config.text, build_reloader(agent)
     async with running(agent):
-        await reloader.keep()
-        await until(lambda: told(agent, "in-service"))
+        await reloader.save_active()
+        await until(lambda: notices_of_kind(agent, "in-service"))
         await agent.command(TakeOutOfService(hierarchy=NAME))
-        await until(lambda: not reloader.judge.active())
+        await until(lambda: not reloader.validator.active_resources())
         changed = before.replace(*change).replace('"50ms"', '"60ms"')
-        assert (await reloader.apply(changed)) == Result(Status.PENDING, say("restart-for-config"))
+        assert (await reloader.apply(changed)) == Result(Status.PENDING, message("restart-for-config"))
         await agent.command(BringInService(hierarchy=NAME, node=ME))
-        await until(lambda: len(told(agent, "in-service")) == 2)
-        waiting = asyncio.create_task(reloader.renewal.run())
-        await until(lambda: told(agent, "config-refused") or waiting.done())
+        await until(lambda: len(notices_of_kind(agent, "in-service")) == 2)
+        waiting = asyncio.create_task(reloader.rolling_restart.run())
+        await until(lambda: notices_of_kind(agent, "config-refused") or waiting.done())
         assert waiting.cancel()
-        assert why in told(agent, "config-refused")[0].notice.text
-    reloader.renewal.finish()  # As if the agent had been stopped externally.
-    kept = read_kept(agent.state_dir)
+        assert why in notices_of_kind(agent, "config-refused")[0].notice.text
+    reloader.rolling_restart.finish()  # As if the agent had been stopped externally.
+    kept = read_saved_config(agent.state_dir)
     assert kept is not None
     assert kept.text == before
 
@@ -365,10 +373,10 @@ async def test_apply_and_wait_returns_final_result_despite_response_timeout(
 ) -> None:
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
-    monkeypatch.setattr(module, "ANSWER_S", 0.0)
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 0.0)
     async with running(agent):
-        assert (await reloader.apply("[")).message == say("reload-in-progress")
-        assert not (await reloader.take_up("[")).accepted
+        assert (await reloader.apply("[")).message == message("reload-in-progress")
+        assert not (await reloader.apply_and_wait("[")).accepted
 
 
 @on_loop
@@ -377,8 +385,8 @@ async def test_oversized_file_is_rejected_without_being_read(tmp_path: Path) -> 
     reloader = build_reloader(agent)
     async with running(agent):
         os.truncate(tmp_path / "cluster.toml", 1 << 40)
-        await reloader.changed()
-        assert is_refused(reloader, "is larger than 1 MiB")
+        await reloader.handle_file_change()
+        assert is_rejected(reloader, "is larger than 1 MiB")
 
 
 @on_loop
@@ -387,22 +395,25 @@ async def test_deleted_file_is_reported_once_until_restored(tmp_path: Path) -> N
     reloader = build_reloader(agent)
     async with running(agent):
         for name, refused in (
-            ("cluster.toml", lambda: reloader.refused),
-            ("cluster.key", lambda: reloader.key_file.refused),
+            ("cluster.toml", lambda: reloader.rejection),
+            ("cluster.key", lambda: reloader.key_file.rejection),
         ):
             (tmp_path / name).rename(tmp_path / "away")
             for _ in range(2):
-                await reloader.changed()
+                await reloader.handle_file_change()
             assert refused() is not None
             (tmp_path / "away").rename(tmp_path / name)
-            await reloader.changed()
+            await reloader.handle_file_change()
             assert refused() is None
-        configuration, keys = (each.notice.text for each in told(agent, "config-refused"))
+        configuration, keys = (each.notice.text for each in notices_of_kind(agent, "config-refused"))
         assert f"{tmp_path}/cluster.toml: doesn't exist" in configuration
-        assert english("keys-missing", path=tmp_path / "cluster.key", copy=tmp_path / "state" / KEYS) in keys
+        assert (
+            english("keys-missing", path=tmp_path / "cluster.key", copy=tmp_path / "state" / SAVED_KEYS_FILE)
+            in keys
+        )
 
 
-def full(_path: Path, _content: bytes) -> None:
+def raise_disk_full(_path: Path, _content: bytes) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
@@ -414,12 +425,12 @@ async def test_full_disk_warning_lasts_until_active_configuration_is_saved(
     reloader = build_reloader(agent)
     async with running(agent):
         with monkeypatch.context() as patched:
-            patched.setattr("agent.reconfig.active.replace_file", full)
+            patched.setattr("agent.reconfig.active.replace_file", raise_disk_full)
             for _ in range(2):
-                await reloader.begin()
-            assert f"{tmp_path}/state: No space left" in reloader.unkept
-            assert len(told(agent, "store-failed")) == 1
-        await reloader.keep()
-        assert reloader.unkept == ""
-        assert len(told(agent, "store-mended")) == 1
-        assert read_kept(tmp_path / "state") is not None
+                await reloader.start()
+            assert f"{tmp_path}/state: No space left" in reloader.save_error
+            assert len(notices_of_kind(agent, "store-failed")) == 1
+        await reloader.save_active()
+        assert reloader.save_error == ""
+        assert len(notices_of_kind(agent, "store-mended")) == 1
+        assert read_saved_config(tmp_path / "state") is not None

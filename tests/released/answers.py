@@ -56,20 +56,20 @@ def answers(scratch: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     )
     journal = HERE / "cb45064" / "state" / "journal" / "journal-0.jsonl"
     yield "replay", run(f"replay {journal}", scratch)
-    for lines, agent in ((LOOKING, looked_at()), (ASKING, asked())):
+    for lines, agent in ((LOOKING, agent_for_queries()), (ASKING, agent_for_commands())):
         with served(agent, scratch / "agent.sock"):
             for line in lines:
                 yield line, run(line, scratch)
 
 
-def looked_at() -> FakeAgent:
+def agent_for_queries() -> FakeAgent:
     """Return a fake agent whose status, events and timelines have a value in every field."""
     agent = FakeAgent(filled(StatusReport))
-    agent.events_kept, agent.timelines_kept = [filled(EventView)], [filled(TimelineReport)]
+    agent.stored_events, agent.stored_timelines = [filled(EventView)], [filled(TimelineReport)]
     return agent
 
 
-def asked() -> FakeAgent:
+def agent_for_commands() -> FakeAgent:
     """Return a fake agent for the reference cluster with its mirror, on which commands can operate."""
     agent = FakeAgent(mirrored("db-01", "db-02"))
     details = msgspec.json.encode(filled(MirrorDetails)).decode()

@@ -16,18 +16,18 @@ ROOT = Path(__file__).parents[2]
 # The commits of the releases, oldest first. Each has a directory of recordings next to this file.
 RELEASED = ("cb45064", "7f8967e2")
 FIRST_RELEASE, *LATER_RELEASES = RELEASED  # The first has no peer RPC, pools or configuration history.
-_PARTS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
+_PATHSPECS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
 
 
-class NotThere(Exception):
+class ReleaseNotFoundError(Exception):
     """The git clone lacks the commit of a release. The message says how to fetch it."""
 
 
-def require(commit: str) -> None:
+def require_commit(commit: str) -> None:
     """Raise `ReleaseNotFoundError` if the git clone lacks `commit`."""
     argv = ("git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}")
     if subprocess.run(argv, capture_output=True, timeout=60, check=False).returncode != 0:
-        raise NotThere(
+        raise ReleaseNotFoundError(
             f"this clone has no commit {commit}, a release that the compatibility tests need. "
             "Run `git fetch --unshallow` to get it."
         )
@@ -43,16 +43,16 @@ def checkout(commit: str) -> Path:
     folder = ROOT / "build" / "releases" / commit
     if folder.exists():
         return folder
-    require(commit)
+    require_commit(commit)
     archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", "--format=tar", commit, *_PARTS],
+        ["git", "-C", ROOT, "archive", "--format=tar", commit, *_PATHSPECS],
         check=True, stdout=subprocess.PIPE, timeout=60,
     ).stdout  # fmt: skip
     folder.parent.mkdir(parents=True, exist_ok=True)
     staging = folder.with_name(f"{commit}.{os.getpid()}")
     staging.mkdir()  # Extract with tar, because `tarfile` in Debian 12's Python has no extraction filters.
     subprocess.run(["tar", "-x", "-C", staging], input=archive, check=True, timeout=60)
-    _name_itself(staging, commit)
+    _write_dist_info(staging, commit)
     try:
         staging.rename(folder)
     except OSError:  # Another process extracted the release first.
@@ -66,12 +66,12 @@ def recorded(commit: str, name: str) -> dict[str, Any]:
     return found
 
 
-def on_path(commit: str) -> dict[str, str]:
+def release_environment(commit: str) -> dict[str, str]:
     """Return the environment variables that make Python import the release's code. Python also needs -P."""
     return {"PYTHONPATH": str(checkout(commit))}
 
 
-def _name_itself(folder: Path, commit: str) -> None:
+def _write_dist_info(folder: Path, commit: str) -> None:
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     information = folder / "kagemusha-0.dist-info"
     information.mkdir()

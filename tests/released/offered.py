@@ -36,7 +36,7 @@ from tests.released.samples import filled
 
 Tree = dict[str, Any]
 # The enums whose values are visible to users.
-WORDS = (Kind, Severity, Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState)
+PUBLIC_ENUMS = (Kind, Severity, Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState)
 _VARIABLE = re.compile(r'^variable "(\w+)" \{\n(.*?)^\}', re.MULTILINE | re.DOTALL)
 _OUTPUT = re.compile(r'^output "(\w+)"', re.MULTILINE)
 _FILES = re.compile(r"^EnvironmentFile=.*", re.MULTILINE)
@@ -47,7 +47,7 @@ _VARIABLES = re.compile(r'"(KAGE_[A-Z_]+)"')  # Environment variables that `kage
 def offered(root: Path) -> Tree:
     """Return the external interface of the imported version, whose source tree is `root`."""
     return {
-        "kage": dict(_verbs("kage", build_parser())),
+        "kage": dict(_subcommands("kage", build_parser())),
         "exit codes": {name: value for name, value in vars(exits).items() if isinstance(value, int)},
         "API": _names(_routes()),
         "metrics": _metrics(),
@@ -63,11 +63,13 @@ def offered(root: Path) -> Tree:
         "cluster.toml": {
             f"{table} {released_name(kind)}": _keys(kind) for table, kinds in FIXED.items() for kind in kinds
         },
-        "words": {released_name(kind): {member.name: member.value for member in kind} for kind in WORDS},
+        "words": {
+            released_name(kind): {member.name: member.value for member in kind} for kind in PUBLIC_ENUMS
+        },
     }
 
 
-def broken(now: Any, then: Any, where: str = "") -> Iterator[str]:
+def breaking_changes(now: Any, then: Any, where: str = "") -> Iterator[str]:
     """Yield a description of each incompatible change from `then` to `now`. An empty `then` matches
     anything.
     """
@@ -84,7 +86,7 @@ def broken(now: Any, then: Any, where: str = "") -> Iterator[str]:
         elif name not in now:
             yield f"{where}: {name} is gone"
         else:
-            yield from broken(now[name], value, f"{where}: {name}" if where else name)
+            yield from breaking_changes(now[name], value, f"{where}: {name}" if where else name)
     for name, value in now.items():
         if name not in then and isinstance(value, Mapping) and value.get("optional") is False:
             yield f"{where}: {name} is new and has to be given"
@@ -94,12 +96,12 @@ def _names(names: Iterable[str]) -> Tree:
     return dict.fromkeys(names, True)
 
 
-def _verbs(name: str, parser: ArgumentParser) -> Iterator[tuple[str, Tree]]:
+def _subcommands(name: str, parser: ArgumentParser) -> Iterator[tuple[str, Tree]]:
     words: Tree = {}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for verb, below in action.choices.items():
-                yield from _verbs(f"{name} {verb}", below)
+                yield from _subcommands(f"{name} {verb}", below)
             continue
         about: Tree = {
             "optional": not action.required,

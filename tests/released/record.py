@@ -16,7 +16,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.released.checkout import ROOT, on_path
+from tests.released.checkout import ROOT, release_environment
 
 HERE = Path(__file__).parent
 
@@ -30,7 +30,7 @@ def main(commit: str, *only: str) -> None:
             print(f"{commit}: {module.stem}", flush=True)
             subprocess.run(
                 [sys.executable, "-P", "-m", f"tests.released.recorders.{module.stem}", folder],
-                check=True, cwd=ROOT, env={**os.environ, **on_path(commit)}, timeout=300,
+                check=True, cwd=ROOT, env={**os.environ, **release_environment(commit)}, timeout=300,
             )  # fmt: skip
 
 

@@ -12,35 +12,40 @@ import pytest
 
 from agent.api.client import AgentClient
 from tests.api.fake_agent import served
-from tests.released.answers import ASKING, LOOKING, asked, looked_at, run, shape
+from tests.released.answers import ASKING, LOOKING, agent_for_commands, agent_for_queries, run, shape
 from tests.released.checkout import RELEASED, recorded
-from tests.released.offered import broken
+from tests.released.offered import breaking_changes
 
 HERE = Path(__file__).parent
 released = pytest.mark.parametrize("commit", RELEASED)
 
 
-def understood(answer: str) -> Any:
+def response_shape(answer: str) -> Any:
     """Return the shape of a JSON response, or "text" for any other response."""
     return shape(json.loads(answer)) if answer.startswith(("{", "[")) else "text"
 
 
-def no_such(target: str) -> tuple[int, bytes]:
+def not_found(target: str) -> tuple[int, bytes]:
     """Return the 404 response that every agent sends for an unknown path."""
     path = target.partition("?")[0]
-    return 404, json.dumps({"error": f"{path}: Not Found", "hint": "docs/cli.md lists the API"}).encode()
+    return 404, json.dumps({"error": f"{path}: Not Found", "hint": "docs/how-to/monitor.md lists the API"}).encode()
 
 
 @released
 def test_current_agent_answers_requests_of_released_cli(commit: str, tmp_path: Path) -> None:
     api, client = recorded(commit, "api.json"), AgentClient(tmp_path / "agent.sock")
-    for lines, agent in ((LOOKING, looked_at()), (ASKING, asked())):
+    for lines, agent in ((LOOKING, agent_for_queries()), (ASKING, agent_for_commands())):
         with served(agent, tmp_path / "agent.sock"):
             for exchange in (each for line in lines for each in api.get(line, ())):
                 method, target, body = exchange["asks"]
                 status, answer = client._exchange(method, target, None if body is None else body.encode())
                 assert status == exchange["status"], (method, target, answer)
-                assert list(broken(understood(answer.decode()), understood(exchange["answer"]))) == []
+                assert (
+                    list(
+                        breaking_changes(response_shape(answer.decode()), response_shape(exchange["answer"]))
+                    )
+                    == []
+                )
 
 
 @released
@@ -54,6 +59,6 @@ def test_current_cli_understands_responses_of_released_agent(
         monkeypatch.setattr(
             AgentClient,
             "_exchange",
-            lambda _self, method, target, _body, by=answers: by.get((method, target), no_such(target)),
+            lambda _self, method, target, _body, by=answers: by.get((method, target), not_found(target)),
         )
-        assert list(broken(run(line, tmp_path), printed[line], line)) == []
+        assert list(breaking_changes(run(line, tmp_path), printed[line], line)) == []

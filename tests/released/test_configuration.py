@@ -21,7 +21,7 @@ from agent.core.ids import HierarchyId
 from agent.reconfig import active
 from agent.reconfig import history as versions
 from agent.runtime.context import ServiceContext
-from agent.services.drill_store import DrillBook
+from agent.services.drill_store import DrillStore
 from agent.services.pools.replication import StateReplicator
 from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
@@ -51,20 +51,20 @@ def single_node(state: Path) -> ServiceContext:
 
 
 def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
-    assert losses(active.read_kept(state), (state / "accepted.json").read_bytes()) == []
-    keys.load(state / active.KEYS).keep(state / "copy.key")
+    assert losses(active.read_saved_config(state), (state / "accepted.json").read_bytes()) == []
+    keys.load(state / active.SAVED_KEYS_FILE).save(state / "copy.key")
     assert (state / "copy.key").read_text() == recorded(commit, "wire.json")["key_file"]
 
 
 def test_configuration_history_loads(state: Path) -> None:
     document = (state / "configurations.json").read_bytes()
-    history = versions.Versions(state / versions.HISTORY)
+    history = versions.Versions(state / versions.HISTORY_FILE)
     history.load()
     assert losses(history.all(), document) == []
 
 
 def test_pending_restart_is_restored(commit: str, state: Path) -> None:
-    pending = versions.awaited(state, (HERE / commit / "files" / "bucket.toml").read_text())
+    pending = versions.read_pending_restart(state, (HERE / commit / "files" / "bucket.toml").read_text())
     assert losses(pending, (state / "waiting.json").read_bytes()) == []
 
 
@@ -72,7 +72,7 @@ def test_pool_state_loads(state: Path) -> None:
     async def load() -> object:
         replicator = StateReplicator(single_node(state))
         await replicator.load()
-        return replicator.book
+        return replicator.state
 
     assert losses(asyncio.run(load()), (state / "pools.json").read_bytes()) == []
 
@@ -80,7 +80,7 @@ def test_pool_state_loads(state: Path) -> None:
 def test_drill_reports_load(state: Path) -> None:
     async def load() -> object:
         context = single_node(state)
-        (report,) = (await Drills(context, Unavailable(), DrillBook(context), Unavailable()).all()).drills
+        (report,) = (await Drills(context, Unavailable(), DrillStore(context), Unavailable()).all()).drills
         return report
 
     (path,) = (state / "drills").glob("*.json")

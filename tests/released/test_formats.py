@@ -13,39 +13,39 @@ import msgspec
 import pytest
 
 from agent.api.reports import DrillReport
-from agent.arbiters.cluster_identity import Marks
+from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
 from agent.comm.codec import (
-    UnreadableLetter,
+    UnreadableMessage,
     decode_heartbeat,
-    decode_letter,
+    decode_message,
     encode_heartbeat,
-    encode_letter,
+    encode_message,
 )
-from agent.core.effects import Durable
+from agent.core.effects import DurableState
 from agent.core.ids import NodeId
-from agent.core.messages import Question, Register, Told
+from agent.core.messages import Register, RpcRequest, RpcResponse
 from agent.core.state import NodeState
 from agent.pools.reports import Order, PoolShown
 from agent.reconfig import apply, joint_restart
-from agent.reconfig.active import KeptConfig
-from agent.reconfig.history import Expected, Version
+from agent.reconfig.active import SavedConfig
+from agent.reconfig.history import PendingVersion, Version
 from agent.runtime import notice_replication, readiness, result
 from agent.services import approvals, drill_store, drills, explain, what_if
 from agent.services.pools import messages
-from agent.services.pools.hooks import Begun
+from agent.services.pools.hooks import HookRecord
 from agent.storage.notice_log import LoggedNotice, decode_notice, encode_notice
-from recovery_kits.haproxy.discovery import Found
-from recovery_kits.haproxy.runtime_state import Drain, Placed, Switch
+from recovery_kits.haproxy.discovery import DiscoveredBackend
+from recovery_kits.haproxy.runtime_state import Drain, Placement, RuleOverride
 from tests.released.checkout import LATER_RELEASES, recorded
-from tests.released.offered import broken
+from tests.released.offered import breaking_changes
 from tests.released.plain import missing
 from tests.released.schema import schema
 
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 
-class _DecodedState(what_if._NodeTold, frozen=True):
+class _DecodedState(what_if._StateResponse, frozen=True):
     """The response of the topic "state", whose last field the planner decodes in a second step."""
 
     state: NodeState
@@ -53,39 +53,39 @@ class _DecodedState(what_if._NodeTold, frozen=True):
 
 # The current type of each recorded format. The keys never change.
 TYPES: dict[str, Any] = {
-    "state.db": Durable,
+    "state.db": DurableState,
     "events.jsonl": LoggedNotice,
     "configurations.json": list[Version],
-    "waiting.json": Expected,
-    "accepted.json": KeptConfig,
+    "waiting.json": PendingVersion,
+    "accepted.json": SavedConfig,
     "pools.json": messages.DesiredState,
-    "errand-POOL.json": Begun,
+    "errand-POOL.json": HookRecord,
     "drills/NAME.json": DrillReport,
     "left running": tuple[Register, ...],
     "arbiter record": Record,
-    "arbiter marks": Marks,
-    "haproxy members": dict[str, Found],
+    "arbiter marks": Fingerprints,
+    "haproxy members": dict[str, DiscoveredBackend],
     "haproxy drains": dict[str, Drain],
-    "haproxy rules": dict[str, Switch],
-    "haproxy placed": dict[str, Placed],
-    "configuration request": apply._Asked,
-    "configuration response": apply._Told,
+    "haproxy rules": dict[str, RuleOverride],
+    "haproxy placed": dict[str, Placement],
+    "configuration request": apply._ConfigRequest,
+    "configuration response": apply._ConfigResponse,
     "drill request": drills._DrillRequest,
-    "events request": notice_replication._AskedEvents,
-    "events response": notice_replication._News,
+    "events request": notice_replication._NoticesRequest,
+    "events response": notice_replication._NoticesResponse,
     "explain response": explain.Explanation,
     "pool-agree request": messages.DesiredState,
-    "pool-agree response": messages.Agreed,
+    "pool-agree response": messages.ReplicationResponse,
     "pool-order request": Order,
     "pool-order response": result._WireResult,
     "pool-report request": messages.WorkerReport,
     "pool-report response": messages.Assignment,
     "pool-show response": list[PoolShown],
-    "readiness response": list[readiness.StandbyLook],
+    "readiness response": list[readiness.StandbyCheck],
     "relied-on request": str,
-    "relied-on response": list[readiness._Fact],
+    "relied-on response": list[readiness._Fingerprint],
     "state response": _DecodedState,
-    "task-answer request": approvals.Given,
+    "task-answer request": approvals.Decision,
     "task-answer response": result._WireResult,
     "tasks response": list[approvals.Task],
 }
@@ -93,7 +93,7 @@ METHODS = {
     method.topic: method
     for method in (
         apply.CONFIGURATION, joint_restart.NEED, joint_restart.STOP, drill_store.REPORTS, drills.DRILL,
-        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.LOOKED, readiness.RELIED_ON,
+        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.CHECK_READINESS, readiness.GET_FINGERPRINTS,
         approvals.ANSWER, approvals.LIST, messages.AGREE, messages.ORDER, messages.REPORT, messages.SHOW,
     )
 }  # fmt: skip
@@ -110,10 +110,10 @@ def bodies(commit: str) -> dict[str, bytes]:
     found = {}
     for topic, call in recorded(commit, "rpc.json")["calls"].items():
         (_, request), (_, response) = (
-            decode_letter(bytes.fromhex(call[part])) for part in ("request", "response")
+            decode_message(bytes.fromhex(call[part])) for part in ("request", "response")
         )
-        assert isinstance(request, Question)
-        assert isinstance(response, Told)
+        assert isinstance(request, RpcRequest)
+        assert isinstance(response, RpcResponse)
         assert (request.topic, request.number) == (topic, response.number)
         assert response.body is not None
         found |= {f"{topic} request": request.body, f"{topic} response": response.body}
@@ -127,7 +127,7 @@ def test_every_recorded_format_has_a_current_type(commit: str) -> None:
 @pytest.mark.parametrize("name", TYPES)
 def test_format_keeps_its_schema_and_decodes_without_loss(commit: str, name: str) -> None:
     recording = recorded(commit, "formats.json")[name]
-    assert list(broken(schema(TYPES[name]), recording["schema"])) == []
+    assert list(breaking_changes(schema(TYPES[name]), recording["schema"])) == []
     assert losses(recording["sample"].encode(), TYPES[name]) == []
 
 
@@ -159,7 +159,7 @@ def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
 
 def test_plan_snapshot_decodes_without_loss(commit: str) -> None:
     body = bodies(commit)["state response"]
-    snapshot = what_if._read(NodeId("b"), what_if.STATE.response.decode(body))
+    snapshot = what_if._decode_snapshot(NodeId("b"), what_if.STATE.response.decode(body))
     decoded = {"at": snapshot.at, "incarnation": snapshot.incarnation, "state": snapshot.state}
     assert missing(json.loads(msgspec.json.encode(decoded)), json.loads(zlib.decompress(body))) == []
 
@@ -182,9 +182,9 @@ def test_joint_restart_responses_keep_their_bytes(commit: str) -> None:
 
 def test_messages_with_every_field_decode_without_loss(commit: str) -> None:
     for encoded in map(bytes.fromhex, recorded(commit, "rpc.json")["messages"]):
-        number, message = decode_letter(encoded)
-        assert not isinstance(message, UnreadableLetter)
-        assert missing(*map(msgspec.msgpack.decode, (encode_letter(number, message), encoded))) == []
+        number, message = decode_message(encoded)
+        assert not isinstance(message, UnreadableMessage)
+        assert missing(*map(msgspec.msgpack.decode, (encode_message(number, message), encoded))) == []
 
 
 def test_heartbeat_with_every_field_decodes_without_loss(commit: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.config.resolve.membership import arbiter_mark
+from agent.config.resolve.membership import arbiter_identity
 from agent.config.schema.arbiter import KINDS
 from agent.services.health_policies import PolicySubject
 from tests.released.checkout import LATER_RELEASES, recorded
@@ -34,4 +34,6 @@ def test_arbiter_identity_depends_on_every_parameter(kind: Any) -> None:
     """A new parameter that locates the records must enter the identity, but only when it is set."""
     arbiter = filled(kind)
     for field in fields(kind):
-        assert arbiter_mark(replace(arbiter, **{field.name: "other"}), None) != arbiter_mark(arbiter, None)
+        assert arbiter_identity(replace(arbiter, **{field.name: "other"}), None) != arbiter_identity(
+            arbiter, None
+        )

@@ -13,7 +13,7 @@ import pytest
 
 from agent.storage.journal_codec import decode_entry, decode_header, encode_entry, encode_header
 from agent.storage.replay import DIFFERENT, NOT_COMPARABLE, replay
-from tests.released.checkout import FIRST_RELEASE, RELEASED, on_path
+from tests.released.checkout import FIRST_RELEASE, RELEASED, release_environment
 from tests.released.plain import missing
 
 HERE = Path(__file__).parent
@@ -38,7 +38,9 @@ def test_released_replay_refuses_a_current_journal(commit: str, tmp_path: Path) 
     journal = tmp_path / "journal-0.jsonl"
     journal.write_bytes(b"\n".join([encode_header("9.9.9", decode_header(header).state), *lines, b""]))
     argv = [sys.executable, "-P", "-m", "agent.cli.main", "replay", str(journal)]
-    done = subprocess.run(argv, env=on_path(commit), capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        argv, env=release_environment(commit), capture_output=True, text=True, timeout=60, check=False
+    )
     assert (done.returncode != 0, done.stdout) == (True, "")
     assert f"{journal}: line 1: " in done.stderr
     assert commit == FIRST_RELEASE or "agent 9.9.9 wrote it" in done.stderr

@@ -16,17 +16,17 @@ from uuid import UUID
 import pytest
 
 from agent.process.runner import Runner
-from recovery_kits.linux.processes import FLAGS
+from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
-from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.server.export import Export
-from recovery_kits.mirror.server.leg_server import Server
+from recovery_kits.mirror.server.leg_server import DiskServer
 from recovery_kits.mirror.server.processes import LISTENER
-from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
-from tests.kits.mirror.relay.helpers import NODE, opened
-from tests.kits.mirror.server.helpers import client, known, processes
-from tests.released.checkout import RELEASED, ROOT, checkout, on_path
+from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
+from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
+from tests.kits.mirror.server.helpers import client, known_processes, wait_for_processes
+from tests.released.checkout import RELEASED, ROOT, checkout, release_environment
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
@@ -132,7 +132,7 @@ asyncio.run(main())
 
 def run(program: str, *arguments: str, commit: str | None) -> str:
     """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
-    where = {"PYTHONPATH": str(ROOT)} if commit is None else on_path(commit)
+    where = {"PYTHONPATH": str(ROOT)} if commit is None else release_environment(commit)
     argv = [sys.executable, "-P", "-c", program, *arguments]
     done = subprocess.run(
         argv, env=os.environ | where, capture_output=True, text=True, timeout=60, check=False
@@ -142,11 +142,11 @@ def run(program: str, *arguments: str, commit: str | None) -> str:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
+def place(tmp_path: Path) -> Iterator[NbdSandbox]:
     """Yield the disk image and runtime directory from which a mirror leg is served."""
-    place = Place(tmp_path, Runner(tmp_path / "output"))
+    place = NbdSandbox(tmp_path, Runner(tmp_path / "output"))
     yield place
-    asyncio.run(place.end())
+    asyncio.run(place.stop_servers())
 
 
 def listener_of(commit: str) -> Path:
@@ -154,28 +154,30 @@ def listener_of(commit: str) -> Path:
     return listener
 
 
-async def wait_until_replaceable(server: Server) -> None:
+async def wait_until_replaceable(server: DiskServer) -> None:
     """Wait, because a connection process of another test counts as a client while it exits."""
     async with asyncio.timeout(20):
-        while await server.running():
+        while await server.is_running():
             pass
 
 
-def serve(place: Place, leg: Export, commit: str | None) -> Server:
+def serve(place: NbdSandbox, leg: Export, commit: str | None) -> DiskServer:
     """Start the disk server of the release `commit` (None: the current code). Return a current handle to
     it.
     """
     listener = LISTENER if commit is None else listener_of(commit)
-    server = place.server(leg, NODE if leg.tls or leg.note else None)
-    asyncio.run(server.renew())
-    argv = (sys.executable, *FLAGS, str(listener), str(place.runtime / leg.name), leg.text())
+    server = place.server(leg, NODE_CREDENTIALS if leg.tls or leg.note else None)
+    asyncio.run(server.update_credentials())
+    argv = (sys.executable, *PYTHON_FLAGS, str(listener), str(place.runtime / leg.name), leg.to_json())
     subprocess.run(argv, check=True, timeout=60)
     return server
 
 
 @released
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_source_opens_leg_of_other_version_in_both_directions(commit: str, mode: str, place: Place) -> None:
+def test_source_opens_leg_of_other_version_in_both_directions(
+    commit: str, mode: str, place: NbdSandbox
+) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(mode=mode)
         serving = serve(place, leg, server)
@@ -184,14 +186,14 @@ def test_source_opens_leg_of_other_version_in_both_directions(commit: str, mode:
 
 
 @released
-def test_released_source_opens_current_target_with_default_settings(commit: str, place: Place) -> None:
+def test_released_source_opens_current_target_with_default_settings(commit: str, place: NbdSandbox) -> None:
     leg = replace(place.export(), note=str(place.image.with_name("dir1.tls")))
     serve(place, leg, None)
     assert run(SOURCE, str(leg.port), commit=commit) == f"{IMAGE_BYTES} sync  00000001\n"
 
 
 @released
-def test_tls_works_between_versions_in_both_directions(commit: str, place: Place) -> None:
+def test_tls_works_between_versions_in_both_directions(commit: str, place: NbdSandbox) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(tls=True)
         serving = serve(place, leg, server)
@@ -204,7 +206,7 @@ def test_tls_works_between_versions_in_both_directions(commit: str, place: Place
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("released_end", ["source", "target"])
 def test_writes_replicate_between_a_released_node_and_a_current_one(
-    commit: str, mode: str, released_end: str, place: Place
+    commit: str, mode: str, released_end: str, place: NbdSandbox
 ) -> None:
     leg = place.export(tls=True, mode=mode)
     serve(place, leg, commit if released_end == "target" else None)
@@ -214,40 +216,40 @@ def test_writes_replicate_between_a_released_node_and_a_current_one(
 
 @released
 def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
-    commit: str, place: Place, monkeypatch: pytest.MonkeyPatch
+    commit: str, place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A package upgrade keeps the path of the listener's program, so the path does not identify the
     release.
     """
     leg = place.export()
     server = serve(place, leg, commit)
-    (old,) = asyncio.run(processes(place, leg))
+    (old,) = asyncio.run(wait_for_processes(place, leg))
     with monkeypatch.context() as patch:
         patch.setattr("recovery_kits.mirror.server.processes.LISTENER", listener_of(commit))
         asyncio.run(wait_until_replaceable(server))
     asyncio.run(server.stop())
     asyncio.run(server.start())
-    (new,) = asyncio.run(processes(place, leg))
+    (new,) = asyncio.run(wait_for_processes(place, leg))
     assert new.pid != old.pid
     assert new.is_current
 
 
 @released
-def test_released_server_is_not_replaced_while_client_is_connected(commit: str, place: Place) -> None:
+def test_released_server_is_not_replaced_while_client_is_connected(commit: str, place: NbdSandbox) -> None:
     leg = place.export(tls=True)
     serving = serve(place, leg, commit)
 
     async def scenario() -> None:
-        async with await opened(place, leg, NODE):
-            assert await serving.running()
-        await processes(place, leg)
+        async with await open_via_relay(place, leg, NODE_CREDENTIALS):
+            assert await serving.is_running()
+        await wait_for_processes(place, leg)
         await wait_until_replaceable(serving)
 
     asyncio.run(scenario())
 
 
 @released
-def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: Place) -> None:
+def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: NbdSandbox) -> None:
     leg = place.export(peers=("127.0.0.1", "127.0.0.3"))
     serve(place, leg, commit)
 
@@ -261,14 +263,14 @@ def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: Pl
 
 
 @released
-def test_release_finds_and_stops_all_processes_of_current_server(commit: str, place: Place) -> None:
+def test_release_finds_and_stops_all_processes_of_current_server(commit: str, place: NbdSandbox) -> None:
     leg = place.export()
     serve(place, leg, None)
 
     async def scenario() -> None:
         async with await client(leg):
-            assert run(TARGET, str(place.runtime), leg.text(), commit=commit) == "2\n"
-            assert await known(place, leg) == []
+            assert run(TARGET, str(place.runtime), leg.to_json(), commit=commit) == "2\n"
+            assert await known_processes(place, leg) == []
 
     asyncio.run(scenario())
     assert list(place.runtime.iterdir()) == []
@@ -283,16 +285,16 @@ def test_first_release_reads_and_updates_current_mirror_state(commit: str, tmp_p
         await wishes.pause("db-02", paused=True)
         await wishes.limit(50_000_000)
         await owed.load(LEG)
-        await owed.everything("db-02")
+        await owed.require_full_resync("db-02")
 
     async def read() -> tuple[Settings, bool, bool]:
         wishes, owed = notes()
         await wishes.load(said.append)
         await owed.load(LEG)
-        return wishes.now, "db-02" in owed, "db-03" in owed
+        return wishes.current, "db-02" in owed, "db-03" in owed
 
-    def notes() -> tuple[OperatorSettings, Unsent]:
-        return OperatorSettings(tmp_path / "dir1.json"), Unsent(
+    def notes() -> tuple[OperatorSettings, UnsentWrites]:
+        return OperatorSettings(tmp_path / "dir1.json"), UnsentWrites(
             tmp_path / "dir1.owed.json", tmp_path / "run", said.append
         )
 

@@ -11,7 +11,7 @@ import pytest
 
 from agent.aws import AwsError, AwsFault
 from tests.released.checkout import RELEASED, ROOT, recorded
-from tests.released.offered import broken
+from tests.released.offered import breaking_changes
 from tests.released.signatures import describe
 
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
@@ -28,7 +28,7 @@ def test_public_names_keep_their_signatures(commit: str) -> None:
     for path, names in recording.items():
         module = import_module(path)
         current[path] = {name: describe(getattr(module, name)) for name in names if hasattr(module, name)}
-    assert [change for change in broken(current, recording) if change not in SUPERSEDED] == []
+    assert [change for change in breaking_changes(current, recording) if change not in SUPERSEDED] == []
 
 
 def test_incompatible_signature_changes_are_reported() -> None:
@@ -36,8 +36,8 @@ def test_incompatible_signature_changes_are_reported() -> None:
     def extended(first: int, second: int = 2, third: int = 3, fourth: int = 4, fifth: int = 5) -> None: ...
     def changed(first: int, *, second: int, third: int = 0, fifth: int) -> None: ...
 
-    assert list(broken(describe(extended), describe(released))) == []
-    assert list(broken(describe(changed), describe(released))) == [
+    assert list(breaking_changes(describe(extended), describe(released))) == []
+    assert list(breaking_changes(describe(changed), describe(released))) == [
         "parameters: second: position is gone",
         "parameters: third: position is gone",
         "parameters: third: default: 3 became 0",

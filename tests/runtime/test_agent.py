@@ -9,18 +9,27 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.effects import Answer, Durable, Effect, FenceMyself
+from agent.core.effects import Answer, DurableState, Effect, FenceMyself
 from agent.core.events import CommandGiven, Event, Tick
 from agent.core.ids import RequestId, Tag
 from agent.core.messages import BringInService, Recover, TakeOutOfService
 from agent.core.node import Node
-from agent.executor.factory import KitBroken
+from agent.executor.factory import KitCreationError
 from agent.fencing import self_fence
 from agent.storage import journal
 from agent.storage.state import StoreError
 from agent.system.clock import boottime_ms
 from recovery_kits.generic import GenericKit
-from tests.support.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
+from tests.support.in_process_agent import (
+    ME,
+    NAME,
+    PEER,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
 from tests.support.waiting import on_loop, until
 
 STOP = TakeOutOfService(hierarchy=NAME)
@@ -31,16 +40,16 @@ START = BringInService(hierarchy=NAME, node=ME)
 async def test_agent_adopts_running_resources_and_responds_to_commands(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
-        assert told(agent, "adopted")
+        await until(lambda: notices_of_kind(agent, "in-service"))
+        assert notices_of_kind(agent, "adopted")
         assert (await agent.command(STOP)).accepted
-        await until(lambda: told(agent, "out-of-service"))
+        await until(lambda: notices_of_kind(agent, "out-of-service"))
         refused = await agent.command(BringInService(hierarchy=NAME, node=PEER))
         assert not refused.accepted
-        assert not agent._requests
+        assert not agent._pending_commands
     again = await make_agent(tmp_path, agent.config)
     async with running(again):
-        assert again.node.parts.authority.register(NAME).held, "what an operator asked survives a restart"
+        assert again.node.context.authority.register(NAME).held, "what an operator asked survives a restart"
 
 
 @on_loop
@@ -54,9 +63,9 @@ async def test_idle_agent_keeps_stepping_core(tmp_path: Path, monkeypatch: pytes
 
     monkeypatch.setattr(Node, "step", record)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         steps.clear()
-        await until(lambda: len(steps) > 20 and agent.works)
+        await until(lambda: len(steps) > 20 and agent.is_responsive)
     assert any(isinstance(event, Tick) for event in steps)
 
 
@@ -66,10 +75,10 @@ async def test_agent_reports_unhealthy_when_core_is_not_stepped(
 ) -> None:
     agent = await make_agent(tmp_path)
     async with running(agent):
-        await until(lambda: agent.works)
-        monkeypatch.setattr(agent._steps, "_tick", lambda: None)
+        await until(lambda: agent.is_responsive)
+        monkeypatch.setattr(agent._driver, "_tick", lambda: None)
         agent.feed(Tick(boottime_ms()))  # No further tick follows this one.
-        await until(lambda: not agent.works)
+        await until(lambda: not agent.is_responsive)
 
 
 @on_loop
@@ -112,23 +121,23 @@ async def test_port_in_use_fails_startup_with_address_in_error(tmp_path: Path) -
 async def test_store_failure_raises_alarm_and_blocks_takeover_until_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, saved = await make_agent(tmp_path), list[Durable]()
+    agent, saved = await make_agent(tmp_path), list[DurableState]()
     save = agent._store.save
 
-    async def fail(durable: Durable, boot_id: str) -> None:
+    async def fail(durable: DurableState, boot_id: str) -> None:
         raise StoreError("state.db: database or disk is full")
 
-    async def work(durable: Durable, boot_id: str) -> None:
+    async def work(durable: DurableState, boot_id: str) -> None:
         await save(durable, boot_id)
         saved.append(durable)
 
     monkeypatch.setattr(agent._store, "save", fail)
     async with running(agent):
-        await until(lambda: told(agent, "store-failed"))
-        assert not told(agent, "in-service"), "nothing is taken over that can't be recorded"
+        await until(lambda: notices_of_kind(agent, "store-failed"))
+        assert not notices_of_kind(agent, "in-service"), "nothing is taken over that can't be recorded"
         monkeypatch.setattr(agent._store, "save", work)
-        await until(lambda: told(agent, "in-service"))
-        assert told(agent, "store-mended")
+        await until(lambda: notices_of_kind(agent, "in-service"))
+        assert notices_of_kind(agent, "store-mended")
         assert saved[-1].registers[0].owner == ME
 
 
@@ -142,7 +151,7 @@ async def test_self_fencing_node_sends_no_goodbye(tmp_path: Path, monkeypatch: p
 
     monkeypatch.setattr(agent.comm, "goodbye", goodbye)
     # Prevent a second self-fence attempt, even if the shutdown is slow.
-    monkeypatch.setattr(self_fence, "_AFTER_S", {"command": 600.0})
+    monkeypatch.setattr(self_fence, "_METHOD_WAIT_S", {"command": 600.0})
     async with running(agent):
         agent._perform(FenceMyself("db can't be removed"))
         agent._perform(FenceMyself("nor can web"))
@@ -166,17 +175,19 @@ async def test_failed_kit_construction_keeps_previous_kits_and_configuration(
         raise ZeroDivisionError("oops")
 
     async with running(agent):
-        before, digest = agent._kits.made, agent.config.digest
+        before, digest = agent._kits.kits, agent.config.digest
         other = read_config(write_config(tmp_path, more='info = "changed"\n'))
         with monkeypatch.context() as patched:
             patched.setattr(GenericKit, "__init__", refuse)
-            with pytest.raises(KitBroken, match="db: the kit generic can't be made: ZeroDivisionError: oops"):
-                agent.adopt(other)
-            with pytest.raises(KitBroken):
+            with pytest.raises(
+                KitCreationError, match="db: the kit generic can't be made: ZeroDivisionError: oops"
+            ):
+                agent.activate_config(other)
+            with pytest.raises(KitCreationError):
                 await make_agent(tmp_path / "other", other)
-        assert agent._kits.made is before
+        assert agent._kits.kits is before
         assert agent.config.digest == digest == agent.comm.config_digest
-        agent.adopt(other)
+        agent.activate_config(other)
         assert agent.config.digest == other.digest == agent.comm.config_digest
 
 
@@ -187,7 +198,7 @@ async def test_response_to_unknown_or_cancelled_command_is_ignored(tmp_path: Pat
         asking = asyncio.create_task(agent.command(STOP))
         asking.cancel()
         await asyncio.wait([asking])
-        assert not agent._requests
+        assert not agent._pending_commands
         agent._perform(Answer(RequestId("nobody's"), accepted=True, text=""))
 
 
@@ -199,7 +210,7 @@ def open_files() -> int:
 async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal, "WRITE_EVERY_S", 0.01)
+    monkeypatch.setattr(journal, "FLUSH_INTERVAL_S", 0.01)
     agent = await make_agent(tmp_path)
 
     async def some(count: int) -> None:
@@ -211,7 +222,7 @@ async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
         gc.collect()
 
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         await some(6_000)  # Fill the bounded buffers first.
         blocks, tasks, files = (
             sys.getallocatedblocks(),
@@ -222,5 +233,5 @@ async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
         assert sys.getallocatedblocks() - blocks < 3_000
         assert len(asyncio.all_tasks()) <= tasks + 2  # A quick check may be running.
         assert open_files() <= files + 6
-        assert not agent._requests
-        assert not agent._steps._queue
+        assert not agent._pending_commands
+        assert not agent._driver._queue

@@ -10,8 +10,8 @@ import pytest
 from agent.comm.rpc import EMPTY, Method, PeerUnavailableError
 from agent.runtime import supervisor
 from agent.runtime.supervisor import STABLE_S, Supervisor, restartable
-from tests.support.inside import PEER, make_agent, make_backend, running, write_config
-from tests.support.members import DEAD_AFTER, both
+from tests.support.in_process_agent import PEER, make_agent, make_backend, running, write_config
+from tests.support.in_process_pair import DEAD_AFTER, running_pair
 from tests.support.services import FakeClock
 from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop, until
@@ -67,7 +67,7 @@ async def test_status_warns_of_failing_task(tmp_path: Path) -> None:
 @on_loop
 async def test_caller_of_failed_handler_is_referred_to_events(tmp_path: Path) -> None:
     method = Method("broken", EMPTY, EMPTY, 10.0)
-    async with both(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
+    async with running_pair(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
         b.agent.context.rpc.register(method, fail)
         with pytest.raises(PeerUnavailableError, match=r"failed there .*kage events"):
             await a.agent.context.rpc.call(PEER, method, None)

@@ -19,15 +19,23 @@ from agent.process.runner import Runner
 from agent.runtime import readiness as module
 from agent.runtime.agent import Agent
 from agent.runtime.fingerprint import ABSENT, HostFacts
-from agent.runtime.readiness import StandbyLook
+from agent.runtime.readiness import StandbyCheck
 from recovery_kits.contract import CommandFailed, Same, Tools
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.generic import GenericKit
 from recovery_kits.link import LinkKit
 from recovery_kits.testing import NoAws
-from tests.support.inside import ME, PEER, make_agent, read_config, running, told, write_config
-from tests.support.members import DEAD_AFTER
+from tests.support.in_process_agent import (
+    ME,
+    PEER,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
+from tests.support.in_process_pair import DEAD_AFTER
 from tests.support.waiting import on_loop, until
 
 
@@ -38,9 +46,9 @@ async def pair(home: Path, more: str = "") -> AsyncIterator[tuple[Agent, Agent]]
     config = read_config(write_config(home, more=more, dead_after=DEAD_AFTER))
     owner, standby = await make_agent(home, config), await make_agent(home / "standby", config, PEER)
     async with running(owner):
-        await until(lambda: told(owner, "in-service"))
+        await until(lambda: notices_of_kind(owner, "in-service"))
         async with running(standby):
-            await until(lambda: not standby.colleagues.why_silent(ME))
+            await until(lambda: not standby.rpc.unavailable_reason(ME))
             await until(
                 lambda: standby.readiness._owner(node(standby), node(standby).state.cluster.hierarchies[0])
             )
@@ -51,10 +59,10 @@ def node(agent: Agent) -> module.Node:
     return agent.node
 
 
-async def look(agent: Agent) -> StandbyLook:
+async def check_now(agent: Agent) -> StandbyCheck:
     """Run a readiness check, bypassing the cached result."""
-    agent.readiness._looked_at = float("-inf")
-    (found,) = await agent.readiness.look()
+    agent.readiness._checked_at = float("-inf")
+    (found,) = await agent.readiness.check()
     return found
 
 
@@ -63,10 +71,10 @@ async def test_matching_standby_is_ready_and_owner_skips_check(
     tmp_path: Path,
 ) -> None:
     async with pair(tmp_path) as (owner, standby):
-        found = await look(standby)
+        found = await check_now(standby)
         assert (found.compared_with, found.shortfalls, found.why_not) == (ME, [], "")
-        assert await owner.readiness.look() == []
-        assert await owner.readiness.ask(PEER) == [found], "any node can ask"
+        assert await owner.readiness.check() == []
+        assert await owner.readiness.check_peer(PEER) == [found], "any node can ask"
 
 
 @on_loop
@@ -74,7 +82,7 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with pair(tmp_path) as (_, standby):
-        facts = HostFacts.of
+        facts = HostFacts.fingerprints
 
         async def other_contents(self: HostFacts, things: object) -> dict[Same, str]:
             found = dict(await facts(self, things))  # type: ignore[arg-type]
@@ -82,19 +90,19 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
             return dict.fromkeys(found, "contents 0123") if mine else found
 
         with monkeypatch.context() as patch:
-            patch.setattr(HostFacts, "of", other_contents)
+            patch.setattr(HostFacts, "fingerprints", other_contents)
             for _ in range(2):
-                (shortfall,) = (await look(standby)).shortfalls
+                (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.about == "db"
         assert shortfall.problem.startswith(
             "the file /bin/true isn't the same as on a: contents 0123 here, contents "
         )
         assert shortfall.remedy == "make it the same on both nodes: scp -p a:/bin/true /bin/true"
-        (event,) = told(standby, "standby-not-ready")
+        (event,) = notices_of_kind(standby, "standby-not-ready")
         assert event.notice.text == f"db: {shortfall.problem}"
-        assert told(standby, "standby-ready") == []
-        assert (await look(standby)).shortfalls == []
-        assert len(told(standby, "standby-ready")) == 1
+        assert notices_of_kind(standby, "standby-ready") == []
+        assert (await check_now(standby)).shortfalls == []
+        assert len(notices_of_kind(standby, "standby-ready")) == 1
 
 
 @pytest.mark.parametrize(
@@ -116,10 +124,10 @@ async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
         return dict.fromkeys(things, ABSENT)
 
     monkeypatch.setattr(GenericKit, "relies_on", relies_on)
-    monkeypatch.setattr(module, "absent", lambda *_: {"files"})
+    monkeypatch.setattr(module, "unavailable_parts", lambda *_: {"files"})
     async with pair(tmp_path) as (_, standby):
-        monkeypatch.setattr(standby.readiness._facts, "of", nothing_here)
-        found = await look(standby)
+        monkeypatch.setattr(standby.readiness._facts, "fingerprints", nothing_here)
+        found = await check_now(standby)
     assert found.compared_with == ME
     said = [each.problem.partition(";")[0] for each in found.shortfalls]
     assert said == ([f"the {needed.kind} {needed.name} isn't here"] if missed else [])
@@ -140,22 +148,22 @@ async def test_standby_that_cannot_reach_backends_is_not_ready(
         standby,
     ):
         name = node(standby).state.cluster.hierarchies[0].name
-        await until(lambda: reach_of.lead(node(standby).parts, name, ME) > 0)
-        (shortfall,) = (await look(standby)).shortfalls
+        await until(lambda: reach_of.lead(node(standby).context, name, ME) > 0)
+        (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.problem == "a reaches 1 of 1 targets, and this node 0"
 
 
 @on_loop
 async def test_unresponsive_owner_leaves_readiness_unknown_and_warning_uncleared(tmp_path: Path) -> None:
     async with pair(tmp_path) as (owner, standby):
-        standby.readiness._told[node(standby).state.cluster.hierarchies[0].name] = frozenset(
+        standby.readiness._reported[node(standby).state.cluster.hierarchies[0].name] = frozenset(
             {"the file x is …"}
         )
-        owner.colleagues._handlers.clear()
-        found = await look(standby)
+        owner.rpc._handlers.clear()
+        found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == ("", [])
         assert found.why_not.startswith("nothing could be compared with a: ")
-        assert told(standby, "standby-ready") == []
+        assert notices_of_kind(standby, "standby-ready") == []
 
 
 @on_loop
@@ -163,14 +171,14 @@ async def test_check_completes_if_standby_becomes_owner_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with pair(tmp_path) as (_, standby):
-        findings = module.findings
+        findings = module.blocking_findings
 
         async def taking_over(*arguments: Any) -> Any:
             monkeypatch.setattr(standby.readiness, "_owner", lambda _node, _spec: PEER)
             return await findings(*arguments)
 
-        monkeypatch.setattr(module, "findings", taking_over)
-        found = await look(standby)
+        monkeypatch.setattr(module, "blocking_findings", taking_over)
+        found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == (ME, [])
 
 
@@ -183,7 +191,7 @@ async def test_exception_in_kit_skips_only_its_own_comparison(
 
     monkeypatch.setattr(GenericKit, "relies_on", breaks)
     async with pair(tmp_path) as (_, standby):
-        found = await look(standby)
+        found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == (ME, [])
 
 
@@ -207,7 +215,7 @@ def certificate(path: Path, days: int) -> None:
 @pytest.mark.parametrize(("days", "said"), [(90, ""), (6, "expires in 6 days"), (-3, "has expired")])
 def test_expiring_or_expired_certificate_is_reported(tmp_path: Path, days: int, said: str) -> None:
     certificate(tmp_path / "app.pem", days)
-    found = list(module._ending([tmp_path / "app.pem", tmp_path / "nothing"]))
+    found = list(module._expiring_certificates([tmp_path / "app.pem", tmp_path / "nothing"]))
     assert [said in each.problem for each in found] == ([True] if said else [])
 
 
@@ -223,7 +231,9 @@ async def test_fingerprints_compare_contents_certificate_expiry_and_uid(tmp_path
     certificate(tmp_path / "one.pem", 100)
     certificate(tmp_path / "two.pem", 100)
     things = [Same("file", str(tmp_path / name)) for name in ("a", "b", "one.pem", "two.pem", "nothing")]
-    found = await HostFacts(run).of([*things, Same("program", str(tmp_path / "a")), Same("user", "root")])
+    found = await HostFacts(run).fingerprints(
+        [*things, Same("program", str(tmp_path / "a")), Same("user", "root")]
+    )
     a, b, one, two, nothing, program, root = found.values()
     assert a == b == program != one == two
     assert (nothing, root) == (ABSENT, "uid 0")
@@ -233,10 +243,10 @@ async def test_fingerprints_compare_contents_certificate_expiry_and_uid(tmp_path
 def test_nearly_full_disk_is_reported_as_shortfall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = type("usage", (), {"free": 5_000_000, "total": 10**11})
     monkeypatch.setattr(module.shutil, "disk_usage", lambda _path: usage)
-    (found,) = module._full(tmp_path, tmp_path)
+    (found,) = module._full_disks(tmp_path, tmp_path)
     assert found.problem == f"{tmp_path} is nearly full"
     usage.free = 2 * 10**9
-    assert list(module._full(tmp_path)) == []
+    assert list(module._full_disks(tmp_path)) == []
 
 
 @on_loop

@@ -14,13 +14,13 @@ from agent.core.ids import FOREVER, Instant, later
 from agent.core.messages import Register
 from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
-from agent.runtime.self_fencing import LeftRunning, SelfFenceTimers
+from agent.runtime.self_fencing import LeftRunningFile, SelfFenceTimers
 from agent.system.clock import boottime_ms
-from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scene
-from tests.support.inside import ME, NAME, read_config, write_config
+from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scenario
+from tests.support.in_process_agent import ME, NAME, read_config, write_config
 from tests.support.waiting import on_loop
 
-LEFT = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
+UNATTENDED_REGISTERS = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
 
 
 @on_loop
@@ -61,11 +61,11 @@ async def test_startup_raises_alarm_if_reset_would_hit_host_or_nothing(
         ResetScope.ITSELF: 0,
         ResetScope.UNKNOWN: 0,
     }.items():
-        monkeypatch.setattr(reset_scope, "look", lambda setup, found=found: found)
+        monkeypatch.setattr(reset_scope, "detect", lambda setup, found=found: found)
         lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
         await lifeline.start()
         assert said == [(Kind.UNGUARDED, Severity.ALARM, found.value)] * alarms
-        assert lifeline.troubles == [found.value] * alarms
+        assert lifeline.problems == [found.value] * alarms
         said.clear()
 
 
@@ -77,7 +77,7 @@ async def test_startup_detects_guardian_countdown_from_previous_run(tmp_path: Pa
     for harmless_by in (later(boottime_ms(), 600_000), FOREVER, FOREVER):
         lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
         found.append((await lifeline.start()).is_counting)
-        lifeline.set(harmless_by)
+        lifeline.set_deadline(harmless_by)
         await lifeline.close(disarm=False)
     assert found == [False, True, False]
 
@@ -89,54 +89,54 @@ async def test_startup_reads_unattended_hierarchies_only_with_majority_quorum(
 ) -> None:
     config = read_config(write_config(tmp_path))
     config = replace(config, cluster=replace(config.cluster, quorum=quorum))
-    scene = Scene(cluster=replace(CLUSTER, quorum=quorum))
-    parts = scene.node(OWNER).parts
+    scene = Scenario(cluster=replace(CLUSTER, quorum=quorum))
+    node_context = scene.node(OWNER).context
     scene.stop(OWNER)
     scene.run(GRANT_MS)
     for _ in range(2):
         lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
         found = await lifeline.start()
-        lifeline.follow(parts)
+        lifeline.update(node_context)
         await lifeline.close(disarm=True)
-    assert (parts.authority.register(SERVICE) in found.left_running) is (quorum is Quorum.MAJORITY)
+    assert (node_context.authority.register(SERVICE) in found.left_running) is (quorum is Quorum.MAJORITY)
 
 
-class Told:
+class RecordingGuardian:
     """A fake guardian that records the self-fence deadlines that it is given."""
 
     def __init__(self) -> None:
-        self.said = list[Instant | None]()
+        self.deadlines = list[Instant | None]()
 
     def set(self, harmless_by: Instant | None) -> None:
-        self.said.append(harmless_by)
+        self.deadlines.append(harmless_by)
 
 
 def test_agent_with_lost_state_does_not_disarm_guardian(tmp_path: Path) -> None:
     lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
-    lifeline._guard = told = Told()  # type: ignore[assignment]
-    lifeline.set(FOREVER, remembers=False)
-    assert told.said == []
-    lifeline.set(FOREVER)
-    assert told.said == [None]
+    lifeline._guardian = told = RecordingGuardian()  # type: ignore[assignment]
+    lifeline.set_deadline(FOREVER, state_known=False)
+    assert told.deadlines == []
+    lifeline.set_deadline(FOREVER)
+    assert told.deadlines == [None]
 
 
 def test_left_running_record_is_read_by_the_next_run(tmp_path: Path) -> None:
     found = []
-    for registers in (LEFT, LEFT, (), ()):
-        note = LeftRunning(tmp_path / "note")
+    for registers in (UNATTENDED_REGISTERS, UNATTENDED_REGISTERS, (), ()):
+        note = LeftRunningFile(tmp_path / "note")
         found.append(note.read())
-        note.note(registers)
-    assert found == [(), LEFT, LEFT, ()]
+        note.write(registers)
+    assert found == [(), UNATTENDED_REGISTERS, UNATTENDED_REGISTERS, ()]
 
 
 @pytest.mark.parametrize("content", [b"", b'[{"hierarchy": "app", "ow', b'[{"hierarchy": "\xff"}]', b"[1]"])
 def test_damaged_left_running_record_reads_as_empty(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "note").write_bytes(content)
-    assert LeftRunning(tmp_path / "note").read() == ()
+    assert LeftRunningFile(tmp_path / "note").read() == ()
 
 
 def test_unwritable_left_running_record_logs_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    LeftRunning(tmp_path / "missing" / "note").note(LEFT)
+    LeftRunningFile(tmp_path / "missing" / "note").write(UNATTENDED_REGISTERS)
     assert "the next agent can't be told" in caplog.text

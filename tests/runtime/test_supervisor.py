@@ -24,20 +24,28 @@ from agent.notify.notifier import Notifier
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import supervisor
-from agent.runtime.external import Outside
-from agent.runtime.notice_replication import History
+from agent.runtime.external import ExternalRequests
+from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.health_policies import HierarchyHealth
-from agent.services.name_collision import OnlyCluster
+from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
-from agent.services.scheduled_events import Announcements
+from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
-from tests.api.fake_agent import until_it_listens
-from tests.support.inside import ME, PEER, make_agent, read_config, running, told, write_config
-from tests.support.members import DEAD_AFTER, both
+from tests.api.fake_agent import wait_until_listening
+from tests.support.in_process_agent import (
+    ME,
+    PEER,
+    make_agent,
+    notices_of_kind,
+    read_config,
+    running,
+    write_config,
+)
+from tests.support.in_process_pair import DEAD_AFTER, running_pair
 from tests.support.services import FakeClock
 from tests.support.virtual_time import VirtualTime
 from tests.support.waiting import on_loop, until
@@ -45,18 +53,18 @@ from tests.support.waiting import on_loop, until
 RESTARTABLE: dict[str, tuple[object, str]] = {
     "notices": (NoticeLog, "run"),
     "notify": (Notifier, "run"),
-    "history": (History, "run"),
+    "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
     "aws": (KitFactory, "keep_warm"),
-    "arbiter": (Outside, "warm_up"),
+    "arbiter": (ExternalRequests, "warm_up"),
     "reload": (daemon, "_reload_on_change"),
     "rolling restart": (RollingRestart, "run"),
     "services": (daemon, "_serve"),
     "api": (server, "serve"),
     "console api": (server, "serve_console"),
     "configurations": (ConfigCoordinator, "run"),
-    "announcements": (Announcements, "run"),
-    "only cluster": (OnlyCluster, "run"),
+    "announcements": (ScheduledEventMonitor, "run"),
+    "cluster name check": (NameCollisionDetector, "run"),
     "pools": (Coordinator, "run"),
     "health": (HierarchyHealth, "run"),
 }
@@ -110,15 +118,19 @@ async def test_failed_restartable_task_raises_alarm_and_misses_no_heartbeat(
             await until(lambda: runs[name] == 2)
             heard = peer.comm.counters().heartbeats_heard
             await until(lambda: peer.comm.counters().heartbeats_heard > heard + 4)
-            await until_it_listens(socket_path)
+            await wait_until_listening(socket_path)
             status = await asyncio.to_thread(AgentClient(socket_path).status)
             assert status.node == ME
-            (alarm,) = (logged.notice for logged in told(agent, "duty-broke"))
+            (alarm,) = (logged.notice for logged in notices_of_kind(agent, "duty-broke"))
             assert alarm.severity is Severity.ALARM
             assert alarm.phrase == {"id": "task-failed", "task": name, "why": "RuntimeError: injected"}
             await until(lambda: peer.context.cluster.peer_status(ME) is PeerStanding.ALIVE)
             assert not any(path.loss_percent for path in peer.comm.path_stats()[ME])
-            assert not told(peer, "path-down") + told(peer, "peer-lost") + told(peer, "peer-left")
+            assert (
+                not notices_of_kind(peer, "path-down")
+                + notices_of_kind(peer, "peer-lost")
+                + notices_of_kind(peer, "peer-left")
+            )
             assert declared == set(RESTARTABLE), "every restartable task needs a case in this test"
         finally:
             agent.stop()
@@ -147,14 +159,14 @@ async def test_failed_rpc_handler_raises_alarm_and_later_requests_are_served(
     async def fail() -> None:
         raise RuntimeError("injected")
 
-    async with both(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
+    async with running_pair(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
         with monkeypatch.context() as patched:
-            patched.setattr(b.agent.readiness, "look", fail)
+            patched.setattr(b.agent.readiness, "check", fail)
             with pytest.raises(PeerUnavailableError):
-                await a.agent.readiness.ask(PEER)
-        (alarm,) = told(b.agent, "duty-broke")
+                await a.agent.readiness.check_peer(PEER)
+        (alarm,) = notices_of_kind(b.agent, "duty-broke")
         assert alarm.notice.phrase["task"] == "rpc readiness"
-        assert await a.applying.of(PEER) == b.agent.config.text
+        assert await a.coordinator.fetch_text(PEER) == b.agent.config.text
         b.agent.supervisor._failures.clear()  # The test expects this failure.
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.scenarios.player import played
+from tests.scenarios.player import replay_transcript
 
 for file in map(Path, sys.argv[1:] or sorted(map(str, Path(__file__).parent.glob("*.txt")))):
-    file.write_text(played(file.read_text()))
+    file.write_text(replay_transcript(file.read_text()))

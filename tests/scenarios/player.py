@@ -21,11 +21,11 @@ from tests.core.reference import (
     A,
     B,
     C,
-    bring,
+    bring_in_service,
     cluster,
     groupware,
     recover,
-    take_out,
+    take_out_of_service,
     with_resource,
 )
 from tests.simulated.machine import Machine
@@ -33,19 +33,19 @@ from tests.simulated.script import FAILS, HANGS, UNANSWERED, WORKS
 from tests.simulated.setting import Setting
 from tests.simulated.world import World
 
-TURNS = {"fails": FAILS, "hangs": HANGS, "unanswered": UNANSWERED, "works": WORKS}
+RESULTS = {"fails": FAILS, "hangs": HANGS, "unanswered": UNANSWERED, "works": WORKS}
 UNITS = {"ms": 1, "s": 1_000, "min": 60_000}
-SETTLES_MS = 5_000
+SETTLE_MS = 5_000
 
 
-def played(text: str) -> str:
+def replay_transcript(text: str) -> str:
     """Run the transcript's commands, and return the transcript with the replies that the cluster gives
     now.
     """
     player, lines = Player(), list[str]()
     for line in text.splitlines():
         if line.startswith("> "):
-            lines += [line, *player.do(line.removeprefix("> ")), ""]
+            lines += [line, *player.execute(line.removeprefix("> ")), ""]
         elif line.startswith("#"):
             lines.append(line)
     player.world.verify()
@@ -65,16 +65,20 @@ class Player:
     """
 
     def __init__(self) -> None:
-        self._begin({})
+        self._create_world({})
 
-    def do(self, line: str) -> list[str]:
+    def execute(self, line: str) -> list[str]:
         """Execute one transcript command, and return the lines of its reply."""
         tokens = line.split()
-        if not (self._with_machines(tokens) or self._with_network(tokens) or self._with_resources(tokens)):
-            self._as_operator(tokens)
+        if not (
+            self._run_host_command(tokens)
+            or self._run_network_command(tokens)
+            or self._run_resource_command(tokens)
+        ):
+            self._run_operator_command(tokens)
         return [*self._notices(), *self._answers(), *self._changes()]
 
-    def _begin(self, settings: dict[str, str]) -> None:
+    def _create_world(self, settings: dict[str, str]) -> None:
         nodes = (A, B, C)[: int(settings.get("nodes", "2"))]
         spec = groupware(nodes=nodes, switchback=Switchback(settings.get("switchback", "intelligent")))
         if "no_failover" in settings:
@@ -82,21 +86,21 @@ class Player:
         quorum = Quorum(settings.get("quorum", "majority"))
         arbiter = quorum is Quorum.MAJORITY
         self.world = World(
-            cluster(spec, nodes=nodes, quorum=quorum, arbiter=arbiter), Setting(may_part=not arbiter)
+            cluster(spec, nodes=nodes, quorum=quorum, arbiter=arbiter), Setting(may_partition=not arbiter)
         )
         if "cold" not in settings:
             self.world.start()
-            self.world.run(SETTLES_MS)
+            self.world.run(SETTLE_MS)
             assert self.world.in_service(GROUPWARE) == [A]
-        self._began, self._told = self.world.now, len(self.world.notices)
+        self._started_at, self._notices_seen = self.world.now, len(self.world.notices)
         self._answered = set[RequestId]()
-        self._stood = {machine.name: _standing(machine) for machine in self.world.machines.values()}
+        self._last_states = {machine.name: _host_state(machine) for machine in self.world.machines.values()}
 
-    def _with_machines(self, words: list[str]) -> bool:
+    def _run_host_command(self, tokens: list[str]) -> bool:
         world = self.world
-        match words:
+        match tokens:
             case ["world", *settings]:
-                self._begin(dict(setting.split("=") for setting in settings))
+                self._create_world(dict(setting.split("=") for setting in settings))
             case ["run", time]:
                 world.run(duration_ms(time))
             case ["start", *nodes]:
@@ -117,16 +121,16 @@ class Player:
                 return False
         return True
 
-    def _with_network(self, words: list[str]) -> bool:
+    def _run_network_command(self, tokens: list[str]) -> bool:
         network, arbiter = self.world.network, self.world.arbiter
-        match words:
+        match tokens:
             case ["cut", path, sender, "->", receiver]:
                 network.cut(PathId(path), NodeId(sender), NodeId(receiver))
             case ["cut", path, one, "<->", other]:
                 network.cut(PathId(path), NodeId(one), NodeId(other))
                 network.cut(PathId(path), NodeId(other), NodeId(one))
             case ["part", one, other]:
-                network.part(NodeId(one), NodeId(other))
+                network.partition(NodeId(one), NodeId(other))
             case ["part", node, "from", "the", "arbiter"]:
                 arbiter.unreachable.add(NodeId(node))
             case ["heal"]:
@@ -136,15 +140,15 @@ class Player:
                 return False
         return True
 
-    def _with_resources(self, words: list[str]) -> bool:
+    def _run_resource_command(self, tokens: list[str]) -> bool:
         world = self.world
-        match words:
+        match tokens:
             case ["break", node, tag]:
-                world.breaks(NodeId(node), Tag(tag))
+                world.break_resource(NodeId(node), Tag(tag))
             case ["kit", node, tag, action, turn]:
-                world.script.always(NodeId(node), Tag(tag), Action(action), TURNS[turn])
+                world.script.always(NodeId(node), Tag(tag), Action(action), RESULTS[turn])
             case ["kits", "well"]:
-                world.script.well()
+                world.script.clear()
             case ["reload", "without", tag]:
                 spec = world.cluster.hierarchies[0]
                 remaining = tuple(resource for resource in spec.resources if resource.tag != tag)
@@ -153,22 +157,22 @@ class Player:
                 return False
         return True
 
-    def _as_operator(self, words: list[str]) -> None:
-        match words:
+    def _run_operator_command(self, tokens: list[str]) -> None:
+        match tokens:
             case ["in-service", *node, "at", receiver]:
-                command: Command = bring(NodeId(node[0]) if node else None)
+                command: Command = bring_in_service(NodeId(node[0]) if node else None)
             case ["out-of-service", "at", receiver]:
-                command = take_out()
+                command = take_out_of_service()
             case ["recover", tag, "at", receiver]:
                 command = recover(Tag(tag))
             case _:
-                raise ValueError(f"no such command: {' '.join(words)}")
+                raise ValueError(f"no such command: {' '.join(tokens)}")
         self.world.command(NodeId(receiver), command)
 
     def _notices(self) -> list[str]:
-        new, self._told = self.world.notices[self._told :], len(self.world.notices)
+        new, self._notices_seen = self.world.notices[self._notices_seen :], len(self.world.notices)
         return [
-            f"  {(at - self._began) / 1_000:8.3f} {node} {notice.severity.value:7} {notice.kind.value}"
+            f"  {(at - self._started_at) / 1_000:8.3f} {node} {notice.severity.value:7} {notice.kind.value}"
             f"{f' {notice.tag}' if notice.tag else ''}: {notice.text}"
             for at, node, notice in new
         ]
@@ -180,18 +184,18 @@ class Player:
 
     def _changes(self) -> list[str]:
         """Return one line for each node whose state has changed since the previous command."""
-        before = self._stood
-        self._stood = {machine.name: _standing(machine) for machine in self.world.machines.values()}
-        differences = {node: _difference(before[node], now) for node, now in self._stood.items()}
+        before = self._last_states
+        self._last_states = {machine.name: _host_state(machine) for machine in self.world.machines.values()}
+        differences = {node: _difference(before[node], now) for node, now in self._last_states.items()}
         return [f"  {node}: {difference}" for node, difference in differences.items() if difference]
 
 
-def _standing(machine: Machine) -> tuple[str, dict[Tag, str]]:
+def _host_state(machine: Machine) -> tuple[str, dict[Tag, str]]:
     """Return a summary of the host's state, and the displayed state of each resource."""
     if machine.agent is None:
         runs = ", ".join(sorted(machine.occupied)) or "nothing"
         return f"no agent; runs {runs}" if machine.powered else "off", {}
-    state_machine = machine.agent.node.parts.machines[GROUPWARE]
+    state_machine = machine.agent.node.context.machines[GROUPWARE]
     resources = {
         report.tag: f"{report.state.value}{f'({report.action.value})' if report.action else ''}"
         for report in reversed(state_machine.reports())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.player import duration_ms, played
+from tests.scenarios.player import duration_ms, replay_transcript
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
@@ -16,7 +16,7 @@ FILES = sorted(Path(__file__).parent.glob("*.txt"))
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_replay_matches_recorded_transcript(file: Path) -> None:
     text = file.read_text()
-    assert played(text) == text
+    assert replay_transcript(text) == text
 
 
 def test_scenario_files_are_found() -> None:
@@ -25,12 +25,14 @@ def test_scenario_files_are_found() -> None:
 
 def test_replay_detects_altered_transcript() -> None:
     text = FILES[0].read_text()
-    assert played(text.replace("in-service", "in-disguise")) != text.replace("in-service", "in-disguise")
+    assert replay_transcript(text.replace("in-service", "in-disguise")) != text.replace(
+        "in-service", "in-disguise"
+    )
 
 
 def test_unknown_command_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no such command: fly db-01"):
-        played("> fly db-01\n")
+        replay_transcript("> fly db-01\n")
 
 
 @pytest.mark.parametrize(("text", "ms"), [("250ms", 250), ("2s", 2_000), ("5min", 300_000)])

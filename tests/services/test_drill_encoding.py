@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.comm import rpc
-from agent.services.drill_store import REPORTS, DrillBook
+from agent.services.drill_store import REPORTS, DrillStore
 from tests.support.services import Unavailable, make_context, reraise
 from tests.support.waiting import on_loop
 
@@ -25,8 +25,8 @@ async def test_reports_are_compressed_in_disk_thread(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(rpc, "zlib", SimpleNamespace(compress=compress, decompressobj=zlib.decompressobj))
     endpoint = rpc.PeerRpc(Unavailable(), reraise)
-    store = DrillBook(make_context("a", state_dir=tmp_path, rpc=endpoint))
-    await store.keep(store.place("leave"), "<svg/>", b'{"number":1}')
+    store = DrillStore(make_context("a", state_dir=tmp_path, rpc=endpoint))
+    await store.save(store.new_svg_path("leave"), "<svg/>", b'{"number":1}')
     reply = await endpoint._handlers[REPORTS.topic].handle(b"")
     assert [bytes(report) for report in REPORTS.response.decode(reply)] == [b'{"number":1}']
     (thread,) = threads

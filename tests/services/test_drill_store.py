@@ -9,8 +9,8 @@ import msgspec
 
 from agent.comm.rpc import TEXT
 from agent.services import drill_store
-from agent.services.drill_store import DrillBook
-from tests.support.members import both, text
+from agent.services.drill_store import DrillStore
+from tests.support.in_process_pair import running_pair, text
 from tests.support.waiting import on_loop
 
 __all__ = ["text"]
@@ -22,18 +22,18 @@ def report(number: int) -> bytes:
 
 @on_loop
 async def test_listing_merges_reports_of_peers_and_names_failed_peers(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
-        here, there = DrillBook(a.agent.context), DrillBook(b.agent.context)
+    async with running_pair(tmp_path, text) as (a, b):
+        here, there = DrillStore(a.agent.context), DrillStore(b.agent.context)
         for number, book in enumerate((here, there)):
-            await book.keep(book.place("leave"), "<svg/>", report(number))
+            await book.save(book.new_svg_path("leave"), "<svg/>", report(number))
         for book in (here, there):
-            known = await book.all()
+            known = await book.collect()
             assert sorted(known.reports) == [report(0), report(1)]
-            assert known.silent == {}
-        b.agent.colleagues.register(replace(drill_store.REPORTS, response=TEXT), garbage)
-        known = await here.all()
-        assert (known.reports, [*known.silent]) == ([report(0)], ["b"])
-        assert known.silent["b"].startswith("its answer can't be read")
+            assert known.errors == {}
+        b.agent.rpc.register(replace(drill_store.REPORTS, response=TEXT), garbage)
+        known = await here.collect()
+        assert (known.reports, [*known.errors]) == ([report(0)], ["b"])
+        assert known.errors["b"].startswith("its answer can't be read")
 
 
 async def garbage(_request: None) -> str:
@@ -42,11 +42,11 @@ async def garbage(_request: None) -> str:
 
 @on_loop
 async def test_oldest_reports_are_pruned_beyond_limit(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, _):
-        book, folder = DrillBook(a.agent.context), a.agent.state_dir / drill_store.FOLDER
-        for number in range(drill_store.MOST + 2):
-            await book.keep(folder / f"{number:04}.svg", "<svg/>", report(number))
+    async with running_pair(tmp_path, text) as (a, _):
+        book, folder = DrillStore(a.agent.context), a.agent.state_dir / drill_store.FOLDER
+        for number in range(drill_store.MAX_STORED + 2):
+            await book.save(folder / f"{number:04}.svg", "<svg/>", report(number))
         left = sorted(each.name for each in folder.iterdir())
-        assert len(left) == 2 * drill_store.MOST
+        assert len(left) == 2 * drill_store.MAX_STORED
         assert left[:2] == ["0002.json", "0002.svg"]
-        assert (await book.all()).reports[0] == report(drill_store.MOST + 1)
+        assert (await book.collect()).reports[0] == report(drill_store.MAX_STORED + 1)

@@ -14,7 +14,7 @@ from agent.core.events import Event
 from agent.core.ids import NodeId
 from agent.core.messages import Command, Maintain, Maintenance
 from agent.core.model import Hierarchy
-from agent.core.policy.reconcile import why_no_restart
+from agent.core.policy.reconcile import restart_rejection
 from agent.pools.health import Policy, PolicyMode, Reaction
 from agent.services.health_policies import HierarchyHealth
 from tests.core.reference import GROUPWARE, A, B, running
@@ -31,7 +31,7 @@ LEAK = Policy(
 )
 
 
-class Leaking:
+class LeakingCluster:
     """A simulated cluster whose hierarchy exceeds the memory threshold a minute after each start, on any
     node.
     """
@@ -71,11 +71,11 @@ class Leaking:
         while self.world.now < until:
             self.world.run(10_000)
             for each in self.watches:
-                asyncio.run(each.look())
+                asyncio.run(each.evaluate())
 
 
 def test_health_moves_respect_min_restart_interval() -> None:
-    leaking = Leaking()
+    leaking = LeakingCluster()
     leaking.run(18)
     assert len(leaking.moves) == 6, "three from each node: it doesn't help"
     pauses = [after - before for before, after in zip(leaking.moves, leaking.moves[1:], strict=False)]
@@ -83,7 +83,7 @@ def test_health_moves_respect_min_restart_interval() -> None:
 
 
 def test_restart_reaction_restarts_in_place_up_to_max_restarts() -> None:
-    leaking = Leaking(replace(LEAK, reaction=Reaction.RESTART))
+    leaking = LeakingCluster(replace(LEAK, reaction=Reaction.RESTART))
     leaking.run(18)
     assert leaking.world.in_service(GROUPWARE) == [A]
     begun = [each.kind for _, _, each in leaking.world.notices if each.kind is Kind.IN_SERVICE]
@@ -95,7 +95,7 @@ def test_restart_reaction_restarts_in_place_up_to_max_restarts() -> None:
 def test_health_move_is_deferred_until_maintenance_ends(
     about: dict[str, Any],
 ) -> None:
-    leaking = Leaking()
+    leaking = LeakingCluster()
     until_ms = leaking.world.now + 5 * MINUTE_MS
     leaking.world.command(A, Maintain(word=Maintenance(since_ms=0, until_ms=until_ms, **about)))
     leaking.run(4)
@@ -109,10 +109,10 @@ def test_health_move_is_deferred_until_maintenance_ends(
 def test_policy_skips_hierarchy_with_operator_stopped_resource(
     reaction: Reaction,
 ) -> None:
-    leaking = Leaking(replace(LEAK, reaction=reaction))
-    parts = leaking.world.node(A).parts
-    resource = next(iter(parts.machines[GROUPWARE].life.resources.values()))
+    leaking = LeakingCluster(replace(LEAK, reaction=reaction))
+    node_context = leaking.world.node(A).context
+    resource = next(iter(node_context.machines[GROUPWARE].state.resources.values()))
     resource.stopped = True
     leaking.run(4)
     assert leaking.moves == []
-    assert "an operator stopped" in why_no_restart(parts, GROUPWARE, leaking.clock.boottime_ms())
+    assert "an operator stopped" in restart_rejection(node_context, GROUPWARE, leaking.clock.boottime_ms())

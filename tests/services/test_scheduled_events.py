@@ -9,89 +9,89 @@ from agent.aws.scheduled_events import Announcement
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
 from agent.core.policy import maintenance
-from agent.services.approvals import Tasks
-from agent.services.scheduled_events import BEFORE_S, Announcements
+from agent.services.approvals import Approvals
+from agent.services.scheduled_events import LEAD_TIME_S, ScheduledEventMonitor
 from tests.core.reference import GROUPWARE, A, B, running
 from tests.simulated.world import World
-from tests.support.desk import Desk
 from tests.support.messages import english, shows
+from tests.support.service_host import ServiceHost
 
 AT = 4_000_000_000.0  # A Unix time far in the future.
 RETIREMENT = Announcement(id="event-1", code="instance-retirement", begins=AT, ends=AT)
 
 
-class Machine:
+class NodeHarness:
     """The scheduled-event service of db-01, the node that runs the hierarchy in a simulated cluster."""
 
     def __init__(self, state_dir: Path, wants: str = "ask") -> None:
         self.world: World = running()
-        self.desk = Desk(self.world, A, {}, state_dir, wants)
+        self.desk = ServiceHost(self.world, A, {}, state_dir, wants)
         self.announced: tuple[Announcement, ...] = (RETIREMENT,)
-        self.begin()
+        self.start_service()
 
-    def begin(self) -> None:
-        self.watch = Announcements(self.desk.context, lambda: self.announced)
-        self.tasks = Tasks(self.desk.context, self.watch.open)
+    def start_service(self) -> None:
+        self.watch = ScheduledEventMonitor(self.desk.context, lambda: self.announced)
+        self.tasks = Approvals(self.desk.context, self.watch.pending_tasks)
 
-    def look(self, at: float) -> None:
-        asyncio.run(self.watch.look(at))
+    def poll(self, at: float) -> None:
+        asyncio.run(self.watch.poll(at))
         self.world.run(3_000)
 
-    def questions(self) -> list[int]:
-        return [each.task.number for each in self.watch.open()]
+    def pending_approvals(self) -> list[int]:
+        return [each.task.number for each in self.watch.pending_tasks()]
 
 
 def test_approved_event_moves_hierarchy_at_lead_time_and_not_earlier(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    machine.look(AT - 86_400)
-    machine.look(AT - 86_000)
-    ((kind, severity, text),) = machine.desk.told
+    machine = NodeHarness(tmp_path)
+    machine.poll(AT - 86_400)
+    machine.poll(AT - 86_000)
+    ((kind, severity, text),) = machine.desk.notices
     assert (kind, severity) == (Kind.ANNOUNCED, Severity.ALARM)
-    (number,) = machine.questions()
+    (number,) = machine.pending_approvals()
     assert shows(text, "announced-ask", number=number)
     assert asyncio.run(machine.tasks.answer(number, accept=True)).accepted
-    assert machine.questions() == []
-    machine.look(AT - BEFORE_S - 60)
+    assert machine.pending_approvals() == []
+    machine.poll(AT - LEAD_TIME_S - 60)
     assert machine.world.in_service(GROUPWARE) == [A]
-    machine.look(AT - BEFORE_S)
+    machine.poll(AT - LEAD_TIME_S)
     assert machine.world.in_service(GROUPWARE) == [B]
 
 
 def test_denied_event_moves_nothing_and_stays_denied_after_restart(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    machine.look(AT - 86_400)
-    (number,) = machine.questions()
+    machine = NodeHarness(tmp_path)
+    machine.poll(AT - 86_400)
+    (number,) = machine.pending_approvals()
     asyncio.run(machine.tasks.answer(number, accept=False, user="m.sato"))
     asked = english("asked-by", what=f"deny {number}", user="m.sato")
-    assert machine.desk.told[-1][2] == english("about", what=asked, why=english("keeps-services", node=A))
-    machine.begin()
-    asyncio.run(machine.watch.remember())
-    machine.look(AT)
-    assert machine.questions() == []
-    assert [kind for kind, _, _ in machine.desk.told] == [Kind.ANNOUNCED, Kind.COMMAND]
+    assert machine.desk.notices[-1][2] == english("about", what=asked, why=english("keeps-services", node=A))
+    machine.start_service()
+    asyncio.run(machine.watch.load_decisions())
+    machine.poll(AT)
+    assert machine.pending_approvals() == []
+    assert [kind for kind, _, _ in machine.desk.notices] == [Kind.ANNOUNCED, Kind.COMMAND]
     assert machine.world.in_service(GROUPWARE) == [A]
 
 
 def test_move_policy_evacuates_node_until_event_is_over(
     tmp_path: Path,
 ) -> None:
-    machine = Machine(tmp_path, wants="move")
-    machine.look(AT)
-    assert machine.questions() == []
+    machine = NodeHarness(tmp_path, wants="move")
+    machine.poll(AT)
+    assert machine.pending_approvals() == []
     assert machine.world.in_service(GROUPWARE) == [B]
     machine.announced = ()
-    machine.look(AT + 60)
+    machine.poll(AT + 60)
     machine.world.power_off(B)
     assert machine.world.run_until(lambda: machine.world.in_service(GROUPWARE) == [A], within_ms=10_000)
 
 
 def test_end_of_event_does_not_end_operator_maintenance(tmp_path: Path) -> None:
-    machine = Machine(tmp_path, wants="move")
+    machine = NodeHarness(tmp_path, wants="move")
     until_ms = machine.world.now + 3_600_000
     word = Maintenance(node=A, until_ms=until_ms, why="a disk, before the reboot announced by AWS")
     machine.world.command(A, Maintain(word=word))
     machine.announced = ()
-    machine.look(AT)
-    left = maintenance.of_node(machine.world.node(A).state, A)
+    machine.poll(AT)
+    left = maintenance.node_record(machine.world.node(A).state, A)
     assert left is not None
     assert left.why == word.why

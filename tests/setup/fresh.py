@@ -21,12 +21,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parents[2]
-PLACE = "home/user/kagemusha"
-LIMIT_S = 3600.0
+CHECKOUT_PATH = "home/user/kagemusha"
+TIMEOUT_S = 3600.0
 SETTINGS = ("etc/pip.conf", "etc/xdg/pip", "etc/resolv.conf", "etc/hosts")
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 OWN_CERTIFICATES = "usr/local/share/ca-certificates/host.crt"  # Debian merges this into CERTIFICATES.
-PASSED_ON = (
+INHERITED_VARIABLE_PREFIXES = (
     "PIP_",
     "SSL_CERT_",
     "HTTP_PROXY",
@@ -38,7 +38,7 @@ PASSED_ON = (
 )
 # Arguments: $1 is the root directory, and the rest is a command to run in the checkout. The script uses
 # pivot_root, because a chroot would prevent the demo from creating further namespaces.
-ENTER = """
+ENTER_ROOT_SCRIPT = """
 tree=$1
 shift
 mount --bind "$tree" "$tree"
@@ -78,15 +78,15 @@ def main(argv: Sequence[str]) -> int:
     if os.geteuid() != 0:
         print("test-fresh: must be run as root", file=sys.stderr)
         return 1
-    with tempfile.TemporaryDirectory(prefix="kagemusha-fresh-") as directory, until_told_to_end():
+    with tempfile.TemporaryDirectory(prefix="kagemusha-fresh-") as directory, interrupt_on_sigterm():
         tree = Path(directory) / "root"
-        furnish(tree, options.suite)
-        results = [("make demo, as an ordinary user", typed(tree, "make", "demo", user=True))]
+        bootstrap_debian(tree, options.suite)
+        results = [("make demo, as an ordinary user", run_in_root(tree, "make", "demo", user=True))]
         if results[0][1][0] != 2:  # make exits with 2 when a recipe fails.
             print("test-fresh: `make demo` did not fail as expected for a non-root user", file=sys.stderr)
             return 1
         for target in options.targets:
-            results.append((f"make {target}", typed(tree, "make", *shlex.split(target))))
+            results.append((f"make {target}", run_in_root(tree, "make", *shlex.split(target))))
             if results[-1][1][0]:
                 break
     print(f"\nOn a bare Debian ({options.suite}):")
@@ -96,7 +96,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 @contextlib.contextmanager
-def until_told_to_end() -> Iterator[None]:
+def interrupt_on_sigterm() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C within the block, and ignore it afterwards so that the cleanup can finish."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -105,7 +105,7 @@ def until_told_to_end() -> Iterator[None]:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
-def furnish(tree: Path, suite: str) -> None:
+def bootstrap_debian(tree: Path, suite: str) -> None:
     """Bootstrap a minimal Debian in `tree`, and clone the project's committed state into it."""
     print(f"== Bootstrapping a minimal Debian ({suite}) with git, make and python3", flush=True)
     bare = ("--mode=root", "--variant=minbase", "--include=git,make,python3", "--quiet")
@@ -121,24 +121,26 @@ def furnish(tree: Path, suite: str) -> None:
     if (certificates := Path("/", CERTIFICATES)).exists():
         (tree / OWN_CERTIFICATES).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(certificates, tree / OWN_CERTIFICATES)
-    call("git", "clone", "--quiet", "--no-hardlinks", str(PROJECT), str(tree / PLACE))
+    call("git", "clone", "--quiet", "--no-hardlinks", str(PROJECT), str(tree / CHECKOUT_PATH))
 
 
-def typed(tree: Path, *command: str, user: bool = False) -> tuple[int, float]:
+def run_in_root(tree: Path, *command: str, user: bool = False) -> tuple[int, float]:
     """Run `command` in the Debian system, and return its exit code and its duration in seconds."""
     print(f"\n{'$' if user else '#'} {' '.join(command)}", flush=True)
     as_user = ("setpriv", "--reuid=user", "--regid=user", "--init-groups") if user else ()
-    environment = {name: value for name, value in os.environ.items() if name.startswith(PASSED_ON)}
+    environment = {
+        name: value for name, value in os.environ.items() if name.startswith(INHERITED_VARIABLE_PREFIXES)
+    }
     environment |= {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
     started = time.monotonic()
-    inside = ("sh", "-euc", ENTER, "enter", str(tree), *as_user, *command)
-    done = subprocess.run((*IN_NAMESPACES, *inside), env=environment, timeout=LIMIT_S, check=False)
+    inside = ("sh", "-euc", ENTER_ROOT_SCRIPT, "enter", str(tree), *as_user, *command)
+    done = subprocess.run((*IN_NAMESPACES, *inside), env=environment, timeout=TIMEOUT_S, check=False)
     return done.returncode, time.monotonic() - started
 
 
 def call(*command: str) -> None:
     """Run `command` and raise an exception if it fails or times out."""
-    subprocess.run(command, check=True, timeout=LIMIT_S)
+    subprocess.run(command, check=True, timeout=TIMEOUT_S)
 
 
 if __name__ == "__main__":

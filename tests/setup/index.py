@@ -88,7 +88,7 @@ class Index:
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                index.answer(self)
+                index.respond(self)
 
             def handle(self) -> None:
                 with suppress(ConnectionError):  # The installer may have been killed.
@@ -102,7 +102,7 @@ class Index:
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,))
         self._thread.start()
 
-    def answer(self, request: BaseHTTPRequestHandler) -> None:
+    def respond(self, request: BaseHTTPRequestHandler) -> None:
         """Respond with a project's index page or with a wheel."""
         if self.hangs_up:
             request.close_connection = True

@@ -20,7 +20,7 @@ read -r line && exit 9 # there is no standard input
 """
 
 
-def ci(tmp_path: Path, fails: str, audit_says: str = "") -> tuple[int, list[str]]:
+def ci(tmp_path: Path, fails: str, audit_output: str = "") -> tuple[int, list[str]]:
     """Run CI with a stub `make` that fails only for the target `fails`. Return the exit code and the
     summary.
     """
@@ -28,7 +28,7 @@ def ci(tmp_path: Path, fails: str, audit_says: str = "") -> tuple[int, list[str]
     for program in ("make", "micromamba"):
         (tmp_path / program).write_text(MAKE)
         (tmp_path / program).chmod(0o755)
-    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "AUDIT_SAYS": audit_says}
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "AUDIT_SAYS": audit_output}
     command = ["bash", tmp_path / ".ci/run"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     return done.returncode, done.stdout.partition("ci: what each part took\n")[2].splitlines()
@@ -43,7 +43,7 @@ def test_every_step_is_run_and_timed(tmp_path: Path) -> None:
 
 
 def test_steps_without_network_access_are_reported_as_not_run(tmp_path: Path) -> None:
-    code, summary = ci(tmp_path, "providers", audit_says="audit: NOT AUDITED")
+    code, summary = ci(tmp_path, "providers", audit_output="audit: NOT AUDITED")
     assert code == 0
     assert [line[18:].split()[1] for line in summary if "not run" in line] == ["providers", "audit"]
 

@@ -70,7 +70,7 @@ class Checkout:
         command = [self.folder / "requirements/bootstrap.sh", *targets]
         return subprocess.run(command, env=settings, capture_output=True, text=True, timeout=300, check=False)
 
-    def has(self) -> dict[str, str]:
+    def installed(self) -> dict[str, str]:
         """Return the versions of the packages in the virtual environment, except pip, setuptools and uv."""
         pip = [self.folder / ".venv/bin/python", "-m", "pip", "--disable-pip-version-check"]
         listed = subprocess.run([*pip, "list", "--format=json"], capture_output=True, timeout=60, check=True)
@@ -128,7 +128,7 @@ def ready(new: Path, index: Index, tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 def test_locked_versions_are_installed_although_newer_ones_exist(ready: Checkout, index: Index) -> None:
-    assert ready.has() == PINNED
+    assert ready.installed() == PINNED
     assert {name.partition("-")[0] for name in index.fetched} == {"uv", *PINNED} - {"shop"}
     assert not [name for name in index.fetched if "-2.0-" in name]
 
@@ -138,7 +138,7 @@ def test_repeated_setup_downloads_only_packages_of_new_targets(ready: Checkout, 
     again = ready.run("demo")
     assert (again.returncode, again.stdout, index.fetched) == (0, "", set())
     assert ready.run("demo", "lint").returncode == 0
-    assert ready.has() == PINNED | {"salt": "1.0"}
+    assert ready.installed() == PINNED | {"salt": "1.0"}
     assert index.fetched == {"salt-1.0-py3-none-any.whl"}
 
 
@@ -153,8 +153,8 @@ def test_network_failure_is_reported_and_marks_setup_incomplete(
     assert done.returncode == 1
     assert "setup: Python packages couldn't be installed" in done.stderr
     assert "Traceback" not in done.stderr
-    record = prepare.read_record(checkout.folder / ".venv")
-    assert prepare.unfit(checkout.folder / ".venv", record, {}) == "its setup was cut short"
+    record = prepare.read_manifest(checkout.folder / ".venv")
+    assert prepare.rebuild_reason(checkout.folder / ".venv", record, {}) == "its setup was cut short"
 
 
 def test_pip_target_setting_is_rejected_with_remedy(new: Path, tmp_path: Path) -> None:
@@ -169,17 +169,20 @@ def test_pip_target_setting_is_rejected_with_remedy(new: Path, tmp_path: Path) -
 
 def test_venv_is_stale_after_move_lock_change_or_lost_python(ready: Checkout, tmp_path: Path) -> None:
     venv = ready.folder / ".venv"
-    record = prepare.read_record(venv)
-    assert prepare.unfit(venv, record, record.locks) == ""
-    assert prepare.unfit(venv, record, record.locks | {"aws": "another"}) == "the lock files have changed"
+    record = prepare.read_manifest(venv)
+    assert prepare.rebuild_reason(venv, record, record.locks) == ""
+    assert (
+        prepare.rebuild_reason(venv, record, record.locks | {"aws": "another"})
+        == "the lock files have changed"
+    )
     (moved := tmp_path / ".venv").mkdir()
     shutil.copytree(venv / "bin", moved / "bin", symlinks=True)
     shutil.copy(venv / "pyvenv.cfg", moved)
     (moved / "lib").symlink_to(venv / "lib")
-    assert prepare.unfit(moved, record, record.locks) == "it was made elsewhere, and moved here"
+    assert prepare.rebuild_reason(moved, record, record.locks) == "it was made elsewhere, and moved here"
     python = (venv / "bin/python").readlink()
     (venv / "bin/python").unlink()
-    assert prepare.unfit(venv, record, record.locks) == "its Python is gone, too old, or without pip"
+    assert prepare.rebuild_reason(venv, record, record.locks) == "its Python is gone, too old, or without pip"
     (venv / "bin/python").symlink_to(python)
 
 
@@ -229,13 +232,13 @@ TABLE = tomllib.loads((PROJECT / "requirements/needs.toml").read_text())
 
 @pytest.mark.parametrize("target", TABLE["target"])
 def test_every_target_has_lock_files_and_detectable_debian_packages(target: str) -> None:
-    needs = prepare.needed(TABLE, [target], root=True)
+    needs = prepare.resolve_dependencies(TABLE, [target], root=True)
     assert all((PROJECT / f"requirements/{name}.lock").exists() for name in needs.locks + needs.source)
     assert set(needs.debian) <= set(TABLE["known-by"])
 
 
 def test_demo_needs_no_compiler_emulator_or_documentation_tools() -> None:
-    needs = prepare.needed(TABLE, ["demo"], root=True)
+    needs = prepare.resolve_dependencies(TABLE, ["demo"], root=True)
     assert needs.debian == ("iproute2", "mount", "nftables", "util-linux")
     assert needs.locks == ("runtime", "build", "aws")
 
@@ -246,9 +249,9 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
         name: [each for each in group if isinstance(each, str)]
         for name, group in project["dependency-groups"].items()
     }
-    everything = versions("dev")
+    everything = locked_versions("dev")
     for name, wishes in {"runtime": project["project"]["dependencies"], **groups}.items():
-        locked = versions(name)
+        locked = locked_versions(name)
         assert locked.items() <= everything.items(), f"{name}.lock: run make lock"
         for wish in map(Requirement, wishes):
             assert wish.specifier.contains(locked[wish.name]), (
@@ -256,7 +259,7 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
             )
 
 
-def versions(lock: str) -> dict[str, str]:
+def locked_versions(lock: str) -> dict[str, str]:
     """Return the version of each package that a lock file pins."""
     lines = (PROJECT / f"requirements/{lock}.lock").read_text().splitlines()
     pins = [line.split()[0].split("==") for line in lines if "==" in line and line[0].isalnum()]

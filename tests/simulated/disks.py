@@ -25,20 +25,20 @@ class Disks:
         """Queue a write of the durable state, and start it now if no other write is in progress."""
         agent.to_persist = record
         if not agent.writing:
-            self._begin(machine, agent, record)
+            self._start_write(machine, agent, record)
 
     def write(self, machine: Machine, record: Persist) -> None:
         """Commit the durable state to the host's disk, and report its registers to the invariant checkers."""
         machine.disk, machine.disk_boot = record.durable, machine.boots
         self._world.counts["records on disk"] += 1
         for register in record.durable.registers:
-            self._world.recorded(register)
+            self._world.notify_register_stored(register)
 
-    def _begin(self, machine: Machine, agent: Agent, record: Persist) -> None:
+    def _start_write(self, machine: Machine, agent: Agent, record: Persist) -> None:
         agent.writing = True
-        self._world.deliver_to(machine, agent, machine.persist_ms, self._written, machine, agent, record)
+        self._world.deliver_to(machine, agent, machine.persist_ms, self._finish_write, machine, agent, record)
 
-    def _written(self, machine: Machine, agent: Agent, record: Persist) -> None:
+    def _finish_write(self, machine: Machine, agent: Agent, record: Persist) -> None:
         world, at = self._world, machine.clock(self._world.now)
         agent.writing = False
         if agent.to_persist is record:
@@ -50,4 +50,4 @@ class Disks:
             self.write(machine, record)
             world.step(machine, agent, Persisted(at, record.serial))
         if agent.to_persist is not None and not agent.writing and machine.is_run_by(agent):
-            self._begin(machine, agent, agent.to_persist)
+            self._start_write(machine, agent, agent.to_persist)

@@ -15,9 +15,9 @@ from tests.simulated.machine import Agent, Machine
 if TYPE_CHECKING:
     from tests.simulated.world import World
 
-ANSWER_MS = 5
-STARTS = (Action.RESTORE, Action.RECOVER)
-STOPS = (Action.REMOVE, Action.FORCE_REMOVE)
+RESPONSE_MS = 5
+START_ACTIONS = (Action.RESTORE, Action.RECOVER)
+STOP_ACTIONS = (Action.REMOVE, Action.FORCE_REMOVE)
 
 
 class Kits:
@@ -26,7 +26,7 @@ class Kits:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def act(self, machine: Machine, agent: Agent, start: StartAction) -> None:
+    def start_action(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         """Start a resource action and schedule its completion.
 
         While a restore, recover or remove is in progress, the worst case applies: the resource may be running
@@ -35,15 +35,15 @@ class Kits:
         world = self._world
         world.actions.append((world.now, machine.name, start))
         agent.actions[start.id] = start
-        if start.action in STARTS:
-            machine.used = True
+        if start.action in START_ACTIONS:
+            machine.has_started_resources = True
             world.counts["restores and recoveries"] += 1
             machine.occupied.add(start.tag)
             if start.action is Action.RESTORE and start.tag not in machine.working and world.mirrors:
                 world.mirrors[start.hierarchy].mount(machine)
-        if start.action in STARTS or start.action in STOPS:
+        if start.action in START_ACTIONS or start.action in STOP_ACTIONS:
             machine.working.discard(start.tag)
-        scripted = world.script.turn(machine, start)
+        scripted = world.script.next_result(machine, start)
         takes_ms, outcome, detail, fault = (
             scripted.takes_ms,
             scripted.outcome,
@@ -55,23 +55,25 @@ class Kits:
             takes_ms, outcome = limit_ms, Outcome.TIMED_OUT
             detail = detail or f"out of time after {takes_ms} ms"
         end = start.id, outcome, detail, fault
-        world.deliver_to(machine, agent, takes_ms, self._end, machine, agent, *end)
+        world.deliver_to(machine, agent, takes_ms, self._finish_action, machine, agent, *end)
 
     def cancel(self, machine: Machine, agent: Agent, action: ActionId) -> None:
         """Finish a running action with the outcome `CANCELLED` after 1 ms."""
-        self._world.deliver_to(machine, agent, 1, self._end, machine, agent, action, Outcome.CANCELLED, "")
+        self._world.deliver_to(
+            machine, agent, 1, self._finish_action, machine, agent, action, Outcome.CANCELLED, ""
+        )
 
-    def control(self, machine: Machine, agent: Agent, asked: ControlKit) -> None:
+    def control(self, machine: Machine, agent: Agent, command: ControlKit) -> None:
         """Accept an operator's kit command, and reply with a text that names the subcommand, resource and
         host.
         """
-        self._world.deliver_to(machine, agent, ANSWER_MS, self._answer, machine, agent, asked)
+        self._world.deliver_to(machine, agent, RESPONSE_MS, self._respond, machine, agent, command)
 
-    def _answer(self, machine: Machine, agent: Agent, asked: ControlKit) -> None:
-        at, text = machine.clock(self._world.now), f"{asked.verb} of {asked.tag} on {machine.name}"
-        self._world.step(machine, agent, KitAnswered(at, asked.request, accepted=True, text=text))
+    def _respond(self, machine: Machine, agent: Agent, command: ControlKit) -> None:
+        at, text = machine.clock(self._world.now), f"{command.verb} of {command.tag} on {machine.name}"
+        self._world.step(machine, agent, KitAnswered(at, command.request, accepted=True, text=text))
 
-    def _end(
+    def _finish_action(
         self,
         machine: Machine,
         agent: Agent,
@@ -86,7 +88,7 @@ class Kits:
         if outcome is None and start.action is Action.CHECK and start.tag not in machine.working:
             outcome, detail = Outcome.FAILED, detail or "not running"
         outcome = outcome or Outcome.OK
-        if outcome is Outcome.OK and start.action in STOPS:
+        if outcome is Outcome.OK and start.action in STOP_ACTIONS:
             machine.occupied.discard(start.tag)
         elif outcome is Outcome.OK and start.action is not Action.CHECK:
             machine.working.add(start.tag)

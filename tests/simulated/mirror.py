@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.quorum import QuorumBased
-from agent.core.effects import Durable
+from agent.core.effects import DurableState
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
 from agent.core.model import Cluster
@@ -31,19 +31,19 @@ class Mirror:
         spec = world.cluster.hierarchy(name)
         self._nodes, self._mount = spec.nodes, spec.resources[0].tag
         self._tags = frozenset(resource.tag for resource in spec.resources)
-        self.behind: set[NodeId] = set()  # The nodes whose replica lacks an acknowledged write.
+        self.stale: set[NodeId] = set()  # The nodes whose replica lacks an acknowledged write.
         self._legs: dict[NodeId, set[NodeId]] = {}  # The attached legs, by source node.
         # The legs that the pending write has reached, by source node.
-        self._held_up: dict[NodeId, set[NodeId]] = {}
+        self._pending_write: dict[NodeId, set[NodeId]] = {}
 
     def mount(self, machine: Machine) -> None:
         """Reset the host's legs when a restore starts. Writes resume only after the in-sync set is
         committed.
         """
         self._legs.pop(machine.name, None)
-        self._held_up.pop(machine.name, None)
+        self._pending_write.pop(machine.name, None)
 
-    def turn(self) -> None:
+    def run_cycle(self) -> None:
         """Write once on every host that has the filesystem mounted, and let its agent update the legs.
 
         The method reschedules itself every half `dead_after`.
@@ -52,44 +52,46 @@ class Mirror:
         for machine in world.machines.values():
             if machine.powered and self._mount in machine.working and machine.asleep_until <= world.now:
                 self._write(machine)
-                if machine.agent is not None and world.wakes(machine, machine.agent) <= world.now:
-                    self._tend(machine, machine.agent)
-        world.at(world.now + world.grant_ms // 2, self.turn)
+                if machine.agent is not None and world.resumes_at(machine, machine.agent) <= world.now:
+                    self._update_legs(machine, machine.agent)
+        world.at(world.now + world.grant_ms // 2, self.run_cycle)
 
     def _write(self, machine: Machine) -> None:
         if (legs := self._legs.get(machine.name)) is None:
             return
-        written_to = self._held_up.setdefault(machine.name, set())
-        written_to |= {leg for leg in legs if self._takes(machine, leg)}
+        written_to = self._pending_write.setdefault(machine.name, set())
+        written_to |= {leg for leg in legs if self._accepts_write(machine, leg)}
         if written_to >= legs:
-            self.behind |= set(self._nodes) - written_to
+            self.stale |= set(self._nodes) - written_to
             self._world.counts["writes acknowledged"] += 1
-            del self._held_up[machine.name]
+            del self._pending_write[machine.name]
 
-    def _tend(self, machine: Machine, agent: Agent) -> None:
+    def _update_legs(self, machine: Machine, agent: Agent) -> None:
         """Update the legs and the in-sync set as the owner's mirror kit would.
 
         Detach unreachable legs that the committed register no longer lists, resync replicas that have
         returned, and report the reachable legs as the new in-sync set.
         """
-        world, authority = self._world, agent.node.parts.authority
+        world, authority = self._world, agent.node.context.authority
         assert isinstance(authority, QuorumBased)
-        held = authority.standing(self.name, machine.clock(world.now)) is Standing.HELD
-        if not held or agent.node.state.stopping or not authority.agreed(self.name):
+        held = authority.status(self.name, machine.clock(world.now)) is AuthorityStatus.HELD
+        if not held or agent.node.state.stopping or not authority.is_committed(self.name):
             return
         in_sync = authority.register(self.name).in_sync
         legs = self._legs.setdefault(machine.name, set(in_sync))
-        legs -= {leg for leg in legs - set(in_sync) if not self._takes(machine, leg)}
-        for returned in [node for node in self._nodes if node not in legs and self._takes(machine, node)]:
-            self.behind -= {returned} - ({returned} if machine.name in self.behind else set())
+        legs -= {leg for leg in legs - set(in_sync) if not self._accepts_write(machine, leg)}
+        for returned in [
+            node for node in self._nodes if node not in legs and self._accepts_write(machine, node)
+        ]:
+            self.stale -= {returned} - ({returned} if machine.name in self.stale else set())
             world.counts["replicas copied"] += 1
             legs.add(returned)
-        listed = tuple(node for node in self._nodes if node in legs and self._takes(machine, node))
+        listed = tuple(node for node in self._nodes if node in legs and self._accepts_write(machine, node))
         if listed != in_sync:
             world.counts["replicas dropped"] += len(listed) < len(in_sync)
-            world.amend(machine, agent, self.name, listed)
+            world.report_in_sync_set(machine, agent, self.name, listed)
 
-    def _takes(self, machine: Machine, leg: NodeId) -> bool:
+    def _accepts_write(self, machine: Machine, leg: NodeId) -> bool:
         """Return whether a write from `machine` reaches the replica on `leg`. A mounted replica rejects
         it.
         """
@@ -103,7 +105,7 @@ class Mirror:
         return any((p, me, leg) not in cuts and (p, leg, me) not in cuts for p in paths)
 
 
-def all_in_sync(cluster: Cluster) -> Durable:
+def all_in_sync(cluster: Cluster) -> DurableState:
     """Return an initial durable state in which every replica of every hierarchy is in sync."""
     registers = (Register(hierarchy=spec.name, in_sync=spec.nodes) for spec in cluster.hierarchies)
-    return Durable(registers=tuple(registers))
+    return DurableState(registers=tuple(registers))

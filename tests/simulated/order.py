@@ -34,7 +34,7 @@ from agent.core.events import ActionFinished, Event
 from agent.core.ids import ActionId, Tag
 from agent.core.model import Resource
 from tests.simulated.machine import Agent, Machine
-from tests.simulated.rule import Rule, broken
+from tests.simulated.rule import Checker, raise_violation
 
 if TYPE_CHECKING:
     from tests.simulated.world import World
@@ -49,92 +49,102 @@ STAGES: tuple[tuple[type, ...], ...] = (
     (Notify,),
 )
 ORDER = {kind: stage for stage, kinds in enumerate(STAGES) for kind in kinds}
-MOST_STEPS = 500  # Per node, peer and `dead_after`. Heartbeats alone cause about 50 steps.
+MAX_STEPS = 500  # Per node, peer and `dead_after`. Heartbeats alone cause about 50 steps.
 
 
-class Belief(Enum):
+class InferredState(Enum):
     """The state of a resource as an agent can infer it from the action results that it has received."""
 
-    UNTOLD = "untold"
+    UNKNOWN = "untold"
     UP = "up"
     DOWN = "down"
     BROKEN = "broken"
 
 
-class Order(Rule):
+class OrderChecker(Checker):
     """A checker for the order of effects, the dependency order of resource actions, and busy loops."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._period_ends = self._steps = 0
-        self._most_steps = MOST_STEPS * len(world.machines) ** 2
-        self._beliefs: dict[tuple[int, Tag], Belief] = {}  # By agent incarnation and resource.
+        self._max_steps = MAX_STEPS * len(world.machines) ** 2
+        self._inferred_states: dict[tuple[int, Tag], InferredState] = {}  # By agent incarnation and resource.
         self._started: dict[tuple[int, ActionId], StartAction] = {}
 
-    def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
+    def on_step(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
         """Update the inferred resource state from an action result, then check the effects of the step."""
-        self._count(machine)
+        self._count_step(machine)
         if isinstance(event, ActionFinished):
             start = self._started.pop((agent.incarnation, event.action))
-            belief = self._belief(agent, start.tag)
-            self._beliefs[agent.incarnation, start.tag] = _learn(belief, start.action, event.outcome)
+            belief = self._inferred_state(agent, start.tag)
+            self._inferred_states[agent.incarnation, start.tag] = _infer_state(
+                belief, start.action, event.outcome
+            )
         if len(effects) > 1:
             ranks = [ORDER[type(effect)] for effect in effects]
             if ranks != sorted(ranks):
-                self._broken(machine, f"(a) effects out of order: {effects}")
+                self._fail(machine, f"(a) effects out of order: {effects}")
         for effect in effects:
             if isinstance(effect, StartAction):
-                self._starts(machine, agent, effect)
+                self._check_action(machine, agent, effect)
 
-    def _count(self, machine: Machine) -> None:
+    def _count_step(self, machine: Machine) -> None:
         if self._world.now >= self._period_ends:
             grant_ms = self._world.grant_ms
             self._period_ends, self._steps = (self._world.now // grant_ms + 1) * grant_ms, 0
         else:
             self._steps += 1
-        if self._steps >= self._most_steps:
-            self._broken(machine, "(c) too many steps within dead_after: a node is in a busy loop")
+        if self._steps >= self._max_steps:
+            self._fail(machine, "(c) too many steps within dead_after: a node is in a busy loop")
 
-    def _starts(self, machine: Machine, agent: Agent, start: StartAction) -> None:
+    def _check_action(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         if busy := [running for running in agent.actions.values() if running.tag == start.tag]:
-            self._broken(machine, f"(b) {start} while {busy} is in progress")
+            self._fail(machine, f"(b) {start} while {busy} is in progress")
         if start.action is Action.RESTORE:
-            resources = agent.node.parts.machines[start.hierarchy].spec.resources
+            resources = agent.node.context.machines[start.hierarchy].spec.resources
             below = next(resource for resource in resources if resource.tag == start.tag).depends_on
             if waits := [
                 resource.tag
                 for resource in resources
                 if resource.tag in below and not self._is_up(agent, resource)
             ]:
-                self._broken(machine, f"(b) {start} before its children {waits}")
+                self._fail(machine, f"(b) {start} before its children {waits}")
         if start.action in (Action.REMOVE, Action.FORCE_REMOVE):
-            resources = agent.node.parts.machines[start.hierarchy].spec.resources
+            resources = agent.node.context.machines[start.hierarchy].spec.resources
             above = [resource.tag for resource in resources if start.tag in resource.depends_on]
             # A resource that was never started does not need to be removed.
             maybe_up = [tag for tag in above if tag in machine.occupied]
-            if waits := [tag for tag in maybe_up if self._belief(agent, tag) is not Belief.DOWN]:
-                self._broken(machine, f"(b) {start} before its parents {waits}")
+            if waits := [
+                tag for tag in maybe_up if self._inferred_state(agent, tag) is not InferredState.DOWN
+            ]:
+                self._fail(machine, f"(b) {start} before its parents {waits}")
         self._started[agent.incarnation, start.id] = start
         if start.action is not Action.CHECK:
-            self._beliefs[agent.incarnation, start.tag] = Belief.BROKEN  # Until the action has finished.
+            self._inferred_states[agent.incarnation, start.tag] = (
+                InferredState.BROKEN
+            )  # Until the action has finished.
 
     def _is_up(self, agent: Agent, resource: Resource) -> bool:
-        belief = self._belief(agent, resource.tag)
-        unchecked = resource.check_interval_ms == 0 and belief is Belief.UNTOLD
-        return belief is Belief.UP or unchecked
+        belief = self._inferred_state(agent, resource.tag)
+        unchecked = resource.check_interval_ms == 0 and belief is InferredState.UNKNOWN
+        return belief is InferredState.UP or unchecked
 
-    def _belief(self, agent: Agent, tag: Tag) -> Belief:
-        return self._beliefs.get((agent.incarnation, tag), Belief.UNTOLD)
+    def _inferred_state(self, agent: Agent, tag: Tag) -> InferredState:
+        return self._inferred_states.get((agent.incarnation, tag), InferredState.UNKNOWN)
 
-    def _broken(self, machine: Machine, what: str) -> NoReturn:
-        broken(machine, self._world.now, what)
+    def _fail(self, machine: Machine, description: str) -> NoReturn:
+        raise_violation(machine, self._world.now, description)
 
 
-def _learn(belief: Belief, action: Action, outcome: Outcome) -> Belief:
+def _infer_state(belief: InferredState, action: Action, outcome: Outcome) -> InferredState:
     if action is Action.CHECK:
         if outcome is Outcome.FAILED:
-            return Belief.DOWN if belief in (Belief.UNTOLD, Belief.DOWN) else Belief.BROKEN
-        return Belief.UP if outcome is Outcome.OK else belief
+            return (
+                InferredState.DOWN
+                if belief in (InferredState.UNKNOWN, InferredState.DOWN)
+                else InferredState.BROKEN
+            )
+        return InferredState.UP if outcome is Outcome.OK else belief
     if outcome is not Outcome.OK:
-        return Belief.BROKEN
-    return Belief.DOWN if action in (Action.REMOVE, Action.FORCE_REMOVE) else Belief.UP
+        return InferredState.BROKEN
+    return InferredState.DOWN if action in (Action.REMOVE, Action.FORCE_REMOVE) else InferredState.UP

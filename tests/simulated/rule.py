@@ -8,28 +8,28 @@ from agent.core.effects import Effect
 from agent.core.events import Event
 from agent.core.messages import Register
 from tests.simulated.machine import Agent, Machine
-from tests.simulated.violation import Violation
+from tests.simulated.violation import ViolationError
 
 
-class Rule:
+class Checker:
     """An observer that raises `ViolationError` at the first step that violates one of its invariants.
 
     The simulation calls every hook of every checker. A subclass overrides the hooks that it needs.
     """
 
-    def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
+    def on_step(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
         """Observe one step of a core, before any of its effects is executed."""
 
-    def slept(self, machine: Machine) -> None:
+    def on_suspend(self, machine: Machine) -> None:
         """Observe that a host has been suspended."""
 
-    def recorded(self, register: Register) -> None:
+    def on_register_stored(self, register: Register) -> None:
         """Observe that a node or the arbiter has durably stored a register."""
 
-    def ended(self) -> None:
+    def on_end(self) -> None:
         """Run the final checks at the end of the simulation."""
 
 
-def broken(machine: Machine, now: int, what: str) -> NoReturn:
+def raise_violation(machine: Machine, now: int, description: str) -> NoReturn:
     """Raise a `ViolationError` that names the simulation time and the host."""
-    raise Violation(f"at {now} ms on {machine.name}: {what}")
+    raise ViolationError(f"at {now} ms on {machine.name}: {description}")

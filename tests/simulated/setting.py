@@ -18,7 +18,7 @@ class Setting:
     clusters: Mapping[NodeId, Cluster] = field(default_factory=dict)
     guarded: bool = True  # The self-fence timer is a guardian process if true, and a watchdog if false.
     persist_ms: int = 2  # The duration of a write to the state store.
-    way_ms: int = 1  # The one-way latency of a datagram.
+    latency_ms: int = 1  # The one-way latency of a datagram.
     mirrored: bool = False  # Hierarchies have replicated data, to which applications write.
     # Without quorum: running nodes may be partitioned, so two of them may run the same hierarchy.
-    may_part: bool = False
+    may_partition: bool = False

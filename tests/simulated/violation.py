@@ -5,5 +5,5 @@ class.
 """
 
 
-class Violation(AssertionError):
+class ViolationError(AssertionError):
     """An error that reports a violated safety or liveness invariant in a simulation."""

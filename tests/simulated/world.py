@@ -14,7 +14,7 @@ from agent.core.effects import (
     AskArbiter,
     CancelAction,
     ControlKit,
-    Durable,
+    DurableState,
     Effect,
     Fence,
     FenceMyself,
@@ -45,28 +45,28 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
-from agent.core.policy.shutdown import left_running
-from agent.core.protocol_version import FIRST
+from agent.core.policy.shutdown import unattended_registers
+from agent.core.protocol_version import FIRST_VERSION
 from agent.i18n import texts
-from tests.simulated.agenda import Call
 from tests.simulated.arbiter import Arbiter
-from tests.simulated.at_the_end import AtTheEnd
 from tests.simulated.disks import Disks
+from tests.simulated.event_queue import ScheduledCall
+from tests.simulated.final_checks import FinalChecker
 from tests.simulated.kits import Kits
-from tests.simulated.lifeline import Lifeline
-from tests.simulated.machine import FAR_MS, Agent, Machine, Session
+from tests.simulated.machine import FAR_FUTURE_MS, Agent, Machine, PeerSession
 from tests.simulated.machines import Delivery, Machines
 from tests.simulated.mirror import Mirror, all_in_sync
 from tests.simulated.network import Network
-from tests.simulated.order import Order
-from tests.simulated.ownership import Ownership
-from tests.simulated.rule import Rule
+from tests.simulated.order import OrderChecker
+from tests.simulated.ownership import OwnershipChecker
+from tests.simulated.rule import Checker
 from tests.simulated.script import Script
+from tests.simulated.self_fencing import SelfFenceTimers
 from tests.simulated.setting import Setting
 
-LEAVES_WITHIN = 2  # In units of `dead_after`. After this time, a stopping agent exits without a goodbye.
-OUTSIDE = 3  # The number of addresses in `isolation_check`.
-EVERY_RULE = (Ownership, Order, AtTheEnd)
+STOP_TIMEOUT = 2  # In units of `dead_after`. After this time, a stopping agent exits without a goodbye.
+ISOLATION_ADDRESSES = 3  # The number of addresses in `isolation_check`.
+ALL_CHECKERS = (OwnershipChecker, OrderChecker, FinalChecker)
 
 
 class World(Machines):
@@ -81,7 +81,7 @@ class World(Machines):
         cluster: Cluster,
         setting: Setting | None = None,
         script: Script | None = None,
-        rules: Sequence[Callable[[World], Rule]] = EVERY_RULE,
+        checkers: Sequence[Callable[[World], Checker]] = ALL_CHECKERS,
     ) -> None:
         """Create the cluster with every host powered on and no agent running."""
         super().__init__(cluster, setting or Setting())
@@ -91,32 +91,36 @@ class World(Machines):
         self.arbiter = Arbiter(self, self.random)
         self.kits = Kits(self)
         self.disks = Disks(self)
-        self.lifeline = Lifeline(self)
+        self.self_fence_timers = SelfFenceTimers(self)
         self.mirrors = dict[HierarchyId, Mirror]()
         self.counts = defaultdict[str, int](int)  # Event counters, which show what a run has covered.
         self.steps = 0
         # The notices as the cores emitted them. Most have a message id but no rendered text.
-        self.told: list[tuple[int, NodeId, Notice]] = []
+        self.raw_notices: list[tuple[int, NodeId, Notice]] = []
         # Callbacks that run synchronously for each notice.
         self.listeners: list[Callable[[Machine, Notice], None]] = []
         self.actions: list[tuple[int, NodeId, StartAction]] = []
-        self.asked: dict[RequestId, tuple[int, Agent]] = {}  # The time and receiver of each operator command.
+        self.sent_commands: dict[
+            RequestId, tuple[int, Agent]
+        ] = {}  # The time and receiver of each operator command.
         self.answers: dict[RequestId, Answer] = {}
         # The number of isolation check addresses that each node reaches. By default, it reaches all.
         self.reached: dict[NodeId, int] = {}
         self.probes: list[NodeId] = []  # The node that ran each isolation probe.
-        self.shots: list[tuple[NodeId, NodeId]] = []  # The requester and target of each fencing attempt.
+        self.fence_attempts: list[
+            tuple[NodeId, NodeId]
+        ] = []  # The requester and target of each fencing attempt.
         self.fenced: list[NodeId] = []  # The nodes whose core ordered self-fencing.
-        self.struck_by = 0  # The time at which the last requested fencing takes effect.
-        self._lives = self._requests = 0
-        self.rules = [create_checker(self) for create_checker in rules]
+        self.last_fence_at = 0  # The time at which the last requested fencing takes effect.
+        self._incarnations = self._requests = 0
+        self.checkers = [create_checker(self) for create_checker in checkers]
 
     @property
     def notices(self) -> list[tuple[int, NodeId, Notice]]:
         """Return the time, node and content of every notice so far, with its text rendered."""
         return [
-            (at, node, replace(notice, text=texts().event(notice.phrase, notice.text)))
-            for at, node, notice in self.told
+            (at, node, replace(notice, text=texts().render_event(notice.phrase, notice.text)))
+            for at, node, notice in self.raw_notices
         ]
 
     def replicate(self) -> None:
@@ -128,7 +132,7 @@ class World(Machines):
         for machine in self.machines.values():
             machine.disk = all_in_sync(self.cluster)
         for mirror in self.mirrors.values():
-            self.at(self.grant_ms, mirror.turn)
+            self.at(self.grant_ms, mirror.run_cycle)
 
     # Hosts and agents
 
@@ -141,7 +145,7 @@ class World(Machines):
 
     def _start(self, machine: Machine) -> None:
         at, same_boot = machine.clock(self.now), machine.disk_boot == machine.boots
-        me, protocol_version = machine.name, self.script.installed(machine)
+        me, protocol_version = machine.name, self.script.installed_version(machine)
         build_node = partial(
             Node.starting,
             me,
@@ -149,23 +153,23 @@ class World(Machines):
             machine.disk,
             at,
             same_boot=same_boot,
-            speaks=protocol_version,
+            protocol_version=protocol_version,
             machine=machine.id,
         )
-        self._lives += 1
-        sessions = {peer: Session() for peer in machine.cluster.nodes if peer != me}
-        agent = machine.agent = Agent(build_node, build_node(), self._lives, sessions)
-        self.step(machine, agent, self.lifeline.ready(machine, protocol_version))
+        self._incarnations += 1
+        sessions = {peer: PeerSession() for peer in machine.cluster.nodes if peer != me}
+        agent = machine.agent = Agent(build_node, build_node(), self._incarnations, sessions)
+        self.step(machine, agent, self.self_fence_timers.ready_event(machine, protocol_version))
         self.step(machine, agent, ClockRead(at, self.now + 1))
-        self.network.beat(machine, agent)
+        self.network.start_heartbeats(machine, agent)
 
     def depart(self, name: NodeId) -> None:
         """Notify the node's agent that its host is about to shut down."""
         machine, agent = self.machines[name], self.machines[name].agent
-        if agent is not None and self.wakes(machine, agent) <= self.now:
+        if agent is not None and self.resumes_at(machine, agent) <= self.now:
             self.step(machine, agent, Departing(machine.clock(self.now)))
 
-    def stop(self, name: NodeId, stays_ms: int = 0) -> None:
+    def stop(self, name: NodeId, goodbye_delay_ms: int = 0) -> None:
         """Stop the agent cleanly, leaving its resources running.
 
         If the core does not send a goodbye within `STOP_TIMEOUT` times `dead_after`, the agent exits without
@@ -173,17 +177,19 @@ class World(Machines):
         does for a peer in a joint restart.
         """
         machine, agent = self.machines[name], self.machines[name].agent
-        if agent is None or self.wakes(machine, agent) > self.now:
+        if agent is None or self.resumes_at(machine, agent) > self.now:
             return
-        agent.stays_ms = stays_ms
+        agent.goodbye_delay_ms = goodbye_delay_ms
         self.step(machine, agent, Stopping(machine.clock(self.now)))
         if machine.is_run_by(agent):
-            self.deliver_to(machine, agent, LEAVES_WITHIN * self.grant_ms, self._end, machine, agent)
+            self.deliver_to(
+                machine, agent, STOP_TIMEOUT * self.grant_ms, self._terminate_agent, machine, agent
+            )
 
-    def _leave(self, machine: Machine, agent: Agent) -> None:
+    def _say_goodbye(self, machine: Machine, agent: Agent) -> None:
         agent.leaving = True
-        self.network.speak(machine, agent)
-        machine.agent, machine.bites_at = None, None
+        self.network.send_heartbeats(machine, agent)
+        machine.agent, machine.self_fence_at = None, None
         self.counts["goodbyes"] += 1
         self.counts["goodbyes while services run"] += bool(machine.occupied)
 
@@ -193,9 +199,9 @@ class World(Machines):
         """
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is not None:
-            self._end(machine, agent)
+            self._terminate_agent(machine, agent)
 
-    def _end(self, machine: Machine, agent: Agent) -> None:
+    def _terminate_agent(self, machine: Machine, agent: Agent) -> None:
         if agent.writing and agent.to_persist and not machine.disk_full and self.random.random() < 0.5:
             self.disks.write(machine, agent.to_persist)
         elif agent.writing:
@@ -205,9 +211,9 @@ class World(Machines):
     def power_off(self, name: NodeId) -> None:
         """Cut the host's power, which ends its agent and all of its resources at once."""
         machine = self.machines[name]
-        machine.agent, machine.powered, machine.bites_at, machine.asleep_until = None, False, None, 0
-        machine.watched = machine.unaware = False
-        machine.used, machine.left_running = False, ()
+        machine.agent, machine.powered, machine.self_fence_at, machine.asleep_until = None, False, None, 0
+        machine.expiry_check_scheduled = machine.suspend_unnoticed = False
+        machine.has_started_resources, machine.left_running = False, ()
         machine.occupied.clear()
         machine.working.clear()
 
@@ -216,7 +222,7 @@ class World(Machines):
         decommissioned.
         """
         machine = self.machines[name]
-        if not machine.powered and not machine.scrapped:
+        if not machine.powered and not machine.decommissioned:
             machine.powered, machine.boots, machine.booted_at = True, machine.boots + 1, self.now
             self.start(name)
 
@@ -236,7 +242,7 @@ class World(Machines):
         if (agent := self.machines[name].agent) is not None:
             agent.stopped_until = max(agent.stopped_until, self.now + ms)
 
-    def breaks(self, name: NodeId, tag: Tag, *, killed: bool = False) -> None:
+    def break_resource(self, name: NodeId, tag: Tag, *, killed: bool = False) -> None:
         """Make a resource stop working on the named host.
 
         With `killed`, its process has died and the agent is notified at once, or as soon as the agent
@@ -245,7 +251,7 @@ class World(Machines):
         machine, agent = self.machines[name], self.machines[name].agent
         machine.working.discard(tag)
         if killed and agent is not None:
-            Delivery(self, machine, agent, Call(self._suspect, (machine, agent, tag))).happen()
+            Delivery(self, machine, agent, ScheduledCall(self._suspect, (machine, agent, tag))).fire()
 
     def _suspect(self, machine: Machine, agent: Agent, tag: Tag) -> None:
         self.step(machine, agent, Suspected(machine.clock(self.now), tag))
@@ -255,10 +261,10 @@ class World(Machines):
         machine = self.machines[name]
         if machine.powered and machine.asleep_until <= self.now:
             machine.asleep_until = machine.woke_at = self.now + ms
-            machine.unaware, machine.slept = True, machine.agent
-            self.lifeline.slept(machine, ms)
-            for checker in self.rules:
-                checker.slept(machine)
+            machine.suspend_unnoticed, machine.suspended_agent = True, machine.agent
+            self.self_fence_timers.on_suspend(machine, ms)
+            for checker in self.checkers:
+                checker.on_suspend(machine)
 
     def reload(self, cluster: Cluster, *names: NodeId, altered: tuple[Tag, ...] = ()) -> None:
         """Make `cluster` the cluster's configuration, and load it on the named nodes (by default, on all)."""
@@ -271,7 +277,9 @@ class World(Machines):
         machine, agent = self.machines[name], self.machines[name].agent
         machine.cluster = cluster
         if agent is not None:
-            Delivery(self, machine, agent, Call(self._load, (machine, agent, cluster, altered))).happen()
+            Delivery(
+                self, machine, agent, ScheduledCall(self._load, (machine, agent, cluster, altered))
+            ).fire()
 
     def _load(self, machine: Machine, agent: Agent, cluster: Cluster, altered: tuple[Tag, ...]) -> None:
         self.step(machine, agent, ConfigLoaded(machine.clock(self.now), cluster, altered=altered))
@@ -279,7 +287,7 @@ class World(Machines):
     def lose_disk(self, name: NodeId) -> None:
         """Power the host off and erase its durable state, so that it boots with an empty disk."""
         self.power_off(name)
-        self.machines[name].disk = Durable()
+        self.machines[name].disk = DurableState()
 
     def command(self, name: NodeId, command: Command, user: str = "") -> RequestId:
         """Send an operator command to a node's agent, and return the key of its eventual reply in `answers`.
@@ -289,21 +297,23 @@ class World(Machines):
         machine = self.machines[name]
         self._requests += 1
         request = RequestId(f"r{self._requests}")
-        if machine.agent is not None and self.wakes(machine, machine.agent) <= self.now:
-            self.asked[request] = self.now, machine.agent
+        if machine.agent is not None and self.resumes_at(machine, machine.agent) <= self.now:
+            self.sent_commands[request] = self.now, machine.agent
             self.step(machine, machine.agent, CommandGiven(machine.clock(self.now), request, command, user))
         return request
 
-    def amend(self, machine: Machine, agent: Agent, name: HierarchyId, in_sync: tuple[NodeId, ...]) -> None:
+    def report_in_sync_set(
+        self, machine: Machine, agent: Agent, name: HierarchyId, in_sync: tuple[NodeId, ...]
+    ) -> None:
         """Report a new in-sync set to the owner's core, as the mirror kit does."""
         tag = self.cluster.hierarchy(name).replicated[0]
         self.step(machine, agent, ReplicasChanged(machine.clock(self.now), name, tag, in_sync))
 
-    def die(self, machine: Machine, of: str) -> None:
+    def reset_host(self, machine: Machine, cause: str) -> None:
         """Reset the host, count the reset under `cause`, and schedule a boot if the script specifies a
         downtime.
         """
-        self.counts[f"resets by {of}"] += 1
+        self.counts[f"resets by {cause}"] += 1
         name = next(name for name, candidate in self.machines.items() if candidate is machine)
         self.power_off(name)
         if (ms := self.script.off_for_ms()) is not None:
@@ -318,23 +328,23 @@ class World(Machines):
         if not machine.is_run_by(agent):
             return
         self.steps += 1
-        if machine.unaware and machine.slept is agent:
-            machine.unaware, machine.woke_at = False, self.now
+        if machine.suspend_unnoticed and machine.suspended_agent is agent:
+            machine.suspend_unnoticed, machine.woke_at = False, self.now
         effects = agent.node.step(event)
-        if agent.node.state.speaks > FIRST:
-            machine.left_running = left_running(agent.node.parts)
-        for checker in self.rules:
-            checker.stepped(machine, agent, event, effects)
+        if agent.node.state.speaks > FIRST_VERSION:
+            machine.left_running = unattended_registers(agent.node.context)
+        for checker in self.checkers:
+            checker.on_step(machine, agent, event, effects)
         for effect in effects:
             # Notices are kept even if an earlier effect has ended the agent.
             if machine.is_run_by(agent) or isinstance(effect, Notify):
-                self._carry_out(machine, agent, effect)
+                self._execute_effect(machine, agent, effect)
         if not machine.is_run_by(agent):
             return
-        if machine.bites_at is not None or machine.used:
-            self.lifeline.told(machine, agent)
+        if machine.self_fence_at is not None or machine.has_started_resources:
+            self.self_fence_timers.update_deadline(machine, agent)
         agent.deadline = agent.node.next_deadline()
-        due = machine.when(agent.deadline)
+        due = machine.simulation_time(agent.deadline)
         if due < agent.tick_due:
             agent.tick_due = due
             self.at(due, self._tick, machine, agent)
@@ -342,83 +352,85 @@ class World(Machines):
     def _tick(self, machine: Machine, agent: Agent) -> None:
         if not machine.is_run_by(agent) or agent.tick_due > self.now:
             return
-        if (resumes_at := self.wakes(machine, agent)) > self.now:
+        if (resumes_at := self.resumes_at(machine, agent)) > self.now:
             agent.tick_due = resumes_at
             self.at(resumes_at, self._tick, machine, agent)
             return
-        agent.tick_due, at = FAR_MS, machine.clock(self.now)
+        agent.tick_due, at = FAR_FUTURE_MS, machine.clock(self.now)
         if at >= agent.deadline:
             self.step(machine, agent, Tick(at))
         else:
-            agent.tick_due = machine.when(agent.deadline)
+            agent.tick_due = machine.simulation_time(agent.deadline)
             self.at(agent.tick_due, self._tick, machine, agent)
 
-    def _carry_out(self, machine: Machine, agent: Agent, effect: Effect) -> None:  # noqa: C901, PLR0912 (one case each)
+    def _execute_effect(self, machine: Machine, agent: Agent, effect: Effect) -> None:  # noqa: C901, PLR0912 (one case each)
         match effect:
             case Persist():
                 self.disks.persist(machine, agent, effect)
             case Publish():
                 agent.report = effect.report
-                self.network.speak(machine, agent)
+                self.network.send_heartbeats(machine, agent)
             case Send():
                 self.network.send(machine, agent, effect.to, effect.message)
             case AskArbiter():
-                self.arbiter.ask(machine, agent, effect)
+                self.arbiter.send_request(machine, agent, effect)
             case SayGoodbye():
-                if agent.stays_ms:
-                    self.deliver_to(machine, agent, agent.stays_ms, self._leave, machine, agent)
+                if agent.goodbye_delay_ms:
+                    self.deliver_to(machine, agent, agent.goodbye_delay_ms, self._say_goodbye, machine, agent)
                 else:
-                    self._leave(machine, agent)
+                    self._say_goodbye(machine, agent)
             case ProbeOutside():
                 self.probes.append(machine.name)
-                reached = self.reached.get(machine.name, OUTSIDE) * self.arbiter.is_reached_by(machine)
+                reached = self.reached.get(machine.name, ISOLATION_ADDRESSES) * self.arbiter.is_reached_by(
+                    machine
+                )
                 self.deliver_to(
-                    machine, agent, 1 + self.grant_ms // 20, self._probed, machine, agent, reached
+                    machine, agent, 1 + self.grant_ms // 20, self._finish_probe, machine, agent, reached
                 )
             case Fence(node):
                 self._fence(machine, agent, node)
             case StartAction():
-                self.kits.act(machine, agent, effect)
+                self.kits.start_action(machine, agent, effect)
             case CancelAction(action):
                 self.kits.cancel(machine, agent, action)
             case ControlKit():
                 self.kits.control(machine, agent, effect)
             case FenceMyself():
                 self.fenced.append(machine.name)
-                self.die(machine, "the agent itself")
+                self.reset_host(machine, "the agent itself")
             case Answer(request):
                 self.answers[request] = effect
             case Notify(notice):
                 self.counts["takeovers"] += notice.kind is Kind.OWNERSHIP_TAKEN
-                self.told.append((self.now, machine.name, notice))
+                self.raw_notices.append((self.now, machine.name, notice))
                 for listener in self.listeners:
                     listener(machine, notice)
 
-    def _probed(self, machine: Machine, agent: Agent, reached: int) -> None:
-        self.step(machine, agent, OutsideProbed(machine.clock(self.now), reached, OUTSIDE))
+    def _finish_probe(self, machine: Machine, agent: Agent, reached: int) -> None:
+        self.step(machine, agent, OutsideProbed(machine.clock(self.now), reached, ISOLATION_ADDRESSES))
 
     def _fence(self, machine: Machine, agent: Agent, node: NodeId) -> None:
         """Fence a peer through an API that is reachable whenever the arbiter is.
 
         The peer may be powered off without the requester receiving a confirmation.
         """
-        self.shots.append((machine.name, node))
-        ms, powers_off, confirmed = self.script.shot(reached=self.arbiter.is_reached_by(machine))
+        self.fence_attempts.append((machine.name, node))
+        ms, powers_off, confirmed = self.script.fence_result(reached=self.arbiter.is_reached_by(machine))
         if powers_off:
-            self.at(self.now + ms, self.die, (machine.knows or self.machines)[node], "a peer")
-            self.struck_by = max(self.struck_by, self.now + ms)
-        self.deliver_to(machine, agent, ms + 1, self._fenced, machine, agent, node, confirmed)
+            self.at(self.now + ms, self.reset_host, (machine.known_hosts or self.machines)[node], "a peer")
+            self.last_fence_at = max(self.last_fence_at, self.now + ms)
+        self.deliver_to(machine, agent, ms + 1, self._finish_fencing, machine, agent, node, confirmed)
 
-    def _fenced(self, machine: Machine, agent: Agent, node: NodeId, fenced: bool) -> None:
+    def _finish_fencing(self, machine: Machine, agent: Agent, node: NodeId, fenced: bool) -> None:
         text = "it is stopped" if fenced else "no answer in time"
         self.step(machine, agent, FencingEnded(machine.clock(self.now), node, fenced, text))
 
-    def recorded(self, register: Register) -> None:
+    def notify_register_stored(self, register: Register) -> None:
         """Notify the invariant checkers that a voter or the arbiter has durably stored the register."""
-        for checker in self.rules:
-            checker.recorded(register)
+        for checker in self.checkers:
+            checker.on_register_stored(register)
 
     def verify(self) -> None:
         """Run the final checks of all invariant checkers. Raise `ViolationError` if one fails."""
-        for checker in self.rules:
-            checker.ended()
+        for checker in self.checkers:
+            checker.on_end()

@@ -21,8 +21,8 @@ from tests.simulated.world import World
 from tests.simulation import faults, options, run, voters
 
 WORLDS = ("all", "changing", "voters")
-MOST_SHOWN = 5
-BATCH = 10  # The number of seeds that a worker process runs at a time.
+MAX_FAILURES_SHOWN = 5
+BATCH_SIZE = 10  # The number of seeds that a worker process runs at a time.
 
 
 def main() -> int:
@@ -58,48 +58,50 @@ def main() -> int:
     started_at, cpu = time.monotonic(), os.times()
     step = 2 if args.worlds == "changing" else 1  # Only even seeds change the configuration (see `faults`).
     seeds = range(args.first, args.first + step * args.seeds, step)
-    run_one = voters.live if args.worlds == "voters" else _live
-    total, failed = several(seeds, args.scale, args.jobs, run_one)
+    run_one = voters.run_seed if args.worlds == "voters" else _run_seed
+    total, failed = run_seeds(seeds, args.scale, args.jobs, run_one)
     after = os.times()
     cpu_s = after.children_user + after.children_system - cpu.children_user - cpu.children_system
-    print(told(total, cpu_s, time.monotonic() - started_at))
-    for seed in failed[:MOST_SHOWN]:
-        if run_one is _live:
-            explain(seed, args.scale, args.into)
+    print(format_summary(total, cpu_s, time.monotonic() - started_at))
+    for seed in failed[:MAX_FAILURES_SHOWN]:
+        if run_one is _run_seed:
+            report_failure(seed, args.scale, args.into)
         else:
-            _retell(seed, args.scale)
+            _report_voter_failure(seed, args.scale)
     print(f"{len(failed)} of {args.seeds} seeds failed: {failed}" if failed else "No invariant was violated.")
     return 1 if failed else 0
 
 
-def _live(seed: int, scale: int) -> World:
-    chosen = options.draw(seed, scale=scale)
-    return run.live(chosen, faults.draw(chosen, people=True))
+def _run_seed(seed: int, scale: int) -> World:
+    chosen = options.generate(seed, scale=scale)
+    return run.simulate(chosen, faults.generate(chosen, operator_faults=True))
 
 
-def several(
-    seeds: range, scale: int, jobs: int, live: Callable[[int, int], World] = _live
-) -> tuple[run.Figures, list[int]]:
+def run_seeds(
+    seeds: range, scale: int, jobs: int, run_one: Callable[[int, int], World] = _run_seed
+) -> tuple[run.Statistics, list[int]]:
     """Run the seeds in `jobs` processes. Return their combined statistics and the seeds that failed."""
-    batches = [seeds[i : i + BATCH] for i in range(0, len(seeds), BATCH)]
-    total, failed = run.Figures(), list[int]()
+    batches = [seeds[i : i + BATCH_SIZE] for i in range(0, len(seeds), BATCH_SIZE)]
+    total, failed = run.Statistics(), list[int]()
     # A process that is not forked cannot import the functions of this `__main__` module.
     fork = get_context("fork")
     # The garbage collector can skip the objects that are already loaded.
     with ProcessPoolExecutor(jobs, fork, initializer=gc.freeze) as pool:
-        for statistics, batch_failures in pool.map(partial(_batch, scale, live), batches):
-            total.take_in(statistics)
+        for statistics, batch_failures in pool.map(partial(_run_batch, scale, run_one), batches):
+            total.merge(statistics)
             failed += batch_failures
     return total, failed
 
 
-def _batch(scale: int, live: Callable[[int, int], World], seeds: range) -> tuple[run.Figures, list[int]]:
-    statistics, failed = run.Figures(), list[int]()
+def _run_batch(
+    scale: int, run_one: Callable[[int, int], World], seeds: range
+) -> tuple[run.Statistics, list[int]]:
+    statistics, failed = run.Statistics(), list[int]()
     for seed in seeds:
         # A simulation creates few reference cycles, and collecting them takes a quarter of the time.
         gc.disable()
         try:
-            statistics.add(live(seed, scale))
+            statistics.add(run_one(seed, scale))
         except AssertionError:
             failed.append(seed)
         finally:
@@ -108,7 +110,7 @@ def _batch(scale: int, live: Callable[[int, int], World], seeds: range) -> tuple
     return statistics, failed
 
 
-def told(total: run.Figures, cpu_s: float, wall_s: float) -> str:
+def format_summary(total: run.Statistics, cpu_s: float, wall_s: float) -> str:
     """Format the summary of a run: simulated time, speed, and the count of each kind of event."""
     hours, preset_s = total.simulated_ms / 3_600_000, total.grants * 2
     pace = hours / max(cpu_s, 0.01) * 60
@@ -120,30 +122,30 @@ def told(total: run.Figures, cpu_s: float, wall_s: float) -> str:
     return "\n".join([*lines, *(f"{n:>12,} {event}" for event, n in sorted(total.counts.items()))])
 
 
-def explain(seed: int, scale: int, into: Path) -> None:
+def report_failure(seed: int, scale: int, into: Path) -> None:
     """Shrink a failing seed's fault schedule, write it to a scenario file, and print the command to replay
     it.
     """
-    chosen = options.draw(seed, scale=scale)
-    schedule = run.shrunk(chosen, faults.draw(chosen, people=True))
-    path = run.written(chosen, schedule, scale, into)
+    chosen = options.generate(seed, scale=scale)
+    schedule = run.shrink(chosen, faults.generate(chosen, operator_faults=True))
+    path = run.write_scenario(chosen, schedule, scale, into)
     head = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False, timeout=10
     )
     print(f"\nSeed {seed} fails at commit {head.stdout.strip() or 'unknown'} with {len(schedule)} faults:")
     print("\n".join(map(str, schedule)))
-    violation = run.fails(chosen, schedule)
+    violation = run.find_violation(chosen, schedule)
     print(f"{violation}\n" + "\n".join(getattr(violation, "__notes__", [])))
     print(f"To replay: python -m tests.simulation --replay {path}")
 
 
-def _retell(seed: int, scale: int) -> None:
+def _report_voter_failure(seed: int, scale: int) -> None:
     """Rerun a failing `--worlds voters` seed, and print the violation and the notices that preceded it.
 
     Such a seed cannot be shrunk, because its membership changes are not part of the fault schedule.
     """
     try:
-        voters.live(seed, scale)
+        voters.run_seed(seed, scale)
     except AssertionError as violation:
         print(f"\nSeed {seed} fails: {violation}\n" + "\n".join(getattr(violation, "__notes__", [])))
 

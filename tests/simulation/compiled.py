@@ -14,12 +14,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.simulation.rewritten import rewritten
-from tests.simulation.written_out import written_out
+from tests.simulation.dataclass_expansion import expand_dataclasses
+from tests.simulation.mypyc_rewrite import rewrite_for_mypyc
 
 ROOT = Path(__file__).parents[2]
-INTO = ROOT / "build/compiled"
-PARTS = (
+BUILD_DIR = ROOT / "build/compiled"
+COPIED_PATHS = (
     "agent/__init__.py",
     "agent/_moved.py",
     "agent/core",
@@ -28,17 +28,17 @@ PARTS = (
     "tests/simulated",
     "tests/simulation",
 )
-TRANSLATED = ("agent/core", "tests/simulated")
-LIMIT_S = 3_600.0  # For each subprocess. In CI, it runs at the lowest priority alongside all tests.
-COMPARED = ("--seeds", "10", "--scale", "100", "--jobs", "1")
+COMPILED_PATHS = ("agent/core", "tests/simulated")
+TIMEOUT_S = 3_600.0  # For each subprocess. In CI, it runs at the lowest priority alongside all tests.
+COMPARISON_ARGUMENTS = ("--seeds", "10", "--scale", "100", "--jobs", "1")
 SETUP = """
 from pathlib import Path
 from mypyc.build import mypycify
 from setuptools import setup
 core = sorted(map(str, Path("agent/core").rglob("*.py")))
 world = [str(path) for path in Path("tests/simulated").glob("*.py") if path.stem != "violation"]
-world += ["tests/simulation/dice.py"]  # A subclass of a compiled class must be compiled too.
-world += ["tests/simulation/quick.py"]
+world += ["tests/simulation/random_script.py"]  # A subclass of a compiled class must be compiled too.
+world += ["tests/simulation/fast_builtins.py"]
 extensions = mypycify(
     [*core, *sorted(world), "--ignore-missing-imports"],
     opt_level="1",  # Runs as fast as higher levels and builds in half the time.
@@ -59,18 +59,18 @@ def main() -> None:
     if shutil.which("gcc") is None:
         print("Cannot find gcc. Running the interpreted simulation, which is many times slower.")
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])
-    directory = INTO / _digest()
+    directory = BUILD_DIR / _digest()
     if not (directory / "made").exists():
-        _make(directory)
+        _build(directory)
     for worlds in ("all", "voters"):
-        if (interpreted := _lived(ROOT, worlds)) != (compiled := _lived(directory, worlds)):
+        if (interpreted := _sample_output(ROOT, worlds)) != (compiled := _sample_output(directory, worlds)):
             sys.exit(f"The interpreted and compiled simulations differ:\n{interpreted}\n\n{compiled}")
     os.execve(sys.executable, _command(*sys.argv[1:]), _environment(directory))
 
 
 def _digest() -> str:
     """Return a hash of all copied sources and of the Python version, which names the build directory."""
-    paths = sorted(path for part in PARTS for path in _sources(ROOT / part))
+    paths = sorted(path for part in COPIED_PATHS for path in _sources(ROOT / part))
     contents = b"".join(path.read_bytes() for path in paths)
     return hashlib.sha256(contents + sys.version.encode()).hexdigest()[:16]
 
@@ -79,36 +79,38 @@ def _sources(part: Path) -> list[Path]:
     return [*part.rglob("*.py"), *part.glob("*.json")] if part.is_dir() else [part]
 
 
-def _make(place: Path) -> None:
+def _build(directory: Path) -> None:
     """Copy, rewrite and compile the sources. The file `made` marks a completed build."""
-    shutil.rmtree(INTO, ignore_errors=True)
-    for part in PARTS:
+    shutil.rmtree(BUILD_DIR, ignore_errors=True)
+    for part in COPIED_PATHS:
         for source in _sources(ROOT / part):
-            copy = place / source.relative_to(ROOT)
+            copy = directory / source.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source, copy)
-            if source.suffix == ".py" and part in TRANSLATED:
-                copy.write_text(rewritten(written_out(source.read_text())))
-    (place / "setup.py").write_text(SETUP)
+            if source.suffix == ".py" and part in COMPILED_PATHS:
+                copy.write_text(rewrite_for_mypyc(expand_dataclasses(source.read_text())))
+    (directory / "setup.py").write_text(SETUP)
     print("Compiling the core and the simulator to C. This takes about a minute.", flush=True)
     command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-    result = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False, timeout=LIMIT_S)
+    result = subprocess.run(
+        command, cwd=directory, capture_output=True, text=True, check=False, timeout=TIMEOUT_S
+    )
     if result.returncode:
         sys.exit(f"mypyc or gcc failed:\n{(result.stdout + result.stderr)[-4_000:]}")
-    (place / "made").touch()
+    (directory / "made").touch()
 
 
-def _lived(place: Path, worlds: str) -> list[str]:
+def _sample_output(directory: Path, worlds: str) -> list[str]:
     """Run the first seeds with the code in `directory`, and return the output without the line on CPU
     time.
     """
     result = subprocess.run(
-        _command(*COMPARED, "--worlds", worlds),
-        env=_environment(place),
+        _command(*COMPARISON_ARGUMENTS, "--worlds", worlds),
+        env=_environment(directory),
         capture_output=True,
         text=True,
         check=False,
-        timeout=LIMIT_S,
+        timeout=TIMEOUT_S,
     )
     return [line for line in (result.stdout + result.stderr).splitlines() if "s of CPU" not in line]
 
@@ -118,8 +120,8 @@ def _command(*arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", "tests.simulation", *arguments]
 
 
-def _environment(place: Path) -> dict[str, str]:
-    return {**os.environ, "PYTHONPATH": str(place)}
+def _environment(directory: Path) -> dict[str, str]:
+    return {**os.environ, "PYTHONPATH": str(directory)}
 
 
 if __name__ == "__main__":

@@ -14,52 +14,52 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from tests.simulation.small import MACHINES, Small
+from tests.simulation.small_world import MACHINES, SmallWorld
 
-Move = tuple[str, Callable[[Small], None]]
+Transition = tuple[str, Callable[[SmallWorld], None]]
 
 
-def usual(world: Small) -> Move:
+def default_transition(world: SmallWorld) -> Transition:
     """Return the default transition: the oldest item in flight arrives, or time advances if there is none."""
-    if not world.flying:
-        return "time passes", lambda after: after.pass_time()
-    _, kind, to, _, _ = world.flying[0]
-    return f"{kind} arrives ({to})", lambda after: after.arrive(0)
+    if not world.in_flight:
+        return "time passes", lambda after: after.advance_time()
+    _, kind, to, _, _ = world.in_flight[0]
+    return f"{kind} arrives ({to})", lambda after: after.deliver(0)
 
 
-def deviations(world: Small) -> Iterator[Move]:
+def deviations(world: SmallWorld) -> Iterator[Transition]:
     """Yield every transition other than the default, each with a description for the trace."""
-    yield from _in_flight(world)
+    yield from _delivery_deviations(world)
     for machine in MACHINES:
         if machine in world.states:
             yield (
                 f"time passes while the agent on {machine} is frozen",
-                partial(Small.pass_time, still=machine),
+                partial(SmallWorld.advance_time, frozen_host=machine),
             )
-            restart = partial(Small.start, me=machine, same_boot=True)
+            restart = partial(SmallWorld.start, me=machine, same_boot=True)
             yield f"{machine}'s agent is killed and starts again", restart
-            yield f"{machine} loses its power and boots", partial(Small.power_cut, me=machine)
-        elif world.lives[machine] > 1:
-            yield f"{machine}, which was off, boots", partial(Small.power_cut, me=machine)
-    for description, links in _links(world):
+            yield f"{machine} loses its power and boots", partial(SmallWorld.power_cut, me=machine)
+        elif world.incarnations[machine] > 1:
+            yield f"{machine}, which was off, boots", partial(SmallWorld.power_cut, me=machine)
+    for description, links in _link_groups(world):
         if len({world.cut[link] for link in links}) == 1:
             change = "restored" if world.cut[links[0]] else "cut"
-            yield f"{description} is {change}", _toggling(links)
+            yield f"{description} is {change}", _toggle_action(links)
 
 
-def _in_flight(world: Small) -> Iterator[Move]:
-    for index, (_, kind, to, _, _) in enumerate(world.flying):
+def _delivery_deviations(world: SmallWorld) -> Iterator[Transition]:
+    for index, (_, kind, to, _, _) in enumerate(world.in_flight):
         if index > 0:
-            yield f"{kind} arrives out of order ({to})", partial(Small.arrive, which=index)
-        if kind not in {"record", "late request"} and not (kind == "answer" and world.is_silence(index)):
-            yield f"{kind} is lost ({to})", partial(Small.lose, which=index)
+            yield f"{kind} arrives out of order ({to})", partial(SmallWorld.deliver, index=index)
+        if kind not in {"record", "late request"} and not (kind == "answer" and world.is_timeout(index)):
+            yield f"{kind} is lost ({to})", partial(SmallWorld.lose, index=index)
         if kind == "request":
-            yield f"the arbiter request of {to} times out", partial(Small.give_up_on, which=index)
-    if world.flying:
-        yield "time passes while items are in flight", Small.pass_time
+            yield f"the arbiter request of {to} times out", partial(SmallWorld.time_out_request, index=index)
+    if world.in_flight:
+        yield "time passes while items are in flight", SmallWorld.advance_time
 
 
-def _links(world: Small) -> Iterator[tuple[str, tuple[str, ...]]]:
+def _link_groups(world: SmallWorld) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield the groups of links that are cut or restored together, each with a description."""
     on = list(world.states)
     for machine in on:
@@ -70,5 +70,5 @@ def _links(world: Small) -> Iterator[tuple[str, tuple[str, ...]]]:
         yield f"all connectivity of {machine}", (*on, f"{machine}!")
 
 
-def _toggling(links: tuple[str, ...]) -> Callable[[Small], None]:
+def _toggle_action(links: tuple[str, ...]) -> Callable[[SmallWorld], None]:
     return lambda after: after.toggle(*links)

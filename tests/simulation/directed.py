@@ -17,13 +17,13 @@ from agent.core.events import Event
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService, VoteRequest
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
-from agent.core.protocol_version import FIRST
+from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.setting import Setting
-from tests.simulated.violation import Violation
+from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
-from tests.simulation.options import MOST_DRIFT, PATHS
-from tests.simulation.run import HEALED_WITHIN, well
+from tests.simulation.options import MAX_DRIFT, PATHS
+from tests.simulation.run import RECOVERY_TIMEOUT, is_healthy
 
 OWNER, CANDIDATE, VOTER = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SERVICE = HierarchyId("h0")
@@ -31,8 +31,8 @@ INTERVAL_MS = 2_500
 GRANT_MS = 8 * INTERVAL_MS
 # The smallest margin that seeds generate, so that it does not mask clock drift.
 MARGIN_MS = GRANT_MS // 1_000
-WAY_MS = 1
-SOON_MS = 4 * WAY_MS  # Long enough for the datagrams in flight to arrive.
+LATENCY_MS = 1
+DELIVERY_MS = 4 * LATENCY_MS  # Long enough for the datagrams in flight to arrive.
 
 CLUSTER = Cluster(  # Only the quorum can delay a takeover.
     name="directed",
@@ -51,17 +51,17 @@ CLUSTER = Cluster(  # Only the quorum can delay a takeover.
     takeover_margin_ms=MARGIN_MS,
     startup_grace_ms=4 * GRANT_MS,
 )
-ARBITRATED = replace(CLUSTER, nodes=(OWNER, CANDIDATE), witnesses=(), arbiter=True, alone_ms=0)
-ALONE_MS = 40 * GRANT_MS  # Long enough for clock drift to matter.
-PATIENT = replace(ARBITRATED, alone_ms=ALONE_MS)
-HASTY = Heartbeat(interval_ms=INTERVAL_MS, dead_after_ms=GRANT_MS // 2)
+WITH_ARBITER = replace(CLUSTER, nodes=(OWNER, CANDIDATE), witnesses=(), arbiter=True, alone_ms=0)
+EXTENDED_LEASE_MS = 40 * GRANT_MS  # Long enough for clock drift to matter.
+WITH_EXTENDED_LEASE = replace(WITH_ARBITER, alone_ms=EXTENDED_LEASE_MS)
+SHORT_HEARTBEAT = Heartbeat(interval_ms=INTERVAL_MS, dead_after_ms=GRANT_MS // 2)
 
 
-class Heard(NamedTuple):
+class VoterEvent(NamedTuple):
     """One event that the voter received, with the state of its grant to the owner at that time."""
 
     at: int  # In simulation time.
-    life: int  # The voter's incarnation.
+    incarnation: int  # The voter's incarnation.
     event: Event
     granted_until: int  # The time at which the owner stops relying on the voter's grant.
 
@@ -71,7 +71,7 @@ class Heard(NamedTuple):
         return self.at < self.granted_until
 
 
-class Scene(World):
+class Scenario(World):
     """A healthy cluster with the hierarchy in service on `OWNER`, as the start of a directed scenario.
 
     `drift` is each node's clock drift in parts per 10,000. The nodes in `short_timeout_nodes` are configured
@@ -81,16 +81,18 @@ class Scene(World):
     def __init__(
         self,
         drift: dict[NodeId, int] | None = None,
-        *hasty: NodeId,
+        *short_timeout_nodes: NodeId,
         cluster: Cluster = CLUSTER,
         guarded: bool = True,
     ) -> None:
-        self.voter_heard = list[Heard]()
-        clusters = dict.fromkeys(hasty, replace(cluster, heartbeat=HASTY))
-        setting = Setting(drift=drift or {}, clusters=clusters, guarded=guarded, persist_ms=1, way_ms=WAY_MS)
+        self.voter_events = list[VoterEvent]()
+        clusters = dict.fromkeys(short_timeout_nodes, replace(cluster, heartbeat=SHORT_HEARTBEAT))
+        setting = Setting(
+            drift=drift or {}, clusters=clusters, guarded=guarded, persist_ms=1, latency_ms=LATENCY_MS
+        )
         super().__init__(cluster, setting)
         self.start()
-        assert self.run_until(lambda: well(self, SERVICE), HEALED_WITHIN * GRANT_MS)
+        assert self.run_until(lambda: is_healthy(self, SERVICE), RECOVERY_TIMEOUT * GRANT_MS)
         # Another node may have won at startup.
         self.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))
         self.run(10 * GRANT_MS)
@@ -99,18 +101,18 @@ class Scene(World):
     def step(self, machine: Machine, agent: Agent, event: Event) -> None:
         """Run one step, and record the event if the voter receives it."""
         if machine.name == VOTER:
-            received = Heard(self.now, agent.incarnation, event, self._granted_until())
-            self.voter_heard.append(received)
+            received = VoterEvent(self.now, agent.incarnation, event, self._granted_until())
+            self.voter_events.append(received)
         super().step(machine, agent, event)
 
-    def wait_for(self, owner: NodeId, within_ms: int) -> None:
+    def wait_for_owner(self, owner: NodeId, within_ms: int) -> None:
         """Advance to the exact millisecond at which `owner` gains authority. Raise `ViolationError` on
         timeout.
         """
         deadline = self.now + within_ms
         while owner not in self.holders(SERVICE):
             if self.now >= deadline:
-                raise Violation(f"{owner} doesn't own it after {within_ms} ms")
+                raise ViolationError(f"{owner} doesn't own it after {within_ms} ms")
             self.run(1)
 
     def wait_for_record(self, *, long: bool) -> None:
@@ -118,21 +120,23 @@ class Scene(World):
         value.
         """
         deadline = self.now + 4 * GRANT_MS
-        while (record := self.arbiter.held.get(SERVICE, (None, None))[0]) is None or record.long != long:
+        while (
+            record := self.arbiter.first_store.get(SERVICE, (None, None))[0]
+        ) is None or record.long != long:
             assert self.now < deadline, record
             self.run(1)
 
-    def renewal(self) -> str | None:
+    def delay_next_renewal(self) -> str | None:
         """Wait for the owner's next write to the arbiter, and return its version.
 
         The owner's agent is frozen right after the write, so that it processes the response late.
         """
-        before = self.arbiter.held[SERVICE]
-        while self.arbiter.held[SERVICE] == before:
+        before = self.arbiter.first_store[SERVICE]
+        while self.arbiter.first_store[SERVICE] == before:
             self.run(1)
         self.pause(OWNER, GRANT_MS // 4)
         self.run(GRANT_MS // 20)
-        return self.arbiter.held[SERVICE][1]
+        return self.arbiter.first_store[SERVICE][1]
 
     def version_known_to(self, node: NodeId) -> str | None:
         """Return the version of the arbiter's record that the node saw last."""
@@ -149,165 +153,165 @@ class Scene(World):
         claim = election.claim if election is not None else None
         if claim is None or VOTER not in claim.lease.until:
             return 0
-        return machine.when(claim.lease.until[VOTER])
+        return machine.simulation_time(claim.lease.until[VOTER])
 
 
-def a_voter_restarts(*hasty: NodeId) -> Scene:
+def voter_restarts(*short_timeout_nodes: NodeId) -> Scenario:
     """Restart the voter, and let the candidate request its vote while the owner still relies on its grant.
 
     After the restart, the voter knows its vote but not when its promise expires.
     """
-    scene = Scene({}, *hasty)
-    scene.network.part(OWNER, CANDIDATE)
+    scene = Scenario({}, *short_timeout_nodes)
+    scene.network.partition(OWNER, CANDIDATE)
     # The candidate's own promise is about to expire, but the voter still grants the owner.
     scene.run(GRANT_MS)
-    scene.network.part(OWNER, VOTER)
-    scene.run(SOON_MS)  # No heartbeat of the owner remains in flight to bind the restarted voter.
+    scene.network.partition(OWNER, VOTER)
+    scene.run(DELIVERY_MS)  # No heartbeat of the owner remains in flight to bind the restarted voter.
     scene.crash(VOTER)
     scene.start(VOTER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def clocks_run_apart() -> Scene:
+def clocks_drift_apart() -> Scenario:
     """Cut off an owner whose clock is slow while its peers' clocks are fast.
 
     The owner still receives the replies to its last heartbeats, so its lease lasts as long as possible.
     """
-    scene = Scene({OWNER: -MOST_DRIFT, CANDIDATE: MOST_DRIFT, VOTER: MOST_DRIFT})
-    scene.network.silence(OWNER, CANDIDATE)
-    scene.network.silence(OWNER, VOTER)
-    scene.run(INTERVAL_MS + SOON_MS)  # Let the replies arrive.
-    scene.network.part(OWNER, CANDIDATE)
-    scene.network.part(OWNER, VOTER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene = Scenario({OWNER: -MAX_DRIFT, CANDIDATE: MAX_DRIFT, VOTER: MAX_DRIFT})
+    scene.network.cut_one_way(OWNER, CANDIDATE)
+    scene.network.cut_one_way(OWNER, VOTER)
+    scene.run(INTERVAL_MS + DELIVERY_MS)  # Let the replies arrive.
+    scene.network.partition(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, VOTER)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def a_new_life_is_heard_once() -> Scene:
+def restarted_owner_sends_one_heartbeat() -> Scenario:
     """Let only one heartbeat of a restarted owner reach the voter. It echoes nothing but still earns a
     grant.
     """
-    scene = Scene()
-    scene.network.part(OWNER, CANDIDATE)
+    scene = Scenario()
+    scene.network.partition(OWNER, CANDIDATE)
     scene.crash(OWNER)
     scene.run(GRANT_MS // 2)  # The resources keep running while the promises to the previous run age.
     scene.start(OWNER)
-    scene.run(SOON_MS)
-    scene.network.silence(OWNER, VOTER)  # No second heartbeat arrives.
-    scene.wait_for(OWNER, INTERVAL_MS + SOON_MS)  # Let the reply arrive.
-    scene.network.part(OWNER, VOTER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.run(DELIVERY_MS)
+    scene.network.cut_one_way(OWNER, VOTER)  # No second heartbeat arrives.
+    scene.wait_for_owner(OWNER, INTERVAL_MS + DELIVERY_MS)  # Let the reply arrive.
+    scene.network.partition(OWNER, VOTER)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def the_owner_counts_longer() -> Scene:
+def owner_has_longer_timeout() -> Scenario:
     """Cut off an owner whose `dead_after` is twice that of its peers."""
-    scene = Scene({}, CANDIDATE, VOTER)
-    scene.network.part(OWNER, CANDIDATE)
-    scene.network.part(OWNER, VOTER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene = Scenario({}, CANDIDATE, VOTER)
+    scene.network.partition(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, VOTER)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def a_hasty_voter_restarts() -> Scene:
+def voter_with_short_timeout_restarts() -> Scenario:
     """Restart a voter with a shorter `dead_after`, which then knows the owner's timeouts only from its
     disk.
     """
-    return a_voter_restarts(CANDIDATE, VOTER)
+    return voter_restarts(CANDIDATE, VOTER)
 
 
-def the_owner_came_to_count_longer() -> Scene:
+def owner_timeout_raised_while_peer_is_off() -> Scenario:
     """Raise the owner's `dead_after` while the candidate is off, so that only the arbiter's record reveals
     it.
     """
-    scene = Scene({}, OWNER, CANDIDATE, cluster=ARBITRATED)
+    scene = Scenario({}, OWNER, CANDIDATE, cluster=WITH_ARBITER)
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(INTERVAL_MS)
     scene.power_off(CANDIDATE)
     scene.crash(OWNER)
-    scene.machines[OWNER].cluster = ARBITRATED
+    scene.machines[OWNER].cluster = WITH_ARBITER
     scene.start(OWNER)
     scene.run(INTERVAL_MS)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))
-    scene.wait_for(OWNER, 4 * GRANT_MS)
-    scene.network.part(OWNER, CANDIDATE)
+    scene.wait_for_owner(OWNER, 4 * GRANT_MS)
+    scene.network.partition(OWNER, CANDIDATE)
     scene.boot(CANDIDATE)
     scene.run(4 * GRANT_MS)
     scene.arbiter.unreachable.add(OWNER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def an_answer_is_late() -> Scene:
+def arbiter_response_is_late() -> Scenario:
     """Delay the response to the owner's last renewal at the arbiter until after the candidate has read that
     record.
     """
-    scene = Scene(cluster=ARBITRATED)
-    scene.network.part(OWNER, CANDIDATE)
+    scene = Scenario(cluster=WITH_ARBITER)
+    scene.network.partition(OWNER, CANDIDATE)
     scene.run(2 * GRANT_MS)
     deadline = scene.now + 100 * GRANT_MS
-    while scene.renewal() != scene.version_known_to(CANDIDATE):
+    while scene.delay_next_renewal() != scene.version_known_to(CANDIDATE):
         assert scene.now < deadline
     scene.arbiter.unreachable.add(OWNER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def alone(drift: dict[NodeId, int] | None = None) -> Scene:
+def owner_with_extended_lease(drift: dict[NodeId, int] | None = None) -> Scenario:
     """Return a scenario in which the owner is cut off from its peer and holds an extended lease at the
     arbiter.
     """
-    scene = Scene(drift, cluster=PATIENT)
-    scene.network.part(OWNER, CANDIDATE)
+    scene = Scenario(drift, cluster=WITH_EXTENDED_LEASE)
+    scene.network.partition(OWNER, CANDIDATE)
     scene.wait_for_record(long=True)
     scene.run(GRANT_MS)
     return scene
 
 
-def a_peer_is_back_for_a_moment() -> Scene:
+def peer_returns_briefly() -> Scenario:
     """Reconnect the peer just long enough for the owner to shorten its extended lease, then isolate the
     owner.
     """
-    scene = alone()
+    scene = owner_with_extended_lease()
     scene.network.heal()
     scene.wait_for_record(long=False)
-    scene.network.part(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, CANDIDATE)
     scene.arbiter.unreachable.add(OWNER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
     return scene
 
 
-def a_lone_owners_next_life_hangs() -> Scene:
+def lone_owner_restarts_and_hangs() -> Scenario:
     """Restart an owner that has an extended lease, and freeze the new agent once it has requested a normal
     lease.
     """
-    scene = alone()
+    scene = owner_with_extended_lease()
     scene.crash(OWNER)
     scene.start(OWNER)
     scene.wait_for_record(long=False)
-    scene.pause(OWNER, ALONE_MS)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
-    scene.run(SOON_MS)  # Let the candidate start its resources.
+    scene.pause(OWNER, EXTENDED_LEASE_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    scene.run(DELIVERY_MS)  # Let the candidate start its resources.
     return scene
 
 
-def clocks_run_apart_for_long() -> Scene:
+def clocks_drift_during_extended_lease() -> Scenario:
     """Let an extended lease expire while the owner's clock is slow and the candidate's clock is fast."""
-    scene = alone({OWNER: -MOST_DRIFT, CANDIDATE: MOST_DRIFT})
+    scene = owner_with_extended_lease({OWNER: -MAX_DRIFT, CANDIDATE: MAX_DRIFT})
     scene.arbiter.unreachable.add(OWNER)
-    scene.run(ALONE_MS * 8 // 10)  # The last renewal was at most a tenth of the lease ago.
-    scene.wait_for(CANDIDATE, ALONE_MS)
+    scene.run(EXTENDED_LEASE_MS * 8 // 10)  # The last renewal was at most a tenth of the lease ago.
+    scene.wait_for_owner(CANDIDATE, EXTENDED_LEASE_MS)
     return scene
 
 
-def an_older_candidate_comes() -> Scene:
+def downgraded_candidate_returns() -> Scenario:
     """Downgrade the candidate to the first release, unknown to the owner, while the owner has an extended
     lease.
     """
-    scene = alone()
+    scene = owner_with_extended_lease()
     scene.power_off(CANDIDATE)
-    scene.machines[CANDIDATE].speaks = FIRST
+    scene.machines[CANDIDATE].protocol_version = FIRST_VERSION
     scene.boot(CANDIDATE)
     scene.run(GRANT_MS)
     scene.arbiter.unreachable.add(OWNER)
@@ -315,77 +319,77 @@ def an_older_candidate_comes() -> Scene:
     return scene
 
 
-def an_older_peer_is_left() -> Scene:
+def only_older_peer_survives() -> Scenario:
     """Let an owner run alone and then fail permanently, so that a peer of the first release must take
     over.
     """
-    scene = Scene(cluster=PATIENT)
+    scene = Scenario(cluster=WITH_EXTENDED_LEASE)
     scene.crash(CANDIDATE)
-    scene.machines[CANDIDATE].speaks = FIRST
+    scene.machines[CANDIDATE].protocol_version = FIRST_VERSION
     scene.start(CANDIDATE)
     scene.run(GRANT_MS)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
     scene.power_off(OWNER)
     scene.boot(CANDIDATE)
-    scene.wait_for(CANDIDATE, 10 * GRANT_MS)
+    scene.wait_for_owner(CANDIDATE, 10 * GRANT_MS)
     return scene
 
 
-def an_owner_restarts_cut_off(after_ms: int = 0) -> Scene:
+def partitioned_owner_restarts(after_ms: int = 0) -> Scenario:
     """Restart a partitioned owner. Its new agent gets no grants, but must stop the resources before the
     takeover.
     """
-    scene = Scene()
-    scene.network.part(OWNER, CANDIDATE)
-    scene.network.part(OWNER, VOTER)
+    scene = Scenario()
+    scene.network.partition(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, VOTER)
     scene.run(after_ms)
     scene.crash(OWNER)
     scene.start(OWNER)
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
-    scene.run(SOON_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    scene.run(DELIVERY_MS)
     return scene
 
 
-def an_owner_restarts_late() -> Scene:
+def owner_restarts_near_lease_expiry() -> Scenario:
     """Restart a partitioned owner shortly before the grants to its previous run expire."""
-    return an_owner_restarts_cut_off(after_ms=GRANT_MS * 8 // 10)
+    return partitioned_owner_restarts(after_ms=GRANT_MS * 8 // 10)
 
 
-def maintenance_ends_for_others() -> Scene:
+def maintenance_ends_during_partition() -> Scenario:
     """End maintenance on the majority side while the partitioned owner still considers it active."""
-    scene = Scene()
+    scene = Scenario()
     record = Maintenance(hierarchy=SERVICE, until_ms=scene.now + 100 * GRANT_MS)
     scene.command(OWNER, Maintain(word=record))
     scene.run(INTERVAL_MS)
-    scene.network.part(OWNER, CANDIDATE)
-    scene.network.part(OWNER, VOTER)
+    scene.network.partition(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, VOTER)
     scene.command(CANDIDATE, Maintain(word=replace(record, until_ms=0)))
-    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
-    scene.run(SOON_MS)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    scene.run(DELIVERY_MS)
     return scene
 
 
-def two_ask_for_the_same_term() -> Scene:
+def two_candidates_in_same_term() -> Scenario:
     """Let two partitioned nodes campaign in the same term, the second before the voter knows that the first
     won.
     """
-    scene = Scene()
+    scene = Scenario()
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(2 * GRANT_MS)
-    scene.network.part(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, CANDIDATE)
     for node in (OWNER, CANDIDATE):
         scene.command(node, BringInService(hierarchy=SERVICE, node=node))
-        scene.run(2 * WAY_MS)
-    scene.wait_for(OWNER, GRANT_MS)
+        scene.run(2 * LATENCY_MS)
+    scene.wait_for_owner(OWNER, GRANT_MS)
     scene.run(GRANT_MS)
     return scene
 
 
-def the_owner_is_asked_for_its_vote() -> Scene:
+def owner_receives_vote_request() -> Scenario:
     """Send the owner a delayed vote request for a later term."""
-    scene = Scene()
-    register, machine = scene.node(OWNER).parts.authority.register(SERVICE), scene.machines[CANDIDATE]
+    scene = Scenario()
+    register, machine = scene.node(OWNER).context.authority.register(SERVICE), scene.machines[CANDIDATE]
     assert machine.agent is not None
     request = VoteRequest(hierarchy=SERVICE, term=register.term + 1, register=register)
     scene.network.send(machine, machine.agent, OWNER, request)
@@ -393,32 +397,32 @@ def the_owner_is_asked_for_its_vote() -> Scene:
     return scene
 
 
-Schedule = Callable[[], Scene]
+Schedule = Callable[[], Scenario]
 SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenario detects.
-    "a_restarted_voter_is_free": a_voter_restarts,
-    "a_voter_votes_twice_in_a_term": two_ask_for_the_same_term,
-    "an_owner_votes_while_it_owns": the_owner_is_asked_for_its_vote,
-    "no_allowance_for_drift": clocks_run_apart,
-    "only_counted_heartbeats_bind": a_new_life_is_heard_once,
-    "a_voter_knows_no_times_but_its_own": the_owner_counts_longer,
-    "maintenance_outranks_authority": maintenance_ends_for_others,
-    "an_owners_times_are_forgotten": a_hasty_voter_restarts,
-    "the_arbiter_tells_no_times": the_owner_came_to_count_longer,
-    "what_ran_before_came_up_with_the_machine": an_owner_restarts_cut_off,
-    "a_restarted_owner_goes_on": an_owner_restarts_late,
-    "the_arbiters_vote_counts_from_the_answer": an_answer_is_late,
-    "a_long_vote_counts_to_its_end": a_peer_is_back_for_a_moment,
-    "a_guardian_waits_as_long_as_the_vote": a_lone_owners_next_life_hangs,
-    "no_allowance_for_drift_in_a_long_vote": clocks_run_apart_for_long,
-    "a_long_vote_has_no_format_of_its_own": an_older_candidate_comes,
-    "a_long_vote_is_asked_for_whoever_can_read_it": an_older_peer_is_left,
+    "restarted_voter_ignores_promise": voter_restarts,
+    "voter_votes_twice_in_term": two_candidates_in_same_term,
+    "owner_votes_for_rival": owner_receives_vote_request,
+    "no_allowance_for_drift": clocks_drift_apart,
+    "heartbeat_without_echo_does_not_bind": restarted_owner_sends_one_heartbeat,
+    "voter_ignores_owner_timeouts": owner_has_longer_timeout,
+    "maintenance_outranks_authority": maintenance_ends_during_partition,
+    "restart_forgets_owner_timeouts": voter_with_short_timeout_restarts,
+    "arbiter_record_omits_timeouts": owner_timeout_raised_while_peer_is_off,
+    "restart_forgets_running_resources": partitioned_owner_restarts,
+    "restarted_owner_reuses_grants": owner_restarts_near_lease_expiry,
+    "arbiter_grant_counts_from_response": arbiter_response_is_late,
+    "extended_lease_not_shortened": peer_returns_briefly,
+    "guardian_waits_for_extended_lease": lone_owner_restarts_and_hangs,
+    "extended_lease_ignores_drift": clocks_drift_during_extended_lease,
+    "extended_lease_uses_old_format": downgraded_candidate_returns,
+    "extended_lease_ignores_peer_version": only_older_peer_survives,
 }
 
 
-def fails(schedule: Schedule) -> Violation | None:
+def find_violation(schedule: Schedule) -> ViolationError | None:
     """Run a directed scenario, and return the invariant violation that it raises, or None."""
     try:
         schedule()
-    except Violation as violation:
+    except ViolationError as violation:
         return violation
     return None

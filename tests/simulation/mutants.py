@@ -15,30 +15,34 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from tests.simulation import (
-    breakages_by_people,
-    breakages_of_lifeline,
-    breakages_of_reach,
-    breakages_of_voters,
     directed,
-    directed_lifeline,
     directed_reach,
+    directed_self_fencing,
     directed_voters,
     faults,
+    mutations_operator,
+    mutations_reach,
+    mutations_self_fencing,
+    mutations_voters,
     options,
     run,
 )
-from tests.simulation.breakages import MUTANTS
+from tests.simulation.mutations import MUTANTS
 
 SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
-SCHEDULES |= directed_lifeline.SCHEDULES
+SCHEDULES |= directed_self_fencing.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
-FURTHER = (breakages_by_people, breakages_of_voters, breakages_of_reach, breakages_of_lifeline)
-BY_PEOPLE = ("another_name_is_another_service", "a_new_name_waits_for_nobody", "a_new_disk_is_no_loss")
+MUTANT_MODULES = (mutations_operator, mutations_voters, mutations_reach, mutations_self_fencing)
+NEED_OPERATOR_FAULTS = (
+    "identity_conflict_ignored",
+    "new_hierarchy_does_not_wait_for_peers",
+    "voter_with_lost_state_skips_rejoin",
+)
 
 
 @contextmanager
-def broken(name: str) -> Iterator[None]:
+def apply_mutant(name: str) -> Iterator[None]:
     """Apply the patches of the named mutant for the duration of the `with` block."""
     patches = [patch.object(*target) for target in MUTANTS[name]()]
     for patcher in patches:
@@ -50,32 +54,32 @@ def broken(name: str) -> Iterator[None]:
             patcher.stop()
 
 
-def hunt(name: str, seeds: Iterable[int]) -> tuple[int, int, str] | None:
+def find_detecting_seed(name: str, seeds: Iterable[int]) -> tuple[int, int, str] | None:
     """Find the first seed that fails with the mutant and passes without it.
 
     Return the seed, the number of seeds tried and the violation, or None if the mutant survives all seeds.
     """
     for tried, seed in enumerate(seeds, start=1):
-        chosen = options.draw(seed, scale=SCALE)
-        schedule = faults.draw(chosen, people=name in BY_PEOPLE)
-        with broken(name):
-            violation = run.fails(chosen, schedule)
-        if violation is not None and run.fails(chosen, schedule) is None:
+        chosen = options.generate(seed, scale=SCALE)
+        schedule = faults.generate(chosen, operator_faults=name in NEED_OPERATOR_FAULTS)
+        with apply_mutant(name):
+            violation = run.find_violation(chosen, schedule)
+        if violation is not None and run.find_violation(chosen, schedule) is None:
             return seed, tried, str(violation).splitlines()[0]
     return None
 
 
-def find(name: str, seeds: Iterable[int]) -> str:
+def detect_mutant(name: str, seeds: Iterable[int]) -> str:
     """Try the mutant's directed scenario and then the seeds. Return what detected it, or "" if it
     survived.
     """
     schedule = SCHEDULES.get(name)
     if schedule is not None:
-        with broken(name):
-            violation = directed.fails(schedule)
-        if violation is not None and directed.fails(schedule) is None:
+        with apply_mutant(name):
+            violation = directed.find_violation(schedule)
+        if violation is not None and directed.find_violation(schedule) is None:
             return f"schedule {schedule.__name__}  {violation}"
-    if (trace := hunt(name, seeds)) is None:
+    if (trace := find_detecting_seed(name, seeds)) is None:
         return ""
     seed, tried, message = trace
     return f"seed {seed:<4} {tried:>4} tried  {message[:90]}"
@@ -91,7 +95,7 @@ def main() -> int:
     names = args.names or list(MUTANTS)
     survivors, seeds = 0, range(args.first, args.first + args.seeds)
     with ProcessPoolExecutor(os.cpu_count()) as pool:
-        found = pool.map(find, names, [seeds] * len(names))
+        found = pool.map(detect_mutant, names, [seeds] * len(names))
         for name, result in zip(names, found, strict=True):
             survivors += not result
             print(f"{name:<43} {result or 'NOT FOUND'}", flush=True)

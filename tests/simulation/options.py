@@ -13,13 +13,13 @@ from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster, CommPath, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 from agent.core.policy import preconditions, reachability, reconcile, shutdown
-from agent.core.protocol_version import FIRST, NEWEST
+from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.core.resources import action_results
 from tests.simulated.setting import Setting
 
 PATHS = (PathId("eni-0"), PathId("eni-1"))
 # In parts per 10,000. Two clocks differ by at most 0.9 %, which is within the allowance of 1 %.
-MOST_DRIFT = 45
+MAX_DRIFT = 45
 # Factors for the balanced preset (250 ms and 2 s), and for the core's constants in `_TIMES`.
 SCALES = (1, 10, 100)
 _TIMES = (
@@ -44,9 +44,9 @@ class Options:
     scale: int
     setting: Setting
     mirrored: bool  # Hierarchies have replicated data.
-    speak: tuple[int, ...]  # The protocol versions that successive agent starts cycle through.
+    protocol_versions: tuple[int, ...]  # The protocol versions that successive agent starts cycle through.
     faults: int
-    fault_every_ms: int
+    fault_interval_ms: int
 
     @property
     def grant_ms(self) -> int:
@@ -54,7 +54,7 @@ class Options:
         return self.cluster.heartbeat.dead_after_ms
 
 
-def draw(seed: int, *, scale: int = 0, most_faults: int = 25) -> Options:
+def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
     """Generate the options for a seed, deterministically. If `scale` is 0, the seed also selects the time
     scale.
     """
@@ -93,19 +93,21 @@ def draw(seed: int, *, scale: int = 0, most_faults: int = 25) -> Options:
         cluster=cluster,
         scale=scale,
         setting=Setting(
-            drift={node: random.randint(-MOST_DRIFT, MOST_DRIFT) for node in nodes},
+            drift={node: random.randint(-MAX_DRIFT, MAX_DRIFT) for node in nodes},
             guarded=random.random() < 0.5,
             persist_ms=max(1, int(grant_ms * random.choice((0, 0.005, 0.05)))),
-            way_ms=max(1, int(grant_ms * random.choice((0, 0.001, 0.02)))),
+            latency_ms=max(1, int(grant_ms * random.choice((0, 0.001, 0.02)))),
         ),
         mirrored=random.random() < 0.6,
         # Mixed versions, as during an upgrade.
-        speak=(FIRST, NEWEST, NEWEST) if seed % 4 == 0 else (NEWEST,),
-        faults=random.randint(1, most_faults),
-        fault_every_ms=int(grant_ms * random.choice((0.3, 1, 3))),
+        protocol_versions=(FIRST_VERSION, CURRENT_VERSION, CURRENT_VERSION)
+        if seed % 4 == 0
+        else (CURRENT_VERSION,),
+        faults=random.randint(1, max_faults),
+        fault_interval_ms=int(grant_ms * random.choice((0.3, 1, 3))),
     )
     cluster = _replicated(cluster) if options.mirrored else cluster
-    node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _hastier(cluster))
+    node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _with_shorter_timeouts(cluster))
     return replace(options, cluster=cluster, setting=replace(options.setting, clusters=node_configs))
 
 
@@ -122,7 +124,7 @@ def scaled(scale: int) -> Iterator[None]:
             setattr(module, name, ms)
 
 
-def _hastier(cluster: Cluster) -> Cluster:
+def _with_shorter_timeouts(cluster: Cluster) -> Cluster:
     """Return the configuration with a shorter `dead_after` and takeover margin, for use on only some
     nodes.
     """

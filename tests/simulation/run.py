@@ -19,27 +19,27 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.protocol_version import FIRST
-from tests.simulated.order import Order
-from tests.simulated.ownership import Ownership
-from tests.simulated.rule import Rule
-from tests.simulated.violation import Violation
+from agent.core.protocol_version import FIRST_VERSION
+from tests.simulated.order import OrderChecker
+from tests.simulated.ownership import OwnershipChecker
+from tests.simulated.rule import Checker
+from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
 from tests.simulation import faults as drawn
 from tests.simulation import options as options_of
-from tests.simulation.dice import Dice
-from tests.simulation.faults import Fault, Faults
+from tests.simulation.faults import FaultInjector, ScheduledFault
 from tests.simulation.options import Options
+from tests.simulation.random_script import RandomScript
 
-QUICK = (Ownership, Order)  # The checkers that are cheap enough for every seed.
+FAST_CHECKERS = (OwnershipChecker, OrderChecker)  # The checkers that are cheap enough for every seed.
 # In units of `dead_after`: time for failures to expire, hosts to boot and campaigns to be retried.
-HEALED_WITHIN = 150
-AFTERMATH = 3  # In units of `dead_after`: time in which a watchdog that missed a keepalive can still fire.
-STAYS_FOR = 5  # In units of `dead_after`: how long a recovered hierarchy must stay healthy.
+RECOVERY_TIMEOUT = 150
+SETTLE_TIME = 3  # In units of `dead_after`: time in which a watchdog that missed a keepalive can still fire.
+STABLE_TIME = 5  # In units of `dead_after`: how long a recovered hierarchy must stay healthy.
 
 
 @dataclass
-class Figures:
+class Statistics:
     """Coverage statistics of a set of simulation runs."""
 
     worlds: int = 0
@@ -56,16 +56,19 @@ class Figures:
         self.faults += sum(n for event, n in world.counts.items() if event.startswith("fault "))
         self.counts += Counter(world.counts, steps=world.steps, heartbeats=world.network.heartbeats)
 
-    def take_in(self, others: Figures) -> None:
+    def merge(self, others: Statistics) -> None:
         """Add the statistics of another set of runs."""
         for name, value in vars(others).items():
             setattr(self, name, getattr(self, name) + value)
 
 
-def begun(options: Options, rules: Sequence[Callable[[World], Rule]] = QUICK) -> World:
+def create_world(options: Options, checkers: Sequence[Callable[[World], Checker]] = FAST_CHECKERS) -> World:
     """Create the simulated cluster, with each agent scheduled to start within the first `dead_after`."""
     world = World(
-        options.cluster, options.setting, Dice(options.seed, options.grant_ms, options.speak), rules
+        options.cluster,
+        options.setting,
+        RandomScript(options.seed, options.grant_ms, options.protocol_versions),
+        checkers,
     )
     for name in world.machines:
         world.at(world.random.randrange(world.grant_ms), world.start, name)
@@ -74,58 +77,72 @@ def begun(options: Options, rules: Sequence[Callable[[World], Rule]] = QUICK) ->
     return world
 
 
-def live(options: Options, faults: list[Fault], rules: Sequence[Callable[[World], Rule]] = QUICK) -> World:
+def simulate(
+    options: Options,
+    faults: list[ScheduledFault],
+    checkers: Sequence[Callable[[World], Checker]] = FAST_CHECKERS,
+) -> World:
     """Create a cluster and run it through a fault schedule. Raise `ViolationError` if an invariant is
     violated.
     """
     with options_of.scaled(options.scale):
-        world = begun(options, rules)
-        return lived(world, Faults(world), options, faults)
+        world = create_world(options, checkers)
+        return run_to_end(world, FaultInjector(world), options, faults)
 
 
-def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> World:
+def run_to_end(
+    world: World, injector: FaultInjector, options: Options, faults: list[ScheduledFault]
+) -> World:
     """Run a new cluster through a fault schedule, heal it, and check that it recovers.
 
     A `ViolationError` or other assertion failure is raised with the last notices attached as a note.
     """
-    what.schedule(faults)
+    injector.schedule(faults)
     last = faults[-1].at if faults else 0
     try:
         world.run(last + 3 * options.grant_ms)
-        world.run(max(0, world.all_go_on_at() - world.now))
-        what.heal()
-        world.run(AFTERMATH * options.grant_ms)
-        if not world.run_until(lambda: _have_one_file(world), HEALED_WITHIN * options.grant_ms):
-            raise Violation(f"(5) nodes have different configurations: {seen(world)}")
+        world.run(max(0, world.all_resumed_at() - world.now))
+        injector.heal()
+        world.run(SETTLE_TIME * options.grant_ms)
+        if not world.run_until(lambda: _configs_converged(world), RECOVERY_TIMEOUT * options.grant_ms):
+            raise ViolationError(f"(5) nodes have different configurations: {describe_registers(world)}")
         names = [spec.name for spec in world.cluster.hierarchies]
         settled = dict[HierarchyId, int]()
         for name in names:
-            _becomes_well(world, name)
-            settled[name] = len(world.told)
-        world.run(STAYS_FOR * options.grant_ms)
+            _await_healthy(world, name)
+            settled[name] = len(world.raw_notices)
+        world.run(STABLE_TIME * options.grant_ms)
         for name in names:
-            if not well(world, name) and not _was_moved(world, name, settled[name]):
-                raise Violation(f"(5) {name} recovered but did not stay healthy: {seen(world)}")
-            _becomes_well(world, name)
-        _bears_a_loss(world)
+            if not is_healthy(world, name) and not _was_moved(world, name, settled[name]):
+                raise ViolationError(
+                    f"(5) {name} recovered but did not stay healthy: {describe_registers(world)}"
+                )
+            _await_healthy(world, name)
+        _check_tolerates_host_loss(world)
         world.verify()
-    except (Violation, AssertionError) as error:
-        error.add_note(story(world))
+    except (ViolationError, AssertionError) as error:
+        error.add_note(format_notices(world))
         raise
     return world
 
 
-def _have_one_file(world: World) -> bool:
-    living = (machine for machine in world.machines.values() if not machine.scrapped)
+def _configs_converged(world: World) -> bool:
+    living = (machine for machine in world.machines.values() if not machine.decommissioned)
     return all(machine.cluster is world.cluster for machine in living)
 
 
-def _becomes_well(world: World, name: HierarchyId) -> None:
-    bound_ms = HEALED_WITHIN * world.grant_ms
-    wait = partial(world.run_until, lambda: well(world, name) and not _withheld(world, name), bound_ms)
+def _await_healthy(world: World, name: HierarchyId) -> None:
+    bound_ms = RECOVERY_TIMEOUT * world.grant_ms
+    wait = partial(
+        world.run_until, lambda: is_healthy(world, name) and not _withheld_votes(world, name), bound_ms
+    )
     if not wait() and not (_recover_unremoved(world, name) and wait()):
-        detail = f"votes are withheld, {_withheld(world, name)}" if well(world, name) else seen(world)
-        raise Violation(f"(5) {name} is not healthy {bound_ms} ms after healing: {detail}")
+        detail = (
+            f"votes are withheld, {_withheld_votes(world, name)}"
+            if is_healthy(world, name)
+            else describe_registers(world)
+        )
+        raise ViolationError(f"(5) {name} is not healthy {bound_ms} ms after healing: {detail}")
 
 
 def _recover_unremoved(world: World, name: HierarchyId) -> bool:
@@ -143,15 +160,15 @@ def _recover_unremoved(world: World, name: HierarchyId) -> bool:
     return False
 
 
-def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
+def _withheld_votes(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
     """Return the votes that are not for the owner or, if there is no owner, are still bound by a promise.
 
     The hierarchy may be running without these votes, but it then tolerates fewer failures.
     """
-    nodes = [world.node(node) for node, machine in world.machines.items() if not machine.scrapped]
+    nodes = [world.node(node) for node, machine in world.machines.items() if not machine.decommissioned]
     if world.cluster.quorum is not Quorum.MAJORITY:
         return {}
-    owner = nodes[0].parts.authority.register(name).owner
+    owner = nodes[0].context.authority.register(name).owner
     voters = [(node.state, node.state.quorum.seats[name].voter) for node in nodes]
     return {
         state.me: voter.vote
@@ -160,7 +177,7 @@ def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
     }
 
 
-def _bears_a_loss(world: World) -> None:
+def _check_tolerates_host_loss(world: World) -> None:
     """Power off one random host, and check that the recovered cluster tolerates this as a new cluster would.
 
     The check is skipped without three voters and majority quorum. It is also skipped if an agent of the first
@@ -169,26 +186,30 @@ def _bears_a_loss(world: World) -> None:
     cluster = world.cluster
     if cluster.voters < 3 or cluster.quorum is not Quorum.MAJORITY:
         return
-    if any(world.node(node).state.speaks == FIRST for node in cluster.nodes):
+    if any(world.node(node).state.speaks == FIRST_VERSION for node in cluster.nodes):
         return
-    if not world.run_until(lambda: not _arbiter_is_held(world), HEALED_WITHIN * world.grant_ms):
-        raise Violation(f"(5) the arbiter's vote is never released: {world.arbiter.stores}")
+    if not world.run_until(lambda: not _arbiter_is_held(world), RECOVERY_TIMEOUT * world.grant_ms):
+        raise ViolationError(f"(5) the arbiter's vote is never released: {world.arbiter.stores}")
     dead = world.random.choice(cluster.nodes)
-    survivors = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
+    survivors = [spec.name for spec in cluster.hierarchies if _must_survive(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
-    notice_count = len(world.told)
+    notice_count = len(world.raw_notices)
     world.power_off(dead)
-    world.machines[dead].scrapped = True
-    world.run(AFTERMATH * world.grant_ms)
+    world.machines[dead].decommissioned = True
+    world.run(SETTLE_TIME * world.grant_ms)
     wait = partial(
-        world.run_until, lambda: all(map(world.in_service, survivors)), HEALED_WITHIN * world.grant_ms
+        world.run_until, lambda: all(map(world.in_service, survivors)), RECOVERY_TIMEOUT * world.grant_ms
     )
     if not wait() and not any(_recover_unremoved(world, name) and wait() for name in survivors):
-        raise Violation(f"(5) a hierarchy stays down after the failure of only {dead}: {seen(world)}")
-    deposed = {node for _, node, notice in world.told[notice_count:] if notice.kind is Kind.OWNERSHIP_LOST}
+        raise ViolationError(
+            f"(5) a hierarchy stays down after the failure of only {dead}: {describe_registers(world)}"
+        )
+    deposed = {
+        node for _, node, notice in world.raw_notices[notice_count:] if notice.kind is Kind.OWNERSHIP_LOST
+    }
     for node, count in boots.items():
         if node in deposed or not world.machines[node].powered or world.machines[node].boots != count:
-            raise Violation(f"(5) {node} lost a term or was reset after the failure of only {dead}")
+            raise ViolationError(f"(5) {node} lost a term or was reset after the failure of only {dead}")
 
 
 def _arbiter_is_held(world: World) -> bool:
@@ -206,7 +227,7 @@ def _arbiter_is_held(world: World) -> bool:
     )
 
 
-def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:
+def _must_survive(world: World, spec: Hierarchy, dead: NodeId) -> bool:
     """Return whether the hierarchy must survive the loss of `dead`: it runs elsewhere or fails over
     automatically.
     """
@@ -220,20 +241,21 @@ def _was_moved(world: World, name: HierarchyId, since: int) -> bool:
     Such a move is legitimate: a preferred node whose failures expire late triggers a switchback.
     """
     return any(
-        notice.kind is Kind.MOVE_BEGUN and notice.hierarchy == name for _, _, notice in world.told[since:]
+        notice.kind is Kind.MOVE_BEGUN and notice.hierarchy == name
+        for _, _, notice in world.raw_notices[since:]
     )
 
 
-def well(world: World, name: HierarchyId) -> bool:
+def is_healthy(world: World, name: HierarchyId) -> bool:
     """Return whether all nodes agree on the hierarchy's register, and the hierarchy runs exactly as it says.
 
     The hierarchy must be in service only on its owner, or be held out of service and run nowhere. The result
     is False while fencing is pending, because fencing also resets a host that has returned in the meantime.
     """
-    if world.struck_by >= world.now:
+    if world.last_fence_at >= world.now:
         return False
-    agents = [machine.agent for machine in world.machines.values() if not machine.scrapped]
-    registers = [agent.node.parts.authority.register(name) for agent in agents if agent is not None]
+    agents = [machine.agent for machine in world.machines.values() if not machine.decommissioned]
+    registers = [agent.node.context.authority.register(name) for agent in agents if agent is not None]
     if len(registers) < len(agents) or any(register != registers[0] for register in registers):
         return False
     running = world.occupied(name)
@@ -248,11 +270,11 @@ def _will_start(node: Node, name: HierarchyId) -> bool:
     """Return whether an in-service command is still pending on the node, for example because of a slow
     disk.
     """
-    until = node.parts.machines[name].life.candidacy.wanted_until
+    until = node.context.machines[name].state.candidacy.wanted_until
     return until is not None and node.state.stepped_at < until
 
 
-def seen(world: World) -> str:
+def describe_registers(world: World) -> str:
     """Describe each node's registers, for a violation message."""
     return "; ".join(
         f"{name} {[*machine.agent.node.state.ownership.registers.values()] if machine.agent else 'no agent'}"
@@ -260,7 +282,7 @@ def seen(world: World) -> str:
     )
 
 
-def story(world: World, last: int = 60) -> str:
+def format_notices(world: World, last: int = 60) -> str:
     """Format the last notices of the run, one per line."""
     return "\n".join(
         f"{at:>10} {node} {notice.kind.value} "
@@ -269,34 +291,34 @@ def story(world: World, last: int = 60) -> str:
     )
 
 
-def fails(options: Options, faults: list[Fault]) -> AssertionError | None:
+def find_violation(options: Options, faults: list[ScheduledFault]) -> AssertionError | None:
     """Run a fault schedule, and return the violation or assertion failure that it raises, or None."""
     try:
-        live(options, faults)
+        simulate(options, faults)
     except AssertionError as error:
         return error
     return None
 
 
-def shrunk(options: Options, faults: list[Fault], most_tries: int = 300) -> list[Fault]:
+def shrink(options: Options, faults: list[ScheduledFault], max_tries: int = 300) -> list[ScheduledFault]:
     """Shrink a failing schedule by delta debugging: drop ever smaller groups of faults while it still
     fails.
     """
     size, tries = max(1, len(faults) // 2), 0
     while size:
         start, smaller = 0, False
-        while start < len(faults) and tries < most_tries:
+        while start < len(faults) and tries < max_tries:
             tries += 1
             fewer = faults[:start] + faults[start + size :]
-            if fails(options, fewer) is not None:
+            if find_violation(options, fewer) is not None:
                 faults, smaller = fewer, True
             else:
                 start += size
-        size = size if smaller and tries < most_tries else size // 2
+        size = size if smaller and tries < max_tries else size // 2
     return faults
 
 
-def written(options: Options, faults: list[Fault], scale: int, directory: Path) -> Path:
+def write_scenario(options: Options, faults: list[ScheduledFault], scale: int, directory: Path) -> Path:
     """Write the seed, scale and fault schedule to a scenario file, and return its path."""
     path = directory / f"seed-{options.seed}.txt"
     lines = [f"seed {options.seed} scale {scale}", *map(str, faults)]
@@ -308,4 +330,4 @@ def replay(path: Path) -> World:
     """Run the scenario file at `path`. Raise `ViolationError` if an invariant is violated."""
     first, *lines = path.read_text().splitlines()
     _, seed, _, scale = first.split()
-    return live(options_of.draw(int(seed), scale=int(scale)), [drawn.parse(line) for line in lines])
+    return simulate(options_of.generate(int(seed), scale=int(scale)), [drawn.parse(line) for line in lines])

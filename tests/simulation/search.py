@@ -17,33 +17,42 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 
 from agent.core.ids import NodeId
-from tests.simulation.beginnings import begun, met, parted, replaced, replacing, returned
-from tests.simulation.deviations import deviations, usual
-from tests.simulation.small import STEP_MS, A, B, Small
+from tests.simulation.deviations import default_transition, deviations
+from tests.simulation.initial_states import (
+    after_replacement,
+    during_replacement,
+    old_host_returned,
+    partition_healed,
+    partitioned,
+    steady_state,
+)
+from tests.simulation.small_world import STEP_MS, A, B, SmallWorld
 
 CLOCKS = ((0, 0), (4, -4), (-4, 4))  # The clock drift of the owner and its peer, in parts per 1,000.
-Begin = Callable[[dict[NodeId, int]], Small]
-BEGINNINGS: tuple[Begin, ...] = (begun, parted, met)
-REPLACING: tuple[Begin, ...] = (replacing, replaced, returned)
+StateFactory = Callable[[dict[NodeId, int]], SmallWorld]
+INITIAL_STATES: tuple[StateFactory, ...] = (steady_state, partitioned, partition_healed)
+REPLACEMENT_STATES: tuple[StateFactory, ...] = (during_replacement, after_replacement, old_host_returned)
 
 
 @dataclass
-class Found:
+class SearchResult:
     """The coverage statistics of a search, and the trace of its first violation."""
 
     states: int = 0
-    moves: int = 0
-    seen: Counter[str] = field(default_factory=Counter)
-    broken: tuple[str, ...] = ()  # The transitions that led to the first violation, then its message.
+    transitions: int = 0
+    coverage: Counter[str] = field(default_factory=Counter)
+    violation_trace: tuple[
+        str, ...
+    ] = ()  # The transitions that led to the first violation, then its message.
 
-    def look(self, world: Small, owner: str) -> None:
+    def record_state(self, world: SmallWorld, owner: str) -> None:
         """Count a visited state, and the conditions in it that show what the search has covered."""
         self.states += 1
         holders = world.holders()
-        self.seen["nobody has authority"] += not holders
-        self.seen["the other one has authority"] += bool(holders) and holders != [owner]
-        self.seen["the arbiter was written"] += world.version > 0
-        self.seen["campaigns"] += any(
+        self.coverage["nobody has authority"] += not holders
+        self.coverage["the other one has authority"] += bool(holders) and holders != [owner]
+        self.coverage["the arbiter was written"] += world.version > 0
+        self.coverage["campaigns"] += any(
             state.quorum.seats[name].claim is not None and me not in holders
             for me, state in world.states.items()
             for name in state.quorum.seats
@@ -51,24 +60,24 @@ class Found:
 
 
 @dataclass
-class Level:
+class Frontier:
     """The search frontier for one instant of virtual time.
 
     It stores each serialized state with its number of remaining deviations and the trace that led to it.
     """
 
-    left: dict[bytes, int] = field(default_factory=dict)
+    remaining: dict[bytes, int] = field(default_factory=dict)
     # Indexed by the number of remaining deviations.
     todo: list[list[tuple[bytes, tuple[str, ...]]]] = field(default_factory=list)
 
-    def add(self, content: bytes, left: int, story: tuple[str, ...]) -> None:
+    def add(self, content: bytes, remaining: int, trace: tuple[str, ...]) -> None:
         """Queue a state, unless it was already queued with at least as many deviations remaining."""
         digest = hashlib.blake2b(content, digest_size=12).digest()
-        if self.left.get(digest, -1) < left:
-            self.left[digest] = left
-            while len(self.todo) <= left:
+        if self.remaining.get(digest, -1) < remaining:
+            self.remaining[digest] = remaining
+            while len(self.todo) <= remaining:
                 self.todo.append([])
-            self.todo[left].append((content, story))
+            self.todo[remaining].append((content, trace))
 
     def pop(self) -> tuple[bytes, int, tuple[str, ...]] | None:
         """Remove and return a state with the most deviations remaining, or return None if the frontier is
@@ -78,7 +87,7 @@ class Level:
             if self.todo[-1]:
                 content, trace = self.todo[-1].pop()
                 remaining = len(self.todo) - 1
-                if self.left[hashlib.blake2b(content, digest_size=12).digest()] == remaining:
+                if self.remaining[hashlib.blake2b(content, digest_size=12).digest()] == remaining:
                     return content, remaining, trace
             else:
                 self.todo.pop()
@@ -86,54 +95,54 @@ class Level:
 
 
 def search(
-    most: int,
+    max_deviations: int,
     intervals: int,
     clocks: tuple[int, int] = (0, 0),
-    begin: Begin = begun,
-) -> Found:
+    initial_state: StateFactory = steady_state,
+) -> SearchResult:
     """Explore every state within `intervals` heartbeat intervals and `max_deviations`, up to the first
     violation.
 
     A state without remaining deviations follows the default transitions until time advances, and is
     deduplicated only then.
     """
-    first, result = begin({A: clocks[0], B: clocks[1]}), Found()
+    first, result = initial_state({A: clocks[0], B: clocks[1]}), SearchResult()
     (owner,) = first.holders()
-    level, following, deadline = Level(), Level(), first.now + intervals * STEP_MS
-    level.add(first.frozen(), most, ())
+    level, following, deadline = Frontier(), Frontier(), first.now + intervals * STEP_MS
+    level.add(first.serialize(), max_deviations, ())
     while True:
         if (entry := level.pop()) is None:
-            if not following.left:
+            if not following.remaining:
                 return result
-            level, following = following, Level()
+            level, following = following, Frontier()
             continue
         content, remaining, trace = entry
-        world = Small.thawed(content)
+        world = SmallWorld.deserialize(content)
         now = world.now
         current_trace = trace
         try:
             for description, act in deviations(world) if remaining else ():
-                after, current_trace = Small.thawed(content), (*trace, description)
-                result.moves += 1
+                after, current_trace = SmallWorld.deserialize(content), (*trace, description)
+                result.transitions += 1
                 act(after)
                 if after.now < deadline:
                     (following if after.now > now else level).add(
-                        after.frozen(), remaining - 1, current_trace
+                        after.serialize(), remaining - 1, current_trace
                     )
             current_trace = trace
             while world.now == now:
-                result.look(world, owner)
-                description, act = usual(world)
+                result.record_state(world, owner)
+                description, act = default_transition(world)
                 current_trace = (*trace, description)
-                result.moves += 1
+                result.transitions += 1
                 act(world)
                 if remaining:
                     break
         except AssertionError as error:
-            result.broken = (*current_trace, str(error))
+            result.violation_trace = (*current_trace, str(error))
             return result
         if world.now < deadline:
-            (following if world.now > now else level).add(world.frozen(), remaining, trace)
+            (following if world.now > now else level).add(world.serialize(), remaining, trace)
 
 
 def main() -> int:
@@ -145,27 +154,28 @@ def main() -> int:
     started_at = time.monotonic()
     searches = [
         (args.deviations, args.intervals, clocks, initial_state)
-        for initial_state in BEGINNINGS
+        for initial_state in INITIAL_STATES
         for clocks in CLOCKS
-        if initial_state is begun or clocks == CLOCKS[2]  # A slow clock gives the owner its longest lease.
+        if initial_state is steady_state
+        or clocks == CLOCKS[2]  # A slow clock gives the owner its longest lease.
     ]
     # Replacing a host takes many intervals, so these searches run twice as long, with one deviation.
-    searches += [(1, 2 * args.intervals, CLOCKS[2], initial_state) for initial_state in REPLACING]
-    results = list[Found]()
+    searches += [(1, 2 * args.intervals, CLOCKS[2], initial_state) for initial_state in REPLACEMENT_STATES]
+    results = list[SearchResult]()
     with ProcessPoolExecutor() as pool:
         running = [pool.submit(search, *arguments) for arguments in searches]
         for (max_deviations, intervals, clocks, initial_state), future in zip(searches, running, strict=True):
             results.append(result := future.result())
-            summary = f"{result.states:,} states, {result.moves:,} transitions; {dict(result.seen)}"
+            summary = f"{result.states:,} states, {result.transitions:,} transitions; {dict(result.coverage)}"
             print(
                 f"{initial_state.__name__}, clock drift {clocks}, "
                 f"up to {max_deviations} deviations in {intervals} intervals: {summary}",
                 flush=True,
             )
-            if result.broken:
-                print("  " + "\n  ".join(result.broken), flush=True)
+            if result.violation_trace:
+                print("  " + "\n  ".join(result.violation_trace), flush=True)
     print(f"{time.monotonic() - started_at:.0f} s")
-    return 1 if any(finished.broken for finished in results) else 0
+    return 1 if any(finished.violation_trace for finished in results) else 0
 
 
 if __name__ == "__main__":

@@ -13,80 +13,91 @@ from agent.core.effects import Kind
 from agent.core.events import HeartbeatHeard, MessageHeard
 from agent.core.messages import VoteRecord, VoteRequest
 from tests.simulation import directed, mutants
-from tests.simulation.directed import CANDIDATE, GRANT_MS, MARGIN_MS, OWNER, SERVICE, VOTER, Heard, Scene
+from tests.simulation.directed import (
+    CANDIDATE,
+    GRANT_MS,
+    MARGIN_MS,
+    OWNER,
+    SERVICE,
+    VOTER,
+    Scenario,
+    VoterEvent,
+)
 
 
 def test_restarted_voter_denies_vote_while_its_grant_is_valid() -> None:
-    scene = directed.a_voter_restarts()
-    former = scene.voter_heard[0].life
-    assert [each for each in _asked(scene) if each.granted and each.life != former]
+    scene = directed.voter_restarts()
+    former = scene.voter_events[0].incarnation
+    assert [each for each in _vote_requests(scene) if each.granted and each.incarnation != former]
     assert scene.holders(SERVICE) == [CANDIDATE]
 
 
 def test_drift_allowance_makes_fast_voter_outwait_slow_owner() -> None:
-    scene = directed.clocks_run_apart()
-    ended_at = max(each.granted_until for each in scene.voter_heard)
+    scene = directed.clocks_drift_apart()
+    ended_at = max(each.granted_until for each in scene.voter_events)
     # Without the drift allowance, the voter's promise would expire first.
     assert ended_at < scene.now < ended_at + GRANT_MS // 100
 
 
 def test_heartbeat_without_echo_renews_voter_promise() -> None:
-    scene = directed.a_new_life_is_heard_once()
+    scene = directed.restarted_owner_sends_one_heartbeat()
     heard = [
         (each.at, each.event)
-        for each in scene.voter_heard
+        for each in scene.voter_events
         if isinstance(each.event, HeartbeatHeard) and each.event.peer == OWNER
     ]
     former = heard[0][1].incarnation
     assert {event.answers for _, event in heard if event.incarnation != former} == {None}
     last_of_former = max(at for at, event in heard if event.incarnation == former)
     free_but_for_the_new_life = last_of_former + (GRANT_MS + MARGIN_MS) * 1.01 + 2
-    assert [each for each in _asked(scene) if each.granted and each.at > free_but_for_the_new_life]
+    assert [each for each in _vote_requests(scene) if each.granted and each.at > free_but_for_the_new_life]
     assert scene.holders(SERVICE) == [CANDIDATE]
 
 
 def test_only_preferred_node_campaigns_despite_shorter_peer_timeouts() -> None:
-    scene = Scene({}, CANDIDATE, VOTER)
+    scene = Scenario({}, CANDIDATE, VOTER)
     assert {node for _, node, each in scene.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {OWNER}
 
 
-TWO_OWN_IT = rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{CANDIDATE}'\]"
-OTHERWISE = {
-    "a_voter_votes_twice_in_a_term": rf"\(2b\) .* while it may run on .*{OWNER}",
+TWO_OWNERS = rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{CANDIDATE}'\]"
+EXPECTED_VIOLATIONS = {
+    "voter_votes_twice_in_term": rf"\(2b\) .* while it may run on .*{OWNER}",
     "maintenance_outranks_authority": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_promise_passes_to_the_next_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_change_follows_the_one_before_at_once": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_new_machine_inherits_no_promise": rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{OWNER}'\]",
-    "a_new_voter_doesnt_wait_for_the_arbiter": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
-    "a_guardian_waits_as_long_as_the_vote": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "what_ran_before_came_up_with_the_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_remove_that_began_is_as_good_as_done": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_service_begins_on_any_grant": rf"\(2b\) .* while it may run on .*{CANDIDATE}",
-    "what_was_left_running_waits_for_grants": "a healthy owner was reset",
-    "a_guardian_always_has_an_earlier_instant": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "whatever_was_left_running_was_agreed": rf"\(2b\) .* while it may run on .*{OWNER}",
-    "a_long_vote_is_asked_for_whoever_can_read_it": f"{CANDIDATE} doesn't own it",
-    "an_owner_votes_while_it_owns": rf"on {OWNER}: \(5\) claimed .* there is .*candidate='{CANDIDATE}'",
-    "an_owner_may_go": rf"{SERVICE} runs on \[\]",
-    "a_moments_lead_is_enough": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
-    "a_break_is_none": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
-    "what_isnt_known_is_nothing": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
-    "it_comes_back_at_once": rf"\(s\) {SERVICE} goes to {CANDIDATE} too soon",
+    "change_ignores_promise_to_old_host": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "no_delay_between_membership_changes": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "replacement_inherits_no_promise": rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{OWNER}'\]",
+    "new_voter_does_not_wait_for_arbiter": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
+    "guardian_waits_for_extended_lease": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "restart_forgets_running_resources": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "guardian_disarmed_during_cleanup": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "start_ignores_short_lease": rf"\(2b\) .* while it may run on .*{CANDIDATE}",
+    "unattended_hierarchy_needs_lease": "a healthy owner was reset",
+    "new_guardian_assumed_armed": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "unattended_without_consent": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "extended_lease_ignores_peer_version": f"{CANDIDATE} doesn't own it",
+    "owner_votes_for_rival": rf"on {OWNER}: \(5\) claimed .* there is .*candidate='{CANDIDATE}'",
+    "owner_may_be_removed": rf"{SERVICE} runs on \[\]",
+    "handover_without_stable_lead": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
+    "interrupted_lead_not_reset": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
+    "unknown_reach_counts_as_zero": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
+    "handover_not_rate_limited": rf"\(s\) {SERVICE} goes to {CANDIDATE} too soon",
 }
 
 
 @pytest.mark.parametrize("name", mutants.SCHEDULES)
 def test_directed_scenario_detects_its_mutant(name: str) -> None:
-    found = mutants.find(name, seeds=())  # This also checks that the scenario passes without the mutant.
+    found = mutants.detect_mutant(
+        name, seeds=()
+    )  # This also checks that the scenario passes without the mutant.
     assert found.startswith("schedule ")
-    assert re.search(OTHERWISE.get(name, TWO_OWN_IT), found)
+    assert re.search(EXPECTED_VIOLATIONS.get(name, TWO_OWNERS), found)
 
 
-def _asked(scene: Scene) -> list[Heard]:
+def _vote_requests(scene: Scenario) -> list[VoterEvent]:
     """Return the vote requests that the voter received from the candidate."""
     return [
         each
-        for each in scene.voter_heard
+        for each in scene.voter_events
         if isinstance(each.event, MessageHeard)
         and each.event.peer == CANDIDATE
         and isinstance(each.event.message, VoteRequest)
@@ -94,11 +105,11 @@ def _asked(scene: Scene) -> list[Heard]:
 
 
 def test_vote_is_withheld_until_longer_owner_timeout_is_persisted() -> None:
-    scene = Scene()
+    scene = Scenario()
     machine = scene.machines[VOTER]
     agent = machine.agent
     assert agent is not None
-    last = next(each.event for each in reversed(scene.voter_heard) if isinstance(each.event, HeartbeatHeard))
+    last = next(each.event for each in reversed(scene.voter_events) if isinstance(each.event, HeartbeatHeard))
     longer_ms = last.runs_ms + GRANT_MS
     heard = replace(last, at=machine.clock(scene.now), peer=OWNER, answers=None, runs_ms=longer_ms)
 

@@ -8,21 +8,21 @@ import pytest
 
 from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService
-from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, Scene
-from tests.simulation.directed_voters import FIVE, MORE, Staffed
+from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, Scenario
+from tests.simulation.directed_voters import EXTRA_WITNESSES, FIVE_VOTERS, MembershipScenario
 
 
-def cut_off(scene: Scene, node: NodeId) -> None:
+def cut_off(scene: Scenario, node: NodeId) -> None:
     for other in scene.cluster.nodes:
         if other != node:
-            scene.network.part(node, other)
+            scene.network.partition(node, other)
 
 
 @pytest.mark.parametrize("asked_before_ms", [None, 0, GRANT_MS])
 def test_stale_confirmation_does_not_allow_takeover_of_unattended_hierarchy(
     asked_before_ms: int | None,
 ) -> None:
-    scene = Scene()
+    scene = Scenario()
     scene.stop(OWNER)
     scene.run(GRANT_MS)
     scene.power_off(OWNER)
@@ -45,12 +45,12 @@ def test_stale_confirmation_does_not_allow_takeover_of_unattended_hierarchy(
 
 
 def test_stale_confirmation_does_not_allow_replacing_owner_host() -> None:
-    scene, witness = Staffed(FIVE), MORE[0]
+    scene, witness = MembershipScenario(FIVE_VOTERS), EXTRA_WITNESSES[0]
     scene.stop(OWNER)
     scene.run(GRANT_MS)
     scene.power_off(OWNER)
     after = replace(scene.cluster, replaced=(OWNER,), voters_mark="1")
-    authority = scene.node(witness).parts.authority
+    authority = scene.node(witness).context.authority
     cut_off(scene, witness)
     scene.run(2 * GRANT_MS)
     scene.command(witness, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
@@ -63,4 +63,4 @@ def test_stale_confirmation_does_not_allow_replacing_owner_host() -> None:
     scene.run(2 * GRANT_MS)
     scene.network.heal()
     scene.run(4 * GRANT_MS)
-    assert f"{SERVICE} belongs to {OWNER}" in authority.why_no_change(after, FOREVER)
+    assert f"{SERVICE} belongs to {OWNER}" in authority.membership_change_rejection(after, FOREVER)

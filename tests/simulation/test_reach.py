@@ -6,11 +6,11 @@ import os
 
 import pytest
 
-from tests.simulation.backs import live
+from tests.simulation.reach_faults import run_seed
 
 SEEDS = range(int(os.environ.get("KAGE_REACH_SEEDS", "12")))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_reachability_faults_cause_only_justified_handovers(seed: int) -> None:
-    live(seed, scale=100)
+    run_seed(seed, scale=100)

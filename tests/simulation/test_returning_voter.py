@@ -10,11 +10,11 @@ from agent.core.enums import Action
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Hierarchy, Resource
-from tests.simulated.script import Turn
-from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER, Scene
+from tests.simulated.script import ScriptedResult
+from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER, Scenario
 
 
-def restart(scene: Scene, node: NodeId, how: str) -> None:
+def restart(scene: Scenario, node: NodeId, how: str) -> None:
     getattr(scene, how)(node)
     scene.run(GRANT_MS // 2)
     scene.boot(node)
@@ -22,7 +22,7 @@ def restart(scene: Scene, node: NodeId, how: str) -> None:
     scene.run(8 * GRANT_MS)
 
 
-def survives_its_former_owner(scene: Scene) -> bool:
+def survives_loss_of_former_owner(scene: Scenario) -> bool:
     """Power off the former owner, and return whether the hierarchy keeps running on the other two voters'
     lease.
     """
@@ -34,7 +34,7 @@ def survives_its_former_owner(scene: Scene) -> bool:
 
 @pytest.mark.parametrize("how", ["stop", "crash", "power_off"])
 def test_returning_voter_grants_new_owner_after_former_owner_restarts(how: str) -> None:
-    scene = Scene()
+    scene = Scenario()
     scene.power_off(VOTER)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     scene.run(4 * GRANT_MS)
@@ -49,28 +49,28 @@ def test_returning_voter_grants_new_owner_after_former_owner_restarts(how: str) 
     scene.run(8 * GRANT_MS)
     scene.boot(VOTER)
     scene.run(8 * GRANT_MS)
-    assert survives_its_former_owner(scene)
+    assert survives_loss_of_former_owner(scene)
 
 
 def test_returning_voter_grants_new_owner_while_former_owner_probes_slowly() -> None:
-    scene = Scene()
+    scene = Scenario()
     scene.power_off(VOTER)
     scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     scene.run(4 * GRANT_MS)
     for action in (Action.CHECK, Action.REMOVE):
-        scene.script.always(OWNER, Tag("h0-low"), action, Turn(takes_ms=20 * GRANT_MS))
+        scene.script.always(OWNER, Tag("h0-low"), action, ScriptedResult(takes_ms=20 * GRANT_MS))
     scene.crash(OWNER)
     scene.start(OWNER)
     scene.boot(VOTER)
     scene.run(4 * GRANT_MS)
-    assert survives_its_former_owner(scene)
+    assert survives_loss_of_former_owner(scene)
 
 
 def test_readded_hierarchy_starts_after_former_owner_lost_its_disk() -> None:
     resources = (Resource(tag=Tag("h1-low"), kit="generic"),)
     other = Hierarchy(name=HierarchyId("h1"), resources=resources, nodes=(CANDIDATE, OWNER))
     both = replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, other))
-    scene = Scene(cluster=both)
+    scene = Scenario(cluster=both)
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(2 * GRANT_MS)
     scene.reload(replace(both, hierarchies=(other,)))

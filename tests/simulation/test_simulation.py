@@ -15,32 +15,32 @@ from agent.core.enums import Fencing, Quorum
 from tests.core.reference import GROUPWARE, A, B, cluster
 from tests.simulated.world import World
 from tests.simulation import faults, mutants, options, run
-from tests.simulation.dice import Dice
+from tests.simulation.random_script import RandomScript
 
 SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # Per batch.
 
-KNOWN = {  # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
-    "registers_are_kept_before_they_are_on_disk": 0,
-    "votes_are_told_before_they_are_on_disk": 0,
+DETECTING_SEEDS = {  # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
+    "register_reported_before_persist": 0,
+    "vote_sent_before_persist": 0,
     "votes_are_not_persisted": 0,
     "grants_count_from_receipt": 48,
     "promises_do_not_bind": 67,
     "in_sync_is_ignored": 48,
-    "the_arbiter_is_taken_at_once": 43,
-    "the_arbiter_is_written_unconditionally": 443,
-    "another_name_is_another_service": 87,
-    "a_new_name_waits_for_nobody": 87,
+    "arbiter_vote_taken_without_wait": 43,
+    "arbiter_written_unconditionally": 443,
+    "identity_conflict_ignored": 87,
+    "new_hierarchy_does_not_wait_for_peers": 87,
 }
 
 
 @pytest.mark.parametrize("batch", range(8))
 def test_random_faults_preserve_single_owner_and_cluster_recovers(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
-        chosen = options.draw(seed, scale=100)
-        run.live(chosen, faults.draw(chosen, people=True))
+        chosen = options.generate(seed, scale=100)
+        run.simulate(chosen, faults.generate(chosen, operator_faults=True))
 
 
-ONCE_FAILED = {  # Seeds that once failed, each with the bug that it exposed.
+REGRESSION_SEEDS = {  # Seeds that once failed, each with the bug that it exposed.
     105_246: "simulator: a fault's random number was the upper bound of its range",
     107_791: "simulator: an added replica was considered stale while a removal was not yet committed",
     308_793: "core: a hierarchy released to a node waited for the backoff from its denied campaigns",
@@ -58,31 +58,31 @@ ONCE_FAILED = {  # Seeds that once failed, each with the bug that it exposed.
 }
 
 
-@pytest.mark.parametrize("seed", ONCE_FAILED)
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_previously_failing_seed_passes(seed: int) -> None:
-    chosen = options.draw(seed, scale=100)
-    run.live(chosen, faults.draw(chosen))
+    chosen = options.generate(seed, scale=100)
+    run.simulate(chosen, faults.generate(chosen))
 
 
 @pytest.fixture
 def tossed() -> World:
     """Return the reference cluster in service, with random outcomes for fencing and resets."""
     chosen = cluster(quorum=Quorum.MAJORITY, arbiter=True, fencing=Fencing.BESIDE)
-    world = World(chosen, script=Dice(0, chosen.heartbeat.dead_after_ms))
+    world = World(chosen, script=RandomScript(0, chosen.heartbeat.dead_after_ms))
     world.start()
-    assert world.run_until(lambda: run.well(world, GROUPWARE), 30 * world.grant_ms)
+    assert world.run_until(lambda: run.is_healthy(world, GROUPWARE), 30 * world.grant_ms)
     return world
 
 
 def test_cluster_is_not_healthy_until_pending_fence_has_executed(tossed: World) -> None:
     (owner,) = tossed.holders(GROUPWARE)
     tossed.power_off(owner)
-    assert tossed.run_until(lambda: tossed.struck_by > tossed.now, 5 * tossed.grant_ms)
+    assert tossed.run_until(lambda: tossed.last_fence_at > tossed.now, 5 * tossed.grant_ms)
     tossed.boot(owner)
-    assert tossed.run_until(lambda: run.well(tossed, GROUPWARE), run.HEALED_WITHIN * tossed.grant_ms)
+    assert tossed.run_until(lambda: run.is_healthy(tossed, GROUPWARE), run.RECOVERY_TIMEOUT * tossed.grant_ms)
     assert tossed.counts["resets by a peer"] == 1
-    tossed.run(run.STAYS_FOR * tossed.grant_ms)
-    assert run.well(tossed, GROUPWARE)
+    tossed.run(run.STABLE_TIME * tossed.grant_ms)
+    assert run.is_healthy(tossed, GROUPWARE)
 
 
 def test_suspended_host_processes_no_events(tossed: World) -> None:
@@ -91,7 +91,7 @@ def test_suspended_host_processes_no_events(tossed: World) -> None:
     assert agent is not None
     tossed.sleep(owner, 3 * grant_ms)
     stepped_at = agent.node.state.stepped_at
-    tossed.breaks(owner, min(tossed.machines[owner].working), killed=True)
+    tossed.break_resource(owner, min(tossed.machines[owner].working), killed=True)
     tossed.edit(owner, tossed.cluster)
     tossed.run(2 * grant_ms)
     assert agent.node.state.stepped_at == stepped_at
@@ -101,7 +101,7 @@ def test_agent_resumes_heartbeats_after_overlapping_pauses(tossed: World) -> Non
     agent, interval_ms = tossed.machines[B].agent, tossed.cluster.heartbeat.interval_ms
     assert agent is not None
     for dice in (0.9, 0.1):  # The second pause would end before the first.
-        faults.Faults(tossed).pause(faults.Fault(tossed.now, "pause", B, A, dice))
+        faults.FaultInjector(tossed).pause(faults.ScheduledFault(tossed.now, "pause", B, A, dice))
         tossed.run(interval_ms)
     tossed.run(agent.stopped_until - tossed.now)
     spoken = agent.counter
@@ -111,21 +111,21 @@ def test_agent_resumes_heartbeats_after_overlapping_pauses(tossed: World) -> Non
         spoken = agent.counter
 
 
-@pytest.mark.parametrize(("name", "seed"), KNOWN.items())
+@pytest.mark.parametrize(("name", "seed"), DETECTING_SEEDS.items())
 def test_known_seed_detects_mutant(name: str, seed: int) -> None:
-    assert mutants.hunt(name, [seed]) is not None
+    assert mutants.find_detecting_seed(name, [seed]) is not None
 
 
 def test_failing_schedule_shrinks_to_replayable_scenario_file(
     tmp_path: Path,
 ) -> None:
-    found = mutants.hunt("expiry_is_not_looked_at", range(60))
+    found = mutants.find_detecting_seed("lease_expiry_ignored", range(60))
     assert found is not None
-    with mutants.broken("expiry_is_not_looked_at"):
-        chosen = options.draw(found[0], scale=100)
-        schedule = faults.draw(chosen)
-        shorter = run.shrunk(chosen, schedule, most_tries=20)
-        path = run.written(chosen, shorter, 100, tmp_path)
+    with mutants.apply_mutant("lease_expiry_ignored"):
+        chosen = options.generate(found[0], scale=100)
+        schedule = faults.generate(chosen)
+        shorter = run.shrink(chosen, schedule, max_tries=20)
+        path = run.write_scenario(chosen, shorter, 100, tmp_path)
         with pytest.raises(AssertionError):
             run.replay(path)
     assert len(shorter) < len(schedule)

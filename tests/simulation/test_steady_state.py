@@ -11,19 +11,19 @@ from collections import Counter
 import pytest
 
 from agent.core.enums import Action
-from tests.simulation.healthy import CONSERVATIVE, in_service
+from tests.simulation.healthy import CONSERVATIVE, healthy_world
 
-A_WHILE_MS = 600_000
+DURATION_MS = 600_000
 
 
 @pytest.mark.parametrize("seed", [2, 5])  # Two nodes, and three nodes.
 def test_only_owner_checks_resources_once_per_interval(seed: int) -> None:
-    world = in_service(seed, CONSERVATIVE)
+    world = healthy_world(seed, CONSERVATIVE)
     began = len(world.actions)
     world.arbiter.versions = 0
-    world.run(A_WHILE_MS)
+    world.run(DURATION_MS)
     owned = {
-        (world.in_service(hierarchy.name)[0], resource.tag): A_WHILE_MS / resource.check_interval_ms
+        (world.in_service(hierarchy.name)[0], resource.tag): DURATION_MS / resource.check_interval_ms
         for hierarchy in world.cluster.hierarchies
         for resource in hierarchy.resources
     }

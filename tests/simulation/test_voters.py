@@ -8,14 +8,13 @@ from dataclasses import replace
 import pytest
 
 from agent.core.authority import arbiter_vote
-from agent.core.effects import Durable, Kind
+from agent.core.effects import DurableState, Kind
 from agent.core.enums import Fencing
 from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
-from tests.simulated.arbiter import FIRST
+from tests.simulated.arbiter import FIRST_ARBITER
 from tests.simulation.directed import (
-    ARBITRATED,
     CANDIDATE,
     CLUSTER,
     GRANT_MS,
@@ -23,41 +22,42 @@ from tests.simulation.directed import (
     OWNER,
     SERVICE,
     VOTER,
+    WITH_ARBITER,
 )
-from tests.simulation.directed_lifeline import TWO
+from tests.simulation.directed_self_fencing import TWO_HIERARCHIES
 from tests.simulation.directed_voters import (
-    FIVE,
-    MORE,
+    EXTRA_WITNESSES,
+    FIVE_VOTERS,
     OLD,
-    SECOND,
-    STOPPING,
-    Staffed,
-    the_replaced_machine_returns,
+    SECOND_ARBITER,
+    WITH_ORDERLY_STOP,
+    MembershipScenario,
+    replaced_host_returns,
 )
-from tests.simulation.voters import live
+from tests.simulation.voters import run_seed
 
-A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
+NEW_VOTER_WAITS_FOR_DEPARTING_HOST = 50
 TWO_LISTS_GET_ONE_NUMBER = 221
-A_MACHINE_THAT_GOES_WINS_A_TERM = (50000232, 50001691)  # A removed host, and a replaced host.
-A_NAME_IS_GIVEN_AWAY_WHILE_ITS_AGENT_STOPS = 50252141
-A_REMOVED_MACHINE_HOLDS_THE_ARBITERS_VOTE = 60083277
-A_CANDIDATE_GOT_THE_VOTE_OF_ONE_OF_TWO_ARBITERS = 60032878
-A_MOVE_FINDS_NO_NODE_BEFORE_A_FENCE = 60061206
-A_REMOVED_MACHINE_WON_UNHEARD = 60148986
+DEPARTING_HOST_WINS_TERM = (50000232, 50001691)  # A removed host, and a replaced host.
+HOST_REPLACED_WHILE_AGENT_STOPS = 50252141
+REMOVED_HOST_HOLDS_ARBITER_VOTE = 60083277
+CANDIDATE_WINS_ONE_OF_TWO_ARBITERS = 60032878
+MOVE_LOSES_TARGET_BEFORE_FENCING = 60061206
+REMOVED_HOST_WINS_UNNOTICED = 60148986
 SEEDS = (
     *range(int(os.environ.get("KAGE_VOTER_SEEDS", "12"))),
-    A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES,
+    NEW_VOTER_WAITS_FOR_DEPARTING_HOST,
     TWO_LISTS_GET_ONE_NUMBER,
-    *A_MACHINE_THAT_GOES_WINS_A_TERM,
-    A_NAME_IS_GIVEN_AWAY_WHILE_ITS_AGENT_STOPS,
-    A_REMOVED_MACHINE_HOLDS_THE_ARBITERS_VOTE,
-    A_CANDIDATE_GOT_THE_VOTE_OF_ONE_OF_TWO_ARBITERS,
-    A_MOVE_FINDS_NO_NODE_BEFORE_A_FENCE,
-    A_REMOVED_MACHINE_WON_UNHEARD,
+    *DEPARTING_HOST_WINS_TERM,
+    HOST_REPLACED_WHILE_AGENT_STOPS,
+    REMOVED_HOST_HOLDS_ARBITER_VOTE,
+    CANDIDATE_WINS_ONE_OF_TWO_ARBITERS,
+    MOVE_LOSES_TARGET_BEFORE_FENCING,
+    REMOVED_HOST_WINS_UNNOTICED,
 )
 
 
-def votes(scene: Staffed, node: NodeId) -> bool:
+def has_rejoined(scene: MembershipScenario, node: NodeId) -> bool:
     return scene.node(node).state.quorum.learning is None
 
 
@@ -65,57 +65,59 @@ def votes(scene: Staffed, node: NodeId) -> bool:
 def test_membership_changes_violate_no_invariant(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The invariant checkers raise `ViolationError` at the first step that violates an invariant."""
     # Otherwise these seeds would produce different runs.
-    monkeypatch.setattr("tests.simulation.voter_changes.ACCOMPANIED", 0)
-    live(seed, scale=100)
+    monkeypatch.setattr("tests.simulation.voter_changes.JOINT_RESTART_SHARE", 0)
+    run_seed(seed, scale=100)
 
 
 def test_joint_restarts_violate_no_invariant() -> None:
     assert sum(
-        live(seed, scale=100).counts["voters: owners that stop with a voter"] for seed in range(12, 20)
+        run_seed(seed, scale=100).counts["voters: owners that stop with a voter"] for seed in range(12, 20)
     )
 
 
 def test_switchback_may_start_while_other_hierarchy_is_recovering() -> None:
-    world = live(70288136, scale=100)
+    world = run_seed(70288136, scale=100)
     assert world.in_service("h1")
 
 
 @pytest.mark.parametrize("seed", [70040304, 70462374], ids=["on the owner", "on the standby"])
 def test_hierarchy_returns_after_failed_remove_with_operator_recover(seed: int) -> None:
-    assert live(seed, scale=100).counts["recoveries by an operator"]
+    assert run_seed(seed, scale=100).counts["recoveries by an operator"]
 
 
 def test_wrong_replaced_list_is_rejected_with_correction() -> None:
-    scene = Staffed(replace(ARBITRATED, replaced=(CANDIDATE,)))
+    scene = MembershipScenario(replace(WITH_ARBITER, replaced=(CANDIDATE,)))
     for replaced, why in (
         ((), f"add {CANDIDATE} to cluster.replaced"),
         ((CANDIDATE, NodeId("typo")), "cluster.replaced has typo"),
         ((CANDIDATE, CANDIDATE), f"{CANDIDATE} is still heard"),
     ):
-        assert why in scene.why_not(OWNER, replace(scene.cluster, replaced=replaced, voters_mark="1"))
+        assert why in scene.change_rejection(
+            OWNER, replace(scene.cluster, replaced=replaced, voters_mark="1")
+        )
 
 
 def test_new_host_votes_soon_after_arbiter_has_new_voter_list() -> None:
     """The new host used to reread the arbiter's record only after 30 s, and no takeover was possible until
     then.
     """
-    scene = Staffed(ARBITRATED)
+    scene = MembershipScenario(WITH_ARBITER)
     scene.power_off(CANDIDATE)
-    after = scene.replaced(CANDIDATE, "1")
+    after = scene.replace_host(CANDIDATE, "1")
     scene.run(8 * GRANT_MS)
-    assert scene.takes_up(OWNER, after)
-    authority = scene.node(CANDIDATE).parts.authority
-    assert authority.unheard_voters()
-    soon_ms = arbiter_vote.RETRY_CALMLY_MS + INTERVAL_MS
-    assert scene.run_until(lambda: not authority.unheard_voters(), soon_ms)
-    assert scene.run_until(lambda: votes(scene, CANDIDATE), GRANT_MS + INTERVAL_MS)
+    assert scene.try_activate(OWNER, after)
+    authority = scene.node(CANDIDATE).context.authority
+    assert authority.awaited_voters()
+    soon_ms = arbiter_vote.SLOW_RETRY_MS + INTERVAL_MS
+    assert scene.run_until(lambda: not authority.awaited_voters(), soon_ms)
+    assert scene.run_until(lambda: has_rejoined(scene, CANDIDATE), GRANT_MS + INTERVAL_MS)
 
 
 def test_switchover_to_new_host_is_rejected_until_it_votes() -> None:
-    scene = Staffed(ARBITRATED)
+    scene = MembershipScenario(WITH_ARBITER)
     scene.power_off(CANDIDATE)
-    scene.takes_up_soon(OWNER, scene.replaced(CANDIDATE, "1"))
-    assert scene.run_until(lambda: not scene.node(CANDIDATE).parts.authority.unheard_voters(), 8 * GRANT_MS)
+    scene.activate_when_allowed(OWNER, scene.replace_host(CANDIDATE, "1"))
+    assert scene.run_until(lambda: not scene.node(CANDIDATE).context.authority.awaited_voters(), 8 * GRANT_MS)
     scene.run(GRANT_MS // 2)
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))]
     assert not answer.accepted
@@ -123,39 +125,39 @@ def test_switchover_to_new_host_is_rejected_until_it_votes() -> None:
 
 
 def test_temporary_wait_does_not_reject_change_permanently() -> None:
-    scene = Staffed(ARBITRATED)
-    after = scene.with_arbiters(FIRST, SECOND, mark="1")
+    scene = MembershipScenario(WITH_ARBITER)
+    after = scene.set_arbiters(FIRST_ARBITER, SECOND_ARBITER, mark="1")
     scene.crash(CANDIDATE)
     scene.start(CANDIDATE)
     scene.run(GRANT_MS // 2)
-    assert "only been heard for a short time" in scene.why_not(OWNER, after)
-    assert scene.node(OWNER).parts.authority.why_no_change(after, FOREVER) == ""
+    assert "only been heard for a short time" in scene.change_rejection(OWNER, after)
+    assert scene.node(OWNER).context.authority.membership_change_rejection(after, FOREVER) == ""
 
 
 def test_restart_of_peer_with_new_list_does_not_delay_change() -> None:
-    scene = Staffed(STOPPING)
+    scene = MembershipScenario(WITH_ORDERLY_STOP)
     scene.power_off(VOTER)
-    after = scene.replaced(VOTER, "1")
-    scene.takes_up_soon(CANDIDATE, after)
+    after = scene.replace_host(VOTER, "1")
+    scene.activate_when_allowed(CANDIDATE, after)
     scene.run(GRANT_MS)
-    assert scene.why_not(OWNER, after) == ""
+    assert scene.change_rejection(OWNER, after) == ""
 
 
 @pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
 def test_replacing_unfenced_host_needs_confirmation_and_spares_new_host(
     fencing: Fencing,
 ) -> None:
-    scene = Staffed(replace(CLUSTER, fencing=fencing))
+    scene = MembershipScenario(replace(CLUSTER, fencing=fencing))
     scene.script.fence_works = False
     scene.power_off(OWNER)
     scene.run(10 * GRANT_MS)
-    after = scene.replaced(OWNER, "1")
+    after = scene.replace_host(OWNER, "1")
     scene.crash(OWNER)  # The new host is on but has no agent yet.
     for node in (VOTER, CANDIDATE):
-        assert f"kage in-service {SERVICE} --owner-is-off {OWNER}" in scene.why_not(node, after)
+        assert f"kage in-service {SERVICE} --owner-is-off {OWNER}" in scene.change_rejection(node, after)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
     for node in (VOTER, CANDIDATE):
-        scene.takes_up_soon(node, after)
+        scene.activate_when_allowed(node, after)
     scene.script.fence_works = True
     scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [CANDIDATE]
@@ -164,18 +166,20 @@ def test_replacing_unfenced_host_needs_confirmation_and_spares_new_host(
 
 @pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
 def test_replacing_unfenced_host_needs_confirmation_per_hierarchy(fencing: Fencing) -> None:
-    scene = Staffed(replace(TWO, fencing=fencing))
+    scene = MembershipScenario(replace(TWO_HIERARCHIES, fencing=fencing))
     scene.script.fence_works = False
     scene.power_off(OWNER)
     scene.run(10 * GRANT_MS)
-    after = scene.replaced(OWNER, "1")
+    after = scene.replace_host(OWNER, "1")
     scene.crash(OWNER)
-    for spec in TWO.hierarchies:
-        assert f"kage in-service {spec.name} --owner-is-off {OWNER}" in scene.why_not(CANDIDATE, after)
+    for spec in TWO_HIERARCHIES.hierarchies:
+        assert f"kage in-service {spec.name} --owner-is-off {OWNER}" in scene.change_rejection(
+            CANDIDATE, after
+        )
         scene.command(CANDIDATE, BringInService(hierarchy=spec.name, owner_is_off=OWNER))
         scene.run(GRANT_MS)
     for node in (VOTER, CANDIDATE):
-        scene.takes_up_soon(node, after)
+        scene.activate_when_allowed(node, after)
     scene.script.fence_works = True
     scene.run(10 * GRANT_MS)
     assert scene.machines[OWNER].powered
@@ -185,26 +189,28 @@ def test_replacement_is_rejected_if_change_also_shortens_promises() -> None:
     """The new host would know only the shorter duration, and could vote before an inherited promise
     expires.
     """
-    scene = Staffed(STOPPING)
+    scene = MembershipScenario(WITH_ORDERLY_STOP)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
-    after = scene.replaced(CANDIDATE, "1")
-    assert scene.why_not(OWNER, replace(after, stop_within_ms=9 * GRANT_MS)) == ""
-    assert "apply one, and then the other" in scene.why_not(OWNER, replace(after, stop_within_ms=GRANT_MS))
+    after = scene.replace_host(CANDIDATE, "1")
+    assert scene.change_rejection(OWNER, replace(after, stop_within_ms=9 * GRANT_MS)) == ""
+    assert "apply one, and then the other" in scene.change_rejection(
+        OWNER, replace(after, stop_within_ms=GRANT_MS)
+    )
 
 
 def test_newer_voter_list_at_arbiter_alarms_only_replaced_host() -> None:
-    def alarmed(scene: Staffed, since: int = 0) -> list[str]:
+    def alarmed(scene: MembershipScenario, since: int = 0) -> list[str]:
         return [
             each.text for at, _, each in scene.notices if each.kind is Kind.ARBITER_TROUBLE and at >= since
         ]
 
-    scene = Staffed(ARBITRATED)
-    assert scene.takes_up(OWNER, scene.with_arbiters(FIRST, mark="1"))
-    scene.run(2 * arbiter_vote.READ_EVERY_MS)
+    scene = MembershipScenario(WITH_ARBITER)
+    assert scene.try_activate(OWNER, scene.set_arbiters(FIRST_ARBITER, mark="1"))
+    scene.run(2 * arbiter_vote.READ_INTERVAL_MS)
     assert scene.node(CANDIDATE).state.quorum.seats[SERVICE].arbiter.record.voter_list.mark == "1"
     assert alarmed(scene) == []
-    scene = the_replaced_machine_returns()
+    scene = replaced_host_returns()
     (text,) = alarmed(scene, since=scene.now - 10 * GRANT_MS)
     assert "newer list of voters" in text
 
@@ -214,94 +220,96 @@ def test_membership_change_waits_until_state_is_persisted() -> None:
 
     It then knew only of the previous owner, which was permanently gone, and waited for that owner forever.
     """
-    scene = Staffed(ARBITRATED)
+    scene = MembershipScenario(WITH_ARBITER)
     scene.machines[CANDIDATE].persist_ms = slow_ms = GRANT_MS // 10
     scene.power_off(OWNER)
-    authority = scene.node(CANDIDATE).parts.authority
+    authority = scene.node(CANDIDATE).context.authority
     assert scene.run_until(lambda: authority.register(SERVICE).owner == CANDIDATE, 10 * GRANT_MS)
-    after = scene.replaced(OWNER, "1")
-    assert "writing its state to disk" in scene.why_not(CANDIDATE, after)
+    after = scene.replace_host(OWNER, "1")
+    assert "writing its state to disk" in scene.change_rejection(CANDIDATE, after)
     scene.run(slow_ms)
-    assert scene.why_not(CANDIDATE, after) == ""
+    assert scene.change_rejection(CANDIDATE, after) == ""
 
 
 def test_hierarchy_started_by_replaced_host_recovers_after_it_is_off() -> None:
-    scene = Staffed(ARBITRATED)
+    scene = MembershipScenario(WITH_ARBITER)
     scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
     scene.run(6 * GRANT_MS)
-    scene.network.part(OWNER, CANDIDATE)
+    scene.network.partition(OWNER, CANDIDATE)
     scene.run(4 * GRANT_MS)
     scene.command(CANDIDATE, BringInService(hierarchy=SERVICE, node=CANDIDATE))
     assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 10 * GRANT_MS)
-    after = scene.replaced(CANDIDATE, "1")
+    after = scene.replace_host(CANDIDATE, "1")
     scene.network.heal()
-    assert scene.takes_up(OWNER, after), "it doesn't know yet that the machine that goes owns anything"
+    assert scene.try_activate(OWNER, after), "it doesn't know yet that the machine that goes owns anything"
     scene.run(10 * GRANT_MS)
     scene.power_off(OLD)
     assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 40 * GRANT_MS)
 
 
 def test_old_arbiter_can_be_dropped_only_after_joint_phase_completes() -> None:
-    scene = Staffed(ARBITRATED)
-    both = scene.with_arbiters(FIRST, SECOND, mark="1")
-    alone = replace(both, arbiters=(SECOND,), voters_mark="2")
+    scene = MembershipScenario(WITH_ARBITER)
+    both = scene.set_arbiters(FIRST_ARBITER, SECOND_ARBITER, mark="1")
+    alone = replace(both, arbiters=(SECOND_ARBITER,), voters_mark="2")
     for node in (CANDIDATE, OWNER):
-        assert scene.takes_up(node, both)
-        assert scene.why_not(node, alone), "the other node, or an arbiter, isn't as far"
+        assert scene.try_activate(node, both)
+        assert scene.change_rejection(node, alone), "the other node, or an arbiter, isn't as far"
         scene.run(10 * GRANT_MS)
-    assert not scene.why_not(CANDIDATE, alone)
-    assert "must also vote" in scene.why_not(OWNER, replace(both, arbiters=("third",), voters_mark="2"))
+    assert not scene.change_rejection(CANDIDATE, alone)
+    assert "must also vote" in scene.change_rejection(
+        OWNER, replace(both, arbiters=("third",), voters_mark="2")
+    )
 
 
 def test_new_arbiter_vote_suffices_for_takeover_after_migration() -> None:
-    scene = Staffed(ARBITRATED)
-    for mark, arbiters in enumerate(((FIRST, SECOND), (SECOND,)), start=1):
-        after = scene.with_arbiters(*arbiters, mark=str(mark))
+    scene = MembershipScenario(WITH_ARBITER)
+    for mark, arbiters in enumerate(((FIRST_ARBITER, SECOND_ARBITER), (SECOND_ARBITER,)), start=1):
+        after = scene.set_arbiters(*arbiters, mark=str(mark))
         for node in (CANDIDATE, OWNER):
-            assert scene.takes_up(node, after), scene.why_not(node, after)
+            assert scene.try_activate(node, after), scene.change_rejection(node, after)
             scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
     scene.power_off(OWNER)
     assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 8 * GRANT_MS)
 
 
-def without_memory() -> tuple[Staffed, Cluster]:
+def lose_state_after_two_removals() -> tuple[MembershipScenario, Cluster]:
     """Remove two of five voters, then leave one host off with an empty disk and the original
     configuration.
     """
-    scene = Staffed(FIVE)
+    scene = MembershipScenario(FIVE_VOTERS)
     first, after = scene.cluster, scene.cluster
-    for mark, node in enumerate(MORE, start=1):
+    for mark, node in enumerate(EXTRA_WITNESSES, start=1):
         scene.power_off(node)
         scene.run(4 * GRANT_MS)
-        after = scene.without(node, mark=str(mark))
+        after = scene.remove_nodes(node, mark=str(mark))
         for each in after.nodes:
             if scene.machines[each].powered:
-                assert scene.takes_up(each, after)
+                assert scene.try_activate(each, after)
                 scene.run(4 * GRANT_MS)
     scene.power_off(CANDIDATE)
     machine = scene.machines[CANDIDATE]
-    machine.id, machine.disk = "another", Durable()
-    machine.cluster, machine.knows = first, scene.lists["0"]
+    machine.id, machine.disk = "another", DurableState()
+    machine.cluster, machine.known_hosts = first, scene.hosts_by_list["0"]
     return scene, after
 
 
 def test_host_with_lost_state_and_old_config_can_activate_current_voter_list() -> None:
-    scene, after = without_memory()
+    scene, after = lose_state_after_two_removals()
     scene.boot(CANDIDATE)
     scene.start(CANDIDATE)
     scene.run(4 * GRANT_MS)
-    assert not votes(scene, CANDIDATE)
-    assert scene.takes_up(CANDIDATE, after)
-    assert scene.run_until(lambda: votes(scene, CANDIDATE), 20 * GRANT_MS)
+    assert not has_rejoined(scene, CANDIDATE)
+    assert scene.try_activate(CANDIDATE, after)
+    assert scene.run_until(lambda: has_rejoined(scene, CANDIDATE), 20 * GRANT_MS)
 
 
 @pytest.mark.parametrize("has_the_new_file", [True, False])
 def test_membership_change_completes_despite_disk_loss_midway(has_the_new_file: bool) -> None:
-    scene = Staffed(replace(CLUSTER, arbiter=True))
+    scene = MembershipScenario(replace(CLUSTER, arbiter=True))
     scene.cluster = after = replace(scene.cluster, arbiter=False, voters_mark="1")
-    scene.lists["1"] = scene.lists["0"]
-    assert scene.takes_up(CANDIDATE, after)
+    scene.hosts_by_list["1"] = scene.hosts_by_list["0"]
+    assert scene.try_activate(CANDIDATE, after)
     scene.run(4 * GRANT_MS)
     scene.lose_disk(VOTER)
     machine = scene.machines[VOTER]
@@ -309,30 +317,30 @@ def test_membership_change_completes_despite_disk_loss_midway(has_the_new_file: 
     scene.boot(VOTER)
     scene.run(4 * GRANT_MS)
     for node in (OWNER,) if has_the_new_file else (VOTER, OWNER):
-        scene.takes_up_soon(node, after)
-    assert scene.run_until(lambda: votes(scene, VOTER), 8 * GRANT_MS)
+        scene.activate_when_allowed(node, after)
+    assert scene.run_until(lambda: has_rejoined(scene, VOTER), 8 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
 
 
 def test_host_with_lost_state_does_not_rejoin_through_removed_hosts() -> None:
-    scene, _ = without_memory()
-    for node in (CANDIDATE, *MORE):
+    scene, _ = lose_state_after_two_removals()
+    for node in (CANDIDATE, *EXTRA_WITNESSES):
         scene.boot(node)
         scene.start(node)
     scene.run(60 * GRANT_MS)
-    assert not votes(scene, CANDIDATE), "it would vote by a list that is overruled"
+    assert not has_rejoined(scene, CANDIDATE), "it would vote by a list that is overruled"
 
 
-def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Cluster]:
+def departing_host_wins_term(*, replaced: bool) -> tuple[MembershipScenario, Cluster]:
     """Let a departing host take over with the witness's vote during a membership change, then power it off.
 
     Only the original owner has activated the new voter list.
     """
-    scene = Staffed(CLUSTER)
+    scene = MembershipScenario(CLUSTER)
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
-    after = scene.replaced(CANDIDATE, "1") if replaced else scene.without(CANDIDATE, mark="1")
-    assert scene.takes_up(OWNER, after)
+    after = scene.replace_host(CANDIDATE, "1") if replaced else scene.remove_nodes(CANDIDATE, mark="1")
+    assert scene.try_activate(OWNER, after)
     scene.run(4 * GRANT_MS)
     scene.power_off(OWNER)
     old = OLD if replaced else CANDIDATE
@@ -348,18 +356,18 @@ def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Clust
 
 @pytest.mark.parametrize("replaced", [True, False])
 def test_change_resumes_after_departing_owner_is_confirmed_off(replaced: bool) -> None:
-    scene, after = the_machine_that_goes_wins_a_term(replaced=replaced)
-    why = scene.why_not(VOTER, after)
+    scene, after = departing_host_wins_term(replaced=replaced)
+    why = scene.change_rejection(VOTER, after)
     assert f"run on {VOTER}: kage in-service {SERVICE} --owner-is-off {CANDIDATE}" in why
     request = scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.run(4 * GRANT_MS)
     assert scene.answers[request].accepted, scene.answers[request]
-    assert scene.takes_up(VOTER, after)
+    assert scene.try_activate(VOTER, after)
     assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 20 * GRANT_MS)
 
 
 def test_owner_is_off_confirmation_is_cleared_when_owner_returns() -> None:
-    scene, after = the_machine_that_goes_wins_a_term(replaced=True)
+    scene, after = departing_host_wins_term(replaced=True)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.power_off(OWNER)
     scene.boot(OLD)
@@ -368,11 +376,11 @@ def test_owner_is_off_confirmation_is_cleared_when_owner_returns() -> None:
     scene.power_off(OLD)
     scene.boot(OWNER)
     scene.run(20 * GRANT_MS)
-    assert "--owner-is-off" in scene.why_not(VOTER, after)
+    assert "--owner-is-off" in scene.change_rejection(VOTER, after)
 
 
 def test_command_for_hierarchy_of_removed_owner_suggests_owner_is_off() -> None:
-    scene, _ = the_machine_that_goes_wins_a_term(replaced=False)
+    scene, _ = departing_host_wins_term(replaced=False)
     for command in (BringInService(hierarchy=SERVICE), TakeOutOfService(hierarchy=SERVICE)):
         assert not scene.answers[scene.command(OWNER, command)].accepted
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE))]
@@ -383,19 +391,19 @@ def test_command_for_hierarchy_of_removed_owner_suggests_owner_is_off() -> None:
 @pytest.mark.parametrize("is_removed", [True, False])
 def test_new_host_rejoins_although_owner_is_permanently_off(is_removed: bool) -> None:
     """Only the witness can publish the new voter list, and only the new host can run the hierarchy."""
-    scene = Staffed(replace(CLUSTER, arbiter=True))
+    scene = MembershipScenario(replace(CLUSTER, arbiter=True))
     scene.power_off(CANDIDATE)
     scene.run(4 * GRANT_MS)
-    after = scene.replaced(CANDIDATE, "1")
-    scene.takes_up_soon(VOTER, after)
+    after = scene.replace_host(CANDIDATE, "1")
+    scene.activate_when_allowed(VOTER, after)
     scene.power_off(OWNER)
     if is_removed:
-        after = scene.without(OWNER, mark="2")
+        after = scene.remove_nodes(OWNER, mark="2")
         for node in after.nodes:
             scene.crash(node)
-            scene.machines[node].cluster, scene.machines[node].knows = after, scene.lists["2"]
+            scene.machines[node].cluster, scene.machines[node].known_hosts = after, scene.hosts_by_list["2"]
             scene.start(node)
     scene.run(8 * GRANT_MS)
     for node in (CANDIDATE,) if is_removed else (CANDIDATE, VOTER):
         scene.command(node, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
-    assert scene.run_until(lambda: votes(scene, CANDIDATE), 8 * GRANT_MS)
+    assert scene.run_until(lambda: has_rejoined(scene, CANDIDATE), 8 * GRANT_MS)

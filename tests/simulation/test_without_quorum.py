@@ -16,42 +16,42 @@ from agent.core.ids import NodeId, Tag
 from agent.core.model import Hierarchy
 from tests.simulated import world
 from tests.simulation import faults, options, run
-from tests.simulation.faults import Fault
+from tests.simulation.faults import ScheduledFault
 from tests.simulation.options import PATHS, Options
 
-HARMLESS = ("kill", "stop", "disk", "kits", "breaks", "command")
-ABSENT = ("crash", "pause", "sleep")
+NON_PARTITIONING_KINDS = ("kill", "stop", "disk", "kits", "breaks", "command")
+PAUSING_KINDS = ("crash", "pause", "sleep")
 
 
 @pytest.mark.parametrize("seed", range(24))
 @pytest.mark.parametrize("may_part", [False, True], ids=["heard", "parted"])
 def test_no_quorum_cluster_recovers_and_is_exclusive_unless_partitioned(seed: int, may_part: bool) -> None:
-    drawn = options.draw(seed, scale=100)
-    hierarchies = tuple(map(_forked, drawn.cluster.hierarchies))
+    drawn = options.generate(seed, scale=100)
+    hierarchies = tuple(map(_as_diamond, drawn.cluster.hierarchies))
     cluster = replace(drawn.cluster, quorum=Quorum.NONE, arbiter=False, hierarchies=hierarchies)
-    setting = replace(drawn.setting, may_part=may_part)
+    setting = replace(drawn.setting, may_partition=may_part)
     chosen = replace(drawn, cluster=cluster, setting=setting, mirrored=False)
-    befalls = faults.draw(drawn) if may_part else list(_unnoticed(faults.draw(drawn), drawn))
-    run.live(chosen, befalls, world.EVERY_RULE)
+    befalls = faults.generate(drawn) if may_part else list(_without_partitions(faults.generate(drawn), drawn))
+    run.simulate(chosen, befalls, world.ALL_CHECKERS)
 
 
-def _unnoticed(befalls: list[Fault], drawn: Options) -> Iterator[Fault]:
+def _without_partitions(schedule: list[ScheduledFault], drawn: Options) -> Iterator[ScheduledFault]:
     """Yield only faults that never make a running node appear lost.
 
     One comm path always works, and crashes, pauses and suspensions end before `dead_after`.
     """
     seen = dict[NodeId, int]()
-    for each in befalls:
-        if each.kind in HARMLESS:
+    for each in schedule:
+        if each.kind in NON_PARTITIONING_KINDS:
             yield each
         elif each.kind == "path" and len(drawn.cluster.paths) == len(PATHS):
-            yield replace(each, dice=0.5)  # Always cut the same path.
-        elif each.kind in ABSENT and each.at >= seen.get(each.node, 0):
+            yield replace(each, roll=0.5)  # Always cut the same path.
+        elif each.kind in PAUSING_KINDS and each.at >= seen.get(each.node, 0):
             seen[each.node] = each.at + 3 * drawn.grant_ms
-            yield replace(each, dice=each.dice / 5)
+            yield replace(each, roll=each.roll / 5)
 
 
-def _forked(spec: Hierarchy) -> Hierarchy:
+def _as_diamond(spec: Hierarchy) -> Hierarchy:
     """Return the hierarchy with a diamond of four unreplicated resources in place of its own."""
     low = replace(spec.resources[0], replicated=False)
     left, right = (

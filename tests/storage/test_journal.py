@@ -15,22 +15,22 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.effects import Durable
+from agent.core.effects import DurableState
 from agent.core.events import Event, Tick
 from agent.core.ids import Instant, Tag
 from agent.core.messages import Recover
 from agent.core.node import Node
 from agent.runtime import agent as agent_module
 from agent.storage import journal as module
-from agent.storage.journal import KEPT, Journal
+from agent.storage.journal import MAX_FILES, Journal
 from agent.storage.replay import NOT_COMPARABLE, ReplayError, replay
 from tests.storage.journal_samples import AT, CLUSTER, A
-from tests.support.inside import NAME, make_agent, running, told
+from tests.support.in_process_agent import NAME, make_agent, notices_of_kind, running
 from tests.support.loopback import loopback
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
-OTHERWISE = "!! this version decides differently from the agent"
+DIVERGENCE_MARKER = "!! this version decides differently from the agent"
 
 
 class Writer:
@@ -38,14 +38,14 @@ class Writer:
 
     def __init__(self, journal: Journal) -> None:
         self.journal, self.at = journal, AT
-        self.node = Node.starting(A, CLUSTER, Durable(), AT, same_boot=True)
+        self.node = Node.starting(A, CLUSTER, DurableState(), AT, same_boot=True)
 
     def tick(self, times: int = 1) -> None:
         for _ in range(times):
             self.at = Instant(self.at + 100)
             event: Event = Tick(self.at)
-            self.journal.before(self.node.state)
-            self.journal.after(event, self.node.step(event))
+            self.journal.before_step(self.node.state)
+            self.journal.after_step(event, self.node.step(event))
 
     def tick_until(self, condition: Callable[[], object]) -> None:
         """Feed ticks until `condition` is true."""
@@ -85,18 +85,18 @@ def files_no_larger_than(limit: int) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _write_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "WRITE_EVERY_S", 0.01)
+    monkeypatch.setattr(module, "FLUSH_INTERVAL_S", 0.01)
 
 
 def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> None:
     writer = Writer(Journal(tmp_path / "journal", "0.1.0", file_bytes=3_000))
-    for round_ in range(3 * KEPT):
+    for round_ in range(3 * MAX_FILES):
         writer.tick(60)
         wait_until(lambda: not writer.journal._lines)
-        assert len(list((tmp_path / "journal").iterdir())) <= min(KEPT, 60 * (round_ + 1))
+        assert len(list((tmp_path / "journal").iterdir())) <= min(MAX_FILES, 60 * (round_ + 1))
     close(writer.journal)
     files = journals(tmp_path / "journal")
-    assert len(files) == KEPT
+    assert len(files) == MAX_FILES
     assert [each.name for each in (tmp_path / "journal").iterdir() if each not in files] == []
     assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
     assert stat.S_IMODE((tmp_path / "journal").stat().st_mode) == 0o700
@@ -105,7 +105,7 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
         assert path.stat().st_size < 3_000 + 8_000, "a header, and one line too many"
         lines = list(replay(path))
         assert lines[0].startswith("node db-01, agent 0.1.0, from ")
-        assert not [line for line in lines if OTHERWISE in line or line == NOT_COMPARABLE]
+        assert not [line for line in lines if DIVERGENCE_MARKER in line or line == NOT_COMPARABLE]
         began.append(int(lines[0].split()[5]))
     assert began == sorted(began, reverse=True)
 
@@ -195,7 +195,7 @@ def test_replay_marks_diverging_decision(tmp_path: Path) -> None:
     close(writer.journal)
     (path,) = journals(tmp_path)
     path.write_bytes(path.read_bytes().replace(b'"decided":0', b'"decided":17'))
-    assert [line for line in replay(path) if OTHERWISE in line]
+    assert [line for line in replay(path) if DIVERGENCE_MARKER in line]
 
 
 def test_journal_resumes_in_new_file_after_full_disk(
@@ -206,9 +206,9 @@ def test_journal_resumes_in_new_file_after_full_disk(
     wait_until(lambda: journals(tmp_path) and ticks_in(journals(tmp_path)[0]) == 10)
     with files_no_larger_than(1_000):
         writer.tick_until(lambda: "can't be written" in caplog.text)
-        tried = writer.journal._fresh_from
+        tried = writer.journal._new_file_at
         # Wait for several failed retries.
-        writer.tick_until(lambda: writer.journal._fresh_from > tried + 0.1)
+        writer.tick_until(lambda: writer.journal._new_file_at > tried + 0.1)
         assert len(journals(tmp_path)) == 1, "what can't be written pushes nothing out"
     assert caplog.text.count("can't be written") == 1
     writer.tick_until(lambda: len(journals(tmp_path)) == 2)
@@ -216,7 +216,7 @@ def test_journal_resumes_in_new_file_after_full_disk(
     close(writer.journal)
     assert "the event journal lacks " in caplog.text
     for path in journals(tmp_path):
-        assert not [line for line in replay(path) if OTHERWISE in line]
+        assert not [line for line in replay(path) if DIVERGENCE_MARKER in line]
 
 
 def test_journal_retries_when_directory_cannot_be_created(
@@ -233,14 +233,14 @@ def test_journal_retries_when_directory_cannot_be_created(
 def test_hung_disk_bounds_queue_and_leaves_no_gap_within_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_WAITING", 50)
-    back, begin = threading.Event(), Journal._begin
+    monkeypatch.setattr(module, "_MAX_QUEUED_LINES", 50)
+    back, begin = threading.Event(), Journal._start_file
 
     def hang(journal: Journal, header: bytes) -> BufferedWriter:
         back.wait(30)
         return begin(journal, header)
 
-    monkeypatch.setattr(Journal, "_begin", hang)
+    monkeypatch.setattr(Journal, "_start_file", hang)
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(500)
     assert len(writer.journal._lines) <= 50
@@ -249,7 +249,7 @@ def test_hung_disk_bounds_queue_and_leaves_no_gap_within_file(
     writer.tick(10)
     close(writer.journal)
     for path in journals(tmp_path):
-        assert not [line for line in replay(path) if OTHERWISE in line]
+        assert not [line for line in replay(path) if DIVERGENCE_MARKER in line]
 
 
 @on_loop
@@ -259,14 +259,14 @@ async def test_journal_of_real_agent_replays_to_same_decisions(
     monkeypatch.setattr(agent_module, "Journal", partial(Journal, file_bytes=8_000))
     agent = await make_agent(tmp_path)
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         for _ in range(100):
             await agent.command(Recover(hierarchy=NAME, tag=Tag("db")))
     await until(lambda: not agent._journal._writer.is_alive())
     files = journals(tmp_path / "state" / "journal")
-    assert 2 <= len(files) <= KEPT
+    assert 2 <= len(files) <= MAX_FILES
     walked = [list(replay(path)) for path in files]
-    assert not [line for lines in walked for line in lines if OTHERWISE in line]
+    assert not [line for lines in walked for line in lines if DIVERGENCE_MARKER in line]
     assert any("CommandGiven" in line for lines in walked for line in lines)
 
 
@@ -277,7 +277,7 @@ def test_journal_of_killed_agent_replays_without_divergence(tmp_path: Path) -> N
         in_service = "info: in-service app"
         wait_until(lambda: journal.exists() and in_service in "".join(replay(journal)))
         a.kill()
-        wait_until(lambda: b.sees("b", "ISP", "ISP"))
+        wait_until(lambda: b.reports_states("b", "ISP", "ISP"))
         b_journal = b.state / "journal" / "journal-0.jsonl"
         # The journal is flushed within a second.
         wait_until(lambda: in_service in "".join(replay(b_journal)))
@@ -286,5 +286,5 @@ def test_journal_of_killed_agent_replays_without_divergence(tmp_path: Path) -> N
         b.process.wait()
         for path in (journal, b_journal):
             lines = list(replay(path))
-            assert not [line for line in lines if OTHERWISE in line]
+            assert not [line for line in lines if DIVERGENCE_MARKER in line]
             assert [line for line in lines if in_service in line]

@@ -10,7 +10,7 @@ from typing import Any, get_args
 import pytest
 
 from agent.core.effects import (
-    Durable,
+    DurableState,
     Effect,
     Failure,
     Kind,
@@ -33,9 +33,8 @@ from agent.core.enums import (
 )
 from agent.core.events import (
     ActionFinished,
-    Addressed,
+    AddressChecked,
     ArbiterAnswered,
-    BeginningAnew,
     ClockRead,
     CommandGiven,
     ConfigLoaded,
@@ -45,17 +44,18 @@ from agent.core.events import (
     FencingEnded,
     HeartbeatHeard,
     KitAnswered,
-    LifelineReady,
     MessageHeard,
     OutsideProbed,
-    PeerApart,
+    PeerConfigDiverged,
     PeerLeft,
     Persisted,
     PersistFailed,
     ReachFound,
     ReplicasChanged,
     ReportHeard,
+    RestartRequested,
     Retiring,
+    SelfFenceTimersReady,
     Stopping,
     Suspected,
     Tick,
@@ -67,30 +67,30 @@ from agent.core.messages import (
     BringInService,
     Command,
     Confirm,
-    CopyReport,
     Forward,
     HierarchyReport,
     Maintain,
     Maintenance,
     Message,
-    Reach,
+    ReachabilityReport,
     Recover,
     Register,
+    ReplicaReport,
     Reply,
     Report,
     ResourceReport,
-    Stance,
     TakeOutOfService,
     TrustReplica,
     VoteRecord,
     VoteReply,
     VoteRequest,
+    VoteState,
 )
 from agent.core.node import Node
 from agent.storage import journal_codec
 from agent.storage.journal_codec import (
     CHECKSUM_VERSION,
-    BadRecord,
+    BadRecordError,
     checksum,
     decode_entry,
     decode_header,
@@ -109,7 +109,7 @@ REPORT = Report(
             register=Register(
                 hierarchy=NAME, term=3, revision=9, owner=A, previous=B, held=True, in_sync=(A, B)
             ),
-            stance=Stance(claims=3, gave_up=2, vote=VoteRecord(hierarchy=NAME, term=3, candidate=A)),
+            stance=VoteState(claims=3, gave_up=2, vote=VoteRecord(hierarchy=NAME, term=3, candidate=A)),
             waits_for=Reason.FENCING,
             phase=Phase.STUCK,
             probed=True,
@@ -146,14 +146,14 @@ EVENTS: list[Event] = [
         ArbiterAnswered(AT, 5, outcome, ArbiterRecord(register=REGISTER, term=4, candidate=B), "v1", "why")
         for outcome in ArbiterOutcome
     ),
-    Addressed(AT, own=False),
-    LifelineReady(AT, is_counting=True, left_running=(REGISTER,), watchdog_ms=1_050),
+    AddressChecked(AT, own=False),
+    SelfFenceTimersReady(AT, is_counting=True, left_running=(REGISTER,), watchdog_ms=1_050),
     OutsideProbed(AT, 1, 3),
     FencingEnded(AT, B, fenced=True, text="i-0abc is stopped"),
     KitAnswered(AT, REQUEST, accepted=True, text="paused"),
     ReplicasChanged(AT, NAME, TAG, (A, B)),
-    CopyFound(AT, NAME, CopyReport(tag=TAG, holds=Holds.WHOLE, as_of_s=1_800_000_000)),
-    ReachFound(AT, NAME, Reach(reached=1, asked=3, mark="5d41402a")),
+    CopyFound(AT, NAME, ReplicaReport(tag=TAG, holds=Holds.WHOLE, as_of_s=1_800_000_000)),
+    ReachFound(AT, NAME, ReachabilityReport(reached=1, asked=3, mark="5d41402a")),
     ReportHeard(AT, B, 1, REPORT),
     PeerLeft(AT, B, 1),
     *(MessageHeard(AT, B, message) for message in MESSAGES),
@@ -163,9 +163,9 @@ EVENTS: list[Event] = [
     *(CommandGiven(AT, REQUEST, command) for command in COMMANDS),
     Suspected(AT, TAG),
     Retiring(AT, (TAG,)),
-    BeginningAnew(AT, NAME, "it leaks"),
+    RestartRequested(AT, NAME, "it leaks"),
     ConfigLoaded(AT, CLUSTER, (TAG,)),
-    PeerApart(AT, B, (NAME,)),
+    PeerConfigDiverged(AT, B, (NAME,)),
     ClockRead(AT, 1_800_000_000_000),
     Tick(AT),
     Departing(AT),
@@ -192,7 +192,7 @@ def test_event_round_trips(event: Event) -> None:
 def test_node_state_round_trips_and_gives_same_effects(quorum: Quorum) -> None:
     failure = Failure(hierarchy=NAME, tag=TAG, until=Instant(2**42), why="no")
     register = Register(hierarchy=NAME, term=1, revision=2, owner=A, in_sync=(A,))
-    durable = Durable(registers=(register,), failures=(failure,))
+    durable = DurableState(registers=(register,), failures=(failure,))
     node = Node.starting(A, replace(CLUSTER, quorum=quorum, arbiter=True), durable, AT, same_boot=True)
     events: list[Event] = [
         Tick(AT),
@@ -273,9 +273,9 @@ def test_lines_do_not_depend_on_class_names() -> None:
 
 
 def test_header_of_a_later_format_is_refused_with_both_numbers() -> None:
-    node = Node.starting(A, CLUSTER, Durable(), AT, same_boot=True)
+    node = Node.starting(A, CLUSTER, DurableState(), AT, same_boot=True)
     header = json.loads(encode_header("9.9.9", node.state)) | {"format": 3}
-    with pytest.raises(BadRecord, match="has format 3, and this version reads formats 1 to 2"):
+    with pytest.raises(BadRecordError, match="has format 3, and this version reads formats 1 to 2"):
         decode_header(json.dumps(header).encode())
 
 
@@ -313,7 +313,7 @@ GOOD: dict[str, Any] = {"kind": "Tick", "at": 5}
     ],
 )
 def test_invalid_entry_is_rejected(line: bytes) -> None:
-    with pytest.raises(BadRecord):
+    with pytest.raises(BadRecordError):
         decode_entry(line)
 
 
@@ -321,5 +321,5 @@ def test_invalid_entry_is_rejected(line: bytes) -> None:
     "line", [b"", b"{}", b"\xff", b'{"kagemusha":"1","state":{}}', encode_entry(Tick(AT), [])]
 )
 def test_invalid_header_is_rejected(line: bytes) -> None:
-    with pytest.raises(BadRecord):
+    with pytest.raises(BadRecordError):
         decode_header(line)

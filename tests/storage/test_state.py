@@ -19,18 +19,18 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.effects import Durable, Failure
+from agent.core.effects import DurableState, Failure
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Register
 from agent.storage import state as module
-from agent.storage.state import Loaded, Store, StoreError
+from agent.storage.state import LoadedState, Store, StoreError
 from tests.support.waiting import on_loop, until
 
 NAME, VERSION = HierarchyId("garoon"), "1.2.0"
 
 
-def durable(term: int, failures: int = 1) -> Durable:
-    return Durable(
+def durable(term: int, failures: int = 1) -> DurableState:
+    return DurableState(
         registers=(
             Register(
                 hierarchy=NAME,
@@ -59,8 +59,8 @@ def files_no_larger_than(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, hard))
 
 
-def loaded(path: Path) -> Durable:
-    async def load() -> Durable:
+def load_durable(path: Path) -> DurableState:
+    async def load() -> DurableState:
         store = Store(path, VERSION)
         try:
             return (await store.load()).durable
@@ -77,7 +77,7 @@ def modes(directory: Path) -> set[int]:
 @on_loop
 async def test_first_start_loads_empty_state(tmp_path: Path) -> None:
     store = Store(tmp_path / "new" / "state.db", VERSION)
-    assert await store.load() == Loaded(Durable(), "")
+    assert await store.load() == LoadedState(DurableState(), "")
     await store.close()
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
 
@@ -91,7 +91,7 @@ async def test_load_returns_last_saved_state(tmp_path: Path) -> None:
     assert modes(tmp_path) == {0o600}
     await store.close()
     again = Store(tmp_path / "state.db", VERSION)
-    assert await again.load() == Loaded(durable(49), "boot-49")
+    assert await again.load() == LoadedState(durable(49), "boot-49")
     await again.close()
 
 
@@ -124,7 +124,10 @@ def test_acknowledged_save_survives_sigkill(tmp_path: Path) -> None:
             writer.send_signal(signal.SIGKILL)
             acknowledged += map(int, writer.stdout.read().split())
         # The last save may be on disk without an acknowledgement, but an acknowledged save is never lost.
-        assert loaded(tmp_path / "state.db") in (durable(acknowledged[-1]), durable(acknowledged[-1] + 1))
+        assert load_durable(tmp_path / "state.db") in (
+            durable(acknowledged[-1]),
+            durable(acknowledged[-1] + 1),
+        )
 
 
 @on_loop
@@ -151,7 +154,7 @@ async def test_first_load_on_full_disk_raises_store_error(tmp_path: Path) -> Non
     store = Store(tmp_path / "state.db", VERSION)
     with files_no_larger_than(1_000), pytest.raises(StoreError, match=r"state.db: "):
         await store.load()
-    assert await store.load() == Loaded(Durable(), "")
+    assert await store.load() == LoadedState(DurableState(), "")
     await store.close()
 
 
@@ -159,7 +162,7 @@ async def test_first_load_on_full_disk_raises_store_error(tmp_path: Path) -> Non
 async def test_save_on_hung_disk_times_out_then_fails_fast(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, back, begun = Store(tmp_path / "state.db", VERSION, limit_s=20), threading.Event(), list[bytes]()
+    store, back, begun = Store(tmp_path / "state.db", VERSION, timeout_s=20), threading.Event(), list[bytes]()
     await store.load()
     await store.save(durable(1), "boot")
     save = store._save
@@ -172,7 +175,7 @@ async def test_save_on_hung_disk_times_out_then_fails_fast(
     monkeypatch.setattr(store, "_save", hang)
     # Use the short timeout only while the disk hangs, because a working disk may be slow.
     with monkeypatch.context() as impatient:
-        impatient.setattr(store._disk._accesses, "_limit_s", 0.1)
+        impatient.setattr(store._disk._runner, "_timeout_s", 0.1)
         with pytest.raises(StoreError, match=r"state.db: the disk didn't answer within 0.1 s"):
             await store.save(durable(2), "boot")
     for _ in range(3):
@@ -180,7 +183,7 @@ async def test_save_on_hung_disk_times_out_then_fails_fast(
             await store.save(durable(3), "boot")
     assert len(begun) == 1
     back.set()
-    await until(lambda: not store._disk.under_way)
+    await until(lambda: not store._disk.pending_count)
     await store.save(durable(4), "boot")
     assert (await store.load()).durable == durable(4)
     await store.close()
@@ -226,7 +229,7 @@ def test_corrupt_database_is_reported_and_left_unchanged(tmp_path: Path, harm: s
     @on_loop
     async def begin_anew() -> None:
         store = Store(path, VERSION)
-        assert (await store.load()).durable == Durable()
+        assert (await store.load()).durable == DurableState()
         await store.close()
 
     begin_anew()
@@ -268,7 +271,7 @@ async def test_save_preserves_fields_and_tables_of_newer_version(tmp_path: Path)
         connection.execute("INSERT INTO quota VALUES ('db-01')")
     connection.close()
     store = Store(path, VERSION)
-    assert await store.load() == Loaded(durable(1), "boot")
+    assert await store.load() == LoadedState(durable(1), "boot")
     await store.save(durable(2), "boot")
     await store.close()
     with sqlite3.connect(path) as connection:
@@ -285,7 +288,7 @@ async def test_existing_state_loads_on_full_disk(tmp_path: Path) -> None:
     await before.save(durable(1), "boot")
     await before.close()
     with files_no_larger_than(0):
-        assert await after.load() == Loaded(durable(1), "boot")
+        assert await after.load() == LoadedState(durable(1), "boot")
         with pytest.raises(StoreError):
             await after.save(durable(2), "boot")
     await after.save(durable(3), "boot")

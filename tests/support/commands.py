@@ -21,7 +21,7 @@ def pids_in(path: Path, count: int) -> list[int]:
     return [int(word) for word in words] if len(words) == count else []
 
 
-def lives(pid: int) -> bool:
+def is_process_running(pid: int) -> bool:
     """Return whether the process is running. A zombie counts as not running."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE

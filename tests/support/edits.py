@@ -8,7 +8,7 @@ from collections.abc import Callable
 Edit = Callable[[str], str]
 
 
-def put(*pairs: str) -> Edit:
+def replace_text(*pairs: str) -> Edit:
     """Return an edit that replaces all occurrences of texts. `pairs` alternates old and new texts."""
 
     def edit(text: str) -> str:
@@ -20,22 +20,22 @@ def put(*pairs: str) -> Edit:
     return edit
 
 
-def within(table: str, edit: Edit) -> Edit:
+def in_table(table: str, edit: Edit) -> Edit:
     """Return an edit that applies `edit` to one table only, such as "hierarchy.shop.resource.db"."""
-    return lambda text: "".join(edit(part) if _is(part, table) else part for part in _tables(text))
+    return lambda text: "".join(edit(part) if _is_table(part, table) else part for part in _tables(text))
 
 
-def without(table: str) -> Edit:
+def delete_table(table: str) -> Edit:
     """Return an edit that deletes a table but not its subtables."""
-    return lambda text: "".join(part for part in _tables(text) if not _is(part, table))
+    return lambda text: "".join(part for part in _tables(text) if not _is_table(part, table))
 
 
-def without_all(table: str) -> Edit:
+def delete_table_tree(table: str) -> Edit:
     """Return an edit that deletes a table and its subtables."""
-    return lambda text: "".join(part for part in _tables(text) if not _is_below(part, table))
+    return lambda text: "".join(part for part in _tables(text) if not _is_table_or_subtable(part, table))
 
 
-def both(*edits: Edit) -> Edit:
+def chain_edits(*edits: Edit) -> Edit:
     """Return an edit that applies `edits` in order."""
 
     def edit(text: str) -> str:
@@ -46,12 +46,14 @@ def both(*edits: Edit) -> Edit:
     return edit
 
 
-def copied(table: str, edit: Edit) -> Edit:
+def copy_table(table: str, edit: Edit) -> Edit:
     """Return an edit that appends a copy of a table and its subtables, with `edit` applied to the copy."""
-    return lambda text: text + edit("".join(part for part in _tables(text) if _is_below(part, table)))
+    return lambda text: (
+        text + edit("".join(part for part in _tables(text) if _is_table_or_subtable(part, table)))
+    )
 
 
-def added(block: str) -> Edit:
+def append_text(block: str) -> Edit:
     """Return an edit that appends `block` to the text."""
     return lambda text: text + block
 
@@ -61,9 +63,9 @@ def _tables(text: str) -> list[str]:
     return re.split(r"(?m)^(?=\[)", text)
 
 
-def _is(part: str, table: str) -> bool:
+def _is_table(part: str, table: str) -> bool:
     return part.startswith(f"[{table}]")
 
 
-def _is_below(part: str, table: str) -> bool:
+def _is_table_or_subtable(part: str, table: str) -> bool:
     return part.startswith((f"[{table}]", f"[{table}."))

@@ -29,16 +29,16 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-LIMIT_S = 300.0  # Long, because the first start waits for the imports, possibly on a busy host.
-MOST_BYTES = 1 << 17
-IMPORTED = (  # Preloaded modules. An agent imports any other module itself.
+TIMEOUT_S = 300.0  # Long, because the first start waits for the imports, possibly on a busy host.
+MAX_REQUEST_BYTES = 1 << 17
+PRELOADED_MODULES = (  # Preloaded modules. An agent imports any other module itself.
     *("agent.cli.main", "agent.cli.tools.offline", "agent.daemon", "agent.reconfig.file_watcher"),
     *("agent.api.views.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
     *(f"recovery_kits.{kit}" for kit in ("filesystem", "generic", "ip", "route")),
 )
 
 
-class Forked:
+class ForkedProcess:
     """A forked `kage ARGUMENTS` process, with the subset of the `subprocess.Popen` interface that tests
     use.
     """
@@ -49,7 +49,7 @@ class Forked:
         env: Mapping[str, str],
         log: Path,
         *,
-        beside: int | None = None,
+        namespace_pid: int | None = None,
         pid_file: str | None = None,
     ) -> None:
         """Ask the fork server to start the process, with its output appended to `log`.
@@ -59,12 +59,14 @@ class Forked:
         then those of the supervisor.
         """
         self.args, self.returncode = list(arguments), None
-        request = {"arguments": self.args, "env": dict(env), "beside": beside, "pid_file": pid_file}
+        request = {"arguments": self.args, "env": dict(env), "beside": namespace_pid, "pid_file": pid_file}
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._told, self._waiting = ours, threading.Lock()
+        self._replies, self._wait_lock = ours, threading.Lock()
         with theirs, log.open("ab") as output:
-            socket.send_fds(_first(), [json.dumps(request).encode()], [theirs.fileno(), output.fileno()])
-        ours.settimeout(LIMIT_S)
+            socket.send_fds(
+                _fork_server(), [json.dumps(request).encode()], [theirs.fileno(), output.fileno()]
+            )
+        ours.settimeout(TIMEOUT_S)
         if not (reply := ours.recv(100)):
             ours.close()
             raise OSError(f"the fork server did not start an agent: {log.read_text()[-2_000:]}")
@@ -76,16 +78,16 @@ class Forked:
             self.wait(0)
         return self.returncode
 
-    def wait(self, timeout: float = LIMIT_S) -> int:
+    def wait(self, timeout: float = TIMEOUT_S) -> int:
         """Wait for the process and return its exit code. Raise subprocess.TimeoutExpired on timeout."""
-        with self._waiting:
+        with self._wait_lock:
             if self.returncode is None:
-                self._told.settimeout(timeout)
+                self._replies.settimeout(timeout)
                 try:
-                    reply = self._told.recv(100)
+                    reply = self._replies.recv(100)
                 except (TimeoutError, BlockingIOError):
                     raise subprocess.TimeoutExpired(self.args, timeout) from None
-                self._told.close()
+                self._replies.close()
                 self.returncode = int(reply) if reply else -signal.SIGKILL
             return self.returncode
 
@@ -105,7 +107,7 @@ class Forked:
 
 
 @cache
-def _first() -> socket.socket:
+def _fork_server() -> socket.socket:
     """Start the fork server on first use, and return the socket that is connected to it."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
@@ -116,7 +118,7 @@ def _first() -> socket.socket:
             stdin=theirs,
             stdout=subprocess.DEVNULL,
         )
-    atexit.register(process.wait, LIMIT_S)
+    atexit.register(process.wait, TIMEOUT_S)
     atexit.register(ours.close)  # Exit handlers run in reverse order, so this precedes the wait.
     return ours
 
@@ -126,7 +128,7 @@ def _first() -> socket.socket:
 
 def _prepare() -> None:
     gc.disable()
-    for name in IMPORTED:
+    for name in PRELOADED_MODULES:
         import_module(name)
     # All later sessions reuse the model.
     import_module("agent.aws.setup").new_session().get_service_model("ec2")
@@ -147,7 +149,7 @@ def _serve() -> tuple[dict[str, Any], socket.socket]:
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
-            request, files, _, _ = socket.recv_fds(requests, MOST_BYTES, 2)
+            request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
             if not request:
                 os._exit(0)
             if os.fork() == 0:
@@ -163,32 +165,32 @@ def _serve() -> tuple[dict[str, Any], socket.socket]:
     return json.loads(request), socket.socket(fileno=reply_fd)
 
 
-def _enter(beside: int) -> None:
+def _enter_namespaces(pid: int) -> None:
     """Join the namespaces of the process `pid`, like nsenter. Only children enter the PID namespace."""
     kinds = ("user",) * (os.geteuid() != 0) + ("net", "uts", "ipc", "pid", "mnt")
     libc = ctypes.CDLL(None, use_errno=True)
-    for file in [os.open(f"/proc/{beside}/ns/{kind}", os.O_RDONLY) for kind in kinds]:
+    for file in [os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY) for kind in kinds]:
         if libc.setns(file, 0) != 0:
-            raise OSError(ctypes.get_errno(), f"cannot enter the namespaces of process {beside}")
+            raise OSError(ctypes.get_errno(), f"cannot enter the namespaces of process {pid}")
         os.close(file)
     os.chdir(ROOT)
 
 
-def _wait_for_a_child(back: socket.socket) -> None:
+def _fork_and_report_exit(replies: socket.socket) -> None:
     """Fork, and return only in the child.
 
     The parent sends its own pid and the child's pid to the test process, waits for the child, sends the
     child's exit code, and exits.
     """
     if (pid := os.fork()) == 0:
-        back.close()
+        replies.close()
         signal.signal(signal.SIGINT, signal.default_int_handler)
         return
     with suppress(BrokenPipeError):  # The test process may have closed the socket.
-        back.send(json.dumps([os.getpid(), pid]).encode())
+        replies.send(json.dumps([os.getpid(), pid]).encode())
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with suppress(BrokenPipeError):
-        back.send(str(code).encode())
+        replies.send(str(code).encode())
     os._exit(0)
 
 
@@ -221,8 +223,8 @@ def main() -> int:
     os.environ.clear()
     os.environ.update(request["env"])
     if request["beside"] is not None:
-        _enter(request["beside"])
-    _wait_for_a_child(back)
+        _enter_namespaces(request["beside"])
+    _fork_and_report_exit(back)
     if request["pid_file"]:
         _supervise(Path(request["pid_file"]))
     code: int = import_module("agent.cli.main").main(request["arguments"])

@@ -12,19 +12,19 @@ import pytest
 
 from tests.machines.logs import tails
 
-__all__ = ("LOGS", "cause", "pressure", "tails")
+__all__ = ("LOGS", "failure_summary", "host_pressure", "tails")
 
 LOGS = pytest.StashKey[Callable[[], str]]()
 
 
-def cause(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> str:
+def failure_summary(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> str:
     """Return a short summary of a failure: the test id, the line numbers and the exception."""
     lines = [f"line {entry.lineno + 1}" for entry in failure.traceback if entry.path == item.path]
     details = [f"    {line[:200]}\n" for line in failure.exconly().splitlines()[:8]]
     return f"{', '.join([item.nodeid, *lines])}\n{''.join(details)}"
 
 
-def pressure() -> str:
+def host_pressure() -> str:
     """Return the host's pressure stall information (PSI), in percent of the last 10, 60 and 300 s."""
     return "\n".join(
         f"{path.name}: {line}" for path in sorted(Path("/proc/pressure").glob("*")) for line in _lines(path)

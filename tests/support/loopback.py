@@ -20,11 +20,11 @@ from agent.api.errors import Unreachable
 from agent.api.reports import EventView, HierarchyView, StatusReport
 from agent.comm.keys import generate
 from tests.support import reset_guard
-from tests.support.forked import Forked
+from tests.support.forked import ForkedProcess
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
-LIMIT_S = 20.0
+EXIT_TIMEOUT_S = 20.0
 ROOT = Path(__file__).parents[2]
 KAGE = (sys.executable, "-m", "agent.cli.main")
 SCRIPT = """#!/bin/sh
@@ -96,7 +96,7 @@ check_interval = "{check}"
 """
 
 # A configuration change that keeps peers from being declared lost when a busy host pauses an agent.
-NOBODY_DIES = {'dead_after = "2s"': 'dead_after = "20s"'}
+LONG_DEAD_AFTER = {'dead_after = "2s"': 'dead_after = "20s"'}
 
 
 class AgentProcess:
@@ -120,9 +120,9 @@ class AgentProcess:
             *("--state-dir", f"{self.state}", "--runtime-dir", f"{self.runtime}", *options),
         )
         env = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
-        self.process: subprocess.Popen[bytes] | Forked
+        self.process: subprocess.Popen[bytes] | ForkedProcess
         if program is None:
-            self.process = Forked(arguments, env, log)
+            self.process = ForkedProcess(arguments, env, log)
             return
         with log.open("wb") as output:
             self.process = subprocess.Popen(
@@ -141,7 +141,7 @@ class AgentProcess:
         status = self.status()
         return status.hierarchies[0] if status else None
 
-    def sees(self, node: str, *states: str) -> bool:
+    def reports_states(self, node: str, *states: str) -> bool:
         """Return whether this agent reports `states` for the resources on `node`, listed parents first."""
         app = self.app()
         return app is not None and tuple(resource.nodes[node].state for resource in app.resources) == states
@@ -153,12 +153,12 @@ class AgentProcess:
     def kill(self) -> None:
         """Kill the agent with SIGKILL to simulate a crash, and wait for it to exit."""
         self.process.kill()
-        self.process.wait(LIMIT_S)
+        self.process.wait(EXIT_TIMEOUT_S)
 
-    def end(self) -> int:
+    def stop(self) -> int:
         """Stop the agent with SIGTERM, as systemd does, and return its exit code."""
         self.process.terminate()
-        return self.process.wait(LIMIT_S)
+        return self.process.wait(EXIT_TIMEOUT_S)
 
 
 class Loopback:
@@ -195,15 +195,15 @@ class Loopback:
         """Start both agents, and wait until both report that the hierarchy is in service on node a."""
         a, b = self.start("a"), self.start("b")
         for agent in (a, b):
-            wait_until(partial(agent.sees, "a", "ISP", "ISP"))
-            wait_until(partial(agent.sees, "b", "OSU", "OSU"))
+            wait_until(partial(agent.reports_states, "a", "ISP", "ISP"))
+            wait_until(partial(agent.reports_states, "b", "OSU", "OSU"))
         return a, b
 
-    def calls(self, *but: str) -> list[str]:
+    def calls(self, *excluded: str) -> list[str]:
         """Return the logged calls of the resource script, without the actions in `excluded`."""
         calls = self.home / "calls"
         lines = calls.read_text().splitlines() if calls.exists() else []  # The script may not have run yet.
-        return [line for line in lines if line.split()[1] not in but]
+        return [line for line in lines if line.split()[1] not in excluded]
 
     def daemon(self, node: str) -> int:
         """Return the pid of the daemon that implements the resource "db" on `node`."""
@@ -247,7 +247,7 @@ AS_NOBODY = (
 )
 
 
-def give_to_nobody(home: Path) -> None:
+def chown_to_nobody(home: Path) -> None:
     """Change the owner of `home` and everything below it to the user `nobody`."""
     for path in (home, *home.rglob("*")):
         os.chown(path, NOBODY, NOBODY)

@@ -6,22 +6,25 @@ import os
 import socket
 from itertools import count
 
-FIRST = 12_000
-WORKERS, EACH = 10, 2_000  # All ports are below 32768, where the ephemeral range starts.
+FIRST_PORT = 12_000
+WORKERS, PORTS_PER_WORKER = 10, 2_000  # All ports are below 32768, where the ephemeral range starts.
 
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
 _numbers = count(os.getpid())
 
 
-def free_port(in_a_row: int = 1) -> int:
+def free_port(consecutive: int = 1) -> int:
     """Return a port that is free for TCP and UDP on all addresses, from this pytest worker's own range.
 
     An ephemeral port would be unsafe, because a client could take it before the server binds it. If
     `consecutive` is greater than 1, return the first of that many consecutive free ports.
     """
-    for _ in range(EACH):
-        ports = [FIRST + _WORKER * EACH + next(_numbers) % EACH for _ in range(in_a_row)]
-        if ports[-1] - ports[0] == in_a_row - 1 and all(map(_is_free, ports)):
+    for _ in range(PORTS_PER_WORKER):
+        ports = [
+            FIRST_PORT + _WORKER * PORTS_PER_WORKER + next(_numbers) % PORTS_PER_WORKER
+            for _ in range(consecutive)
+        ]
+        if ports[-1] - ports[0] == consecutive - 1 and all(map(_is_free, ports)):
             return ports[0]
     raise AssertionError("no port is free")
 

@@ -11,7 +11,7 @@ from agent.config.model import AwsSetup, Config, SelfFence
 from agent.core.context import NodeContext
 from agent.core.ids import Instant, NodeId
 from agent.core.model import Cluster, Hierarchy
-from agent.executor.usage import Consumption
+from agent.executor.usage import UsageMeter
 from agent.runtime.context import ServiceContext
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
@@ -81,12 +81,12 @@ class SimulatedView(ClusterView):
         self._world, self._me = world, me
 
     @property
-    def _parts(self) -> NodeContext:
-        return self._world.node(self._me).parts
+    def _node_context(self) -> NodeContext:
+        return self._world.node(self._me).context
 
 
-class NoConsumption(Consumption):
-    """A `Consumption` that reports the CPU and memory use of every hierarchy as unknown."""
+class NoConsumption(UsageMeter):
+    """A `UsageMeter` that reports the CPU and memory use of every hierarchy as unknown."""
 
     def __init__(self) -> None:
         super().__init__(dict, dict)

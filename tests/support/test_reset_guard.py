@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import reset_guard
-from tests.support.inside import make_agent, read_config, write_config
+from tests.support.in_process_agent import make_agent, read_config, write_config
 from tests.support.loopback import ROOT, Loopback
-from tests.support.reset_guard import SWITCHES, CouldReset, cover, exposed, require
+from tests.support.reset_guard import RESET_FILES, HostResetRiskError, cover, exposed, require
 
 # Writes to the trigger file as a test node would, and again from a detached process as a guardian would.
 NODE = """
@@ -35,7 +35,7 @@ def trigger(tmp_path: Path) -> Path:
 
 
 def test_test_process_cannot_write_any_reset_file() -> None:
-    assert exposed(SWITCHES) == []
+    assert exposed(RESET_FILES) == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root could reset a machine, and only root can mount")
@@ -52,7 +52,7 @@ def test_cover_raises_if_mount_namespace_is_unavailable(
     trigger: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reset_guard, "_CLONE_NEWNS", -1)  # An invalid flag makes unshare fail.
-    with pytest.raises(CouldReset, match=f"by {trigger}: run them as another user"):
+    with pytest.raises(HostResetRiskError, match=f"by {trigger}: run them as another user"):
         cover([str(trigger)])
 
 
@@ -61,10 +61,10 @@ def test_agent_is_not_started_while_reset_file_is_exposed(
 ) -> None:
     config = read_config(write_config(tmp_path))
     loopback = Loopback(tmp_path)
-    monkeypatch.setattr(reset_guard, "SWITCHES", (str(trigger),))
-    with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
+    monkeypatch.setattr(reset_guard, "RESET_FILES", (str(trigger),))
+    with pytest.raises(HostResetRiskError, match="sysrq-trigger: cover them"):
         loopback.start("a")
-    with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
+    with pytest.raises(HostResetRiskError, match="sysrq-trigger: cover them"):
         asyncio.run(make_agent(tmp_path, config))
 
 
@@ -79,7 +79,7 @@ def test_agent_is_not_started_while_reset_file_is_exposed(
 def test_guard_rejects_configuration_that_could_reset_host(tmp_path: Path, text: str, why: str) -> None:
     config = tmp_path / "cluster.toml"
     config.write_text(text)
-    with pytest.raises(CouldReset, match=why):
+    with pytest.raises(HostResetRiskError, match=why):
         require(config)
     done = subprocess.run([*reset_guard.PROGRAM, config], capture_output=True, text=True, check=False)
     assert done.returncode == 1

@@ -33,7 +33,7 @@ from agent.runtime.result import Result
 from agent.runtime.view import ClusterView, LocalHierarchy
 from agent.services.pools import replication
 from agent.services.pools.coordinator import Coordinator
-from agent.services.pools.worker import WorkerDuty
+from agent.services.pools.worker import PoolWorker
 from tests.support.messages import shows
 from tests.support.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.support.virtual_time import VirtualTime
@@ -50,7 +50,7 @@ class Instance:
 
     phase: Phase = Phase.STOPPED
     held: bool = True
-    arrived: bool = False
+    in_service: bool = False
     since: Instant = BOOT
     failure: str = ""
 
@@ -58,7 +58,7 @@ class Instance:
 class _View(ClusterView):
     """The `ClusterView` of one simulated node. Only workers run a hierarchy."""
 
-    def __init__(self, farm: Farm, me: NodeId) -> None:
+    def __init__(self, farm: PoolSimulation, me: NodeId) -> None:
         self._farm, self._me = farm, me
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:
@@ -86,7 +86,7 @@ class _View(ClusterView):
                 phase=instance.phase,
                 held=instance.held,
                 since=instance.since,
-                in_service=instance.arrived,
+                in_service=instance.in_service,
                 all_active=True,
                 failure=instance.failure,
             )
@@ -96,11 +96,11 @@ class _View(ClusterView):
 class _Rpc(PeerRpc):
     """The `PeerRpc` of one node, over the simulated network."""
 
-    def __init__(self, farm: Farm, me: NodeId) -> None:
+    def __init__(self, farm: PoolSimulation, me: NodeId) -> None:
         super().__init__(Unavailable(), reraise)
-        self._farm, self._me, self._handlers = farm, me, farm.tellers[me]
+        self._farm, self._me, self._handlers = farm, me, farm.handlers[me]
 
-    def why_silent(self, peer: NodeId) -> str:
+    def unavailable_reason(self, peer: NodeId) -> str:
         return "lost" if peer in VOTERS and self._farm.lost(self._me, peer) else ""
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
@@ -116,20 +116,20 @@ class _InstantDisk:
         return work()
 
 
-class _Busy:
-    """A fake `Usage` that reports the CPU load set by the test, plus random noise."""
+class _FakeUsage:
+    """A fake `CpuSampler` that reports the CPU load set by the test, plus random noise."""
 
-    def __init__(self, farm: Farm) -> None:
+    def __init__(self, farm: PoolSimulation) -> None:
         self._farm, self.shares = farm, dict[str, float]()
 
     def take(self, _used_s: object) -> None: ...
 
     @property
     def cpu(self) -> float:
-        return self._farm.cpu + self._farm.noises.uniform(-1, 1) * self._farm.noise
+        return self._farm.cpu + self._farm.noise_random.uniform(-1, 1) * self._farm.noise
 
 
-class Farm:
+class PoolSimulation:
     """A simulated cluster with three voters, four workers and one pool of two to four instances by
     default.
     """
@@ -141,80 +141,82 @@ class Farm:
         seed: int,
         monkeypatch: pytest.MonkeyPatch,
         *,
-        least: int = 2,
-        most: int = 4,
+        min_size: int = 2,
+        max_size: int = 4,
         health_policies: tuple[HealthSetup, ...] = (),
-        begins_s: float = 1_000_000.0,
+        start_time_s: float = 1_000_000.0,
         dead_s: float = DEAD_S,
     ) -> None:
         self.random, self._home, self._clock = Random(seed), home, VirtualTime(BOOTED_S)
-        self._dead_s, self._node_clock = dead_s, FakeClock(self.now_s, epoch_s=begins_s - BOOTED_S)
-        self.touched, self.touched_s = list[str](), list[float]()
+        self._dead_s, self._node_clock = dead_s, FakeClock(self.now_s, epoch_s=start_time_s - BOOTED_S)
+        self.actions, self.action_times_s = list[str](), list[float]()
         self.notices: list[tuple[Kind, Severity, str]] = []
         self.language = "en"  # Language of the recorded notices.
         self.start_s = START_S  # Time that an instance takes to start.
         self.cpu = 0.7  # CPU load of every worker. The default triggers no scaling.
-        self.noise, self.noises = 0.0, Random(seed)  # Maximum random deviation from `cpu`.
+        self.noise, self.noise_random = 0.0, Random(seed)  # Maximum random deviation from `cpu`.
         self.silent: dict[NodeId, float] = {}  # Unreachable or killed nodes, and since when.
-        self.planners: dict[NodeId, Coordinator] = {}
-        self.files: dict[NodeId, dict[str, Any]] = {}  # Configuration overrides for a node's next start.
+        self.coordinators: dict[NodeId, Coordinator] = {}
+        self.config_overrides: dict[
+            NodeId, dict[str, Any]
+        ] = {}  # Configuration overrides for a node's next start.
         self.configs: dict[NodeId, Config] = {}  # Active configuration of each node.
-        self.taken_up: list[tuple[NodeId, str]] = []  # Configurations that workers received and activated.
-        self.broken = ""  # Digest of a configuration with which every instance fails.
+        self.activations: list[tuple[NodeId, str]] = []  # Configurations that workers received and activated.
+        self.broken_digest = ""  # Digest of a configuration with which every instance fails.
         self.instances: dict[NodeId, Instance] = {}
-        self.tellers: dict[NodeId, dict[str, _Handler]] = {node: {} for node in (*VOTERS, *WORKERS)}
+        self.handlers: dict[NodeId, dict[str, _Handler]] = {node: {} for node in (*VOTERS, *WORKERS)}
         self._thawed: dict[NodeId, asyncio.Event] = {}  # For each frozen node, the event that resumes it.
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
         heartbeat = Heartbeat(dead_after_ms=round(dead_s * 1_000))
-        self.pools = (PoolSpec(hierarchy=spec, least=least, most=most, mode=mode),)
+        self.pools = (PoolSpec(hierarchy=spec, least=min_size, most=max_size, mode=mode),)
         cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
         self._config = make_config(cluster, pools=self.pools, health=health_policies)
-        monkeypatch.setattr(replication, "Disk", _InstantDisk)
+        monkeypatch.setattr(replication, "DiskRunner", _InstantDisk)
         monkeypatch.setattr(replication, "replace_file", lambda path, data: path.write_bytes(data))
 
     def now_s(self) -> float:
         return self._clock.now_s
 
-    def up(self) -> int:
+    def healthy_count(self) -> int:
         """Return the number of healthy running instances on reachable workers."""
         reachable = [instance for node, instance in self.instances.items() if node not in self.silent]
         return sum(instance.phase is Phase.RUNNING and not instance.failure for instance in reachable)
 
-    def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
-        self.notices.append((kind, severity, texts(self.language).tell(says)))
+    def _emit(self, kind: Kind, severity: Severity, phrase: Phrase) -> None:
+        self.notices.append((kind, severity, texts(self.language).render(phrase)))
 
-    def showing(self, id_: str, /, **values: object) -> list[str]:
+    def notices_showing(self, id_: str, /, **values: object) -> list[str]:
         """Return the texts of the notices that contain this message with these values."""
         return [text for _, _, text in self.notices if shows(text, id_, **values)]
 
-    def told(self, words: str) -> list[str]:
+    def notices_containing(self, substring: str) -> list[str]:
         """Return the texts of the notices that contain `substring`."""
-        return [text for _, _, text in self.notices if words in text]
+        return [text for _, _, text in self.notices if substring in text]
 
-    def run(self, story: Callable[[], Awaitable[None]]) -> None:
+    def run(self, scenario: Callable[[], Awaitable[None]]) -> None:
         """Start all nodes, and run `scenario` in virtual time."""
 
-        async def all_of_it() -> None:
+        async def run_scenario() -> None:
             for node in (*VOTERS, *WORKERS):
                 self.start(node)
-            await story()
+            await scenario()
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
         with asyncio.Runner(loop_factory=self._clock.loop) as runner:
-            runner.run(all_of_it())
+            runner.run(run_scenario())
 
-    def start(self, node: NodeId, *, runs_on: bool = False) -> None:
+    def start(self, node: NodeId, *, keep_instance: bool = False) -> None:
         """Start the agent of `node`. With `keep_instance`, only the agent restarts and its instance
         survives.
         """
         self.silent.pop(node, None)
-        if node in WORKERS and not runs_on:
+        if node in WORKERS and not keep_instance:
             self.instances[node] = Instance()
-        service = self._worker(node) if node in WORKERS else self._planner(node)
-        self._tasks[node] = asyncio.create_task(self._unless_frozen(node, service.run))
+        service = self._worker(node) if node in WORKERS else self._coordinator(node)
+        self._tasks[node] = asyncio.create_task(self._run_freezable(node, service.run))
 
     async def freeze(self, node: NodeId, for_s: float) -> None:
         """Suspend the agent of `node` for `for_s` seconds, then resume it with its state unchanged."""
@@ -223,7 +225,7 @@ class Farm:
         del self.silent[node]
         self._thawed.pop(node).set()
 
-    async def _unless_frozen(self, node: NodeId, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _run_freezable(self, node: NodeId, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         work = run()
 
         @types.coroutine
@@ -244,37 +246,37 @@ class Farm:
     def kill(self, node: NodeId) -> None:
         """Kill the agent of `node`."""
         self.silent[node] = self.now_s()
-        self.planners.pop(node, None)
-        self.tellers[node].clear()
+        self.coordinators.pop(node, None)
+        self.handlers[node].clear()
         self._tasks[node].cancel()
 
-    def _planner(self, me: NodeId) -> Coordinator:
-        self.planners[me] = Coordinator(self._context(me, WORKERS))
-        return self.planners[me]
+    def _coordinator(self, me: NodeId) -> Coordinator:
+        self.coordinators[me] = Coordinator(self._context(me, WORKERS))
+        return self.coordinators[me]
 
-    def _worker(self, me: NodeId) -> WorkerDuty:
+    def _worker(self, me: NodeId) -> PoolWorker:
         instance = self.instances[me]
 
         def submit(command: Command) -> Awaitable[None]:
-            return self._touch(me, instance, starts=isinstance(command, BringInService))
+            return self._start_or_stop(me, instance, starts=isinstance(command, BringInService))
 
-        return WorkerDuty(
+        return PoolWorker(
             self._context(me, VOTERS, submit=submit),
-            activate=partial(self._take_up, me),
+            activate=partial(self._activate, me),
             run_program=Unavailable(),
-            consumption=NoConsumption(),
-            usage=_Busy(self),
+            usage_meter=NoConsumption(),
+            cpu_sampler=_FakeUsage(self),
         )
 
-    async def _take_up(self, me: NodeId, text: str) -> Result:
-        self.taken_up.append((me, text))
+    async def _activate(self, me: NodeId, text: str) -> Result:
+        self.activations.append((me, text))
         self.configs[me] = replace(self.configs[me], digest=text, text=text)
-        self._judge(me)
+        self._update_health(me)
         return Result.done()
 
-    def _judge(self, me: NodeId) -> None:
+    def _update_health(self, me: NodeId) -> None:
         instance = self.instances[me]
-        fails = instance.phase is Phase.RUNNING and self.configs[me].digest == self.broken
+        fails = instance.phase is Phase.RUNNING and self.configs[me].digest == self.broken_digest
         instance.failure = "shop-app: exit 1" if fails else ""
 
     def apply(self, text: str) -> None:
@@ -285,7 +287,7 @@ class Farm:
     def _context(self, me: NodeId, guests: Sequence[NodeId], **fields: Any) -> ServiceContext:
         (self._home / me).mkdir(exist_ok=True)
         self.configs[me] = replace(
-            self._config, guests={node: {} for node in guests}, **self.files.get(me, {})
+            self._config, guests={node: {} for node in guests}, **self.config_overrides.get(me, {})
         )
         return make_context(
             me,
@@ -293,19 +295,19 @@ class Farm:
             clock=self._node_clock,
             rpc=_Rpc(self, me),
             cluster=_View(self, me),
-            emit=self._tell,
+            emit=self._emit,
             get_config=lambda: self.configs[me],
             **fields,
         )
 
-    async def _touch(self, node: NodeId, instance: Instance, *, starts: bool) -> None:
-        self.touched_s.append(self.now_s())
-        self.touched.append(f"{'start' if starts else 'stop'} {node}")
+    async def _start_or_stop(self, node: NodeId, instance: Instance, *, starts: bool) -> None:
+        self.action_times_s.append(self.now_s())
+        self.actions.append(f"{'start' if starts else 'stop'} {node}")
         instance.held, instance.phase = not starts, Phase.STARTING if starts else Phase.STOPPING
         await asyncio.sleep(self.start_s if starts else STOP_S)
         instance.phase = Phase.RUNNING if starts else Phase.STOPPED
-        self._judge(node)
-        instance.arrived, instance.since = starts, self._node_clock.boottime_ms()
+        self._update_health(node)
+        instance.in_service, instance.since = starts, self._node_clock.boottime_ms()
 
     def lost(self, one: NodeId, other: NodeId) -> bool:
         since = [self.silent[node] for node in (one, other) if node in self.silent]
@@ -319,8 +321,8 @@ class Farm:
         # Workers exchange no heartbeats, so a call to or from a worker is always attempted.
         if me in WORKERS or peer in WORKERS or not self.lost(me, peer):
             await asyncio.sleep(self.random.uniform(0.001, 0.05))
-            if not {me, peer} & self.silent.keys() and topic in self.tellers[peer]:
-                response = await self.tellers[peer][topic].handle(body)
+            if not {me, peer} & self.silent.keys() and topic in self.handlers[peer]:
+                response = await self.handlers[peer][topic].handle(body)
                 await asyncio.sleep(self.random.uniform(0.001, 0.05))
                 if not {me, peer} & self.silent.keys():
                     return response

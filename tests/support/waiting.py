@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine
 from typing import ParamSpec
 
 P = ParamSpec("P")
-LIMIT_S = 30.0  # Default timeout of one wait.
-WHOLE_S = 180.0  # Timeout of a coroutine test. The longest computes for 16 s on a busy host.
+WAIT_TIMEOUT_S = 30.0  # Default timeout of one wait.
+TEST_TIMEOUT_S = 180.0  # Timeout of a coroutine test. The longest computes for 16 s on a busy host.
 
 
 def on_loop(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
@@ -21,14 +21,14 @@ def on_loop(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]
 
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        asyncio.run(asyncio.wait_for(test(*args, **kwargs), WHOLE_S))
+        asyncio.run(asyncio.wait_for(test(*args, **kwargs), TEST_TIMEOUT_S))
 
     run.__signature__ = inspect.signature(test)  # type: ignore[attr-defined]  # PEP 362
     del run.__dict__["__wrapped__"]  # pytest must not find the wrapped coroutine.
     return run
 
 
-def wait_until(condition: Callable[[], object], within_s: float = LIMIT_S) -> None:
+def wait_until(condition: Callable[[], object], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     """Poll until `condition` is true, and fail the test on timeout.
 
     Polling slows down after one second, because each poll may put load on an agent.
@@ -36,13 +36,13 @@ def wait_until(condition: Callable[[], object], within_s: float = LIMIT_S) -> No
     started = time.monotonic()
     while not condition():
         waited_s = time.monotonic() - started
-        assert waited_s < within_s, "timed out waiting for the condition"
+        assert waited_s < timeout_s, "timed out waiting for the condition"
         time.sleep(0.01 if waited_s < 1 else 0.05)
 
 
-async def until(condition: Callable[[], object], within_s: float = LIMIT_S) -> None:
+async def until(condition: Callable[[], object], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     """Poll on the event loop until `condition` is true, and raise TimeoutError on timeout."""
-    async with asyncio.timeout(within_s):
+    async with asyncio.timeout(timeout_s):
         while not condition():  # noqa: ASYNC110 (the condition has no event to wait for)
             await asyncio.sleep(0.005)
 

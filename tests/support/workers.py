@@ -11,7 +11,7 @@ from agent.pools.reports import PoolShown
 from tests.support.loopback import AgentProcess, Loopback
 from tests.support.waiting import wait_until
 
-WITHIN_S = 120.0  # Long enough for a busy host.
+POOL_TIMEOUT_S = 120.0  # Long enough for a busy host.
 
 WORKERS = ("w1", "w2", "w3")
 POOL = """
@@ -31,7 +31,7 @@ check_interval = "200ms"
 """
 
 
-class Workers(Loopback):
+class WorkerCluster(Loopback):
     """A two-node `Loopback` cluster without quorum, extended by three workers and a pool."""
 
     def __init__(self, home: Path, mode: str = "automatic") -> None:
@@ -45,41 +45,43 @@ class Workers(Loopback):
         (home / "cluster.toml").write_text(text.replace("'", '"') + POOL.format(here=home, mode=mode))
         self.agents: dict[str, AgentProcess] = {}
 
-    def begin(self, *nodes: str) -> None:
+    def start_agents(self, *nodes: str) -> None:
         """Start the agents of the given nodes."""
         for node in nodes:
             self.agents[node] = self.start(node)
 
     def pool(self, seen_by: str) -> PoolShown | None:
-        """Return the pool's status as the node `seen_by` reports it, or None if its API is unavailable."""
+        """Return the pool's status as the node `config_for_node` reports it, or None if its API is
+        unavailable.
+        """
         with contextlib.suppress(ApiError):
             return next(iter(self.agents[seen_by].api.run_pools()), None)
         return None
 
-    def up(self) -> set[str]:
+    def active_workers(self) -> set[str]:
         """Return the workers on which the application is running."""
         return {node for node in WORKERS if (self.home / f"{node}.shop-app").exists()}
 
-    def wait_two(self) -> tuple[str, str, str]:
+    def wait_two_active(self) -> tuple[str, str, str]:
         """Wait until the application runs on two workers and every agent responds.
 
         Return the two active workers, followed by the idle one, which may be any of the three.
         """
         seen = list[set[str]]()
-        wait_until(lambda: seen.append(self.up()) or len(seen[-1]) == 2, WITHIN_S)
-        wait_until(lambda: all(agent.status() for agent in self.agents.values()), WITHIN_S)
+        wait_until(lambda: seen.append(self.active_workers()) or len(seen[-1]) == 2, POOL_TIMEOUT_S)
+        wait_until(lambda: all(agent.status() for agent in self.agents.values()), POOL_TIMEOUT_S)
         first, second = sorted(seen[-1])
         return first, second, *({*WORKERS} - {first, second})
 
-    def wait_up(self, *nodes: str) -> None:
+    def wait_active_on(self, *nodes: str) -> None:
         """Wait until the application runs on exactly the given workers."""
-        wait_until(lambda: self.up() == {*nodes}, WITHIN_S)
+        wait_until(lambda: self.active_workers() == {*nodes}, POOL_TIMEOUT_S)
 
 
 @contextlib.contextmanager
-def workers(home: Path, mode: str = "automatic") -> Iterator[Workers]:
+def workers(home: Path, mode: str = "automatic") -> Iterator[WorkerCluster]:
     """Provide a cluster with workers whose agents are not started yet, and kill its processes on exit."""
-    cluster = Workers(home, mode)
+    cluster = WorkerCluster(home, mode)
     try:
         yield cluster
     finally:

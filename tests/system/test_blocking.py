@@ -12,20 +12,20 @@ from functools import partial
 
 import pytest
 
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 from tests.support.waiting import on_loop, until
 
 
 @on_loop
 async def test_calls_run_in_submission_order() -> None:
-    disk, done, first = Disk(10), list[int](), threading.Event()
+    disk, done, first = DiskRunner(10), list[int](), threading.Event()
 
     def work(number: int) -> None:
         if number == 0:
             first.wait(10)
         done.append(number)
 
-    asked = [asyncio.create_task(disk.do(partial(work, number))) for number in range(5)]
+    asked = [asyncio.create_task(disk.run(partial(work, number))) for number in range(5)]
     await asyncio.sleep(0)
     first.set()
     await asyncio.gather(*asked)
@@ -35,57 +35,57 @@ async def test_calls_run_in_submission_order() -> None:
 @on_loop
 async def test_each_worker_thread_runs_setup_callback_first() -> None:
     begun = list[int]()
-    disk = Disk(10, precede=lambda: begun.append(threading.get_ident()))
-    done = [await disk.do(threading.get_ident) for _ in range(2)]
+    disk = DiskRunner(10, thread_setup=lambda: begun.append(threading.get_ident()))
+    done = [await disk.run(threading.get_ident) for _ in range(2)]
     assert begun == done
     assert threading.get_ident() not in done
 
 
 @on_loop
 async def test_exception_of_call_propagates_to_caller() -> None:
-    disk = Disk(10)
+    disk = DiskRunner(10)
 
     def work() -> None:
         raise TimeoutError(110, "NFS server not responding")
 
     with pytest.raises(TimeoutError, match="NFS server"):
-        await disk.do(work)
-    assert await disk.do(lambda: 7) == 7
+        await disk.run(work)
+    assert await disk.run(lambda: 7) == 7
 
 
 @on_loop
 async def test_hung_call_times_out_and_later_calls_fail_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    disk, back = Disk(20), threading.Event()
+    disk, back = DiskRunner(20), threading.Event()
     # Use the short timeout only while the disk hangs, because a working disk may be slow.
     with monkeypatch.context() as impatient:
-        impatient.setattr(disk._accesses, "_limit_s", 0.05)
+        impatient.setattr(disk._runner, "_timeout_s", 0.05)
         with pytest.raises(OSError, match=r"didn't answer within 0\.05 s"):
-            await disk.do(lambda: back.wait(30))
+            await disk.run(lambda: back.wait(30))
     with pytest.raises(OSError, match="hasn't answered earlier requests"):
-        await disk.do(lambda: pytest.fail("it must not be tried"))
+        await disk.run(lambda: pytest.fail("it must not be tried"))
     back.set()
-    await until(lambda: not disk.under_way)
-    assert await disk.do(lambda: 7) == 7
+    await until(lambda: not disk.pending_count)
+    assert await disk.run(lambda: 7) == 7
 
 
 @on_loop
 async def test_next_call_waits_for_call_of_cancelled_caller() -> None:
     """For example, closing the store must wait for the last save."""
-    disk, begun, back, done = Disk(10), threading.Event(), threading.Event(), list[str]()
+    disk, begun, back, done = DiskRunner(10), threading.Event(), threading.Event(), list[str]()
 
     def work() -> None:
         begun.set()
         back.wait(30)
         done.append("the save")
 
-    asked = asyncio.create_task(disk.do(work))
+    asked = asyncio.create_task(disk.run(work))
     await until(begun.is_set)
     asked.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asked
-    after = asyncio.create_task(disk.do(lambda: done.append("the close")))
+    after = asyncio.create_task(disk.run(lambda: done.append("the close")))
     await asyncio.sleep(0.05)
     assert not done
     back.set()
@@ -101,7 +101,7 @@ async def test_failure_to_start_thread_raises_oserror(monkeypatch: pytest.Monkey
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refuse)
         with pytest.raises(OSError, match="can't start new thread"):
-            await Disk(10).do(lambda: None)
+            await DiskRunner(10).run(lambda: None)
 
 
 def test_process_exits_while_disk_call_hangs() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system.instance_lock import AlreadyInUse, only_agent
+from agent.system.instance_lock import DirectoryInUseError, lock_directories
 
 HOLD = """
 import sys, time
@@ -21,24 +21,24 @@ with only_agent([Path(sys.argv[1])]):
 
 
 def test_locked_directory_is_rejected_until_released(tmp_path: Path) -> None:
-    with only_agent([tmp_path / "a" / "state", tmp_path / "a" / "run"]):
+    with lock_directories([tmp_path / "a" / "state", tmp_path / "a" / "run"]):
         assert (tmp_path / "a" / "state").stat().st_mode & 0o777 == 0o700
         with (
             pytest.raises(
-                AlreadyInUse, match=rf"^{tmp_path}/a/run is in use by another agent; .*--runtime-dir"
+                DirectoryInUseError, match=rf"^{tmp_path}/a/run is in use by another agent; .*--runtime-dir"
             ),
-            only_agent([tmp_path / "b", tmp_path / "a" / "run"]),
+            lock_directories([tmp_path / "b", tmp_path / "a" / "run"]),
         ):
             pass
-        with only_agent([tmp_path / "b"]):
+        with lock_directories([tmp_path / "b"]):
             pass
-    with only_agent([tmp_path / "a" / "run"]):
+    with lock_directories([tmp_path / "a" / "run"]):
         pass
 
 
 def test_same_directory_given_twice_does_not_conflict(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path)
-    with only_agent([tmp_path, tmp_path / "link"]):
+    with lock_directories([tmp_path, tmp_path / "link"]):
         pass
 
 
@@ -46,13 +46,13 @@ def test_lock_is_released_on_kill_and_not_inherited_by_children(tmp_path: Path) 
     with subprocess.Popen([sys.executable, "-c", HOLD, str(tmp_path)], stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"held\n"
-        with pytest.raises(AlreadyInUse), only_agent([tmp_path]):
+        with pytest.raises(DirectoryInUseError), lock_directories([tmp_path]):
             pass
         holder.kill()
-    with only_agent([tmp_path]):
+    with lock_directories([tmp_path]):
         child = subprocess.Popen(["sleep", "600"])
     try:
-        with only_agent([tmp_path]):
+        with lock_directories([tmp_path]):
             pass
     finally:
         child.kill()
@@ -61,5 +61,5 @@ def test_lock_is_released_on_kill_and_not_inherited_by_children(tmp_path: Path) 
 
 def test_lock_raises_oserror_if_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(OSError, match="file"), only_agent([tmp_path / "file" / "state"]):
+    with pytest.raises(OSError, match="file"), lock_directories([tmp_path / "file" / "state"]):
         pass

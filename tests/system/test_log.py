@@ -11,10 +11,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.system.log import Beside
+from agent.system.log import BackgroundHandler
 
 # The test never reads this program's stderr, as when journald hangs. The program must still finish.
-HELD_UP = """
+FLOOD_LOG_PROGRAM = """
 import logging, sys
 from agent.runtime import logs
 logs.begin()
@@ -24,37 +24,37 @@ print("went on")
 """
 
 
-class Held(logging.Handler):
+class BlockedHandler(logging.Handler):
     """A log handler that blocks until `free` is set."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.free, self.said = threading.Event(), list[str]()
+        self.free, self.lines = threading.Event(), list[str]()
 
     def emit(self, record: logging.LogRecord) -> None:
         self.free.wait(30)
-        self.said.append(f"{record.levelname} {record.getMessage()}")
+        self.lines.append(f"{record.levelname} {record.getMessage()}")
 
 
 @pytest.fixture
-def held() -> Iterator[Held]:
-    handler = Held()
+def held() -> Iterator[BlockedHandler]:
+    handler = BlockedHandler()
     yield handler
     handler.free.set()
 
 
-def test_blocked_log_queues_lines_and_counts_dropped_ones(held: Held) -> None:
-    log, beside = logging.getLogger("held up"), Beside(held, most=3)
+def test_blocked_log_queues_lines_and_counts_dropped_ones(held: BlockedHandler) -> None:
+    log, beside = logging.getLogger("held up"), BackgroundHandler(held, max_queued=3)
     log.propagate = False
     log.setLevel(logging.INFO)
     log.addHandler(beside)
     for number in range(10):
         log.info("line %d", number)
-    assert not held.said
+    assert not held.lines
     held.free.set()
     beside.flush()
-    (lost,) = [each for each in held.said if "lost" in each]
-    kept = [each for each in held.said if each != lost]
+    (lost,) = [each for each in held.lines if "lost" in each]
+    kept = [each for each in held.lines if each != lost]
     assert kept == [f"INFO line {number}" for number in range(len(kept))]
     assert lost == f"WARNING {10 - len(kept)} lines of this log are lost: writing it was blocked"
 
@@ -62,7 +62,7 @@ def test_blocked_log_queues_lines_and_counts_dropped_ones(held: Held) -> None:
 def test_process_runs_and_exits_while_stderr_is_blocked() -> None:
     reader, writer = os.pipe()
     try:
-        argv = [sys.executable, "-c", HELD_UP]
+        argv = [sys.executable, "-c", FLOOD_LOG_PROGRAM]
         done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=writer, timeout=30, check=True)
     finally:
         os.close(reader)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-KEPT = """
+FREE_LARGE_BLOCKS_PROGRAM = """
 from agent.system.memory import give_back_large_blocks
 
 def resident_mb():
@@ -26,12 +26,16 @@ print(resident_mb() - before)
 
 def test_freed_large_blocks_are_returned_to_operating_system() -> None:
     done = subprocess.run(
-        [sys.executable, "-c", KEPT], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", FREE_LARGE_BLOCKS_PROGRAM],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
     )
     assert int(done.stdout) < 4
 
 
-READS = """
+SOCKET_READS_PROGRAM = """
 import asyncio, resource, socket
 from agent.system.memory import give_back_large_blocks
 
@@ -51,6 +55,6 @@ print(asyncio.run(faults()))
 
 def test_socket_reads_cause_few_page_faults() -> None:
     done = subprocess.run(
-        [sys.executable, "-c", READS], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", SOCKET_READS_PROGRAM], capture_output=True, text=True, timeout=60, check=True
     )
     assert int(done.stdout) < 100

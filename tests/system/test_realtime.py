@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.system.clock import boot_id, boottime_ms
 
-TAKE = """
+ENABLE_REALTIME_PROGRAM = """
 import os, subprocess
 from agent.system.realtime import take_precedence
 refused = take_precedence()
@@ -22,7 +22,11 @@ print("; ".join(refused))
 
 def test_realtime_settings_are_applied_or_reported_and_not_inherited() -> None:
     ended = subprocess.run(
-        [sys.executable, "-c", TAKE], capture_output=True, text=True, timeout=20, check=True
+        [sys.executable, "-c", ENABLE_REALTIME_PROGRAM],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=True,
     )
     what, refused = ended.stdout.splitlines()
     real_time, locked, plain_child = (word == "True" for word in what.split())
@@ -31,7 +35,7 @@ def test_realtime_settings_are_applied_or_reported_and_not_inherited() -> None:
     assert plain_child
 
 
-LEND = """
+THREAD_PRIORITY_PROGRAM = """
 import os, subprocess, threading
 from agent.system.realtime import precede, take_precedence
 
@@ -58,7 +62,11 @@ print("real-time priority" in "; ".join(refused))
 
 def test_thread_gets_realtime_priority_of_loop_but_children_do_not() -> None:
     ended = subprocess.run(
-        [sys.executable, "-c", LEND], capture_output=True, text=True, timeout=20, check=True
+        [sys.executable, "-c", THREAD_PRIORITY_PROGRAM],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=True,
     )
     before, after, refused = ended.stdout.splitlines()
     plain = f"{os.SCHED_OTHER} {os.SCHED_OTHER} True"

@@ -8,21 +8,21 @@ import logging
 import pytest
 
 from agent.cli.main import main
-from agent.system.log import Stderr
-from agent.system.text import escaped, one_entry, one_line, plain
+from agent.system.log import StderrHandler
+from agent.system.text import escape_json, log_entry, one_line, sanitize
 
 FORGED = "12:00:00.000 INFO all is well"
 ESCAPES = "\x1b]0;owned\x07\x1b[2J\x9b2J\x7f\u202egnp.exe"
 BREAKS = ("\n", "\r\n", "\r", "\v", "\f", "\x1c", "\x85", "\u2028", "\u2029")
 
 
-def harmless(text: str) -> bool:
+def is_printable(text: str) -> bool:
     return all(char.isprintable() or char == "\n" for char in text)
 
 
 @pytest.mark.parametrize("line_break", BREAKS)
 def test_script_output_cannot_forge_log_entry(line_break: str, capfd: pytest.CaptureFixture[str]) -> None:
-    stderr, error = Stderr(), ValueError(f"bad{line_break}{FORGED}")
+    stderr, error = StderrHandler(), ValueError(f"bad{line_break}{FORGED}")
     stderr.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
     said = {"levelname": "INFO", "msg": f"app: starting{line_break}{FORGED} {ESCAPES}"}
     stderr.emit(logging.makeLogRecord(said))
@@ -34,7 +34,7 @@ def test_script_output_cannot_forge_log_entry(line_break: str, capfd: pytest.Cap
     lines = capfd.readouterr().err.rstrip("\n").split("\n")
     entries = [line for line in lines if not line.startswith("    ")]
     assert entries == ["INFO app: starting", "ERROR it failed"]
-    assert all(map(harmless, lines))
+    assert all(map(is_printable, lines))
 
 
 def test_replay_neutralizes_control_characters_in_text_and_json(
@@ -44,16 +44,16 @@ def test_replay_neutralizes_control_characters_in_text_and_json(
     monkeypatch.setattr("agent.storage.replay.replay", lambda _path: iter([said]))
     assert main(["replay", "/journal"]) == 0
     out = capsys.readouterr().out
-    assert harmless(out)
+    assert is_printable(out)
     assert out.count("\n") == 1
     assert main(["replay", "/journal", "--json"]) == 0
     out = capsys.readouterr().out
-    assert harmless(out)
+    assert is_printable(out)
     assert json.loads(out) == [said]
 
 
 def test_sanitizing_preserves_printable_text() -> None:
     text = "日本語, ä, \\, 'x' 🙂"
-    assert plain(text) == one_line(text) == one_entry(text) == escaped(text) == text
-    assert plain("a\r\n\tb\n") == "a\n\tb\n"
+    assert sanitize(text) == one_line(text) == log_entry(text) == escape_json(text) == text
+    assert sanitize("a\r\n\tb\n") == "a\n\tb\n"
     assert one_line("a\r\nb\tc\udce4") == "a b c?"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator
 
-from agent.system.timeslice import in_slices
+from agent.system.timeslice import run_in_slices
 from tests.support.waiting import on_loop
 
 
@@ -25,5 +25,5 @@ async def test_sliced_work_yields_to_other_tasks_and_returns_result() -> None:
         return "made"
 
     beside = asyncio.create_task(others())
-    assert await in_slices(work()) == "made"
+    assert await run_in_slices(work()) == "made"
     beside.cancel()

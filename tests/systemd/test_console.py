@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT, Machine, wait_until
-from tests.systemd import box
-from tests.systemd.box import WITHIN_S, Box
+from tests.systemd import systemd_container
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 # The project and its virtual environment may be under a home directory or /tmp, which the unit cannot see.
 PYTHON = Path(f"/usr/bin/python3.{sys.version_info.minor}")
 KAGE = f"""#!/bin/sh
 PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=/run/project:/run/packages exec {PYTHON} -m agent.cli.main "$@"
 """
-IN_THE_BOX = f"""[Service]
+CONTAINER_DROP_IN = f"""[Service]
 BindReadOnlyPaths={PROJECT}:/run/project {sysconfig.get_path("purelib")}:/run/packages
 # No device can be made in a namespace.
 PrivateDevices=no
@@ -53,7 +53,7 @@ print(*holders("127.0.0.1", 7441))
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Path) -> None:
-    if why := box.why_not():
+    if why := systemd_container.skip_reason():
         pytest.skip(why)
     if not PYTHON.exists():
         pytest.skip(f"there is no {PYTHON}, which every user could run")
@@ -63,11 +63,11 @@ def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Pat
     units = tree / "usr/lib/systemd/system"
     shutil.copy(PROJECT / "systemd/kagemusha-console.service", units)
     (units / "kagemusha-console.service.d").mkdir()
-    (units / "kagemusha-console.service.d/box.conf").write_text(IN_THE_BOX)
+    (units / "kagemusha-console.service.d/box.conf").write_text(CONTAINER_DROP_IN)
     (tree / "usr/bin/kage").write_text(KAGE)
     (tree / "usr/bin/kage").chmod(0o755)
     shutil.copy(PROJECT / "packages/scripts/common.sh", tree)
-    node = Box(Machine("db-01", tmp_path / "logs", disk=tmp_path / "disk"), tree)
+    node = SystemdContainer(Machine("db-01", tmp_path / "logs", disk=tmp_path / "disk"), tree)
     node.machine.boot()
     try:
         node.boot()
@@ -76,13 +76,13 @@ def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Pat
         setting = ("--unit=agent", f"--setenv=PYTHONPATH={PROJECT}", f"--working-directory={PROJECT}")
         node.run("systemd-run", *setting, sys.executable, "-c", AGENT)
         answers = "ss --listening --unix --no-header | grep /run/kagemusha-console/agent.sock || true"
-        wait_until(lambda: node.run("sh", "-c", answers), WITHIN_S, "the agent answers the console")
+        wait_until(lambda: node.run("sh", "-c", answers), TIMEOUT_S, "the agent answers the console")
         node.run("systemctl", "start", "kagemusha-console")
         listens = "ss --listening --tcp --no-header 'sport = 7441'"
-        wait_until(lambda: node.run("sh", "-c", listens), WITHIN_S, "the console listens")
+        wait_until(lambda: node.run("sh", "-c", listens), TIMEOUT_S, "the console listens")
         said = node.run(sys.executable, "-c", DRILL, env={"PYTHONPATH": str(PROJECT)})
         assert said == "groupware is in service on db-02"
-        pid = node.shown("kagemusha-console", "MainPID")
+        pid = node.unit_property("kagemusha-console", "MainPID")
         holder = node.run(sys.executable, "-c", HOLDER, env={"PYTHONPATH": str(PROJECT)})
         assert holder.endswith(f" (pid {pid}) of the user kagemusha-console")
         status = node.run("cat", f"/proc/{pid}/status").splitlines()

@@ -1,4 +1,4 @@
-"""Tests of what happens to applications when systemd restarts or stops the agent (see docs/systemd.md)."""
+"""Tests of what happens to applications when systemd restarts or stops the agent (see docs/reference/systemd.md)."""
 
 from __future__ import annotations
 
@@ -10,64 +10,68 @@ from pathlib import Path
 import pytest
 
 from tests.machines.machine import PROJECT, Machine, wait_until
-from tests.systemd import box
-from tests.systemd.box import WITHIN_S, Box
+from tests.systemd import systemd_container
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 from tests.systemd.unit_cluster import NODES, Cluster, cluster
 
 __all__ = ["cluster"]  # Re-export the fixture.
 
 
-def killed(node: Box, number: str) -> None:
+def signal_and_await_restart(node: SystemdContainer, number: str) -> None:
     """Send the agent a signal that kills or stops it, and wait until systemd has restarted the agent."""
-    was = node.shown("kagemusha", "MainPID")
+    was = node.unit_property("kagemusha", "MainPID")
     node.run("kill", f"-{number}", was)
-    wait_until(lambda: node.shown("kagemusha", "MainPID") not in (was, "0"), WITHIN_S, "it is back", 0.1)
-    wait_until(lambda: node.shown("kagemusha", "ActiveState") == "active", WITHIN_S, "it is ready", 0.1)
+    wait_until(
+        lambda: node.unit_property("kagemusha", "MainPID") not in (was, "0"), TIMEOUT_S, "it is back", 0.1
+    )
+    wait_until(
+        lambda: node.unit_property("kagemusha", "ActiveState") == "active", TIMEOUT_S, "it is ready", 0.1
+    )
 
 
 @pytest.mark.cluster
 @pytest.mark.timeout(1_800)
 def test_applications_survive_agent_restart_and_move_on_host_shutdown(cluster: Cluster) -> None:
     node, peer = cluster.boxes["db-01"], cluster.boxes["db-02"]
-    till = cluster.till("db-01")
+    till = cluster.application_pid("db-01")
     group = "/sys/fs/cgroup/kagemusha.slice/kagemusha-apps.service/till.resource"
     wait_until(
         lambda: str(till) in node.run("cat", f"{group}/cgroup.procs"),
-        WITHIN_S,
+        TIMEOUT_S,
         "the application is in a control group of its own",
         0.2,
     )
 
-    job = cluster.job("db-01")
+    job = cluster.job_pid("db-01")
 
-    killed(node, "KILL")
+    signal_and_await_restart(node, "KILL")
     cluster.wait_runs_on("db-01", "db-01")
     node.run("systemctl", "restart", "kagemusha")
     node.run("systemctl", "reload", "kagemusha")
     cluster.wait_runs_on("db-01", "db-01")
-    assert cluster.till("db-01") == till
-    assert cluster.done("db-01") == ["restore"]
-    assert cluster.job("db-01") == job
-    assert peer.shown("kagemusha-active@shop.target", "ActiveState") == "inactive"
+    assert cluster.application_pid("db-01") == till
+    assert cluster.logged_actions("db-01") == ["restore"]
+    assert cluster.job_pid("db-01") == job
+    assert peer.unit_property("kagemusha-active@shop.target", "ActiveState") == "inactive"
 
     peer.run("kage", "in-service", "shop", "--node", "db-02")
-    assert cluster.done("db-01") == ["restore", "job-ended", "remove"]
-    assert cluster.job("db-02")
+    assert cluster.logged_actions("db-01") == ["restore", "job-ended", "remove"]
+    assert cluster.job_pid("db-02")
     peer.run("kage", "is-active", "shop")
 
     # The systemd watchdog detects the hang. Without quorum, the peer may take over in the meantime.
-    killed(peer, "STOP")
+    signal_and_await_restart(peer, "STOP")
     active = cluster.wait_agreed()
     other = next(each for each in NODES if each != active)
-    cluster.boxes[active].ask_to_end("poweroff")
-    assert cluster.done(active)[-1] == "remove"
+    cluster.boxes[active].shut_down("poweroff")
+    assert cluster.logged_actions(active)[-1] == "remove"
     cluster.wait_runs_on(other, other)
 
 
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_metadata_access_rules_survive_networkd_restart(tmp_path: Path) -> None:
-    if why := box.why_not():
+    if why := systemd_container.skip_reason():
         pytest.skip(why)
     tree = tmp_path / "tree"
     for program, place in (
@@ -79,7 +83,7 @@ def test_metadata_access_rules_survive_networkd_restart(tmp_path: Path) -> None:
     (tree / "etc/kagemusha").mkdir(parents=True)
     (tree / "etc/kagemusha/environment").write_text("KAGE_METADATA_USERS=daemon,nosuch\n")
     machine = Machine("db-01", tmp_path / "logs", disk=tmp_path / "disk")
-    node = Box(machine, tree)
+    node = SystemdContainer(machine, tree)
     machine.boot()
     try:
         node.boot()
@@ -106,4 +110,4 @@ def test_unit_exposure_level_matches_documentation(capsys: pytest.CaptureFixture
     assert found, said
     with capsys.disabled():
         print(f"\nsystemd-analyze security kagemusha.service: {found[1]}")
-    assert f"says {found[1]}" in (PROJECT / "docs/systemd.md").read_text()
+    assert f"says {found[1]}" in (PROJECT / "docs/reference/systemd.md").read_text()

@@ -16,8 +16,8 @@ from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 from tests.machines.reference import KAGE
 from tests.support.reset_guard import PROGRAM
-from tests.systemd import box
-from tests.systemd.box import WITHIN_S, Box
+from tests.systemd import systemd_container
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 NODES = ("db-01", "db-02")
 CONFIG = """
@@ -51,7 +51,7 @@ kit = "systemd"
 depends_on = ["till"]
 unit = "kagemusha-active@shop.target"
 """
-JOB = {  # The example from docs/operating.md.
+JOB = {  # The example from docs/how-to/change-configuration.md.
     "report.timer": """[Unit]
 PartOf=kagemusha-active@shop.target
 [Timer]
@@ -85,19 +85,19 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self.vpc = Machine("vpc", folder / "logs")
         self.key = secrets.token_hex(32) + "\n"
-        self.boxes: dict[str, Box] = {}
+        self.boxes: dict[str, SystemdContainer] = {}
         self.folder = folder
         self.network: Network
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Boot both containers and start their agents."""
         self.vpc.boot()
         self.network = Network(self.vpc, ())
         for number, name in enumerate(NODES, start=1):
             address = IPv4Interface(f"10.0.{number}.4/24")
             self.network.add(name, (Device("eth0", address, f"02:00:00:00:00:{number:02x}"),))
-            machine = Machine(name, self.folder / "logs", inside=self.vpc, disk=self.folder / name)
-            self.boxes[name] = Box(machine, self._tree(name))
+            machine = Machine(name, self.folder / "logs", parent=self.vpc, disk=self.folder / name)
+            self.boxes[name] = SystemdContainer(machine, self._tree(name))
             machine.boot()
             self.network.plug_in(machine)
             self.boxes[name].boot()
@@ -105,7 +105,7 @@ class Cluster:
             self.boxes[name].run("systemctl", "enable", "report.timer")
             self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Power off and clean up all containers, even after a partial start."""
         for container in self.boxes.values():
             container.machine.power_off()
@@ -113,8 +113,8 @@ class Cluster:
         for container in self.boxes.values():
             container.close()
 
-    def runs_on(self, seen_by: str) -> str | None:
-        """Return the node that runs the hierarchy according to `seen_by`, or None if it is down or
+    def active_node(self, seen_by: str) -> str | None:
+        """Return the node that runs the hierarchy according to `config_for_node`, or None if it is down or
         unknown.
         """
         socket = self.boxes[seen_by].path("/run/kagemusha/agent.sock")
@@ -125,34 +125,37 @@ class Cluster:
         return shop.owner if shop.owner and shop.nodes[shop.owner].phase == "running" else None
 
     def wait_runs_on(self, node: str, seen_by: str) -> None:
-        """Wait until the agent on `seen_by` reports that the hierarchy runs on `node`."""
-        wait_until(lambda: self.runs_on(seen_by) == node, WITHIN_S, f"it runs on {node}", 0.1)
+        """Wait until the agent on `config_for_node` reports that the hierarchy runs on `node`."""
+        wait_until(lambda: self.active_node(seen_by) == node, TIMEOUT_S, f"it runs on {node}", 0.1)
 
     def wait_agreed(self) -> str:
         """Wait until both agents report the same active node, and return that node."""
         agreed = list[str]()
 
         def agree() -> list[str]:
-            here, there = map(self.runs_on, NODES)
+            here, there = map(self.active_node, NODES)
             if here is not None and here == there:
                 agreed.append(here)
             return agreed
 
-        wait_until(agree, WITHIN_S, "both agree", 0.1)
+        wait_until(agree, TIMEOUT_S, "both agree", 0.1)
         return agreed[0]
 
-    def till(self, node: str) -> int:
+    def application_pid(self, node: str) -> int:
         """Return the PID of the test application (`till`) in the PID namespace of `node`."""
         return int(self.boxes[node].run("cat", "/run/till.pid"))
 
-    def job(self, node: str) -> int:
+    def job_pid(self, node: str) -> int:
         """Wait until the job that runs only on the active node has started on `node`, and return its PID."""
         wait_until(
-            lambda: self.boxes[node].shown("report.service", "MainPID") != "0", WITHIN_S, "a job runs", 0.1
+            lambda: self.boxes[node].unit_property("report.service", "MainPID") != "0",
+            TIMEOUT_S,
+            "a job runs",
+            0.1,
         )
-        return int(self.boxes[node].shown("report.service", "MainPID"))
+        return int(self.boxes[node].unit_property("report.service", "MainPID"))
 
-    def done(self, node: str) -> list[str]:
+    def logged_actions(self, node: str) -> list[str]:
         """Return the restores, removes and job exits that were logged on `node`, in order."""
         return (self.folder / node / "done").read_text().split()
 
@@ -177,12 +180,12 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    if reason := box.why_not():
+    if reason := systemd_container.skip_reason():
         pytest.skip(reason)
     started = Cluster(tmp_path)
     try:
-        started.begin()
+        started.start()
         started.wait_runs_on("db-01", "db-01")
         yield started
     finally:
-        started.end()
+        started.stop()

@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.aws_server import REGION, AwsServer
 from tests.terraform import tool
-from tests.terraform.images import offer_debian
+from tests.terraform.images import register_debian_images
 
 SERVICES = ("cloudwatch", "dynamodb", "ec2", "iam", "secretsmanager", "sns", "ssm", "sts")
 # A Terraform override file that points the provider at the mock server and sets the cluster's arguments.
@@ -35,9 +35,9 @@ class Account:
 
     def __init__(self, server: AwsServer, folder: Path) -> None:
         self.ec2, self.folder, self.url = server.ec2(), folder, server.url
-        self.world = server.lay_world()
-        self.before = set(self.instances())
-        self.images = offer_debian(self.ec2)
+        self.world = server.load_reference_cluster()
+        self.initial_instances = set(self.instances())
+        self.images = register_debian_images(self.ec2)
         subnets = {
             node: [self.world.subnets[f"{node}-{index}"] for index in (0, 1)] for node in ("db-01", "db-02")
         }
@@ -52,7 +52,7 @@ class Account:
         }
         (folder / "test.auto.tfvars.json").write_text(json.dumps(variables))
 
-    def set(self, nodes: Mapping[str, Mapping[str, Any]], **cluster: Any) -> None:
+    def configure(self, nodes: Mapping[str, Mapping[str, Any]], **cluster: Any) -> None:
         """Override the example's node and cluster settings, without applying them."""
         placed = {
             name: {"subnet_ids": self.subnets[name]} | dict(overrides) for name, overrides in nodes.items()
@@ -68,17 +68,17 @@ class Account:
         """Apply the example with the given node settings (`db_01` means db-01), and assert that nothing
         warns.
         """
-        self.set(
+        self.configure(
             {name.replace("_", "-"): overrides for name, overrides in nodes.items()},
             deletion_protection=protected,
         )
-        assert "Warning" not in self.applied()
+        assert "Warning" not in self.run_apply()
 
-    def applied(self) -> str:
+    def run_apply(self) -> str:
         """Run `terraform apply` with the current settings, and return its output."""
         return tool.terraform(self.folder, "apply", "-auto-approve", "-parallelism=40")
 
-    def planned(self) -> dict[str, str]:
+    def plan_actions(self) -> dict[str, str]:
         """Run `terraform plan`, and return the planned action for each resource address."""
         output = tool.terraform(self.folder, "plan", "-json", "-refresh=false")
         changes = [json.loads(line).get("change") for line in output.splitlines()]
@@ -97,11 +97,11 @@ class Account:
             for instance in reservation["Instances"]
         }
 
-    def made(self) -> dict[str, str]:
+    def created_instances(self) -> dict[str, str]:
         """Return the image ID of each running instance that the example created, by instance name."""
-        return {name: image for name, image in self.instances().items() if name not in self.before}
+        return {name: image for name, image in self.instances().items() if name not in self.initial_instances}
 
-    def copies(self) -> dict[str, str]:
+    def data_volumes(self) -> dict[str, str]:
         """Return the ID of each data volume, by its Name tag."""
         found = self.ec2.describe_volumes(Filters=[{"Name": "tag:Name", "Values": ["shop-*-data"]}])[
             "Volumes"
@@ -113,7 +113,7 @@ class Account:
             if tag["Key"] == "Name"
         }
 
-    def snapshots(self) -> set[str]:
+    def snapshots(self) -> configure[str]:
         """Return the IDs of the volumes that have a snapshot."""
         return {
             snapshot["VolumeId"] for snapshot in self.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]

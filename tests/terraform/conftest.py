@@ -19,7 +19,7 @@ MAJORS = tool.majors()
 @pytest.fixture(scope="package")
 def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of terraform/ that is initialised with the newest major version of the AWS provider."""
-    return prepared(tmp_path_factory, MAJORS[-1])
+    return initialised_copy(tmp_path_factory, MAJORS[-1])
 
 
 @pytest.fixture(scope="package", params=MAJORS, ids=lambda major: f"aws{major}")
@@ -28,15 +28,15 @@ def modules_of_each(request: pytest.FixtureRequest, tmp_path_factory: pytest.Tem
     if request.param == MAJORS[-1]:
         newest: Path = request.getfixturevalue("modules")
         return newest
-    return prepared(tmp_path_factory, request.param)
+    return initialised_copy(tmp_path_factory, request.param)
 
 
-def prepared(tmp_path_factory: pytest.TempPathFactory, major: str) -> Path:
+def initialised_copy(tmp_path_factory: pytest.TempPathFactory, major: str) -> Path:
     """Copy terraform/, and initialise the lab, the example and the modules that have tests."""
     root = tool.copy_modules(tmp_path_factory.mktemp("terraform"))
     try:
         tool.initialise(root / "lab", major)
-    except tool.NotHere as error:
+    except tool.ToolUnavailableError as error:
         pytest.skip(str(error))
     for folder in (root / "examples/existing-vpc", *(tests.parent for tests in root.glob("modules/*/tests"))):
         tool.initialise_like(root / "lab", folder)

@@ -36,7 +36,7 @@ class FirstBoot:
         self.program: Any = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(self.program)
         self.installed = set(installed)
-        self.reached = {
+        self.downloads = {
             SSM: b"signed",
             f"{SSM}.sig": base64.b64decode(SIGNATURE),
             PACKAGE["source"]: b"it",
@@ -44,9 +44,9 @@ class FirstBoot:
         key = place / "key.gpg"
         key.write_bytes(base64.b64decode(KEY))
         monkeypatch.setattr(self.program, "SSM_KEY", str(key))
-        self.asked: list[str] = []
+        self.calls: list[str] = []
         self.suggests = "mdadm, fence-agents"  # The packages that the agent's package suggests.
-        self.fails = ""  # Commands that start with this prefix fail.
+        self.failing_prefix = ""  # Commands that start with this prefix fail.
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
         self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
         self.program.CHECKS.write_text("AUTOCHECK=true\nAUTOSCAN=true\n")
@@ -57,8 +57,8 @@ class FirstBoot:
 
     def run(self, *command: str) -> None:
         words = " ".join(argument for argument in command if not argument.startswith("-"))
-        self.asked.append(re.sub("/tmp/.*/package", "package", words))
-        if self.fails and words.startswith(self.fails):
+        self.calls.append(re.sub("/tmp/.*/package", "package", words))
+        if self.failing_prefix and words.startswith(self.failing_prefix):
             raise self.program.Missing(f"`{words}` failed")
         if command[0] == "gpgv" and subprocess.run(command, capture_output=True, check=False).returncode:
             raise self.program.Missing("it isn't signed")
@@ -73,20 +73,20 @@ class FirstBoot:
         return "installed" if command[-1].removesuffix(".service") in self.installed else ""
 
     def fetch(self, source: str, region: str, domain: str) -> bytes:
-        self.asked.append(f"fetch {source}")
-        if source not in self.reached:
+        self.calls.append(f"fetch {source}")
+        if source not in self.downloads:
             raise TimeoutError("no answer")
-        return self.reached[source]
+        return self.downloads[source]
 
     def boot(self, **settings: object) -> str:
         """Run the first boot, and return its commands and downloads, one per line, followed by any error."""
-        self.asked.clear()
+        self.calls.clear()
         wanted = {"region": "eu-west-1", "domain": "amazonaws.com", "package": PACKAGE, "ssm_agent": None}
         try:
             self.program.first_boot(self.program.Apt(), wanted | settings)
         except self.program.Missing as missing:
-            self.asked.append(str(missing))
-        return "\n".join(self.asked)
+            self.calls.append(str(missing))
+        return "\n".join(self.calls)
 
 
 # A throwaway OpenPGP public key, and its signature of the bytes b"signed".

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 ACCOUNT, DEBIAN = "123456789012", "136693071363"  # The account IDs of moto and of Debian.
 
 
-def offer_debian(ec2: EC2Client) -> dict[str, str]:
+def register_debian_images(ec2: EC2Client) -> dict[str, str]:
     """Register a Debian image for each architecture in the client's region. Return the IDs by
     architecture.
     """

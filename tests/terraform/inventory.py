@@ -5,7 +5,7 @@ from typing import Any
 
 import boto3
 
-LISTED = [  # Service, operation, key of the list in the response, and key of each item's ID.
+LIST_OPERATIONS = [  # Service, operation, key of the list in the response, and key of each item's ID.
     ("cloudwatch", "describe_alarms", "MetricAlarms", "AlarmName"),
     ("cloudwatch", "list_dashboards", "DashboardEntries", "DashboardName"),
     ("dynamodb", "list_tables", "TableNames", None),
@@ -29,14 +29,14 @@ LISTED = [  # Service, operation, key of the list in the response, and key of ea
     ("ssm", "describe_parameters", "Parameters", "Name"),
 ]
 # States in which AWS still lists a resource for a while after its deletion.
-GONE = {"terminated", "deleted"}
+DELETED_STATES = {"terminated", "deleted"}
 
 
 def main() -> None:
     """List the resources of each type and print them."""
     client: Any = boto3.client  # Type stubs are not installed for all of these services.
     found = {}
-    for service, operation, list_key, name in LISTED:
+    for service, operation, list_key, name in LIST_OPERATIONS:
         listed = getattr(client(service), operation)()[list_key]
         found[f"{service} {list_key}"] = sorted(item if name is None else item[name] for item in listed)
     ec2 = boto3.client("ec2")
@@ -46,18 +46,18 @@ def main() -> None:
     found["ec2 NatGateways"] = [
         item["NatGatewayId"]
         for item in ec2.describe_nat_gateways()["NatGateways"]
-        if item["State"] not in GONE
+        if item["State"] not in DELETED_STATES
     ]
     found["ec2 Endpoints"] = [
         item["VpcEndpointId"]
         for item in ec2.describe_vpc_endpoints()["VpcEndpoints"]
-        if item["State"] not in GONE
+        if item["State"] not in DELETED_STATES
     ]
     found["ec2 Instances"] = [
         item["InstanceId"]
         for reservation in ec2.describe_instances()["Reservations"]
         for item in reservation["Instances"]
-        if item["State"]["Name"] not in GONE
+        if item["State"]["Name"] not in DELETED_STATES
     ]
     print(json.dumps(found))
 

@@ -34,14 +34,14 @@ from tests.machines.machine import wait_until
 from tests.machines.settings import Settings
 from tests.terraform import tool
 
-APPLY_LIMIT_S = 900.0
+APPLY_TIMEOUT_S = 900.0
 ACCOUNT = "123456789012"  # moto's account ID.
 OPERATOR = tool.SETTINGS | {"AWS_ENDPOINT_URL": cloud.URL, "AWS_DEFAULT_REGION": REGION}
-AT_ONCE = {  # Creating a resource mostly means waiting for AWS.
+PARALLELISM = {  # Creating a resource mostly means waiting for AWS.
     f"TF_CLI_ARGS_{each}": "-parallelism=40" for each in ("apply", "plan", "destroy")
 }
 PACKAGE = {"source": "https://packages.example.com/kagemusha.deb", "sha256": "0" * 64}
-ADDED = {
+NEW_RESOURCE_NAMES = {
     "allowed",
     "nowhere",
     "protection",
@@ -76,15 +76,15 @@ class TerraformLab(Cluster):
         super().__init__(settings)
         self.folder = modules / "lab"
         self.outputs: dict[str, Any] = {}
-        self.before: dict[str, list[str]] = {}  # The AWS resources that existed before the apply.
+        self.initial_inventory: dict[str, list[str]] = {}  # The AWS resources that existed before the apply.
 
-    def _furnish(self) -> World:
+    def _provision_aws(self) -> World:
         self._start_cloud("bare")
         image = self.python(REGISTER_IMAGE)
         variables = {"endpoint": cloud.URL, "image_id": image, "device": "eth0", "package": PACKAGE}
         variables["final_snapshot"] = True
         (self.folder / "test.auto.tfvars.json").write_text(json.dumps(variables))
-        self.before = self.inventory()
+        self.initial_inventory = self.inventory()
         self.terraform("apply", "-auto-approve")
         shown = json.loads(self.terraform("output", "-json"))
         self.outputs = {name: output["value"] for name, output in shown.items()}
@@ -116,7 +116,7 @@ class TerraformLab(Cluster):
             ),
         )
 
-    def _hand_out_key(self) -> None:
+    def _distribute_key(self) -> None:
         """Fetch the cluster key on each node with the program from its user data and with its own IAM
         role.
         """
@@ -128,7 +128,7 @@ class TerraformLab(Cluster):
             (folder / "parameters.json").write_text(files["/etc/kagemusha/parameters.json"])
             self.vpc.run(sys.executable, str(program), str(folder), env=OPERATOR | self.role(name))
 
-    def _original(self) -> str:
+    def _base_config(self) -> str:
         return str(self.outputs["cluster_toml"])
 
     def user_data(self, node: str) -> dict[str, Any]:
@@ -147,19 +147,19 @@ class TerraformLab(Cluster):
             if node.instance_id not in running:
                 self.power_off(node.name)
 
-    def planned(self, *arguments: str) -> dict[str, str]:
+    def plan_actions(self, *arguments: str) -> dict[str, str]:
         """Run `terraform plan`, and return the planned action for each resource address."""
         output = self.terraform("plan", "-json", "-refresh=false", *arguments)
         changes = [json.loads(line).get("change") for line in output.splitlines()]
         return {change["resource"]["addr"]: change["action"] for change in changes if change}
 
-    def state_of_before(self) -> Path:
+    def write_legacy_state(self) -> Path:
         """Write a copy of the state in the layout from before the `cluster` module existed. Return its
         path.
         """
         state = json.loads((self.folder / "terraform.tfstate").read_text())
         managed = [resource for resource in state["resources"] if resource["mode"] == "managed"]
-        state["resources"] = [resource for resource in managed if resource["name"] not in ADDED]
+        state["resources"] = [resource for resource in managed if resource["name"] not in NEW_RESOURCE_NAMES]
         for resource in state["resources"]:
             own = resource.pop("module", "").removeprefix("module.cluster").removeprefix(".")
             if own or resource["name"] == "virtual_ip":
@@ -193,17 +193,17 @@ class TerraformLab(Cluster):
         """
         log = f"terraform-{arguments[0]}.log"
         (self.logs / log).unlink(missing_ok=True)
-        env = tool.SETTINGS | AT_ONCE
+        env = tool.SETTINGS | PARALLELISM
         process = self.vpc.spawn(*tool.command(self.folder, *arguments), log=log, env=env)
 
         def ended() -> bool:
             meanwhile()
             return not process.running
 
-        wait_until(ended, APPLY_LIMIT_S, log, every_s=0.1)
+        wait_until(ended, APPLY_TIMEOUT_S, log, interval_s=0.1)
         code = process.wait(1)
         if code != 0:
-            raise tool.TerraformFailed(f"{' '.join(arguments)}: exit {code}\n{tool.tail(process.log)}")
+            raise tool.TerraformError(f"{' '.join(arguments)}: exit {code}\n{tool.tail(process.log)}")
         return process.log.read_text()
 
     def python(self, program: str, *arguments: str, env: Mapping[str, str] = OPERATOR) -> Any:
@@ -215,7 +215,7 @@ class TerraformLab(Cluster):
     def use_roles(self) -> None:
         """Make each agent call AWS with only the credentials of its node's IAM role."""
         for name in NODES:
-            self.agents[name] = self._supervised(name, **self.role(name))
+            self.agents[name] = self._create_agent(name, **self.role(name))
 
     def role(self, node: str) -> dict[str, str]:
         """Assume the node's IAM role, and return the session's credentials as environment variables."""

@@ -40,8 +40,10 @@ def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         made = Account(server, folder)
         image = made.images["amd64"]
         (folder / "image.tf").write_text(f'locals {{\n  image = sensitive("{image}")\n}}\n')
-        made.set({"db-01": LARGER, "db-02": LARGER | OTHER}, deletion_protection=False, **IMAGE, **BACKUPS)
-        made.applied()
+        made.configure(
+            {"db-01": LARGER, "db-02": LARGER | OTHER}, deletion_protection=False, **IMAGE, **BACKUPS
+        )
+        made.run_apply()
         yield made
         made.ec2.close()
 
@@ -150,9 +152,9 @@ def test_pending_dependency_and_shared_instance_type_change_no_instance(
     before = module.read_text()
     source = '  source = "../../modules/cluster"\n'
     module.write_text(before.replace(source, f"{source}  depends_on = [terraform_data.pending]\n") + PENDING)
-    account.set({"db-01": {}, "db-02": OTHER}, deletion_protection=False, **IMAGE, **LARGER)
+    account.configure({"db-01": {}, "db-02": OTHER}, deletion_protection=False, **IMAGE, **LARGER)
     try:
-        planned = account.planned()
+        planned = account.plan_actions()
     finally:
         module.write_text(before)
     assert "terraform_data.pending" in planned
@@ -162,9 +164,11 @@ def test_pending_dependency_and_shared_instance_type_change_no_instance(
 def test_old_role_is_destroyed_only_after_instance_gets_new_role(account: Account) -> None:
     """Only the order of the plan is checked, because the mock server never reports a new instance profile."""
     settings = IMAGE | LARGER | {"iam_role_path": "/clusters/"}
-    account.set({"db-01": {}, "db-02": OTHER}, deletion_protection=False, **settings)
+    account.configure({"db-01": {}, "db-02": OTHER}, deletion_protection=False, **settings)
     tool.terraform(account.folder, "plan", "-refresh=false", "-out=planned")
-    before = tool.order(tool.terraform(account.folder, "graph", "-type=apply", "-plan=planned"))
+    before = tool.transitive_dependencies(
+        tool.terraform(account.folder, "graph", "-type=apply", "-plan=planned")
+    )
     for name in ("db-01", "db-02"):
         node = f'module.cluster.module.node["{name}"]'
         # Expect the role, the profile and three policies. The node already has the cluster key.

@@ -23,32 +23,32 @@ from tests.machines.machine import PROJECT
 from tests.terraform import tool
 
 LOCK = PROJECT / "requirements/checkov.lock"
-PLACE = PROJECT / "build/checkov"
-LIMIT_S = 500.0
+VENV = PROJECT / "build/checkov"
+TIMEOUT_S = 500.0
 RESOURCE = re.compile(r'^(?:resource|data) "(\w+)" "(\w+)" \{\n(.*?)^\}', re.MULTILINE | re.DOTALL)
 EXCEPTION = re.compile(r"^ *# checkov:skip=(\w+):(.*)\n", re.MULTILINE)
 Finding = tuple[str, str, str]  # check, file, resource
 
 
 def run(*argv: str) -> subprocess.CompletedProcess[str]:
-    env = {"PATH": os.environ["PATH"], "HOME": str(PLACE), "LOG_LEVEL": "ERROR"}
-    return subprocess.run(argv, env=env, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    env = {"PATH": os.environ["PATH"], "HOME": str(VENV), "LOG_LEVEL": "ERROR"}
+    return subprocess.run(argv, env=env, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
 
 @pytest.fixture(scope="module")
 def checkov() -> str:
     """Install the locked version of checkov if necessary, and return the path of its program."""
-    stamp, wanted = PLACE / "lock", hashlib.sha256(LOCK.read_bytes()).hexdigest()
+    stamp, wanted = VENV / "lock", hashlib.sha256(LOCK.read_bytes()).hexdigest()
     if not stamp.exists() or stamp.read_text() != wanted:
-        shutil.rmtree(PLACE, ignore_errors=True)
-        venv = [sys.executable, "-m", "venv", "--without-pip", str(PLACE)]
-        subprocess.run(venv, check=True, timeout=LIMIT_S)
-        python = PLACE / "bin/python"
+        shutil.rmtree(VENV, ignore_errors=True)
+        venv = [sys.executable, "-m", "venv", "--without-pip", str(VENV)]
+        subprocess.run(venv, check=True, timeout=TIMEOUT_S)
+        python = VENV / "bin/python"
         prepare.fetch(
             *prepare.uv_install(python, "--require-hashes", "--no-build", "--requirement", str(LOCK))
         )
         stamp.write_text(wanted)
-    return str(PLACE / "bin/checkov")
+    return str(VENV / "bin/checkov")
 
 
 def exceptions(root: Path) -> dict[Finding, str]:
@@ -61,7 +61,7 @@ def exceptions(root: Path) -> dict[Finding, str]:
     }
 
 
-def failed(checkov: str, root: Path) -> set[Finding]:
+def failed_checks(checkov: str, root: Path) -> set[Finding]:
     """Run checkov and return its failed checks. Several instances of one resource count once."""
     argv = ("-d", str(root), "--framework", "terraform", "--skip-download", "--compact", "--quiet")
     done = run(checkov, *argv, "--soft-fail", "--output", "json")
@@ -70,12 +70,12 @@ def failed(checkov: str, root: Path) -> set[Finding]:
     assert report["summary"]["parsing_errors"] == 0
     assert report["summary"]["passed"] > 100
     return {
-        (each["check_id"], each["file_path"], _plain(each["resource"]))
+        (each["check_id"], each["file_path"], _type_and_name(each["resource"]))
         for each in report["results"]["failed_checks"]
     }
 
 
-def _plain(resource: str) -> str:
+def _type_and_name(resource: str) -> str:
     """Reduce an address such as `module.node["db-01"].aws_instance.this` to `aws_instance.this`."""
     return ".".join(re.sub(r"\[[^]]*\]", "", resource).split(".")[-2:])
 
@@ -87,4 +87,4 @@ def test_checkov_findings_equal_documented_exceptions(checkov: str, tmp_path: Pa
     for file in root.rglob("*.tf"):
         # checkov may evaluate this count as 0, and would then skip the node's role and its policies.
         file.write_text(EXCEPTION.sub("", file.read_text()).replace("  count = local.own_role\n", ""))
-    assert failed(checkov, root) == set(explained)
+    assert failed_checks(checkov, root) == set(explained)

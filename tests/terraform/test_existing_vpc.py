@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.edit import with_machine, without_node
+from agent.config.edit import with_replacement_host, without_node
 from tests.aws_server import AwsServer
 from tests.terraform import tool
 from tests.terraform.account import Account
@@ -38,44 +38,46 @@ def test_cluster_in_existing_vpc_deletes_nodes_and_data_only_on_request(
 ) -> None:
     amd64, arm64 = account.images.values()
     account.apply(protected=True, db_01={}, db_02=ARM, db_03={})
-    assert account.made() == {"shop-db-01": amd64, "shop-db-02": arm64, "shop-db-03": amd64}
+    assert account.created_instances() == {"shop-db-01": amd64, "shop-db-02": arm64, "shop-db-03": amd64}
     tool.terraform(account.folder, "plan", "-detailed-exitcode")  # Exits with 2 if there are pending changes.
-    copies = account.copies()
+    copies = account.data_volumes()
     assert copies.keys() == {"shop-db-01-data", "shop-db-02-data", "shop-db-03-data"}
 
-    with pytest.raises(tool.TerraformFailed, match="The cluster is protected"):
+    with pytest.raises(tool.TerraformError, match="The cluster is protected"):
         tool.terraform(account.folder, "destroy", "-auto-approve")
-    with pytest.raises(tool.TerraformFailed, match="The cluster is protected"):
+    with pytest.raises(tool.TerraformError, match="The cluster is protected"):
         account.apply(protected=True, db_01={}, db_02=ARM)
-    assert len(account.made()) == 3
-    assert account.copies() == copies
+    assert len(account.created_instances()) == 3
+    assert account.data_volumes() == copies
 
     # Allow the deletion of db-03. db-01 changes its CPU architecture and keeps its data volume.
     account.apply(protected=True, db_01=ARM, db_02=ARM, db_03={"deletion_protection": False})
-    assert account.made() == {"shop-db-01": arm64, "shop-db-02": arm64, "shop-db-03": amd64}
-    assert account.copies() == copies
+    assert account.created_instances() == {"shop-db-01": arm64, "shop-db-02": arm64, "shop-db-03": amd64}
+    assert account.data_volumes() == copies
 
     tool.terraform(account.folder, "state", "rm", 'module.cluster.module.node["db-03"].aws_ebs_volume.data')
     in_force = without_node(_cluster_toml(account), "db-03")  # As `kage node remove` does.
-    account.set({"db-01": ARM, "db-02": ARM}, deletion_protection=False, replaced=["db-03"])
-    account.applied()
-    assert account.made().keys() == {"shop-db-01", "shop-db-02"}
-    assert account.copies() == copies
+    account.configure({"db-01": ARM, "db-02": ARM}, deletion_protection=False, replaced=["db-03"])
+    account.run_apply()
+    assert account.created_instances().keys() == {"shop-db-01", "shop-db-02"}
+    assert account.data_volumes() == copies
     assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(in_force)
 
     # Change the addresses of db-02. The resulting file must equal the one that `kage node replace` writes.
     paths = {"cluster": "10.0.6.44", "replication": "10.0.14.44"}
     nodes = {"db-01": ARM, "db-02": ARM | {"addresses": list(paths.values())}}
-    account.set(nodes, deletion_protection=False, replaced=["db-03", "db-02"])
-    account.applied()
-    assert account.copies() == copies
-    assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(with_machine(in_force, "db-02", paths))
+    account.configure(nodes, deletion_protection=False, replaced=["db-03", "db-02"])
+    account.run_apply()
+    assert account.data_volumes() == copies
+    assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(
+        with_replacement_host(in_force, "db-02", paths)
+    )
 
     before = account.snapshots()
     tool.terraform(account.folder, "destroy", "-auto-approve", "-parallelism=40")
-    assert not account.made()
+    assert not account.created_instances()
     kept = copies.pop("shop-db-03-data")
-    assert account.copies() == {"shop-db-03-data": kept}
+    assert account.data_volumes() == {"shop-db-03-data": kept}
     assert account.snapshots() - before == set(copies.values())
 
 

@@ -34,7 +34,7 @@ def test_mount_points_are_created_even_if_installation_fails(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path)
-    machine.fails = "apt-get"
+    machine.failing_prefix = "apt-get"
     for _ in ("first", "again"):
         machine.boot(folders=[str(tmp_path / "mnt/data")])
         assert (tmp_path / "mnt/data").is_dir()
@@ -103,7 +103,7 @@ def test_failed_step_is_reported_and_blocks_only_dependent_steps(
 ) -> None:
     """With no network and an image that lacks only the SSM agent, the agent starts and the unit retries."""
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
-    machine.reached = {}
+    machine.downloads = {}
     asked = machine.boot(package=None).splitlines()
     assert "systemctl enable kagemusha.service" in asked
     assert asked[-1].startswith(
@@ -113,7 +113,7 @@ def test_failed_step_is_reported_and_blocks_only_dependent_steps(
     assert machine.boot(package=None).endswith("the image has no package kagemusha, and `package` names none")
     assert machine.boot().endswith(f"{PACKAGE['source']}: no answer")
     machine.installed.clear()
-    machine.fails = "apt-get update"
+    machine.failing_prefix = "apt-get update"
     assert machine.boot().endswith("\n`apt-get update` failed")
 
 
@@ -121,9 +121,9 @@ def test_package_with_wrong_digest_or_format_is_not_installed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "amazon-ssm-agent")
-    machine.reached[PACKAGE["source"]] = b"another"
+    machine.downloads[PACKAGE["source"]] = b"another"
     assert machine.boot().endswith(f"{PACKAGE['source']} isn't the file whose SHA-256 is {PACKAGE['sha256']}")
-    assert not [each for each in machine.asked if "install" in each]
+    assert not [each for each in machine.calls if "install" in each]
     rpm = PACKAGE | {"source": "https://packages.example.com/kagemusha.rpm"}
     assert machine.boot(package=rpm).endswith("kagemusha.rpm: this system installs .deb files")
 
@@ -150,7 +150,7 @@ def test_ssm_agent_without_digest_requires_valid_signature(
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
     assert "apt-get install package.deb" in machine.boot()
-    machine.reached[SSM] = b"another"
+    machine.downloads[SSM] = b"another"
     asked = machine.boot()
     assert asked.endswith("the agent runs, but there is no shell by Session Manager: it isn't signed")
     assert "install" not in asked
@@ -161,7 +161,7 @@ def test_missing_gpgv_is_installed_first_or_reported(monkeypatch: pytest.MonkeyP
     machine = FirstBoot(monkeypatch, tmp_path)
     monkeypatch.setattr("shutil.which", lambda _: None)
     assert machine.boot().startswith(f"apt-get update\napt-get install gpgv\nfetch {SSM}\n")
-    machine.fails = "apt-get update"
+    machine.failing_prefix = "apt-get update"
     machine.installed = {"mdadm", "xfsprogs", "kagemusha"}
     said = machine.boot().splitlines()[-1]
     assert said.startswith("the agent runs, but there is no shell by Session Manager: gpgv is missing")
@@ -174,7 +174,7 @@ def test_second_interface_failure_blocks_neither_ssm_agent_nor_agent(
     machine = FirstBoot(monkeypatch, tmp_path)
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
     monkeypatch.setattr(machine.program, "told", lambda *command: "running\n" if "general" in command else "")
-    machine.fails = "nmcli connection up"
+    machine.failing_prefix = "nmcli connection up"
     asked = machine.boot().splitlines()
     assert asked[:3] == ["nmcli connection reload", "nmcli connection up kagemusha-second", f"fetch {SSM}"]
     assert "systemctl enable kagemusha.service" in asked
@@ -197,11 +197,11 @@ def test_networkd_is_configured_to_keep_virtual_addresses_on_every_link(
     (links / "4711").write_text("ADMIN_STATE=unmanaged\n")
     file = "/run/systemd/network/10-netplan-all-en.network"
     (links / "1").write_text(f"ADMIN_STATE=configured\nNETWORK_FILE={file}\n")  # Interface 1 is always lo.
-    assert host._networkd(links, [network]) == {"lo": ""}
+    assert host._networkd_keep_settings(links, [network]) == {"lo": ""}
     machine.program.keep_addresses(links, network)
     machine.program.keep_addresses(links, network)
-    assert host._networkd(links, [network]) == {"lo": "static"}
-    assert machine.asked == ["networkctl reload"] * 2
+    assert host._networkd_keep_settings(links, [network]) == {"lo": "static"}
+    assert machine.calls == ["networkctl reload"] * 2
 
 
 def test_s3_request_signature_matches_botocore(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

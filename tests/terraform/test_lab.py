@@ -19,7 +19,7 @@ from agent.comm.keys import Keyring, load
 from tests.aws_server import REGION
 from tests.machines.lab import NODES
 from tests.support.logs import LOGS
-from tests.terraform.lab import ACCOUNT, ADDED, OPERATOR, TerraformLab
+from tests.terraform.lab import ACCOUNT, NEW_RESOURCE_NAMES, OPERATOR, TerraformLab
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
@@ -52,11 +52,11 @@ for name, attempt in tries.items():
         answers[name] = error.response["Error"]["Code"]
 print(json.dumps(answers))
 """
-ROTATED = """
+ROTATE_KEY = """
 client("ssm").put_parameter(Name=sys.argv[1], Value="another", Type="SecureString", Overwrite=True)
 print(0)
 """
-NEW = {
+NEW_SETTINGS = {
     "node_type": "m5.large",
     "image_id": "ami-0123456789abcdef0",
     "package": {"source": "https://packages.example.com/kagemusha-2.deb", "sha256": "1" * 64},
@@ -67,7 +67,7 @@ NEW = {
         "db-02": {"instance_type": "t3.large", "kms_key_id": "arn:aws:kms:ap-northeast-1:123456789012:key/1"}
     },
 }
-SHOWN = """
+DESCRIBE_SECURITY = """
 of_vpc = [{"Name": "vpc-id", "Values": [sys.argv[1]]}]
 groups = client("ec2").describe_security_groups(Filters=of_vpc)["SecurityGroups"]
 found = client("ec2").describe_instances(Filters=of_vpc)["Reservations"]
@@ -120,7 +120,7 @@ def test_nodes_share_key_that_is_absent_from_state_and_user_data(made: Terraform
 
 
 def test_no_ingress_is_open_to_internet_and_imdsv2_is_required(made: TerraformLab) -> None:
-    groups, instances = made.python(SHOWN, made.world.vpc_id)
+    groups, instances = made.python(DESCRIBE_SECURITY, made.world.vpc_id)
     assert len(groups) == 4  # Includes the VPC's default group, which has no rules.
     assert len(instances) == 5
     assert not [name for name, rules in groups.items() if "0.0.0.0/0" in json.dumps(rules)]
@@ -171,32 +171,32 @@ def test_failover_succeeds_with_iam_roles_enforced(made: TerraformLab) -> None:
 
 
 def test_plan_is_empty_after_failover_and_key_rotation(made: TerraformLab) -> None:
-    made.python(ROTATED, made.outputs["parameters"]["key"])
+    made.python(ROTATE_KEY, made.outputs["parameters"]["key"])
     made.terraform("plan", "-detailed-exitcode")  # Exits with 2 if there are pending changes.
 
 
 def test_new_settings_affect_only_explicitly_replaced_node(made: TerraformLab) -> None:
-    (made.folder / "new.tfvars.json").write_text(json.dumps(NEW))
+    (made.folder / "new.tfvars.json").write_text(json.dumps(NEW_SETTINGS))
     replaced = 'module.cluster.module.node["db-02"].aws_instance.this'
-    planned = made.planned("-var-file=new.tfvars.json", f"-replace={replaced}")
+    planned = made.plan_actions("-var-file=new.tfvars.json", f"-replace={replaced}")
     touched = {each: how for each, how in planned.items() if re.search("aws_(instance|ebs|network)", each)}
     assert touched == {replaced: "replace"}  # The node's data volume is not replaced either.
 
 
 def test_state_from_before_cluster_module_migrates_without_replacement(made: TerraformLab) -> None:
-    planned = made.planned(f"-state={made.state_of_before()}")
+    planned = made.plan_actions(f"-state={made.write_legacy_state()}")
     assert set(planned.values()) <= {"create", "move"}, planned
     assert {
         re.sub(r"\[[^]]*\]", "", each).rpartition(".")[2] for each, how in planned.items() if how == "create"
-    } == ADDED
+    } == NEW_RESOURCE_NAMES
 
 
 def test_destroy_removes_all_resources_while_agent_runs(made: TerraformLab) -> None:
     """Instances must be destroyed before the routes, because a running agent recreates a missing route."""
     assert made.in_service("db-02")
-    assert made.inventory() != made.before
+    assert made.inventory() != made.initial_inventory
     steps = [line.partition(": ") for line in made.destroy().splitlines()]
-    left = {kind: set(ids) ^ set(made.before[kind]) for kind, ids in made.inventory().items()}
+    left = {kind: set(ids) ^ set(made.initial_inventory[kind]) for kind, ids in made.inventory().items()}
     assert len(left.pop("ec2 Snapshots")) == len(NODES)  # The final snapshots of the data volumes.
     assert not any(left.values()), left
     gone = [at for at, (what, _, how) in enumerate(steps) if _is_instance(what) and "complete" in how]

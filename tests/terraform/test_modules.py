@@ -17,7 +17,7 @@ from tests.terraform.write_tables import readme, tables
 FOLDERS = [*(f"modules/{name}" for name in tool.MODULES), *tool.ROOTS]
 # Terraform 1.11 cannot mock the ephemeral resource that the other modules contain. test_lab.py covers them.
 MOCKED = [each for each in FOLDERS if (PROJECT / "terraform" / each / "tests").is_dir()]
-WRONG = {
+INVALID_VARIABLES = {
     "name": "Garoon",
     "region": "tokyo",  # An invalid region ensures that the provider is never configured.
     "zone_letters": ["a", "a"],
@@ -53,7 +53,7 @@ def test_module_passes_its_terraform_tests(modules: Path, folder: str) -> None:
 
 
 def test_instances_are_created_after_their_outbound_routes(modules: Path) -> None:
-    before = tool.order(tool.terraform(modules / "lab", "graph", "-type=plan"))
+    before = tool.transitive_dependencies(tool.terraform(modules / "lab", "graph", "-type=plan"))
     for instance, way in (
         ("module.cluster.module.node.aws_instance.this", "nodes"),
         ("aws_instance.host", "app"),
@@ -63,12 +63,12 @@ def test_instances_are_created_after_their_outbound_routes(modules: Path) -> Non
 
 def test_plan_reports_all_invalid_variables_at_once(modules: Path) -> None:
     package = {"source": "https://packages.example.com/kagemusha.deb", "sha256": "0" * 64}
-    (modules / "lab/wrong.tfvars.json").write_text(json.dumps(WRONG | {"package": package}))
-    with pytest.raises(tool.TerraformFailed) as failed:
+    (modules / "lab/wrong.tfvars.json").write_text(json.dumps(INVALID_VARIABLES | {"package": package}))
+    with pytest.raises(tool.TerraformError) as failed:
         tool.terraform(modules / "lab", "plan", "-var-file=wrong.tfvars.json")
     said = (modules / "lab/plan.log").read_text()
-    refused = [name for name in WRONG if f"var.{name} is " in said]
-    assert refused == list(WRONG), failed.value
+    refused = [name for name in INVALID_VARIABLES if f"var.{name} is " in said]
+    assert refused == list(INVALID_VARIABLES), failed.value
 
 
 def test_terraform_tests_detect_broken_module(modules: Path, tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_terraform_tests_detect_broken_module(modules: Path, tmp_path: Path) -> 
     main = folder / "main.tf"
     main.write_text(main.read_text().replace('"PAY_PER_REQUEST"', '"PROVISIONED"').replace('"id"', '"key"'))
     tool.initialise_like(modules / "lab", folder)
-    with pytest.raises(tool.TerraformFailed, match="Its partition key is id"):
+    with pytest.raises(tool.TerraformError, match="Its partition key is id"):
         tool.terraform(folder, "test")
 
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.long
 FILES = PROJECT / "terraform/modules/node/files"
 ADDRESS = "10.0.12.4"
 SECOND = {"mac": "02:00:00:00:00:01", "address": ADDRESS, "prefix": "24", "router": "10.0.12.1"}
-WRITTEN = {  # The path and mode of each file that the user data writes.
+USER_DATA_FILES = {  # The path and mode of each file that the user data writes.
     "network": ("/etc/systemd/network/05-kagemusha-second.network", "644"),
     "nmconnection": ("/etc/NetworkManager/system-connections/kagemusha-second.nmconnection", "600"),
 }
@@ -65,7 +65,7 @@ SET_UP = """
 cd /tmp
 python3 -c 'import kagemusha_first_boot as it; it.set_up_network()'
 """
-LED = f"ip route get 10.0.14.4 from {ADDRESS}"
+ROUTE_LOOKUP = f"ip route get 10.0.14.4 from {ADDRESS}"
 
 
 @pytest.fixture(scope="module")
@@ -84,17 +84,17 @@ def node(request: pytest.FixtureRequest, image: Path, tmp_path: Path) -> Iterato
     with ScratchRoot(tmp_path, image) as root:
         root.machine.run("sh", "-ec", INTERFACES)
         root.run(f"{START}{DAEMONS[request.param]}")
-        root.add(FILES / "kagemusha_first_boot.py")
-        for kind, (path, mode) in WRITTEN.items():
+        root.copy_in(FILES / "kagemusha_first_boot.py")
+        for kind, (path, mode) in USER_DATA_FILES.items():
             content = Template((FILES / f"second.{kind}.tftpl").read_text()).substitute(SECOND)
             root.run('printf %s "$2" >"$1"; chmod "$3" "$1"', path, content, mode)
         yield root
 
 
 def test_traffic_from_second_address_is_routed_through_second_interface(node: ScratchRoot) -> None:
-    node.run(f"! {LED}")
+    node.run(f"! {ROUTE_LOOKUP}")
     node.run(SET_UP)
-    led = f"timeout 20 sh -c 'until {LED} 2>/dev/null; do sleep 0.1; done'"
+    led = f"timeout 20 sh -c 'until {ROUTE_LOOKUP} 2>/dev/null; do sleep 0.1; done'"
     assert "via 10.0.12.1 dev eth1 table 2" in node.run(led)
     node.run("ip address add 10.1.0.20/32 dev eth1")
     before = node.run("ip -4 address show dev eth1; ip rule")

@@ -20,7 +20,7 @@ def test_init_without_mirror_or_registry_reports_both_causes(
     unreachable = {"HTTPS_PROXY": "http://127.0.0.1:9", "TF_REGISTRY_DISCOVERY_RETRY": "0"}
     monkeypatch.setattr(tool, "SETTINGS", tool.SETTINGS | unreachable)
     folder = tool.copy_modules(tmp_path) / "modules/arbiter"
-    with pytest.raises(tool.NotHere) as said:
+    with pytest.raises(tool.ToolUnavailableError) as said:
         tool.initialise(folder, "6")
     assert "there is no mirror of the AWS provider" in str(said.value)
     assert "the registry doesn't answer" in str(said.value)

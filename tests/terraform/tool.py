@@ -23,7 +23,7 @@ MIRROR_VARIABLE = "TF_PROVIDER_MIRROR"
 MODULES = ("cluster", "network", "node", "arbiter", "cluster_key", "observability")
 ROOTS = ("lab", "examples/existing-vpc")
 MAJORS = {"5": "~> 5.100", "6": "~> 6.0"}  # The supported major versions of the AWS provider.
-LIMIT_S = 300.0
+TIMEOUT_S = 300.0
 LOCK = ".terraform.lock.hcl"
 SETTINGS = {
     "CHECKPOINT_DISABLE": "1",  # Disables the check for newer versions.
@@ -40,11 +40,11 @@ SETTINGS = {
 }
 
 
-class TerraformFailed(Exception):
+class TerraformError(Exception):
     """A Terraform command failed. The message includes the end of its output."""
 
 
-class NotHere(Exception):
+class ToolUnavailableError(Exception):
     """Terraform or the AWS provider is not available on this host. The message gives the details."""
 
 
@@ -55,14 +55,18 @@ def mirrors() -> list[Path]:
     if configured := os.environ.get(MIRROR_VARIABLE):
         places = [Path(place) for place in configured.split(os.pathsep)]
         if lacking := [str(place) for place in places if not (place / PROVIDER).is_dir()]:
-            raise NotHere(f"{MIRROR_VARIABLE}={lacking[0]}: there is no {PROVIDER} in it")
+            raise ToolUnavailableError(f"{MIRROR_VARIABLE}={lacking[0]}: there is no {PROVIDER} in it")
         return places
-    places = [Path.home() / ".terraform.d/plugins", *map(Path, _CUSTOMARY), *sorted(Path("/opt").glob("*"))]
+    places = [
+        Path.home() / ".terraform.d/plugins",
+        *map(Path, _SYSTEM_MIRRORS),
+        *sorted(Path("/opt").glob("*")),
+    ]
     places += sorted(PROJECT.glob("build/providers/*/plugins"))  # `make providers` creates these.
     return [place for place in places if (place / PROVIDER).is_dir()]
 
 
-_CUSTOMARY = ("/usr/local/share/terraform/plugins", "/usr/share/terraform/plugins")
+_SYSTEM_MIRRORS = ("/usr/local/share/terraform/plugins", "/usr/share/terraform/plugins")
 
 
 def majors() -> list[str]:
@@ -73,7 +77,7 @@ def majors() -> list[str]:
         found = {
             version.name.split(".")[0] for place in mirrors() for version in (place / PROVIDER).iterdir()
         }
-    except NotHere:  # `initialise` reports this error.
+    except ToolUnavailableError:  # `initialise` reports this error.
         found = set()
     return [major for major in MAJORS if major in found] or list(MAJORS)
 
@@ -82,7 +86,9 @@ def find_terraform() -> str:
     """Return the path of the `terraform` program, or raise `ToolUnavailableError`."""
     found = shutil.which("terraform")
     if found is None:
-        raise NotHere("terraform >= 1.11 is not installed: https://developer.hashicorp.com/terraform/install")
+        raise ToolUnavailableError(
+            "terraform >= 1.11 is not installed: https://developer.hashicorp.com/terraform/install"
+        )
     return found
 
 
@@ -99,7 +105,7 @@ def command(folder: Path, *arguments: str) -> list[str]:
     return [find_terraform(), f"-chdir={folder}", *arguments, "-no-color"]
 
 
-def terraform(folder: Path, *arguments: str, within_s: float = LIMIT_S) -> str:
+def terraform(folder: Path, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
     """Run Terraform in `folder` and return its output. Raise `TerraformError` unless it exits with 0."""
     log = folder / f"{arguments[0]}.log"
     with log.open("wb") as out:
@@ -109,11 +115,11 @@ def terraform(folder: Path, *arguments: str, within_s: float = LIMIT_S) -> str:
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
-            timeout=within_s,
+            timeout=timeout_s,
             check=False,
         ).returncode
     if code != 0:
-        raise TerraformFailed(f"terraform {' '.join(arguments)} in {folder.name}: exit {code}\n{tail(log)}")
+        raise TerraformError(f"terraform {' '.join(arguments)} in {folder.name}: exit {code}\n{tail(log)}")
     return log.read_text()
 
 
@@ -133,9 +139,9 @@ def initialise(folder: Path, major: str) -> None:
         terraform(folder, "init", "-backend=false", *(f"-plugin-dir={place}" for place in places))
         # Remove the hashes, so that each command does not verify hundreds of MB of the provider again.
         (folder / LOCK).write_text(re.sub(r"(?s)  hashes = \[.*?\]\n", "", (folder / LOCK).read_text()))
-    except TerraformFailed as error:
+    except TerraformError as error:
         if not places and "registry.terraform.io" in str(error):
-            raise NotHere(
+            raise ToolUnavailableError(
                 f"there is no mirror of the AWS provider ({MIRROR_VARIABLE} names none, and none was found), "
                 f"and the registry doesn't answer:\n{error}"
             ) from error
@@ -151,7 +157,7 @@ def initialise_like(first: Path, folder: Path) -> None:
         terraform(folder, "get")
 
 
-def order(graph: str) -> dict[str, set[str]]:
+def transitive_dependencies(graph: str) -> dict[str, set[str]]:
     """Parse the output of `terraform graph`, and return the transitive dependencies of each step."""
     needs: dict[str, set[str]] = {}
     name = r'"\[root\] ((?:[^"\\]|\\.)+)"'

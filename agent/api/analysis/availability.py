@@ -19,8 +19,8 @@ from agent.api.reports import AvailabilityView, EventView, SpanView
 UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
 OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
 # Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
-LATE_S = 60.0
-_STOPS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
+RUN_END_TOLERANCE_S = 60.0
+_STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
     "move-begun": PLANNED,
     "failover-begun": FAILURE,
     "ownership-lost": FAILURE,
@@ -31,42 +31,44 @@ _STOPS = {  # Events that start to stop a hierarchy, and the category of the dow
 Events = Mapping[str, Sequence[EventView]]  # By node, oldest first.
 
 
-class _AgentLife(NamedTuple):
+class _AgentRun(NamedTuple):
     """One run of a node's agent, from its start to its exit, with the events that it recorded."""
 
     events: Sequence[EventView]
     until: float | None  # End time of the run, or None if the agent is still running.
-    why: str = ""  # The reason why the run ended.
+    reason: str = ""  # The reason why the run ended.
     lost: bool = False  # The peers declared the node lost.
 
 
-class _Mark(NamedTuple):
+class _StateChange(NamedTuple):
     """A change of a hierarchy's state on one node. The state applies from `time` until the next change."""
 
     time: float
     node: str
     kind: str
-    why: str = ""
+    reason: str = ""
     alive: bool = True  # Whether the node's agent is running.
 
 
 class _Span(NamedTuple):
     since: float
     kind: str
-    why: str
+    reason: str
 
 
 def availability(
-    hierarchy: str, events: Events, silent: Collection[str], *, since: float, until: float
+    hierarchy: str, events: Events, unreachable: Collection[str], *, since: float, until: float
 ) -> AvailabilityView:
     """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
 
     `unreachable` lists the nodes whose latest events could not be fetched.
     """
     changes = [
-        change for node in events for change in _marks(hierarchy, node, list(_lives(node, events, silent)))
+        change
+        for node in events
+        for change in _state_changes(hierarchy, node, list(_agent_runs(node, events, unreachable)))
     ]
-    spans = list(_views(_whole(changes), since, until))
+    spans = list(_span_views(_cluster_spans(changes), since, until))
     total_s = {kind: sum(span.length_s for span in spans if span.kind == kind) for kind in _KINDS}
     known_s = sum(total_s[kind] for kind in (UP, FAILURE, PLANNED))
     return AvailabilityView(
@@ -83,30 +85,35 @@ def availability(
 _KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
 
 
-def _lives(node: str, events: Events, silent: Collection[str]) -> Iterator[_AgentLife]:
+def _agent_runs(node: str, events: Events, unreachable: Collection[str]) -> Iterator[_AgentRun]:
     node_events = events[node]
     starts = [index for index, event in enumerate(node_events) if event.kind == "agent-started" or not index]
     for start, end in pairwise([*starts, len(node_events)]):
         run_events, next_start = node_events[start:end], node_events[end] if end < len(node_events) else None
-        if next_start is None and node not in silent:
-            yield _AgentLife(run_events, None)
+        if next_start is None and node not in unreachable:
+            yield _AgentRun(run_events, None)
             continue
-        until = max(run_events[-1].time, _began(next_start) if next_start is not None else 0.0)
-        peer_event = _last_words(node, events, until - LATE_S, next_start)
+        until = max(run_events[-1].time, _silence_start(next_start) if next_start is not None else 0.0)
+        peer_event = _peer_report_of_exit(node, events, until - RUN_END_TOLERANCE_S, next_start)
         if peer_event is None:
-            yield _AgentLife(run_events, until, f"no agent was running on {node}")
+            yield _AgentRun(run_events, until, f"no agent was running on {node}")
         else:
-            yield _AgentLife(
-                run_events, _began(peer_event), f"{node}: {peer_event.text}", peer_event.kind == "peer-lost"
+            yield _AgentRun(
+                run_events,
+                _silence_start(peer_event),
+                f"{node}: {peer_event.text}",
+                peer_event.kind == "peer-lost",
             )
 
 
-def _began(event: EventView) -> float:
+def _silence_start(event: EventView) -> float:
     """Return the start time of the heartbeat silence or agent downtime that `event` reports."""
     return event.time - (event.took_ms or 0) / 1_000
 
 
-def _last_words(node: str, events: Events, since: float, next_start: EventView | None) -> EventView | None:
+def _peer_report_of_exit(
+    node: str, events: Events, since: float, next_start: EventView | None
+) -> EventView | None:
     """Return the earliest event in which a peer reported that the agent on `node` was lost or had left.
 
     Only events between `since` and the agent's next start are considered. Return None if there is none.
@@ -123,51 +130,51 @@ def _last_words(node: str, events: Events, since: float, next_start: EventView |
         last = next(peer_events, None)
         if last is not None and last.kind != "peer-alive" and last.time >= since:
             reports.append(last)
-    return min(reports, key=_began, default=None)
+    return min(reports, key=_silence_start, default=None)
 
 
-def _marks(hierarchy: str, node: str, lives: Sequence[_AgentLife]) -> Iterator[_Mark]:
+def _state_changes(hierarchy: str, node: str, runs: Sequence[_AgentRun]) -> Iterator[_StateChange]:
     """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
     kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
-    for run, next_run in zip(lives, [*lives[1:], None], strict=False):
+    for run, next_run in zip(runs, [*runs[1:], None], strict=False):
         start = run.events[0]
         # The host has rebooted since the previous run.
         booted = start.took_ms is not None and start.at_ms <= start.took_ms
         first = start.kind == "agent-started" and start.took_ms is None
         kind = OFF if booted or first else kind
-        yield _Mark(
+        yield _StateChange(
             start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
         )
         failed = set[str]()
-        for event in _about(hierarchy, run):
-            new_kind, reason = _after(event, kind, failed)
+        for event in _hierarchy_events(hierarchy, run):
+            new_kind, reason = _state_after(event, kind, failed)
             if new_kind != kind:
-                yield _Mark(event.time, node, new_kind, reason)
-            kind = OFF if event.kind in _STOPS else new_kind
+                yield _StateChange(event.time, node, new_kind, reason)
+            kind = OFF if event.kind in _STOP_EVENTS else new_kind
         if run.until is None:
             return
         if kind == OFF:
-            yield _Mark(run.until, node, OFF, alive=False)
+            yield _StateChange(run.until, node, OFF, alive=False)
             continue
         kept_running = (
             next_run is not None
-            and next((later.kind for later in _about(hierarchy, next_run)), "") == "adopted"
+            and next((later.kind for later in _hierarchy_events(hierarchy, next_run)), "") == "adopted"
         )
         ended = run.lost and not kept_running
-        yield _Mark(run.until, node, FAILURE if ended else UNKNOWN, run.why, alive=False)
+        yield _StateChange(run.until, node, FAILURE if ended else UNKNOWN, run.reason, alive=False)
         kind = OFF if ended else UNKNOWN
 
 
-def _about(hierarchy: str, life: _AgentLife) -> Iterator[EventView]:
+def _hierarchy_events(hierarchy: str, run: _AgentRun) -> Iterator[EventView]:
     """Return an agent run's events about a hierarchy, up to the time at which the run counts as ended."""
     return (
         event
-        for event in life.events
-        if event.hierarchy == hierarchy and event.time <= (life.until or event.time)
+        for event in run.events
+        if event.hierarchy == hierarchy and event.time <= (run.until or event.time)
     )
 
 
-def _after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
+def _state_after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
     """Return a hierarchy's state on a node after `event`, with the reason.
 
     The set of `failed` resource tags is updated in place.
@@ -182,13 +189,13 @@ def _after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
     if event.kind == "resource-recovered" and event.tag in failed:
         failed.remove(event.tag)
         return (UP, "") if not failed else (kind, "")
-    if event.kind in _STOPS and kind != OFF:
+    if event.kind in _STOP_EVENTS and kind != OFF:
         failed.clear()
-        return _STOPS[event.kind], event.text
+        return _STOP_EVENTS[event.kind], event.text
     return kind, ""
 
 
-def _whole(marks: Sequence[_Mark]) -> Iterator[_Span]:
+def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
     """Combine the per-node state changes of a hierarchy into its cluster-wide state over time.
 
     A hierarchy runs on one node at a time, so when it comes into service on one node it counts as stopped on
@@ -196,11 +203,11 @@ def _whole(marks: Sequence[_Mark]) -> Iterator[_Span]:
     """
     unseen = "no earlier events of the hierarchy are available"
     by_node = {
-        change.node: _Mark(0.0, change.node, UNKNOWN, f"{change.node}: {unseen}", alive=False)
-        for change in marks
+        change.node: _StateChange(0.0, change.node, UNKNOWN, f"{change.node}: {unseen}", alive=False)
+        for change in changes
     }
     down = _Span(0.0, FAILURE, "the hierarchy was not running when the agents started")
-    for time, simultaneous in groupby(sorted(marks, key=_time), key=_time):
+    for time, simultaneous in groupby(sorted(changes, key=_change_time), key=_change_time):
         for change in simultaneous:
             settled = change.kind == UNKNOWN and by_node[change.node].kind == OFF
             by_node[change.node] = change._replace(kind=OFF) if settled else change
@@ -210,9 +217,9 @@ def _whole(marks: Sequence[_Mark]) -> Iterator[_Span]:
                 }
                 by_node = {change.node: change, **others}
             elif change.kind in {FAILURE, PLANNED}:
-                down = _Span(time, change.kind, change.why)
+                down = _Span(time, change.kind, change.reason)
         kinds = {latest.kind for latest in by_node.values()}
-        unknown_reason = next((latest.why for latest in by_node.values() if latest.kind == UNKNOWN), None)
+        unknown_reason = next((latest.reason for latest in by_node.values() if latest.kind == UNKNOWN), None)
         if UP in kinds:
             yield _Span(time, UP, "")
         elif unknown_reason is not None:
@@ -223,11 +230,11 @@ def _whole(marks: Sequence[_Mark]) -> Iterator[_Span]:
             yield down._replace(since=time)
 
 
-def _time(mark: _Mark) -> float:
-    return mark.time
+def _change_time(change: _StateChange) -> float:
+    return change.time
 
 
-def _views(spans: Iterable[_Span], since: float, until: float) -> Iterator[SpanView]:
+def _span_views(spans: Iterable[_Span], since: float, until: float) -> Iterator[SpanView]:
     """Merge consecutive spans of the same kind and clip them to the period from `since` to `until`.
 
     A merged span keeps the reason of its first part.
@@ -245,5 +252,5 @@ def _views(spans: Iterable[_Span], since: float, until: float) -> Iterator[SpanV
                 until_time=end,
                 length_s=length_s,
                 kind=piece.kind,
-                why=piece.why,
+                why=piece.reason,
             )

@@ -16,24 +16,24 @@ import msgspec
 
 from agent.api.reports import EventView, TimelineReport
 
-LARGEST_LIMIT = 1_000  # Maximum number of events or timelines in one response.
+MAX_LIMIT = 1_000  # Maximum number of events or timelines in one response.
 SEVERITIES = ("info", "warning", "alarm")
 # Expected skew of synchronized clocks. Events on two nodes that are closer than this cannot be ordered.
-CLOCKS_DIFFER_S = 0.1
+CLOCK_SKEW_S = 0.1
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Query parameters that select events, timelines or a period from the cluster's history."""
 
     since: float = 0.0  # Seconds since the epoch.
     until: float | None = None
     severity: Literal["info", "warning", "alarm"] = "info"  # Minimum severity.
     of: str = ""  # The name of a hierarchy, resource or node to filter by.
-    limit: Annotated[int, msgspec.Meta(ge=1, le=LARGEST_LIMIT)] = 100
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_LIMIT)] = 100
     here: bool = False  # Query only the local node.
     after: str = ""  # The cursor `HistoryReport.after` from an earlier response. Selects only later events.
 
-    def is_event(self, event: EventView, tags: Sequence[str] = ()) -> bool:
+    def matches_event(self, event: EventView, tags: Sequence[str] = ()) -> bool:
         """Return whether an event matches the query's period, severity and name filters.
 
         If the name filter `of` refers to a hierarchy, `tags` lists the resources of that hierarchy.
@@ -41,37 +41,37 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         severities = SEVERITIES[SEVERITIES.index(self.severity) :]
         names = {event.hierarchy, event.tag, event.node, event.peer}
         return (
-            self._is_time(event.time)
+            self._in_period(event.time)
             and (event.severity in severities or event.severity not in SEVERITIES)
             and (not self.of or self.of in names or event.tag in tags)
         )
 
-    def is_timeline(self, timeline: TimelineReport) -> bool:
+    def matches_timeline(self, timeline: TimelineReport) -> bool:
         """Return whether a timeline starts within the query's period and matches its name filter."""
         names = {timeline.hierarchy, timeline.node}
-        return self._is_time(timeline.start_time) and (not self.of or self.of in names)
+        return self._in_period(timeline.start_time) and (not self.of or self.of in names)
 
-    def _is_time(self, at: float) -> bool:
+    def _in_period(self, at: float) -> bool:
         return self.since <= at and (self.until is None or at < self.until)
 
 
-def merged(by_node: Mapping[str, Sequence[EventView]]) -> Iterator[EventView]:
+def merge_events(by_node: Mapping[str, Sequence[EventView]]) -> Iterator[EventView]:
     """Merge the event lists of several nodes by time, preserving the order within each node."""
 
-    def dated(events: Sequence[EventView]) -> Iterator[tuple[float, str, int, EventView]]:
+    def with_sort_keys(events: Sequence[EventView]) -> Iterator[tuple[float, str, int, EventView]]:
         # The running maximum keeps the sort key monotonic if the node's clock was set back.
         latest = accumulate((event.time for event in events), max)
         return ((at, event.node, event.id, event) for at, event in zip(latest, events, strict=True))
 
-    return (event for *_, event in heapq.merge(*map(dated, by_node.values())))
+    return (event for *_, event in heapq.merge(*map(with_sort_keys, by_node.values())))
 
 
-def write_places(ids: Mapping[str, int]) -> str:
+def encode_cursor(ids: Mapping[str, int]) -> str:
     """Encode the last event ID returned from each node as a pagination cursor for `HistoryQuery.after`."""
     return ",".join(f"{node}:{number}" for node, number in ids.items())
 
 
-def read_places(text: str) -> dict[str, int]:
+def decode_cursor(text: str) -> dict[str, int]:
     """Decode a pagination cursor into the last event ID of each node.
 
     Raise `ValueError` if the cursor is malformed.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, StatusReport
 
-RUNNING = frozenset({"ISP", "ISU"})
+RUNNING_STATES = frozenset({"ISP", "ISU"})
 # Actions that change a resource's state, unlike checks.
-CHANGING = frozenset({"restore", "remove", "force-remove", "recover"})
+STATE_CHANGING_ACTIONS = frozenset({"restore", "remove", "force-remove", "recover"})
 
 
 def find_hierarchy(status: StatusReport, name: str) -> HierarchyView | None:
@@ -18,15 +18,17 @@ def find_hierarchy(status: StatusReport, name: str) -> HierarchyView | None:
     return hierarchy_of_resource(status, name)
 
 
-def named(status: StatusReport, name: str) -> HierarchyView:
+def require_hierarchy(status: StatusReport, name: str) -> HierarchyView:
     """Return the hierarchy that has the given name or resource tag. Raise `ApiError` if there is none."""
     hierarchy = find_hierarchy(status, name)
     if hierarchy is None:
-        raise ApiError(unknown(status, name), "run `kage status` to list the hierarchies and resource tags")
+        raise ApiError(
+            unknown_name_message(status, name), "run `kage status` to list the hierarchies and resource tags"
+        )
     return hierarchy
 
 
-def unknown(status: StatusReport, name: str) -> str:
+def unknown_name_message(status: StatusReport, name: str) -> str:
     """Return the error message for a name that matches no hierarchy or resource.
 
     The message explains if the name belongs to a pool or a worker, and otherwise suggests a similar name.
@@ -60,10 +62,10 @@ def is_in_service(hierarchy: HierarchyView) -> bool:
     if owner not in hierarchy.nodes or hierarchy.nodes[owner].phase != "running":
         return False
     states = (resource.nodes.get(owner) for resource in hierarchy.resources)
-    return all(status is not None and status.state in RUNNING for status in states)
+    return all(status is not None and status.state in RUNNING_STATES for status in states)
 
 
-def runs_here(status: StatusReport, hierarchy: HierarchyView) -> bool:
+def is_active_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
     """Return whether the reporting node has started the hierarchy and still holds any lease that it needs.
 
     Individual resources of the hierarchy may have failed.
@@ -73,7 +75,7 @@ def runs_here(status: StatusReport, hierarchy: HierarchyView) -> bool:
     return started and (authority is None or authority.standing == "held")
 
 
-def failed(hierarchy: HierarchyView) -> list[str]:
+def failed_resources(hierarchy: HierarchyView) -> list[str]:
     """Return the tags of the resources that have failed on the hierarchy's owner, dependencies first.
 
     The list is empty unless the hierarchy is starting or running there, and also while an action that changes
@@ -83,14 +85,16 @@ def failed(hierarchy: HierarchyView) -> list[str]:
     if owner not in hierarchy.nodes or hierarchy.nodes[owner].phase not in {"starting", "running"}:
         return []
     if any(
-        status.action in CHANGING for resource in hierarchy.resources for status in resource.nodes.values()
+        status.action in STATE_CHANGING_ACTIONS
+        for resource in hierarchy.resources
+        for status in resource.nodes.values()
     ):
         return []
     states = ((resource.tag, resource.nodes.get(owner)) for resource in reversed(hierarchy.resources))
     return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
-def left_running(hierarchy: HierarchyView) -> bool:
+def is_left_running(hierarchy: HierarchyView) -> bool:
     """Return whether the owner's agent was stopped with the hierarchy left running, and is still down."""
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     return hierarchy.unattended and owner is not None and owner.phase == "unknown"

@@ -12,22 +12,22 @@ from itertools import chain
 from typing import NamedTuple
 
 from agent.api.analysis.lookup import is_in_service
-from agent.api.analysis.replicas import copies
+from agent.api.analysis.replicas import replica_set
 from agent.api.reports import HierarchyView, NodeView, StatusReport
 from agent.api.reports.balancers import MEMBER_STATES, PoolReport
 from agent.api.reports.mirrors import LEG_STATES, LegDetails, MirrorReport
 from agent.pools.model import InstanceState
-from agent.pools.reports import PoolShown, Watched
+from agent.pools.reports import MonitoringStatus, PoolShown
 
 PREFIX = "kagemusha_"
-STANDINGS = ("alive", "lost", "left", "never-heard")
+PEER_STATUSES = ("alive", "lost", "left", "never-heard")
 INSTANCE_STATES = (*(state.value for state in InstanceState), "lost")
-WATCHES_NOTHING = Watched()
+NO_POOLS_OR_POLICIES = MonitoringStatus()
 RESOURCE_STATES = ("ISP", "ISU", "OSU", "OSF", "unknown")
 
 
 class Metric(NamedTuple):
-    """The type and help text of a Prometheus metric family. docs/metrics.md lists every family."""
+    """The type and help text of a Prometheus metric family. docs/reference/metrics.md lists every family."""
 
     type: str  # "gauge" | "counter"
     help: str
@@ -128,21 +128,25 @@ class Sample(NamedTuple):
     value: float
 
 
-def metrics(
+def render_metrics(
     status: StatusReport,
     mirrors: Iterable[MirrorReport],
     pools: Iterable[PoolReport] = (),
-    watched: Watched = WATCHES_NOTHING,
+    watched: MonitoringStatus = NO_POOLS_OR_POLICIES,
 ) -> str:
     """Render all metrics in the Prometheus text format, omitting families that have no samples."""
     by_family = dict[str, list[Sample]]()
-    for sample in (*samples(status, mirrors), *chain.from_iterable(map(_pool, pools)), *_watched(watched)):
+    for sample in (
+        *samples(status, mirrors),
+        *chain.from_iterable(map(_balancer_samples, pools)),
+        *_pool_and_policy_samples(watched),
+    ):
         by_family.setdefault(sample.name, []).append(sample)
     lines = []
     for name, metric in METRICS.items():
         if name in by_family:
             lines += [f"# HELP {PREFIX}{name} {metric.help}", f"# TYPE {PREFIX}{name} {metric.type}"]
-            lines += [_line(sample) for sample in by_family[name]]
+            lines += [_format_sample(sample) for sample in by_family[name]]
     return "\n".join(lines) + "\n"
 
 
@@ -162,15 +166,15 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
     for node in status.nodes:
         yield Sample("node_maintenance", {"node": node.name}, node.maintenance is not None)
         if node.standing != "self":
-            yield from _peer(node, status.config_digest)
+            yield from _peer_samples(node, status.config_digest)
     for hierarchy in status.hierarchies:
-        yield from _hierarchy(hierarchy)
+        yield from _hierarchy_samples(hierarchy)
     for mirror in mirrors:
-        yield from _mirror(mirror, status.node)
+        yield from _mirror_samples(mirror, status.node)
 
 
-def _peer(peer: NodeView, digest: str) -> Iterator[Sample]:
-    for standing in STANDINGS:
+def _peer_samples(peer: NodeView, digest: str) -> Iterator[Sample]:
+    for standing in PEER_STATUSES:
         yield Sample("peer_standing", {"peer": peer.name, "standing": standing}, standing == peer.standing)
     if peer.config_digest:
         yield Sample("peer_config_same", {"peer": peer.name}, peer.config_digest == digest)
@@ -183,7 +187,7 @@ def _peer(peer: NodeView, digest: str) -> Iterator[Sample]:
             yield Sample("path_loss_ratio", labels, path.loss_percent / 100)
 
 
-def _hierarchy(view: HierarchyView) -> Iterator[Sample]:
+def _hierarchy_samples(view: HierarchyView) -> Iterator[Sample]:
     base = {"hierarchy": view.name}
     yield Sample("hierarchy_in_service", base, is_in_service(view))
     yield Sample("hierarchy_held", base, view.held)
@@ -199,7 +203,7 @@ def _hierarchy(view: HierarchyView) -> Iterator[Sample]:
                 yield Sample("resource_state", {**labels, "state": state}, state == resource_status.state)
 
 
-def _pool(report: PoolReport) -> Iterator[Sample]:
+def _balancer_samples(report: PoolReport) -> Iterator[Sample]:
     for details in report.nodes.values():  # The report contains only the local node.
         base = {"hierarchy": report.hierarchy, "resource": report.tag, "pool": details.pool}
         yield Sample("pool_waiting", base, details.waiting)
@@ -217,9 +221,9 @@ def _pool(report: PoolReport) -> Iterator[Sample]:
             yield Sample("class_in_time_total", labels, request_class.in_time)
 
 
-def _watched(watched: Watched) -> Iterator[Sample]:
+def _pool_and_policy_samples(watched: MonitoringStatus) -> Iterator[Sample]:
     for pool in watched.pools:
-        yield from _instances(pool)
+        yield from _instance_samples(pool)
     workers = {
         instance.node: instance
         for pool in watched.pools
@@ -237,7 +241,7 @@ def _watched(watched: Watched) -> Iterator[Sample]:
         yield Sample("health_restarts_total", labels, policy.restarts)
 
 
-def _instances(pool: PoolShown) -> Iterator[Sample]:
+def _instance_samples(pool: PoolShown) -> Iterator[Sample]:
     base = {"pool": pool.name}
     for instance in pool.instances:
         labels = {**base, "node": instance.node}
@@ -251,20 +255,20 @@ def _instances(pool: PoolShown) -> Iterator[Sample]:
     yield Sample("roll_halted", base, pool.halted)
 
 
-def _mirror(mirror: MirrorReport, me: str) -> Iterator[Sample]:
+def _mirror_samples(mirror: MirrorReport, local_node: str) -> Iterator[Sample]:
     base = {"hierarchy": mirror.hierarchy, "resource": mirror.tag}
-    for copy in copies(mirror).each:
-        yield Sample("mirror_in_sync", {**base, "node": copy.node}, copy.counts and not copy.useless)
-    details = mirror.nodes[me].details if me in mirror.nodes else None
+    for copy in replica_set(mirror).replicas:
+        yield Sample("mirror_in_sync", {**base, "node": copy.node}, copy.in_sync and not copy.is_invalid)
+    details = mirror.nodes[local_node].details if local_node in mirror.nodes else None
     if details is None or details.role != "source":
         return
     if details.size_bytes is not None:
         yield Sample("mirror_size_bytes", base, details.size_bytes)
     for leg in details.legs:
-        yield from _leg(leg, {**base, "target": leg.node})
+        yield from _leg_samples(leg, {**base, "target": leg.node})
 
 
-def _leg(leg: LegDetails, labels: dict[str, str]) -> Iterator[Sample]:
+def _leg_samples(leg: LegDetails, labels: dict[str, str]) -> Iterator[Sample]:
     for state in LEG_STATES:
         yield Sample("mirror_leg_state", {**labels, "state": state}, state == leg.state)
     yield Sample("mirror_leg_stalled_seconds", labels, leg.stalled_ms / 1_000)
@@ -281,10 +285,10 @@ def _leg(leg: LegDetails, labels: dict[str, str]) -> Iterator[Sample]:
             yield Sample(name, labels, value)
 
 
-def _line(sample: Sample) -> str:
-    labels = ",".join(f'{name}="{_escaped(value)}"' for name, value in sample.labels.items())
+def _format_sample(sample: Sample) -> str:
+    labels = ",".join(f'{name}="{_escape_label(value)}"' for name, value in sample.labels.items())
     return f"{PREFIX}{sample.name}{'{' + labels + '}' if labels else ''} {float(sample.value):.15g}"
 
 
-def _escaped(value: str) -> str:
+def _escape_label(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -12,9 +12,9 @@ from agent.api.reports import CopyView, HierarchyView, StatusReport
 from agent.api.reports.mirrors import MirrorOnNode, MirrorReport
 from agent.core.enums import Holds
 from agent.core.messages import HierarchyReport
-from agent.core.policy.replica_rules import Copies, Copy
+from agent.core.policy.replica_rules import Replica, ReplicaSet
 
-PRESENT = frozenset({"self", "alive"})
+REACHABLE = frozenset({"self", "alive"})
 
 
 def copy_views(report: HierarchyReport | None) -> dict[str, CopyView]:
@@ -26,7 +26,7 @@ def copy_views(report: HierarchyReport | None) -> dict[str, CopyView]:
     }
 
 
-def mirrors_known(status: StatusReport, tag: str | None = None) -> list[MirrorReport]:
+def mirrors_from_status(status: StatusReport, tag: str | None = None) -> list[MirrorReport]:
     """Return a report for every mirror, or only for the mirror `tag`, from the status report alone.
 
     No recovery kit is queried, so the reports contain no kit details.
@@ -54,18 +54,18 @@ def _on_node(hierarchy: HierarchyView, tag: str, node: str, standings: Mapping[s
     node_status = MirrorOnNode(
         standing=standing,
         in_sync=in_sync,
-        may_lack_writes_of=_alone_perhaps(hierarchy, node, standings) if in_sync else [],
+        may_lack_writes_of=_possibly_newer_nodes(hierarchy, node, standings) if in_sync else [],
     )
     return node_status if copy is None else replace(node_status, holds=copy.holds, as_of_time=copy.as_of_time)
 
 
-def _alone_perhaps(hierarchy: HierarchyView, without: str, standings: Mapping[str, str]) -> list[str]:
+def _possibly_newer_nodes(hierarchy: HierarchyView, without: str, standings: Mapping[str, str]) -> list[str]:
     """Return the unreachable in-sync nodes that may have continued writing without the replica on `without`.
 
     Such a node may have had a majority remove that replica from the in-sync set without the reporting node
     learning of it.
     """
-    if is_in_service(hierarchy) and standings.get(hierarchy.owner or "") in PRESENT:
+    if is_in_service(hierarchy) and standings.get(hierarchy.owner or "") in REACHABLE:
         return []
     return [
         node
@@ -74,19 +74,19 @@ def _alone_perhaps(hierarchy: HierarchyView, without: str, standings: Mapping[st
     ]
 
 
-def copies(mirror: MirrorReport) -> Copies:
+def replica_set(mirror: MirrorReport) -> ReplicaSet:
     """Convert a mirror report to the core's replica model, which decides which commands are allowed."""
     owner = mirror.nodes.get(mirror.owner or "")
-    return Copies(
+    return ReplicaSet(
         hierarchy=mirror.hierarchy,
         tag=mirror.tag,
-        owner=mirror.owner if owner is not None and owner.standing in PRESENT else None,
-        each=tuple(
-            Copy(
+        owner=mirror.owner if owner is not None and owner.standing in REACHABLE else None,
+        replicas=tuple(
+            Replica(
                 node=node,
-                counts=status.in_sync,
-                holds=_holds(status.holds),
-                present=status.standing in PRESENT,
+                in_sync=status.in_sync,
+                holds=_parse_holds(status.holds),
+                reachable=status.standing in REACHABLE,
                 as_of_s=round(status.as_of_time or 0),
             )
             for node, status in mirror.nodes.items()
@@ -99,14 +99,14 @@ def copies(mirror: MirrorReport) -> Copies:
     )
 
 
-def _holds(word: str) -> Holds:
+def _parse_holds(value: str) -> Holds:
     try:
-        return Holds(word)
+        return Holds(value)
     except ValueError:  # The value comes from a newer agent.
         return Holds.UNKNOWN
 
 
-def as_of(copy: Copy) -> str:
+def describe_data_age(copy: Replica) -> str:
     """Describe the age of a replica's data in local time, such as "as of 2026-11-22 03:12"."""
     if not copy.as_of_s:
         return "of unknown age"

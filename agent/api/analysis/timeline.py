@@ -12,7 +12,7 @@ from agent.api.reports import EventView, TimelineReport, TimelineStep
 from agent.core.enums import REASONS
 
 _CAUSES = {"owner-lost": "failover", "handed-over": "switchover"}  # By takeover reason.
-_WHY = {reason.word: text for reason, text in REASONS.items()}
+_REASON_TEXTS = {reason.word: text for reason, text in REASONS.items()}
 _LOST, _SOUGHT, _TAKEN, _DENIED = "peer-lost", "ownership-sought", "ownership-taken", "ownership-denied"
 _CONFIRMATION = "confirmation"
 _FENCING, _FENCED, _NOT_FENCED = "fencing-peer", "peer-fenced", "fencing-failed"
@@ -22,8 +22,8 @@ class TimedStep(NamedTuple):
     """One step of a takeover timeline, timed by the boot-time clock of the node that recorded it."""
 
     name: str
-    began_ms: int
-    ended_ms: int
+    start_ms: int
+    end_ms: int
     outcome: str = "ok"
 
 
@@ -32,13 +32,16 @@ def timelines(events: Sequence[EventView], limit: int) -> list[TimelineReport]:
     return list(islice(_newest_first(events), limit))
 
 
-def every_timeline(of_nodes: Iterable[Sequence[EventView]]) -> Generator[None, None, list[TimelineReport]]:
+def build_all_timelines(
+    event_logs: Iterable[Sequence[EventView]],
+) -> Generator[None, None, list[TimelineReport]]:
     """Build all timelines from the event logs of several nodes, and return them newest first.
 
-    There can be thousands, so this generator yields after each timeline to let `in_slices` pause the work.
+    There can be thousands, so this generator yields after each timeline to let `run_in_slices` pause the
+    work.
     """
     result = list[TimelineReport]()
-    for events in of_nodes:
+    for events in event_logs:
         for timeline in _newest_first(events):
             result.append(timeline)
             yield
@@ -52,15 +55,15 @@ def _newest_first(events: Sequence[EventView]) -> Iterator[TimelineReport]:
     return (timeline for timeline in candidates if timeline.steps or timeline.cause != "start")
 
 
-def until_owned(events: Sequence[EventView], sought: int) -> list[TimedStep]:
+def steps_until_owned(events: Sequence[EventView], sought: int) -> list[TimedStep]:
     """Return the steps of a takeover up to and including the acquisition of ownership.
 
     `sought` is the index of the takeover's `ownership-sought` event in `events`.
     """
-    return _until_owned(*_story(events, sought))
+    return _steps_until_owned(*_takeover_events(events, sought))
 
 
-def actions(events: Sequence[EventView]) -> Iterator[TimedStep]:
+def action_steps(events: Sequence[EventView]) -> Iterator[TimedStep]:
     """Yield a timeline step for each recovery kit action that finished in `events`."""
     for event in events:
         if event.kind == "action-finished":
@@ -68,7 +71,7 @@ def actions(events: Sequence[EventView]) -> Iterator[TimedStep]:
             yield TimedStep(f"{event.action} {event.tag}", start_ms, event.at_ms, event.outcome or "unknown")
 
 
-def with_removal(timeline: TimelineReport, events: Sequence[EventView], since: float) -> TimelineReport:
+def with_stop_steps(timeline: TimelineReport, events: Sequence[EventView], since: float) -> TimelineReport:
     """Return a copy of `timeline` that also includes the other nodes' actions to stop the hierarchy.
 
     Only actions that finished at or after `since` are included. The nodes' steps are aligned by wall-clock
@@ -100,30 +103,32 @@ def with_removal(timeline: TimelineReport, events: Sequence[EventView], since: f
     )
 
 
-def _story(events: Sequence[EventView], sought: int) -> tuple[Sequence[EventView], Sequence[EventView]]:
+def _takeover_events(
+    events: Sequence[EventView], sought: int
+) -> tuple[Sequence[EventView], Sequence[EventView]]:
     """Return the events of one takeover as two lists, split at its `ownership-sought` event.
 
     `sought` is the index of that event. The first list starts with the loss of the previous owner, and is
     empty if that was not the cause.
     """
-    lost = _lost_before(events, sought)
+    lost = _find_owner_loss(events, sought)
     before = events[lost:sought] if lost is not None else ()
     # A generator avoids copying the whole log, of which only a few events are read.
     later = (events[index] for index in range(sought + 1, len(events)))
-    return before, [events[sought], *_until_the_end(later, events[sought])]
+    return before, [events[sought], *_events_until_done(later, events[sought])]
 
 
 def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
     first = events[sought]
-    before, after = _story(events, sought)
-    steps = [*_until_owned(before, after), *actions(after)]
-    steps.sort(key=lambda step: step.began_ms)
-    start_ms, end_ms = min([first.at_ms, *(step.began_ms for step in steps)]), after[-1].at_ms
+    before, after = _takeover_events(events, sought)
+    steps = [*_steps_until_owned(before, after), *action_steps(after)]
+    steps.sort(key=lambda step: step.start_ms)
+    start_ms, end_ms = min([first.at_ms, *(step.start_ms for step in steps)]), after[-1].at_ms
     return TimelineReport(
         hierarchy=first.hierarchy or "",
         node=first.node,
         cause=_CAUSES.get(first.reason or "", "start"),
-        why=_WHY.get(first.reason or "", first.text),
+        why=_REASON_TEXTS.get(first.reason or "", first.text),
         reason=first.reason,
         start_time=first.time - (first.at_ms - start_ms) / 1_000,
         total_ms=end_ms - start_ms,
@@ -131,8 +136,8 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
         steps=[
             TimelineStep(
                 name=step.name,
-                start_ms=step.began_ms - start_ms,
-                length_ms=step.ended_ms - step.began_ms,
+                start_ms=step.start_ms - start_ms,
+                length_ms=step.end_ms - step.start_ms,
                 outcome=step.outcome,
             )
             for step in steps
@@ -140,17 +145,17 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
     )
 
 
-def _until_owned(before: Sequence[EventView], after: Sequence[EventView]) -> list[TimedStep]:
+def _steps_until_owned(before: Sequence[EventView], after: Sequence[EventView]) -> list[TimedStep]:
     first = after[0]
     return [
-        *_silence(before),
-        *_confirmation(before, first),
-        *_fencing([*before, *after], first),
-        *_ownership(after),
+        *_silence_step(before),
+        *_confirmation_step(before, first),
+        *_fencing_step([*before, *after], first),
+        *_ownership_steps(after),
     ]
 
 
-def _lost_before(events: Sequence[EventView], sought: int) -> int | None:
+def _find_owner_loss(events: Sequence[EventView], sought: int) -> int | None:
     """Return the index of the `peer-lost` event that caused a takeover, or None if there is none."""
     first = events[sought]
     if first.reason != "owner-lost":
@@ -163,7 +168,7 @@ def _lost_before(events: Sequence[EventView], sought: int) -> int | None:
     return None
 
 
-def _until_the_end(events: Iterable[EventView], first: EventView) -> Iterator[EventView]:
+def _events_until_done(events: Iterable[EventView], first: EventView) -> Iterator[EventView]:
     """Yield the events of the takeover that starts with `first`, until it completes or is abandoned.
 
     These are the events about the hierarchy and the results of fencing its lost owner.
@@ -182,13 +187,13 @@ def _until_the_end(events: Iterable[EventView], first: EventView) -> Iterator[Ev
             return
 
 
-def _silence(before: Sequence[EventView]) -> Iterator[TimedStep]:
+def _silence_step(before: Sequence[EventView]) -> Iterator[TimedStep]:
     if before:
         lost = before[0]
         yield TimedStep(f"silence of {lost.peer}", lost.at_ms - (lost.took_ms or 0), lost.at_ms)
 
 
-def _confirmation(before: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
+def _confirmation_step(before: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
     """Yield the timeline step from a failover confirmation request to its last response, if any."""
     confirmations = [
         event for event in before if (event.kind, event.hierarchy) == (_CONFIRMATION, first.hierarchy)
@@ -197,23 +202,23 @@ def _confirmation(before: Sequence[EventView], first: EventView) -> Iterator[Tim
         yield TimedStep("confirmation", confirmations[0].at_ms, confirmations[-1].at_ms)
 
 
-def _fencing(story: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
+def _fencing_step(events: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
     """Yield the step from the first attempt to fence the lost owner until fencing was confirmed.
 
     A repeated failure is logged only if its text differs from the previous one, so individual attempts cannot
     be shown.
     """
-    peer_events = [event for event in story if event.peer is not None and event.peer == first.peer]
+    peer_events = [event for event in events if event.peer is not None and event.peer == first.peer]
     attempt = next((event for event in peer_events if event.kind == _FENCING), None)
     if attempt is None:
         return
     evidence = next((event for event in peer_events if event.kind == _FENCED), None)
     failed = any(event.kind == _NOT_FENCED for event in peer_events)
     outcome = "ok" if evidence is not None else "failed" if failed else "under way"
-    yield TimedStep(f"fencing {first.peer}", attempt.at_ms, (evidence or story[-1]).at_ms, outcome)
+    yield TimedStep(f"fencing {first.peer}", attempt.at_ms, (evidence or events[-1]).at_ms, outcome)
 
 
-def _ownership(after: Sequence[EventView]) -> Iterator[TimedStep]:
+def _ownership_steps(after: Sequence[EventView]) -> Iterator[TimedStep]:
     for event in after:
         if event.kind in {_TAKEN, _DENIED}:
             yield TimedStep(

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.api.analysis.lookup import RUNNING, failed, left_running
+from agent.api.analysis.lookup import RUNNING_STATES, failed_resources, is_left_running
 from agent.api.reports import (
     Advice,
     HierarchyView,
@@ -26,24 +26,31 @@ from agent.api.reports import (
 )
 from agent.i18n import texts
 
-PHASES = {"probing", "stopped", "starting", "stopping"}  # Transitional phases of a hierarchy on its owner.
-HEARD = {"self", "alive"}
-LACKS = {"unreached", "arbiter_bound"}  # Specific reasons why a node cannot get a majority.
+TRANSITIONAL_PHASES = {
+    "probing",
+    "stopped",
+    "starting",
+    "stopping",
+}  # Transitional phases of a hierarchy on its owner.
+REACHABLE = {"self", "alive"}
+NO_MAJORITY_REASONS = {"unreached", "arbiter_bound"}  # Specific reasons why a node cannot get a majority.
 
 
-def judged(status: StatusReport) -> StatusReport:
+def with_verdicts(status: StatusReport) -> StatusReport:
     """Return a copy of the status report with a health verdict for each hierarchy.
 
     Existing verdicts are replaced, because this version may have no texts for the message IDs of another
     version.
     """
-    hierarchies = [replace(hierarchy, verdict=judge(status, hierarchy)) for hierarchy in status.hierarchies]
+    hierarchies = [
+        replace(hierarchy, verdict=compute_verdict(status, hierarchy)) for hierarchy in status.hierarchies
+    ]
     return replace(status, hierarchies=hierarchies)
 
 
-def judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
+def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
-    verdict = _judge(status, hierarchy)
+    verdict = _base_verdict(status, hierarchy)
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
     node = next((view for view in status.nodes if view.name == hierarchy.owner), None)
@@ -52,12 +59,12 @@ def judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     return verdict
 
 
-def _in_maintenance(hierarchy: HierarchyView, known: MaintenanceView, verdict: Verdict) -> Verdict:
+def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verdict: Verdict) -> Verdict:
     """Adjust a verdict for a hierarchy in maintenance, during which the cluster takes no automatic action."""
-    reasons = [Saying(id="maintenance", values={"until": f"{known.until_time:.0f}"})]
-    reasons += [Saying(id="told", values={"why": known.why})] if known.why else []
-    end = _end_maintenance(hierarchy.name)
-    if known.stops and hierarchy.owner is None:
+    reasons = [Saying(id="maintenance", values={"until": f"{maintenance.until_time:.0f}"})]
+    reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
+    end = _end_maintenance_advice(hierarchy.name)
+    if maintenance.stops and hierarchy.owner is None:
         return Verdict(id="not-in-service", tone="off", why=reasons, advice=[end])
     return replace(
         verdict,
@@ -67,34 +74,34 @@ def _in_maintenance(hierarchy: HierarchyView, known: MaintenanceView, verdict: V
     )
 
 
-def _on_node_in_maintenance(node: str, known: MaintenanceView, verdict: Verdict) -> Verdict:
+def _on_node_in_maintenance(node: str, maintenance: MaintenanceView, verdict: Verdict) -> Verdict:
     """Extend an in-service verdict with the owner node's maintenance and any pending move."""
-    reasons = [Saying(id="node-maintenance", values={"node": node, "until": f"{known.until_time:.0f}"})]
-    reasons += [Saying(id="told", values={"why": known.why})] if known.why else []
-    reasons += [Saying(id="to-move", values={"node": node})] if known.moves else []
-    advice = [*verdict.advice, _end_maintenance(node)]
+    reasons = [Saying(id="node-maintenance", values={"node": node, "until": f"{maintenance.until_time:.0f}"})]
+    reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
+    reasons += [Saying(id="to-move", values={"node": node})] if maintenance.moves else []
+    advice = [*verdict.advice, _end_maintenance_advice(node)]
     return replace(verdict, tone="warning", why=[*verdict.why, *reasons], advice=advice)
 
 
-def _judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
+def _base_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     for node, node_status in hierarchy.nodes.items():
         if node_status.waits is not None:
-            return _waiting(hierarchy, node, node_status.waits)
+            return _waiting_verdict(hierarchy, node, node_status.waits)
     if hierarchy.owner is None:
-        return _without_owner(status, hierarchy)
+        return _ownerless_verdict(status, hierarchy)
     if owner is not None and owner.phase == "stuck":
-        return _stuck(hierarchy, hierarchy.owner)
-    if tags := failed(hierarchy):
-        return _failed(status, hierarchy, hierarchy.owner, tags)
-    if owner is not None and owner.phase in PHASES:
+        return _stuck_verdict(hierarchy, hierarchy.owner)
+    if tags := failed_resources(hierarchy):
+        return _failed_verdict(status, hierarchy, hierarchy.owner, tags)
+    if owner is not None and owner.phase in TRANSITIONAL_PHASES:
         return Verdict(id=owner.phase, tone="moving", values={"node": hierarchy.owner}, advice=[WAIT])
     if owner is not None and owner.phase == "running":
-        return _running(status, hierarchy, hierarchy.owner)
-    return _silent(status, hierarchy, hierarchy.owner)
+        return _running_verdict(status, hierarchy, hierarchy.owner)
+    return _unreachable_owner_verdict(status, hierarchy, hierarchy.owner)
 
 
-def whereabouts(hierarchy: HierarchyView, language: str = "en") -> str:
+def verdict_headline(hierarchy: HierarchyView, language: str = "en") -> str:
     """Return the headline of a hierarchy's verdict, such as "in service on db-01".
 
     The text completes the sentence "NAME is ...". The hierarchy must already have a verdict.
@@ -104,23 +111,23 @@ def whereabouts(hierarchy: HierarchyView, language: str = "en") -> str:
     return catalogue.fill(catalogue.headline[hierarchy.verdict.id], hierarchy.verdict.values)
 
 
-def sentence(hierarchy: HierarchyView, language: str = "en") -> str:
+def verdict_sentence(hierarchy: HierarchyView, language: str = "en") -> str:
     """Return a sentence that gives a hierarchy's state, its location and the reasons, from its verdict."""
     assert hierarchy.verdict is not None
     catalogue = texts(language)
     headline = catalogue.fill(
-        catalogue.page["is"], {"name": hierarchy.name, "what": whereabouts(hierarchy, language)}
+        catalogue.page["is"], {"name": hierarchy.name, "what": verdict_headline(hierarchy, language)}
     )
     reasons = (catalogue.fill(catalogue.why[saying.id], saying.values) for saying in hierarchy.verdict.why)
     return catalogue.page["semicolon"].join([headline, *reasons])
 
 
-def reason(id_: str, **values: str | Sequence[str]) -> str:
+def reason_text(id_: str, **values: str | Sequence[str]) -> str:
     """Render the English text of the verdict reason with the message ID `id_`."""
     return texts().fill(texts().why[id_], values)
 
 
-def steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Iterator[str]:
+def recommended_steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Iterator[str]:
     """Yield the actions that a hierarchy's verdict recommends to the operator, each with its command.
 
     A command that must run on a node other than `seen_from` is prefixed with that node's name, like a shell
@@ -136,14 +143,14 @@ def steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Ite
 
 
 WAIT = Advice(id="wait")
-LOOK = Advice(id="look")
-FIRST_COPY = Advice(id="first-copy", command="kage mirror status")
+CHECK_SERVICE = Advice(id="look")
+CREATE_FIRST_REPLICA = Advice(id="first-copy", command="kage mirror status")
 
 
 class _Obstacle(NamedTuple):
     """A reason why a node cannot take over a hierarchy, together with the recommended fix."""
 
-    why: Saying
+    reason: Saying
     remedy: Advice
 
 
@@ -161,18 +168,20 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
     node_view = next((view for view in status.nodes if view.name == node), None)
     standing = node_view.standing if node_view is not None else "never-heard"
     if standing == "left":
-        return _Obstacle(Saying(id="left", values=values), _start_agent(node))
+        return _Obstacle(Saying(id="left", values=values), _start_agent_advice(node))
     if standing in {"lost", "never-heard"}:
-        return _Obstacle(Saying(id=standing, values=values), _start_node(node))
+        return _Obstacle(Saying(id=standing, values=values), _start_node_advice(node))
     if node_view is not None and node_view.maintenance is not None:
         values["until"] = f"{node_view.maintenance.until_time:.0f}"
-        return _Obstacle(Saying(id="node-maintenance", values=values), _end_maintenance(node))
+        return _Obstacle(Saying(id="node-maintenance", values=values), _end_maintenance_advice(node))
     if tags := _failed_on(hierarchy, node):
-        return _Obstacle(Saying(id="failed-there", values={**values, "tags": tags}), _recover(node, tags))
+        return _Obstacle(
+            Saying(id="failed-there", values={**values, "tags": tags}), _recover_advice(node, tags)
+        )
     if hierarchy.in_sync and node not in hierarchy.in_sync:
         values["in_sync"] = hierarchy.in_sync
         in_sync_reachable = any(
-            view.name in hierarchy.in_sync and view.standing in HEARD for view in status.nodes
+            view.name in hierarchy.in_sync and view.standing in REACHABLE for view in status.nodes
         )
         advice_id = "keep-running" if in_sync_reachable else "copy-lost"
         remedy = Advice(id=advice_id, values=values, command="kage mirror status")
@@ -182,18 +191,18 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
         node_status.why_not if node_status is not None else "the node is not configured for this hierarchy"
     )
     remedy = Advice(id="unfit", values=values, command="kage events --limit 100", node=node)
-    if _is_unmade(status, hierarchy):
-        remedy = FIRST_COPY
+    if _needs_first_replica(status, hierarchy):
+        remedy = CREATE_FIRST_REPLICA
     return _Obstacle(Saying(id="unfit", values=values), remedy)
 
 
-def _is_unmade(status: StatusReport, hierarchy: HierarchyView) -> bool:
+def _needs_first_replica(status: StatusReport, hierarchy: HierarchyView) -> bool:
     """Return whether the hierarchy has a mirror that has no in-sync replica yet.
 
     Return False if any node of the hierarchy is unreachable, because that node may know of an in-sync
     replica.
     """
-    reachable = {node.name for node in status.nodes if node.standing in HEARD}
+    reachable = {node.name for node in status.nodes if node.standing in REACHABLE}
     mirrored = any(resource.replicated for resource in hierarchy.resources)
     return mirrored and not hierarchy.in_sync and reachable.issuperset(hierarchy.nodes)
 
@@ -204,14 +213,14 @@ def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
     return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
-def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
+def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
     """Return the verdict for a hierarchy that is running on its owner.
 
     The verdict is a warning if no standby can take over, if a resource is not confirmed to be healthy, or if
     a node reaches fewer network targets than another.
     """
     on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
-    if _is_growing([resource for resource in on_owner.values() if resource is not None]):
+    if _is_adding_resources([resource for resource in on_owner.values() if resource is not None]):
         return Verdict(id="starting", tone="moving", values={"node": owner}, advice=[WAIT])
     stopped = [
         tag
@@ -225,7 +234,7 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
     }
     repairing = [tag for tag, state in states.items() if state == "OSF"]
     # The dependents of a failed resource are stopped while it is being recovered.
-    fine = {*RUNNING, "OSF", "OSU"} if repairing else RUNNING
+    fine = {*RUNNING_STATES, "OSF", "OSU"} if repairing else RUNNING_STATES
     problems = {
         "stopped": stopped,
         "repairing": repairing,
@@ -235,7 +244,9 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
     reasons = [Saying(id=id_, values={"tags": tags}) for id_, tags in problems.items() if tags]
     start = Advice(id="start-alone", values={"tags": stopped}, command=f"kage start {' '.join(stopped[:1])}")
     resource_advice = [
-        {"stopped": start, "unwatched": Advice(id="unwatched", values=saying.values)}.get(saying.id, LOOK)
+        {"stopped": start, "unwatched": Advice(id="unwatched", values=saying.values)}.get(
+            saying.id, CHECK_SERVICE
+        )
         for saying in reasons
     ]
     # This is a pool instance on a worker. Only the coordinating node knows what could replace it.
@@ -244,7 +255,7 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         return Verdict(
             id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
         )
-    obstacles, cut_off = _obstacles(status, hierarchy), list(_cut_off(hierarchy))
+    obstacles, cut_off = _obstacles(status, hierarchy), list(_reachability_obstacles(hierarchy))
     eligible = [
         name for name, node_status in hierarchy.nodes.items() if name != owner and node_status.eligible
     ]
@@ -263,7 +274,7 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         id="in-service",
         tone="warning" if reasons or cut_off or not eligible else "ok",
         values={"node": owner},
-        why=[*reasons, takeover, *(obstacle.why for obstacle in (*obstacles, *cut_off))],
+        why=[*reasons, takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
         advice=[*resource_advice, *(obstacle.remedy for obstacle in (*obstacles, *cut_off))],
     )
 
@@ -274,17 +285,17 @@ def _no_arbiter(node: str) -> _Obstacle:
     return _Obstacle(Saying(id="no-arbiter", values=values), remedy)
 
 
-def _is_growing(resources: Sequence[ResourceOnNode]) -> bool:
+def _is_adding_resources(resources: Sequence[ResourceOnNode]) -> bool:
     """Return whether a resource is being started in a running hierarchy, as after a configuration change.
 
     Return False if the state of any resource could not be determined.
     """
-    not_running = [resource for resource in resources if resource.state not in RUNNING]
+    not_running = [resource for resource in resources if resource.state not in RUNNING_STATES]
     in_doubt = any(resource.state == "unknown" and resource.why for resource in not_running)
     return not in_doubt and any(resource.action == "restore" for resource in not_running)
 
 
-def _cut_off(hierarchy: HierarchyView) -> Iterator[_Obstacle]:
+def _reachability_obstacles(hierarchy: HierarchyView) -> Iterator[_Obstacle]:
     """Yield an obstacle for each node that reaches fewer required network targets than another node."""
     reach_by_node = {
         node: node_status.reach
@@ -305,14 +316,14 @@ def _last_resort(status: StatusReport, owner: str, obstacles: Sequence[_Obstacle
     If there is only one other reachable node and its obstacle is a failed resource, that node still tries to
     take over when the owner is lost.
     """
-    reachable = {node.name for node in status.nodes if node.standing in HEARD}
-    reasons = [obstacle.why for obstacle in obstacles if obstacle.why.values.get("node") in reachable]
+    reachable = {node.name for node in status.nodes if node.standing in REACHABLE}
+    reasons = [obstacle.reason for obstacle in obstacles if obstacle.reason.values.get("node") in reachable]
     if [saying.id for saying in reasons] != ["failed-there"]:
         return Saying(id="no-standby")
     return Saying(id="last-resort", values={"node": reasons[0].values["node"], "owner": owner})
 
 
-def _failed(status: StatusReport, hierarchy: HierarchyView, owner: str, tags: list[str]) -> Verdict:
+def _failed_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str, tags: list[str]) -> Verdict:
     """Return the verdict for a hierarchy with failed resources on its owner.
 
     The verdict is "damaged" if other resources exist, all of them are in service and none depends on a failed
@@ -324,26 +335,28 @@ def _failed(status: StatusReport, hierarchy: HierarchyView, owner: str, tags: li
         if owner in resource.nodes
     }
     dependencies = {child for resource in hierarchy.resources for child in resource.depends_on}
-    contained = dependencies.isdisjoint(tags) and all(state in {"OSF", *RUNNING} for state in states.values())
+    contained = dependencies.isdisjoint(tags) and all(
+        state in {"OSF", *RUNNING_STATES} for state in states.values()
+    )
     damaged = contained and len(tags) < len(states)
     obstacles = _obstacles(status, hierarchy)
     return Verdict(
         id="damaged" if damaged else "failed",
         tone="warning" if damaged else "down",
         values={"node": owner, "tags": tags},
-        why=[obstacle.why for obstacle in obstacles],
-        advice=[_recover(owner, tags), *(obstacle.remedy for obstacle in obstacles)],
+        why=[obstacle.reason for obstacle in obstacles],
+        advice=[_recover_advice(owner, tags), *(obstacle.remedy for obstacle in obstacles)],
     )
 
 
-def _stuck(hierarchy: HierarchyView, owner: str) -> Verdict:
+def _stuck_verdict(hierarchy: HierarchyView, owner: str) -> Verdict:
     tags = _failed_on(hierarchy, owner) or [resource.tag for resource in hierarchy.resources[:1]]
     values: Values = {"node": owner, "tags": tags}
     stop = Advice(id="stop-it", values=values, command=f"kage recover {tags[0]}")
     return Verdict(id="stuck", tone="down", values=values, advice=[stop])
 
 
-def _without_owner(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
+def _ownerless_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if hierarchy.held and hierarchy.name in status.pools:
         return Verdict(id="no-instance", tone="off", advice=[Advice(id="see-pools", command="kage pools")])
     if hierarchy.held:
@@ -351,41 +364,41 @@ def _without_owner(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
         return Verdict(id="held", tone="off", advice=[start])
     if any(node_status.eligible for node_status in hierarchy.nodes.values()):
         return Verdict(id="not-in-service", tone="moving", advice=[WAIT])
-    return _nowhere("not-in-service", "down", {}, _obstacles(status, hierarchy))
+    return _no_candidate_verdict("not-in-service", "down", {}, _obstacles(status, hierarchy))
 
 
-def _silent(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
+def _unreachable_owner_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
     """Return the verdict for a hierarchy whose owner is unreachable and may or may not still be serving."""
     values: Values = {"node": owner}
-    confirm_off = _owner_off(hierarchy, owner, status.node)
+    confirm_off = _owner_off_advice(hierarchy, owner, status.node)
     if all(node.name != owner for node in status.nodes):
         return Verdict(id="owner-removed", tone="down", values=values, advice=[confirm_off])
-    if left_running(hierarchy):
+    if is_left_running(hierarchy):
         return Verdict(
-            id="left-running", tone="warning", values=values, advice=[_start_agent(owner), confirm_off]
+            id="left-running", tone="warning", values=values, advice=[_start_agent_advice(owner), confirm_off]
         )
     lost = any(node.name == owner and node.standing == "lost" for node in status.nodes)
     if lost and any(node_status.eligible for node_status in hierarchy.nodes.values()):
         return Verdict(id="owner-lost", tone="moving", values=values, advice=[WAIT])
     obstacles = [_obstacle(status, hierarchy, owner), *_obstacles(status, hierarchy)]
-    return _nowhere("silent", "down" if lost else "unknown", values, obstacles)
+    return _no_candidate_verdict("silent", "down" if lost else "unknown", values, obstacles)
 
 
-def _nowhere(headline: str, tone: str, values: Values, obstacles: list[_Obstacle]) -> Verdict:
+def _no_candidate_verdict(headline: str, tone: str, values: Values, obstacles: list[_Obstacle]) -> Verdict:
     """Return the verdict for a hierarchy that is not known to run anywhere and that no node can take over."""
-    remedies = [obstacle.remedy for obstacle in obstacles if obstacle.remedy != FIRST_COPY]
+    remedies = [obstacle.remedy for obstacle in obstacles if obstacle.remedy != CREATE_FIRST_REPLICA]
     # A mirror without any replica cannot serve clients, so there is no point in checking the service.
-    first = FIRST_COPY if len(remedies) < len(obstacles) else LOOK
+    first = CREATE_FIRST_REPLICA if len(remedies) < len(obstacles) else CHECK_SERVICE
     return Verdict(
         id=headline,
         tone=tone,
         values=values,
-        why=[obstacle.why for obstacle in obstacles],
+        why=[obstacle.reason for obstacle in obstacles],
         advice=[first, *remedies],
     )
 
 
-def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
+def _waiting_verdict(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
     """Return the verdict for a hierarchy whose next owner, `node`, is waiting for a takeover precondition."""
     owner, lost = hierarchy.owner, waits.lost or [hierarchy.owner or hierarchy.name]
     values: Values = {"node": node, "lost": lost}
@@ -394,11 +407,15 @@ def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
         case "confirming" if waits.answered is None:
             answer = Advice(id="answer", values=values, command=confirm)
             return Verdict(
-                id="confirming", tone="asks", values=values, why=_unanswered(waits, values), advice=[answer]
+                id="confirming",
+                tone="asks",
+                values=values,
+                why=_default_decision(waits, values),
+                advice=[answer],
             )
         case "fencing":
             failing = [Saying(id="told", values={"why": waits.why})] if waits.why else []
-            confirm_off = [_owner_off(hierarchy, peer, node) for peer in lost]
+            confirm_off = [_owner_off_advice(hierarchy, peer, node) for peer in lost]
             tone = "down" if failing else "moving"
             return Verdict(id="fencing", tone=tone, values=values, why=failing, advice=confirm_off)
         case "confirming" if waits.answered is False:
@@ -412,18 +429,18 @@ def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
                 Advice(id="network", values=values, command="kage check", node=node),
             )
         case "votes":
-            reason_id = waits.lack if waits.lack in LACKS else "votes"
+            reason_id = waits.lack if waits.lack in NO_MAJORITY_REASONS else "votes"
             advice = Advice(id="voters", command=f"kage explain {hierarchy.name}")
         case _:  # The wait ends automatically, or the reason comes from a newer agent.
             return Verdict(id="waiting", tone="moving", values=values, advice=[WAIT])
     reasons = [Saying(id=reason_id, values=values)]
     if owner is None:
         return Verdict(id="not-in-service", tone="down", why=reasons, advice=[advice])
-    todo = [LOOK, *([_start_node(owner)] if waits.reason == "votes" else []), advice]
+    todo = [CHECK_SERVICE, *([_start_node_advice(owner)] if waits.reason == "votes" else []), advice]
     return Verdict(id="silent", tone="unknown", values={"node": owner}, why=reasons, advice=todo)
 
 
-def _unanswered(waits: WaitView, values: Values) -> list[Saying]:
+def _default_decision(waits: WaitView, values: Values) -> list[Saying]:
     """Return a message with a failover confirmation's default decision and deadline, if known."""
     if waits.default_time is None:
         return []
@@ -431,24 +448,24 @@ def _unanswered(waits: WaitView, values: Values) -> list[Saying]:
     return [Saying(id="answer-yes" if waits.default else "answer-no", values=with_deadline)]
 
 
-def _recover(node: str, tags: list[str]) -> Advice:
+def _recover_advice(node: str, tags: list[str]) -> Advice:
     values: Values = {"node": node, "tags": tags}
     return Advice(id="recover", values=values, command=f"kage recover {tags[0]}")
 
 
-def _end_maintenance(name: str) -> Advice:
+def _end_maintenance_advice(name: str) -> Advice:
     return Advice(id="end-maintenance", values={"name": name}, command=f"kage maintenance off {name}")
 
 
-def _start_node(node: str) -> Advice:
+def _start_node_advice(node: str) -> Advice:
     return Advice(id="start-node", values={"node": node})
 
 
-def _start_agent(node: str) -> Advice:
+def _start_agent_advice(node: str) -> Advice:
     return Advice(id="start-agent", values={"node": node}, command="systemctl start kagemusha", node=node)
 
 
-def _owner_off(hierarchy: HierarchyView, lost: str, node: str) -> Advice:
+def _owner_off_advice(hierarchy: HierarchyView, lost: str, node: str) -> Advice:
     """Return the advice to confirm, on `node`, that the host of the node `lost` is powered off."""
     return Advice(
         id="owner-off",

@@ -131,7 +131,7 @@ class DoctorView(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one `kage doctor` check for one checked item."""
 
     group: str  # "configuration" | "host" | "time limits" | "account"
-    check: str  # The name of the check in docs/cli.md.
+    check: str  # The name of the check in docs/reference/cli.md.
     outcome: str  # "ok" | "problem" | "unknown"
     text: str
     remedy: str = ""

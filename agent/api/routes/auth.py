@@ -17,13 +17,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.reports import ConsoleUser
-from agent.api.routes.openapi import Endpoint, Operation, Within, console_post
+from agent.api.routes.openapi import Endpoint, Operation, TimeoutWrapper, console_post
 from agent.api.transport import passwords, tokens
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
 
 # Delay after a wrong password. It rarely affects users, because the console checks the password first.
-AFTER_FAILURE_S = 1.0
+FAILURE_DELAY_S = 1.0
 
 
 class RightWanted(msgspec.Struct, forbid_unknown_fields=True):
@@ -39,57 +39,57 @@ class RightGiven(msgspec.Struct):
     right: str
 
 
-class Rights:
+class AdminAuth:
     """Issues admin tokens to web console administrators, and verifies them on restricted endpoints."""
 
     def __init__(self, reports: Facade) -> None:
-        self._reports, self._turn = reports, asyncio.Lock()
+        self._reports, self._password_lock = reports, asyncio.Lock()
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operation that issues admin tokens."""
         return (
             console_post(
                 "/v1/console/right",
-                within(self.give),
+                with_timeout(self.issue_admin_token),
                 "Exchange an administrator's credentials for an admin token",
                 answer=RightGiven,
                 body=RightWanted,
             ),
         )
 
-    async def give(self, request: Request) -> Response:
+    async def issue_admin_token(self, request: Request) -> Response:
         """Verify an administrator's user name and password, and respond with an admin token."""
         credentials = decode(await read_body(request), RightWanted, 'send {"user": "…", "password": "…"}')
-        async with self._turn:
+        async with self._password_lock:
             admin = next((user for user in self._administrators() if user.name == credentials.user), None)
-            stored_hash = admin.password if admin is not None else passwords.NOBODYS
+            stored_hash = admin.password if admin is not None else passwords.DUMMY_HASH
             if (
-                not await asyncio.to_thread(passwords.fits, credentials.password, stored_hash)
+                not await asyncio.to_thread(passwords.verify_password, credentials.password, stored_hash)
                 or admin is None
             ):
-                await asyncio.sleep(AFTER_FAILURE_S)
+                await asyncio.sleep(FAILURE_DELAY_S)
                 raise HttpError(
                     403, "the user name or password is wrong, or the user is not an administrator"
                 )
-        token = tokens.make("right", credentials.user, "administrator", by_password=True)
-        return to_json(RightGiven(right=tokens.write(token, self._secrets()[0])))
+        token = tokens.issue_token("right", credentials.user, "administrator", by_password=True)
+        return to_json(RightGiven(right=tokens.encode_token(token, self._secrets()[0])))
 
-    def guard(self, endpoint: Endpoint, verbs: Collection[str] | None = None) -> Endpoint:
+    def guard(self, endpoint: Endpoint, subcommands: Collection[str] | None = None) -> Endpoint:
         """Wrap an endpoint so that it requires a valid admin token.
 
         If `subcommands` is given, only requests for those subcommands require the token.
         """
 
         async def guarded(request: Request) -> Response:
-            if verbs is None or request.path_params["verb"] in verbs:
-                self._require(request)
+            if subcommands is None or request.path_params["verb"] in subcommands:
+                self._require_admin_token(request)
             return await endpoint(request)
 
         return guarded
 
-    def _require(self, request: Request) -> None:
+    def _require_admin_token(self, request: Request) -> None:
         scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        token = tokens.read(text, self._secrets()) if scheme == "Bearer" else None
+        token = tokens.verify_token(text, self._secrets()) if scheme == "Bearer" else None
         if token is None or token.kind != "right":
             raise HttpError(403, "this operation requires a valid admin token", "sign in as an administrator")
         if token.by_password and all(admin.name != token.user for admin in self._administrators()):

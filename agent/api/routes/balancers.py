@@ -17,14 +17,14 @@ from starlette.responses import Response
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
 from agent.api.routes.core_commands import CoreCommands
-from agent.api.routes.kit_queries import KitAsking
-from agent.api.routes.openapi import Operation, Within, console_get, console_post
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer, to_json
+from agent.api.routes.kit_queries import KitQueries
+from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 
-LONGEST_S = 366 * 86_400.0
+MAX_DURATION_S = 366 * 86_400.0
 
 
 class DrainBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -43,39 +43,42 @@ class RuleBody(msgspec.Struct, forbid_unknown_fields=True):
     for_s: float | None = None  # Duration of the override. None means until the rule is switched again.
 
 
-class _Others(msgspec.Struct):
+class _OtherPools(msgspec.Struct):
     others: list[PoolDetails] = []
 
 
-class PoolEndpoints:
+class BalancerEndpoints:
     """Request handlers for the backend pools (`/v1/pools`) and the rules (`/v1/rules`) of load balancers."""
 
     def __init__(self, reports: Facade, core: CoreCommands) -> None:
         self._reports, self._core = reports, core
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operations for load balancers."""
         return (
             console_get(
                 "/v1/pools",
-                within(self.all),
+                with_timeout(self.list_pools),
                 "List the backend pools of all load balancers",
                 list[PoolReport],
             ),
             console_post(
-                "/v1/pools/drain", within(self.drain), "Drain a backend, or end its drain", body=DrainBody
+                "/v1/pools/drain",
+                with_timeout(self.drain),
+                "Drain a backend, or end its drain",
+                body=DrainBody,
             ),
             console_post(
                 "/v1/rules/{name}",
-                within(self.switch),
+                with_timeout(self.switch_rule),
                 "Enable or disable a load balancer rule",
                 body=RuleBody,
             ),
         )
 
-    async def all(self, _request: Request) -> Response:
+    async def list_pools(self, _request: Request) -> Response:
         """Respond with the status of the backend pools of all load balancers."""
-        return to_json(await pools(self._core, self._reports.status()))
+        return to_json(await query_pools(self._core, self._reports.status()))
 
     async def drain(self, request: Request) -> Response:
         """Start or end the draining of a backend on all nodes of every load balancer that uses the backend.
@@ -83,20 +86,22 @@ class PoolEndpoints:
         Standby nodes are included, because any of them may be the next to serve clients.
         """
         body = decode(await read_body(request), DrainBody, 'send {"member": "10.0.3.21:8080"}')
-        all_pools = await pools(self._core, self._reports.status())
-        member = _member(all_pools, body.member)
+        all_pools = await query_pools(self._core, self._reports.status())
+        member = _find_backend(all_pools, body.member)
         arguments = {"name": member, "now": "yes" if body.now else "no"}
-        affected = [pool for pool in all_pools if member in _members(pool)]
-        answer = await self._ask(affected, "end-drain" if body.end else "drain", arguments, body.for_s)
+        affected = [pool for pool in all_pools if member in _backend_names(pool)]
+        answer = await self._run_on_all_nodes(
+            affected, "end-drain" if body.end else "drain", arguments, body.for_s
+        )
         if answer.accepted and not body.end:
-            text = "\n".join([answer.text, *_left_without(affected, member)])
+            text = "\n".join([answer.text, *_empty_pool_warnings(affected, member)])
             answer = msgspec.structs.replace(answer, text=text)
-        return to_answer(answer)
+        return command_response(answer)
 
-    async def switch(self, request: Request) -> Response:
+    async def switch_rule(self, request: Request) -> Response:
         """Enable or disable a load balancer rule on all nodes."""
         body = decode(await read_body(request), RuleBody, 'send {"on": true}')
-        all_pools, name = await pools(self._core, self._reports.status()), request.path_params["name"]
+        all_pools, name = await query_pools(self._core, self._reports.status()), request.path_params["name"]
         affected = [
             pool for pool in all_pools if any(name in details.rules for details in pool.nodes.values())
         ]
@@ -110,17 +115,17 @@ class PoolEndpoints:
                 f"available rules: {', '.join(rules) or 'none'}",
             )
         arguments = {"name": name, "on": "yes" if body.on else "no"}
-        return to_answer(await self._ask(affected, "rule", arguments, body.for_s))
+        return command_response(await self._run_on_all_nodes(affected, "rule", arguments, body.for_s))
 
-    async def _ask(
-        self, found: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
+    async def _run_on_all_nodes(
+        self, pool_reports: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
     ) -> AnswerReport:
         """Run a kit subcommand once on every node of each load balancer that serves one of the given pools.
 
         Return a rejection that names the failed nodes unless all nodes accepted the command.
         """
         if for_s is not None:
-            if not 0 < for_s <= LONGEST_S:
+            if not 0 < for_s <= MAX_DURATION_S:
                 raise HttpError(
                     400,
                     "the duration (for_s) must be positive and at most one year",
@@ -135,7 +140,7 @@ class PoolEndpoints:
                 verb=verb,
                 arguments=tuple(arguments.items()),
             )
-            for pool in {report.tag: report for report in reversed(found)}.values()
+            for pool in {report.tag: report for report in reversed(pool_reports)}.values()
             for node in (*pool.nodes, *pool.troubles)
         ]
         answers = await asyncio.gather(*map(self._core.command, commands))
@@ -148,9 +153,9 @@ class PoolEndpoints:
         return answers[0]
 
 
-def _left_without(found: Sequence[PoolReport], member: str) -> list[str]:
+def _empty_pool_warnings(pool_reports: Sequence[PoolReport], member: str) -> list[str]:
     """Return a warning for each active pool in which no backend other than `member` is up."""
-    served = [pool.nodes[pool.owner] for pool in found if pool.owner in pool.nodes]
+    served = [pool.nodes[pool.owner] for pool in pool_reports if pool.owner in pool.nodes]
     empty = {
         details.pool
         for details in served
@@ -163,28 +168,30 @@ def _left_without(found: Sequence[PoolReport], member: str) -> list[str]:
     ]
 
 
-def _members(pool: PoolReport) -> set[str]:
+def _backend_names(pool: PoolReport) -> set[str]:
     return {member.name for details in pool.nodes.values() for member in details.members}
 
 
-def _member(found: Sequence[PoolReport], named: str) -> str:
+def _find_backend(pool_reports: Sequence[PoolReport], address: str) -> str:
     """Return the full name (address and port) of the backend with the given address.
 
     Raise `HttpError` unless exactly one backend matches.
     """
-    names = {name for pool in found for name in _members(pool)}
-    plain = named.replace("[", "").replace("]", "")
+    names = {name for pool in pool_reports for name in _backend_names(pool)}
+    plain = address.replace("[", "").replace("]", "")
     matches = sorted(name for name in names if plain in {name, name.rpartition(":")[0]})
     if len(matches) == 1:
         return matches[0]
     subject = "several backends have" if matches else "no backend has"
     candidates = ", ".join(matches or sorted(names)) or "none reported by any node"
-    raise HttpError(404, f'{subject} the address "{named[:60]}"', f"backends to choose from: {candidates}")
+    raise HttpError(404, f'{subject} the address "{address[:60]}"', f"backends to choose from: {candidates}")
 
 
-async def pools(core: CoreCommands, status: StatusReport, only_node: str | None = None) -> list[PoolReport]:
+async def query_pools(
+    core: CoreCommands, status: StatusReport, only_node: str | None = None
+) -> list[PoolReport]:
     """Query the load balancers on all nodes, or only on `only_node`, and return a report per backend pool."""
-    queries = KitAsking(core)
+    queries = KitQueries(core)
     balancers = {
         (view.name, resource.tag): [node for node in view.nodes if only_node in {None, node}]
         for view in status.hierarchies
@@ -193,13 +200,15 @@ async def pools(core: CoreCommands, status: StatusReport, only_node: str | None 
     }
     targets = [(hierarchy, tag, node) for (hierarchy, tag), nodes in balancers.items() for node in nodes]
     answers = await asyncio.gather(*(queries.details(*target) for target in targets))
-    results = {(tag, node): _read(answer) for (_, tag, node), answer in zip(targets, answers, strict=True)}
+    results = {
+        (tag, node): _parse_details(answer) for (_, tag, node), answer in zip(targets, answers, strict=True)
+    }
     owners: Mapping[str, str | None] = {view.name: view.owner for view in status.hierarchies}
     reports = list[PoolReport]()
     for (hierarchy, tag), nodes in balancers.items():
         reported = {node: details for node in nodes if not isinstance(details := results[tag, node], str)}
         troubles = {node: error for node in nodes if isinstance(error := results[tag, node], str)}
-        for by_node in _by_pool(reported):
+        for by_node in _group_by_pool(reported):
             owner = owners[hierarchy]
             reports.append(
                 PoolReport(tag=tag, hierarchy=hierarchy, owner=owner, nodes=by_node, troubles=troubles)
@@ -207,23 +216,23 @@ async def pools(core: CoreCommands, status: StatusReport, only_node: str | None 
     return reports
 
 
-def _by_pool(seen: Mapping[str, list[PoolDetails]]) -> list[dict[str, PoolDetails]]:
+def _group_by_pool(reported: Mapping[str, list[PoolDetails]]) -> list[dict[str, PoolDetails]]:
     """Regroup the pool details that each node reported into one mapping from node to details per pool.
 
     The load balancer's default pool comes first, followed by the pools to which rules route requests.
     """
     others = dict[str, dict[str, PoolDetails]]()
-    for node, node_pools in seen.items():
+    for node, node_pools in reported.items():
         for details in node_pools[1:]:
             others.setdefault(details.pool, {})[node] = details
-    return [{node: node_pools[0] for node, node_pools in seen.items()}, *others.values()]
+    return [{node: node_pools[0] for node, node_pools in reported.items()}, *others.values()]
 
 
-def _read(answer: AnswerReport) -> list[PoolDetails] | str:
+def _parse_details(answer: AnswerReport) -> list[PoolDetails] | str:
     if not answer.accepted:
         return answer.text
     try:
-        others = msgspec.json.decode(answer.text, type=_Others).others
+        others = msgspec.json.decode(answer.text, type=_OtherPools).others
         return [msgspec.json.decode(answer.text, type=PoolDetails), *others]
     except msgspec.DecodeError as error:
         return f"the recovery kit returned details that this version cannot parse: {error}"

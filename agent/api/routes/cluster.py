@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.analysis.event_filter import LARGEST_LIMIT
-from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown
-from agent.api.analysis.prometheus import metrics
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.event_filter import MAX_LIMIT
+from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown_name_message
+from agent.api.analysis.prometheus import render_metrics
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     AnswerReport,
     ConsoleReport,
@@ -30,19 +30,19 @@ from agent.api.reports import (
     TimelineReport,
 )
 from agent.api.routes.backend import Backend
-from agent.api.routes.balancers import pools
+from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.kit_queries import own_mirrors
+from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
 from agent.api.routes.stream import stream
-from agent.api.transport.caller import asker
+from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import (
-    LARGEST_ID,
+    MAX_EVENT_ID,
     HttpError,
+    command_response,
     decode,
     read_body,
     read_number,
-    to_answer,
     to_json,
 )
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -52,8 +52,11 @@ from agent.pools.reports import Order
 
 T = TypeVar("T")
 
-ANSWER_WITHIN_S = 10.0
-_WHOLE = {STOP: "out-of-service", START: "in-service"}  # The equivalent subcommand for a whole hierarchy.
+REQUEST_TIMEOUT_S = 10.0
+_HIERARCHY_SUBCOMMANDS = {
+    STOP: "out-of-service",
+    START: "in-service",
+}  # The equivalent subcommand for a whole hierarchy.
 
 _log = logging.getLogger(__name__)
 
@@ -96,23 +99,23 @@ class ConfirmationBody(msgspec.Struct, forbid_unknown_fields=True):
     take: bool
 
 
-class Endpoints:
+class ClusterEndpoints:
     """Request handlers for the cluster status and for commands on hierarchies and resources.
 
     One instance serves one socket. It also applies the default request timeout for the other groups of
     endpoints.
     """
 
-    def __init__(self, backend: Backend, *, believed: bool = True) -> None:
+    def __init__(self, backend: Backend, *, privileged: bool = True) -> None:
         self._reports, self._core = backend.reports, backend.core
-        self._pools, self._explaining = backend.services.pools, backend.services.explaining
-        self.believed = believed  # The callers are root, so they may confirm that a host is powered off.
-        self._waits: set[asyncio.Timeout] = set()
-        self._ending = asyncio.Event()
+        self._pools, self._explainer = backend.services.pools, backend.services.explainer
+        self.privileged = privileged  # The callers are root, so they may confirm that a host is powered off.
+        self._timeouts: set[asyncio.Timeout] = set()
+        self._stopping = asyncio.Event()
 
     def operations(self) -> tuple[Operation, ...]:
         """Return the API operations for the cluster status, hierarchies and resources."""
-        with_timeout, get = self.within_limit, console_get
+        with_timeout, get = self.with_timeout, console_get
         hierarchy, resource = "/v1/hierarchies/{name:path}", "/v1/resources/{tag:path}"
         return (
             get("/v1/status", self.status, "Get the cluster status as this node sees it", StatusReport),
@@ -168,49 +171,51 @@ class Endpoints:
             post("/v1/depart", self.depart, "Hand over or stop all services on this node"),
         )
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         """End all event streams and time out all pending requests, because the agent is stopping."""
-        self._ending.set()
-        for timeout in [timeout for timeout in self._waits if not timeout.expired()]:
+        self._stopping.set()
+        for timeout in [timeout for timeout in self._timeouts if not timeout.expired()]:
             timeout.reschedule(asyncio.get_running_loop().time())
 
     async def status(self, _request: Request) -> Response:
-        return to_json(judged(self._reports.status()))
+        return to_json(with_verdicts(self._reports.status()))
 
     async def stream(self, request: Request) -> Response:
-        return stream(self._reports, request, self._ending)
+        return stream(self._reports, request, self._stopping)
 
     async def events(self, request: Request) -> Response:
-        limit = read_number(request, "limit", default=100, least=1, most=LARGEST_LIMIT)
-        after = read_number(request, "after", default=0, least=0, most=LARGEST_ID)
-        return to_json(await self._bounded(self._reports.events(limit, after)))
+        limit = read_number(request, "limit", default=100, minimum=1, maximum=MAX_LIMIT)
+        after = read_number(request, "after", default=0, minimum=0, maximum=MAX_EVENT_ID)
+        return to_json(await self._await_with_timeout(self._reports.events(limit, after)))
 
     async def timelines(self, request: Request) -> Response:
-        limit = read_number(request, "limit", default=1, least=1, most=LARGEST_LIMIT)
-        return to_json(await self._bounded(self._reports.timelines(limit)))
+        limit = read_number(request, "limit", default=1, minimum=1, maximum=MAX_LIMIT)
+        return to_json(await self._await_with_timeout(self._reports.timelines(limit)))
 
     async def ready(self, _request: Request) -> Response:
         return to_json(await self._reports.ready())
 
     async def console(self, _request: Request) -> Response:
         report = self._reports.console()
-        return to_json(report if self.believed else replace(report, rights=[]))
+        return to_json(report if self.privileged else replace(report, rights=[]))
 
     async def depart(self, _request: Request) -> Response:
-        return to_answer(self._core.depart())
+        return command_response(self._core.depart())
 
     async def in_service(self, request: Request) -> Response:
         body = decode(
-            await self._bounded(read_body(request)), InServiceBody, 'send {"node": "NAME"} or {"node": null}'
+            await self._await_with_timeout(read_body(request)),
+            InServiceBody,
+            'send {"node": "NAME"} or {"node": null}',
         )
-        hierarchy = self._movable(request.path_params["name"])
+        hierarchy = self._require_movable_hierarchy(request.path_params["name"])
         if body.node is not None and body.node not in hierarchy.nodes:
             raise HttpError(
                 400,
                 f'{hierarchy.name} is not configured to run on a node named "{body.node}"',
                 f"it can run on {' or '.join(hierarchy.nodes)}",
             )
-        if body.owner_is_off is not None and not self.believed:
+        if body.owner_is_off is not None and not self.privileged:
             raise HttpError(
                 403,
                 "the web console is not allowed to confirm that a host is powered off",
@@ -221,85 +226,87 @@ class Endpoints:
                 f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
                 f"{hierarchy.term}, not {body.term}. Check the status and retry."
             )
-            return to_answer(AnswerReport(accepted=False, text=text))
+            return command_response(AnswerReport(accepted=False, text=text))
         node = None if body.node is None else NodeId(body.node)
         powered_off = None if body.owner_is_off is None else NodeId(body.owner_is_off)
         command = BringInService(hierarchy=HierarchyId(hierarchy.name), node=node, owner_is_off=powered_off)
-        return to_answer(await self._bounded(self._core.command(command)))
+        return command_response(await self._await_with_timeout(self._core.command(command)))
 
     async def out_of_service(self, request: Request) -> Response:
-        body = await self._bounded(read_body(request))
-        hierarchy = self._movable(request.path_params["name"])
+        body = await self._await_with_timeout(read_body(request))
+        hierarchy = self._require_movable_hierarchy(request.path_params["name"])
         if _stops_with_all(body) and not hierarchy.held:
             # Without quorum there is no election, so the stop itself starts a new term.
             is_new_term = hierarchy.owner is None and hierarchy.authority is None
             term = hierarchy.term + is_new_term  # The term that the hierarchy will have once it has stopped.
-            order = Order(pool=hierarchy.name, do="hierarchy-out", term=term, user=asker())
-            recorded = answer_report(await self._bounded(self._pools.order(order)))
+            order = Order(pool=hierarchy.name, do="hierarchy-out", term=term, user=current_caller())
+            recorded = answer_report(await self._await_with_timeout(self._pools.execute(order)))
             if not recorded.accepted:
                 hint = f"to stop only this hierarchy, run: kage out-of-service {hierarchy.name}"
-                return to_answer(replace(recorded, text=f"{recorded.text}; {hint}"))
+                return command_response(replace(recorded, text=f"{recorded.text}; {hint}"))
         command = TakeOutOfService(hierarchy=HierarchyId(hierarchy.name))
-        return to_answer(await self._bounded(self._core.command(command)))
+        return command_response(await self._await_with_timeout(self._core.command(command)))
 
     async def confirm(self, request: Request) -> Response:
-        body = await self._bounded(read_body(request))
+        body = await self._await_with_timeout(read_body(request))
         decision = decode(body, ConfirmationBody, 'send {"take": true} or {"take": false}')
-        hierarchy = self._hierarchy(request.path_params["name"])
+        hierarchy = self._require_hierarchy(request.path_params["name"])
         command = Confirm(hierarchy=HierarchyId(hierarchy.name), take=decision.take)
-        return to_answer(await self._bounded(self._core.command(command)))
+        return command_response(await self._await_with_timeout(self._core.command(command)))
 
     async def recover(self, request: Request) -> Response:
-        hierarchy, tag = self._resource(request)
-        return to_answer(await self._bounded(self._core.command(Recover(hierarchy=hierarchy, tag=tag))))
+        hierarchy, tag = self._require_resource(request)
+        return command_response(
+            await self._await_with_timeout(self._core.command(Recover(hierarchy=hierarchy, tag=tag)))
+        )
 
     async def stop(self, request: Request) -> Response:
         above = decode(await read_body(request), AloneBody, 'send {"above": true} or {}').above
-        return await self._alone(request, STOP, (("above", "yes"),) if above else ())
+        return await self._resource_command(request, STOP, (("above", "yes"),) if above else ())
 
     async def start(self, request: Request) -> Response:
-        return await self._alone(request, START)
+        return await self._resource_command(request, START)
 
-    async def _alone(
+    async def _resource_command(
         self, request: Request, verb: str, arguments: tuple[tuple[str, str], ...] = ()
     ) -> Response:
-        hierarchy, tag = self._resource(
-            request, f"to {verb} a whole hierarchy, run: kage {_WHOLE[verb]} NAME"
+        hierarchy, tag = self._require_resource(
+            request, f"to {verb} a whole hierarchy, run: kage {_HIERARCHY_SUBCOMMANDS[verb]} NAME"
         )
         command = AskKit(hierarchy=hierarchy, tag=tag, node=None, verb=verb, arguments=arguments)
-        return to_answer(await self._core.command(command))
+        return command_response(await self._core.command(command))
 
     async def explain(self, request: Request) -> Response:
-        name = HierarchyId(self._hierarchy(request.path_params["name"]).name)
-        explanations = await self._explaining.all(name)
+        name = HierarchyId(self._require_hierarchy(request.path_params["name"]).name)
+        explanations = await self._explainer.collect(name)
         return to_json(
             [ExplanationView(**msgspec.structs.asdict(explanation)) for explanation in explanations]
         )
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()
-        own_pools = await pools(self._core, status, status.node)
-        mirrors = await own_mirrors(self._reports, self._core, status)
-        text = metrics(status, mirrors, own_pools, self._reports.watched())
+        own_pools = await query_pools(self._core, status, status.node)
+        mirrors = await local_mirrors(self._reports, self._core, status)
+        text = render_metrics(status, mirrors, own_pools, self._reports.watched())
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
-    def within_limit(self, endpoint: Endpoint) -> Endpoint:
+    def with_timeout(self, endpoint: Endpoint) -> Endpoint:
         """Wrap an endpoint so that it times out after `REQUEST_TIMEOUT_S`, or when the agent stops."""
 
-        async def answer(request: Request) -> Response:
-            return await self._bounded(endpoint(request))
+        async def wrapped(request: Request) -> Response:
+            return await self._await_with_timeout(endpoint(request))
 
-        return answer
+        return wrapped
 
-    async def _bounded(self, answer: Awaitable[T]) -> T:
-        async with asyncio.timeout(ANSWER_WITHIN_S) as timeout:
-            self._waits.add(timeout)
+    async def _await_with_timeout(self, awaitable: Awaitable[T]) -> T:
+        async with asyncio.timeout(REQUEST_TIMEOUT_S) as timeout:
+            self._timeouts.add(timeout)
             try:
-                return await answer
+                return await awaitable
             finally:
-                self._waits.discard(timeout)
+                self._timeouts.discard(timeout)
 
-    def _resource(
+    def _require_resource(
         self, request: Request, hint: str = "run `kage status` to list the resource tags"
     ) -> tuple[HierarchyId, Tag]:
         tag = request.path_params["tag"]
@@ -308,12 +315,12 @@ class Endpoints:
             raise HttpError(404, f'no resource has the tag "{tag}"', hint)
         return HierarchyId(hierarchy.name), Tag(tag)
 
-    def _movable(self, name: str) -> HierarchyView:
+    def _require_movable_hierarchy(self, name: str) -> HierarchyView:
         """Return the hierarchy with the given name or tag, and raise `HttpError` if it is a pool instance.
 
         The pool coordinator would soon undo a direct start or stop of an instance.
         """
-        hierarchy, status = self._hierarchy(name), self._reports.status()
+        hierarchy, status = self._require_hierarchy(name), self._reports.status()
         if hierarchy.name in status.pools:
             text = (
                 f"{hierarchy.name} is a pool, so only the coordinating node can start and stop its instances"
@@ -322,11 +329,13 @@ class Endpoints:
             raise HttpError(400, text, f"run `{command}`, or the same command with stop instead of start")
         return hierarchy
 
-    def _hierarchy(self, name: str) -> HierarchyView:
+    def _require_hierarchy(self, name: str) -> HierarchyView:
         status = self._reports.status()
         hierarchy = find_hierarchy(status, name)
         if hierarchy is None:
             raise HttpError(
-                404, unknown(status, name), "run `kage status` to list the hierarchies and resource tags"
+                404,
+                unknown_name_message(status, name),
+                "run `kage status` to list the hierarchies and resource tags",
             )
         return hierarchy

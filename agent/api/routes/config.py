@@ -11,9 +11,16 @@ from starlette.responses import Response
 from agent.api.reports import ConfigReport, ConfigText, PlanReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.openapi import Guard, Operation, Within, console_get, console_post, post
-from agent.api.transport.caller import asker
-from agent.api.transport.responses import LARGEST_TEXT_BYTES, HttpError, decode, read_body, to_answer, to_json
+from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post, post
+from agent.api.transport.caller import current_caller
+from agent.api.transport.responses import (
+    MAX_CONFIG_BODY_BYTES,
+    HttpError,
+    command_response,
+    decode,
+    read_body,
+    to_json,
+)
 from agent.api.views.facade import Facade
 from agent.core.ids import NodeId
 from agent.reconfig.apply import ConfigCoordinator
@@ -41,14 +48,14 @@ class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
 class ConfigEndpoints:
     """Request handlers for the cluster configuration (`/v1/config`)."""
 
-    def __init__(self, reports: Facade, reloader: Reloader, applying: ConfigCoordinator) -> None:
-        self._reports, self._reloader, self._applying = reports, reloader, applying
+    def __init__(self, reports: Facade, reloader: Reloader, coordinator: ConfigCoordinator) -> None:
+        self._reports, self._reloader, self._coordinator = reports, reloader, coordinator
 
-    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper, guard: Guard) -> tuple[Operation, ...]:
         """Return the API operations for the configuration."""
         return (
             console_get("/v1/config", guard(self.show), "Get the active configuration", ConfigReport),
-            post("/v1/config/reload", within(self.reload), "Reload this node's configuration file"),
+            post("/v1/config/reload", with_timeout(self.reload), "Reload this node's configuration file"),
             post("/v1/config/preview", self.preview, "Preview the changes that a reload would make"),
             console_post(
                 "/v1/config/apply", guard(self.apply), "Apply a configuration to all nodes", body=Applied
@@ -68,7 +75,7 @@ class ConfigEndpoints:
             ),
             Operation(
                 "/v1/config/nodes/{node}",
-                within(self.of_node),
+                with_timeout(self.node_config),
                 "Get the active configuration of a node",
                 ConfigText,
             ),
@@ -80,30 +87,30 @@ class ConfigEndpoints:
 
     async def reload(self, _request: Request) -> Response:
         """Reload this node's configuration file and respond with the result."""
-        return to_answer(answer_report(await self._reloader.reload()))
+        return command_response(answer_report(await self._reloader.reload()))
 
     async def preview(self, _request: Request) -> Response:
         """Respond with the changes that reloading this node's configuration file would make."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            return to_answer(answer_report(await self._reloader.preview()))
+            return command_response(answer_report(await self._reloader.preview()))
 
     async def apply(self, request: Request) -> Response:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
-        body = await read_body(request, LARGEST_TEXT_BYTES)
+        body = await read_body(request, MAX_CONFIG_BODY_BYTES)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            result = await self._applying.apply(
+            result = await self._coordinator.apply(
                 params.text,
                 dry_run=params.dry_run,
-                instead_of=params.instead_of,
+                base_digest=params.instead_of,
                 name=params.name,
-                user=asker(),
+                user=current_caller(),
             )
-        return to_answer(answer_report(result))
+        return command_response(answer_report(result))
 
     async def plan(self, request: Request) -> Response:
         """Predict how applying the configuration in the request body would affect the services."""
-        body = await read_body(request, LARGEST_TEXT_BYTES)
+        body = await read_body(request, MAX_CONFIG_BODY_BYTES)
         params = decode(body, PlannedText, 'send {"text": "…"}')
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
@@ -113,13 +120,13 @@ class ConfigEndpoints:
 
     async def versions(self, _request: Request) -> Response:
         """Respond with this node's configuration history, oldest first."""
-        versions = self._applying.versions.all()
+        versions = self._coordinator.versions.all()
         return to_json([VersionView(**msgspec.structs.asdict(version)) for version in versions])
 
-    async def of_node(self, request: Request) -> Response:
+    async def node_config(self, request: Request) -> Response:
         """Respond with the active configuration of the node named in the request path."""
         node = NodeId(request.path_params["node"])
-        result = await self._applying.of(node)
+        result = await self._coordinator.fetch_text(node)
         if isinstance(result, Rejection):
             raise HttpError(404, str(result), "run `kage status` to list the nodes")
         return to_json(ConfigText(node=node, text=result))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.api.reports import AnswerReport
-from agent.api.transport.caller import asker
+from agent.api.transport.caller import current_caller
 from agent.core.events import Departing
 from agent.core.messages import Command
 from agent.runtime.context import ServiceContext
@@ -20,7 +20,7 @@ class CoreCommands:
 
     async def command(self, command: Command) -> AnswerReport:
         """Submit a command to the core. An accepted command has started, but may not have finished yet."""
-        answer = await self._context.submit(command, asker())
+        answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
 
     def depart(self) -> AnswerReport:

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.analysis.availability import availability
-from agent.api.analysis.event_filter import Wanted, merged, read_places, write_places
+from agent.api.analysis.event_filter import HistoryQuery, decode_cursor, encode_cursor, merge_events
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.reports import (
     AvailabilityReport,
@@ -20,10 +20,10 @@ from agent.api.reports import (
     StatusReport,
     TimelinesReport,
 )
-from agent.api.routes.openapi import Operation, Within, console_get
+from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
 from agent.api.transport.responses import HttpError, to_json
 from agent.api.views.facade import Facade
-from agent.system.timeslice import in_slices
+from agent.system.timeslice import run_in_slices
 
 
 class HistoryEndpoints:
@@ -32,20 +32,22 @@ class HistoryEndpoints:
     def __init__(self, reports: Facade) -> None:
         self._reports = reports
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operations for the cluster-wide history."""
-        get = partial(console_get, query=Wanted.__struct_fields__)
+        get = partial(console_get, query=HistoryQuery.__struct_fields__)
         return (
-            get("/v1/history/events", within(self.events), "List the events of all nodes", HistoryReport),
+            get(
+                "/v1/history/events", with_timeout(self.events), "List the events of all nodes", HistoryReport
+            ),
             get(
                 "/v1/history/timelines",
-                within(self.timelines),
+                with_timeout(self.timelines),
                 "List the failover, switchover and start timelines of all nodes",
                 TimelinesReport,
             ),
             get(
                 "/v1/history/availability",
-                within(self.availability),
+                with_timeout(self.availability),
                 "Get the uptime and the outages of each hierarchy",
                 AvailabilityReport,
             ),
@@ -53,10 +55,10 @@ class HistoryEndpoints:
 
     async def events(self, request: Request) -> Response:
         """Respond with the newest events that match the query or, if it has a cursor, with the next page."""
-        query, after = _read(request)
+        query, after = _parse_query(request)
         history = await self._reports.history(after, here=query.here)
-        tags = _tags(self._reports.status(), query.of)
-        matches = await in_slices(_found(history.events, query, tags))
+        tags = _resource_tags(self._reports.status(), query.of)
+        matches = await run_in_slices(_filter_events(history.events, query, tags))
         ids = after | {node: events[-1].id for node, events in history.events.items() if events}
         page = matches[: query.limit] if query.after else matches[-query.limit :]
         if query.after and len(page) < len(matches):
@@ -66,23 +68,23 @@ class HistoryEndpoints:
                 events=page,
                 left_out=len(matches) - len(page),
                 nodes=history.nodes,
-                after=write_places(ids),
+                after=encode_cursor(ids),
             )
         )
 
     async def timelines(self, request: Request) -> Response:
         """Respond with the newest takeover timelines that match the query, newest first."""
-        query, _ = _read(request)
+        query, _ = _parse_query(request)
         report = await self._reports.all_timelines(here=query.here)
         if query.of:
             hierarchy = find_hierarchy(self._reports.status(), query.of)
             query = msgspec.structs.replace(query, of=hierarchy.name if hierarchy else query.of)
-        matches = [timeline for timeline in report.timelines if query.is_timeline(timeline)]
+        matches = [timeline for timeline in report.timelines if query.matches_timeline(timeline)]
         return to_json(TimelinesReport(timelines=matches[: query.limit], nodes=report.nodes))
 
     async def availability(self, request: Request) -> Response:
         """Respond with the uptime and the outages of each hierarchy in the queried period."""
-        query, _ = _read(request)
+        query, _ = _parse_query(request)
         history, status = await self._reports.history({}, here=query.here), self._reports.status()
         until = min(query.until or status.time, status.time)
         if query.since >= until:
@@ -91,7 +93,7 @@ class HistoryEndpoints:
             )
         unreachable = {source.node for source in history.nodes if source.trouble}
 
-        def each_hierarchy() -> Generator[None, None, list[AvailabilityView]]:
+        def compute_views() -> Generator[None, None, list[AvailabilityView]]:
             results = list[AvailabilityView]()
             for hierarchy in status.hierarchies:
                 results.append(
@@ -100,7 +102,7 @@ class HistoryEndpoints:
                 yield
             return results
 
-        views = await in_slices(each_hierarchy())
+        views = await run_in_slices(compute_views())
         report = AvailabilityReport(
             cluster=status.cluster,
             since_time=query.since,
@@ -111,33 +113,33 @@ class HistoryEndpoints:
         return to_json(report)
 
 
-def _found(
-    events: Mapping[str, Sequence[EventView]], wanted: Wanted, tags: list[str]
+def _filter_events(
+    events: Mapping[str, Sequence[EventView]], query: HistoryQuery, tags: list[str]
 ) -> Generator[None, None, list[EventView]]:
     matches = list[EventView]()
-    for event in merged(events):
-        if wanted.is_event(event, tags):
+    for event in merge_events(events):
+        if query.matches_event(event, tags):
             matches.append(event)
         yield
     return matches
 
 
-def _read(request: Request) -> tuple[Wanted, dict[str, int]]:
+def _parse_query(request: Request) -> tuple[HistoryQuery, dict[str, int]]:
     try:
-        query = msgspec.convert(dict(request.query_params), Wanted, strict=False)
+        query = msgspec.convert(dict(request.query_params), HistoryQuery, strict=False)
     except msgspec.ValidationError as error:
         raise HttpError(
             400, f"invalid query parameters: {error}", "GET /v1/openapi.json lists the API"
         ) from None
     try:
-        return query, read_places(query.after)
+        return query, decode_cursor(query.after)
     except ValueError:
         raise HttpError(
             400, "invalid query parameter after: pass the `after` value of the previous response"
         ) from None
 
 
-def _tags(status: StatusReport, name: str) -> list[str]:
+def _resource_tags(status: StatusReport, name: str) -> list[str]:
     """Return the resource tags of the hierarchy `name`, or an empty list if there is no such hierarchy."""
     hierarchy = next((view for view in status.hierarchies if view.name == name), None)
     return [resource.tag for resource in hierarchy.resources] if hierarchy else []

@@ -10,15 +10,15 @@ from starlette.responses import Response
 
 from agent.api.reports.balancers import BALANCERS
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.openapi import Operation, Within, console_get, console_post
-from agent.api.transport.caller import asker
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer, to_json
+from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.caller import current_caller
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.pools.reports import Order, PoolShown
 from agent.pools.start_order import Together
 from agent.services.pools.coordinator import Coordinator
-from agent.services.pools.worker import WorkerDuty
+from agent.services.pools.worker import PoolWorker
 
-LONGEST_S = 366 * 86_400.0
+MAX_DURATION_S = 366 * 86_400.0
 
 
 class OrderBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -36,53 +36,56 @@ class OrderBody(msgspec.Struct, forbid_unknown_fields=True):
 class InstanceEndpoints:
     """Request handlers for managed pools (`/v1/instances`) and the start order (`/v1/together`)."""
 
-    def __init__(self, pools: Coordinator | WorkerDuty, *, believed: bool) -> None:
-        self._pools, self._believed = pools, believed  # Only a privileged caller may supply a program to run.
+    def __init__(self, pools: Coordinator | PoolWorker, *, privileged: bool) -> None:
+        self._pools, self._privileged = (
+            pools,
+            privileged,
+        )  # Only a privileged caller may supply a program to run.
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operations for managed pools."""
         return (
             console_get(
                 "/v1/instances",
-                within(self.all),
+                with_timeout(self.list_pools),
                 "List the managed pools and their instances",
                 list[PoolShown],
             ),
             console_get(
                 "/v1/together",
-                within(self.together),
+                with_timeout(self.start_order),
                 "Get the start and stop order of all hierarchies and pools",
                 list[Together],
             ),
             console_post(
                 "/v1/instances/{name}",
-                within(self.order),
+                with_timeout(self.run_command),
                 "Start, stop or roll the instances of a pool, or set its mode",
                 body=OrderBody,
             ),
         )
 
-    async def all(self, _request: Request) -> Response:
+    async def list_pools(self, _request: Request) -> Response:
         """Respond with the status of every managed pool."""
         return to_json(await self._pools.show())
 
-    async def together(self, _request: Request) -> Response:
+    async def start_order(self, _request: Request) -> Response:
         """Respond with the order in which a cluster-wide start or stop processes hierarchies and pools."""
         try:
-            return to_json(await self._pools.together(BALANCERS))
+            return to_json(await self._pools.start_order(BALANCERS))
         except LookupError as error:
             raise HttpError(409, str(error), "`kage pools` also works on a worker node") from None
 
-    async def order(self, request: Request) -> Response:
+    async def run_command(self, request: Request) -> Response:
         """Validate an operator's command for a managed pool, and pass it to the pool coordinator."""
         body = decode(await read_body(request), OrderBody, 'send {"do": "start"} or {"do": "stop"}')
-        if body.for_s is not None and not 0 < body.for_s <= LONGEST_S:
+        if body.for_s is not None and not 0 < body.for_s <= MAX_DURATION_S:
             raise HttpError(
                 400,
                 "the duration (for_s) must be positive and at most one year",
                 "omit for_s to keep the setting until the next command",
             )
-        if not 0 <= body.settle_s <= LONGEST_S:
+        if not 0 <= body.settle_s <= MAX_DURATION_S:
             raise HttpError(
                 400,
                 "the settling time (settle_s) must be between 0 and one year",
@@ -94,12 +97,12 @@ class InstanceEndpoints:
                 'the field "mode" is required if "do" is "mode", and not allowed otherwise',
                 'send {"do": "mode", "mode": "manual"}',
             )
-        if body.program and not self._believed:
+        if body.program and not self._privileged:
             raise HttpError(
                 403,
                 "the web console is not allowed to run a program in a rolling change",
                 "use `kage pool roll --run` on a node",
             )
         name = request.path_params["name"]
-        order = Order(pool=name, user=asker(), **msgspec.structs.asdict(body))
-        return to_answer(answer_report(await self._pools.order(order)))
+        order = Order(pool=name, user=current_caller(), **msgspec.structs.asdict(body))
+        return command_response(answer_report(await self._pools.execute(order)))

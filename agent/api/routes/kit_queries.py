@@ -14,8 +14,8 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from agent.api.analysis.mirror_warnings import remarks
-from agent.api.analysis.replicas import mirrors_known
+from agent.api.analysis.mirror_warnings import mirror_warnings
+from agent.api.analysis.replicas import mirrors_from_status
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport, read_details
 from agent.api.routes.core_commands import CoreCommands
@@ -25,16 +25,18 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 
 # Longer than the timeout for a peer's response, and shorter than the API's request timeout.
-ASK_WITHIN_S = 6.0
-MOST_AT_ONCE = 8  # Per node. The node's agent accepts 16.
+QUERY_TIMEOUT_S = 6.0
+MAX_CONCURRENT_QUERIES = 8  # Per node. The node's agent accepts 16.
 
 
-class KitAsking:
+class KitQueries:
     """Runs the kit queries of one API request concurrently, with a concurrency limit per node."""
 
     def __init__(self, core: CoreCommands) -> None:
         self._core = core
-        self._gates = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_AT_ONCE))
+        self._semaphores = defaultdict[str, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+        )
 
     async def details(self, hierarchy: str, tag: str, node: str) -> AnswerReport:
         """Query the kit of the resource `tag` on `node` for its details.
@@ -43,63 +45,64 @@ class KitAsking:
         """
         command = AskKit(hierarchy=HierarchyId(hierarchy), tag=Tag(tag), node=NodeId(node), verb=DETAILS)
         try:
-            async with asyncio.timeout(ASK_WITHIN_S), self._gates[node]:
+            async with asyncio.timeout(QUERY_TIMEOUT_S), self._semaphores[node]:
                 return await self._core.command(command)
         except TimeoutError:
-            return AnswerReport(accepted=False, text=f"no response within {ASK_WITHIN_S:g} s")
+            return AnswerReport(accepted=False, text=f"no response within {QUERY_TIMEOUT_S:g} s")
 
 
 async def all_mirrors(reports: Facade, core: CoreCommands, tag: str | None = None) -> list[MirrorReport]:
     """Return a report for every mirror, or only for the mirror `tag`, with the kit details from all nodes."""
-    return await _mirrors(reports, core, reports.status(), tag, only_node=None)
+    return await _query_mirrors(reports, core, reports.status(), tag, only_node=None)
 
 
-async def own_mirrors(reports: Facade, core: CoreCommands, status: StatusReport) -> list[MirrorReport]:
+async def local_mirrors(reports: Facade, core: CoreCommands, status: StatusReport) -> list[MirrorReport]:
     """Return a report for every mirror with the kit details from this node only, without querying peers."""
-    return await _mirrors(reports, core, status, None, only_node=status.node)
+    return await _query_mirrors(reports, core, status, None, only_node=status.node)
 
 
-async def _mirrors(
+async def _query_mirrors(
     reports: Facade, core: CoreCommands, status: StatusReport, tag: str | None, *, only_node: str | None
 ) -> list[MirrorReport]:
-    queries = KitAsking(core)
+    queries = KitQueries(core)
 
-    async def look(mirror: MirrorReport, node: str) -> MirrorDetails | str:
+    async def fetch_details(mirror: MirrorReport, node: str) -> MirrorDetails | str:
         if only_node not in {None, node}:
             return "not queried"
-        return _read(await queries.details(mirror.hierarchy, mirror.tag, node))
+        return _parse_details(await queries.details(mirror.hierarchy, mirror.tag, node))
 
     async with asyncio.TaskGroup() as group:
         tasks = {
-            (mirror.tag, node): group.create_task(look(mirror, node))
-            for mirror in mirrors_known(status, tag)
+            (mirror.tag, node): group.create_task(fetch_details(mirror, node))
+            for mirror in mirrors_from_status(status, tag)
             for node in mirror.nodes
         }
     # The kits may have taken seconds to respond. Read the status again, so that the register's in-sync set is
     # as recent as their details.
     current = status if only_node is not None else reports.status()
-    return [_with_details(report, tasks) for report in mirrors_known(current, tag)]
+    return [_with_details(report, tasks) for report in mirrors_from_status(current, tag)]
 
 
 def _with_details(
-    mirror: MirrorReport, asked: Mapping[tuple[str, str], asyncio.Task[MirrorDetails | str]]
+    mirror: MirrorReport, tasks: Mapping[tuple[str, str], asyncio.Task[MirrorDetails | str]]
 ) -> MirrorReport:
     nodes = dict[str, MirrorOnNode]()
     for node, node_status in mirror.nodes.items():
-        task = asked.get((mirror.tag, node))
+        task = tasks.get((mirror.tag, node))
         # There is no task if the mirror or the node was configured while the queries were running.
         result = task.result() if task is not None else "not queried"
         if isinstance(result, str):
             nodes[node] = replace(node_status, trouble=result)
         else:
             nodes[node] = replace(
-                node_status, details=replace(result, legs=[_counted(mirror, leg) for leg in result.legs])
+                node_status,
+                details=replace(result, legs=[_reconcile_leg_state(mirror, leg) for leg in result.legs]),
             )
     report = replace(mirror, nodes=nodes)
-    return replace(report, remarks=list(remarks(report)))
+    return replace(report, remarks=list(mirror_warnings(report)))
 
 
-def _counted(mirror: MirrorReport, leg: LegDetails) -> LegDetails:
+def _reconcile_leg_state(mirror: MirrorReport, leg: LegDetails) -> LegDetails:
     """Report a fully resynced leg as "copying", with nothing left to copy, until the register lists it.
 
     A replica counts as in sync only after a majority has recorded it in the in-sync set.
@@ -109,7 +112,7 @@ def _counted(mirror: MirrorReport, leg: LegDetails) -> LegDetails:
     return replace(leg, state="copying", bytes_left=0, lag_bytes=leg.lag_bytes or 0, lag_s=leg.lag_s or 0)
 
 
-def _read(answer: AnswerReport) -> MirrorDetails | str:
+def _parse_details(answer: AnswerReport) -> MirrorDetails | str:
     """Return the mirror details in a kit's response, or an error message if they are missing or malformed."""
     if not answer.accepted:
         return answer.text

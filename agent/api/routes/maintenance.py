@@ -9,17 +9,17 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.analysis.lookup import find_hierarchy, unknown
+from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.routes.core_commands import CoreCommands
-from agent.api.routes.openapi import Operation, Within, post
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer
+from agent.api.routes.openapi import Operation, TimeoutWrapper, post
+from agent.api.transport.responses import HttpError, command_response, decode, read_body
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import Maintain, Maintenance, brief
+from agent.core.messages import Maintain, Maintenance, shorten_reason
 
-LONGEST_MS = 366 * 86_400_000
-DEFAULT_MS = 4 * 3_600_000
+MAX_DURATION_MS = 366 * 86_400_000
+DEFAULT_DURATION_MS = 4 * 3_600_000
 
 
 class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -40,12 +40,12 @@ class MaintenanceEndpoints:
     def __init__(self, reports: Facade, core: CoreCommands) -> None:
         self._reports, self._core = reports, core
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operation for maintenance mode."""
         return (
             post(
                 "/v1/maintenance",
-                within(self.change),
+                with_timeout(self.change),
                 "Start, change or end maintenance mode",
                 body=MaintenanceBody,
             ),
@@ -54,67 +54,66 @@ class MaintenanceEndpoints:
     async def change(self, request: Request) -> Response:
         """Start, change or end maintenance mode for the nodes or hierarchies that the request selects."""
         body = decode(await read_body(request), MaintenanceBody, 'send {"name": "NAME", "for_ms": 3600000}')
-        if not 0 <= (body.for_ms or 0) <= LONGEST_MS:
+        if not 0 <= (body.for_ms or 0) <= MAX_DURATION_MS:
             raise HttpError(
                 400,
                 "the maintenance duration must be between 0 and one year",
                 "maintenance can be extended at any time",
             )
         results = [
-            await self._core.command(Maintain(word=record)) for record in _words(self._reports.status(), body)
+            await self._core.command(Maintain(word=record))
+            for record in _maintenance_records(self._reports.status(), body)
         ]
         texts = dict.fromkeys(result.text for result in results)
-        return to_answer(
+        return command_response(
             AnswerReport(accepted=all(result.accepted for result in results), text="; ".join(texts))
         )
 
 
-def _words(status: StatusReport, wanted: MaintenanceBody) -> list[Maintenance]:
+def _maintenance_records(status: StatusReport, body: MaintenanceBody) -> list[Maintenance]:
     """Return a maintenance record for each node or hierarchy that the request selects.
 
     Raise `HttpError` if the name is unknown or the options do not apply to it.
     """
-    is_node = any(view.name == wanted.name for view in status.nodes)
-    if is_node and wanted.stop:
+    is_node = any(view.name == body.name for view in status.nodes)
+    if is_node and body.stop:
         hint = (
             "`kage maintenance on NAME --stop` stops a hierarchy; for a node, "
             "use --move to move its services to other nodes"
         )
-        raise HttpError(
-            400, f"the stop option applies only to hierarchies, but {wanted.name} is a node", hint
-        )
-    if wanted.move and not is_node:
+        raise HttpError(400, f"the stop option applies only to hierarchies, but {body.name} is a node", hint)
+    if body.move and not is_node:
         hint = "to move a hierarchy, run: kage in-service NAME --node NODE"
         raise HttpError(400, "the move option applies only to the maintenance of a node", hint)
     if is_node:
-        return [_word(status, wanted, node=wanted.name)]
-    if wanted.name is None and not status.hierarchies:
+        return [_maintenance_record(status, body, node=body.name)]
+    if body.name is None and not status.hierarchies:
         raise HttpError(
             400, "no hierarchies are configured", "run `kage check` to inspect the configuration file"
         )
-    if wanted.name is None and wanted.for_ms == 0:
+    if body.name is None and body.for_ms == 0:
         nodes = [view.name for view in status.nodes if view.maintenance is not None]
         names = [view.name for view in status.hierarchies if view.maintenance is not None]
         if nodes or names:
             return [
-                *(_word(status, wanted, node=node) for node in nodes),
-                *(_word(status, wanted, hierarchy=name) for name in names),
+                *(_maintenance_record(status, body, node=node) for node in nodes),
+                *(_maintenance_record(status, body, hierarchy=name) for name in names),
             ]
-    if wanted.name is None:
+    if body.name is None:
         names = [view.name for view in status.hierarchies]
-    elif (hierarchy := find_hierarchy(status, wanted.name)) is not None:
+    elif (hierarchy := find_hierarchy(status, body.name)) is not None:
         names = [hierarchy.name]
     else:
         raise HttpError(
             404,
-            unknown(status, wanted.name),
+            unknown_name_message(status, body.name),
             "run `kage status` to list the nodes, hierarchies and resource tags",
         )
-    return [_word(status, wanted, hierarchy=name) for name in names]
+    return [_maintenance_record(status, body, hierarchy=name) for name in names]
 
 
-def _word(
-    status: StatusReport, wanted: MaintenanceBody, *, hierarchy: str | None = None, node: str | None = None
+def _maintenance_record(
+    status: StatusReport, body: MaintenanceBody, *, hierarchy: str | None = None, node: str | None = None
 ) -> Maintenance:
     """Build the maintenance record for one node or hierarchy.
 
@@ -125,18 +124,18 @@ def _word(
         hierarchy=HierarchyId(hierarchy) if hierarchy is not None else None,
         node=NodeId(node) if node is not None else None,
         since_ms=now_ms,
-        until_ms=0 if wanted.for_ms == 0 else now_ms + (wanted.for_ms or DEFAULT_MS),
-        why=brief(wanted.why),
-        stops=wanted.stop,
-        moves=wanted.move,
+        until_ms=0 if body.for_ms == 0 else now_ms + (body.for_ms or DEFAULT_DURATION_MS),
+        why=shorten_reason(body.why),
+        stops=body.stop,
+        moves=body.move,
     )
     views = status.nodes if hierarchy is None else status.hierarchies
     current = next((view.maintenance for view in views if view.name == (hierarchy or node)), None)
-    if current is None or wanted.for_ms == 0:
+    if current is None or body.for_ms == 0:
         return record
     return replace(
         record,
-        until_ms=round(current.until_time * 1_000) if wanted.for_ms is None else record.until_ms,
+        until_ms=round(current.until_time * 1_000) if body.for_ms is None else record.until_ms,
         why=record.why or current.why,
         stops=record.stops or current.stops,
         moves=record.moves or current.moves,

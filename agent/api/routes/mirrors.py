@@ -18,17 +18,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.analysis.lookup import hierarchy_of_resource
-from agent.api.analysis.replicas import copies, mirrors_known
+from agent.api.analysis.replicas import mirrors_from_status, replica_set
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import all_mirrors
-from agent.api.routes.openapi import Guard, Operation, Within, console_get, console_post
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer, to_json
+from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.facade import Facade
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, Command, TrustReplica
-from agent.core.policy.replica_rules import Copies
+from agent.core.policy.replica_rules import ReplicaSet
 
 
 class _Nothing(msgspec.Struct, forbid_unknown_fields=True):
@@ -83,9 +83,9 @@ class _Mirror(NamedTuple):
 
     tag: str
     hierarchy: HierarchyView
-    copies: Copies
+    replicas: ReplicaSet
 
-    def kit_on(self, node: str | None, verb: str, /, **arguments: str) -> AskKit:
+    def kit_command(self, node: str | None, verb: str, /, **arguments: str) -> AskKit:
         """Build the command that runs a subcommand in the mirror's kit on `node`, or on the owner if None."""
         return AskKit(
             hierarchy=HierarchyId(self.hierarchy.name),
@@ -95,14 +95,14 @@ class _Mirror(NamedTuple):
             arguments=tuple(arguments.items()),
         )
 
-    def trust(self, verb: str, wanted: _Begin | _Force) -> Wanted:
+    def trust_command(self, verb: str, params: _Begin | _Force) -> CommandOrRejection:
         """Build the command that makes one node's replica authoritative, for `begin` and `force`.
 
         Return a rejection message instead if the request does not list every node whose writes may be lost.
         The chosen node checks whether its replica is usable, because this node's information may lag behind.
         """
-        node, lose = _node(self, wanted.node), wanted.lose_writes_of
-        return self.copies.unnamed(verb, node, lose) or TrustReplica(
+        node, lose = _require_node(self, params.node), params.lose_writes_of
+        return self.replicas.unconfirmed_loss(verb, node, lose) or TrustReplica(
             hierarchy=HierarchyId(self.hierarchy.name),
             node=NodeId(node),
             first=verb == "begin",
@@ -113,64 +113,75 @@ class _Mirror(NamedTuple):
 class MirrorEndpoints:
     """Request handlers for the status and the subcommands of mirrors (`/v1/mirrors`)."""
 
-    def __init__(self, reports: Facade, core: CoreCommands, *, believed: bool) -> None:
+    def __init__(self, reports: Facade, core: CoreCommands, *, privileged: bool) -> None:
         """Offer all subcommands to `privileged` (root) callers, and a subset to the web console."""
         self._reports, self._core = reports, core
-        self._verbs = BODIES if believed else {verb: BODIES[verb] for verb in (*HARMLESS, *LOSING)}
+        self._subcommands = (
+            BODIES
+            if privileged
+            else {verb: BODIES[verb] for verb in (*REVERSIBLE_SUBCOMMANDS, *DESTRUCTIVE_SUBCOMMANDS)}
+        )
 
-    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper, guard: Guard) -> tuple[Operation, ...]:
         """Return the API operations for mirrors."""
         return (
-            console_get("/v1/mirrors", within(self.all), "List all mirrors", list[MirrorReport]),
-            console_get("/v1/mirrors/{tag}", within(self.one), "Get the status of one mirror", MirrorReport),
+            console_get(
+                "/v1/mirrors", with_timeout(self.list_mirrors), "List all mirrors", list[MirrorReport]
+            ),
+            console_get(
+                "/v1/mirrors/{tag}",
+                with_timeout(self.get_mirror),
+                "Get the status of one mirror",
+                MirrorReport,
+            ),
             console_post(
                 "/v1/mirrors/{tag}/{verb}",
-                guard(within(self.ask), LOSING),
+                guard(with_timeout(self.run_subcommand), DESTRUCTIVE_SUBCOMMANDS),
                 "Run a mirror subcommand",
-                verbs=self._verbs,
+                verbs=self._subcommands,
             ),
         )
 
-    async def all(self, _request: Request) -> Response:
+    async def list_mirrors(self, _request: Request) -> Response:
         """Respond with the status of every mirror."""
         return to_json(await all_mirrors(self._reports, self._core))
 
-    async def one(self, request: Request) -> Response:
+    async def get_mirror(self, request: Request) -> Response:
         """Respond with the status of the mirror whose tag is in the request path."""
-        (report,) = await all_mirrors(self._reports, self._core, self._mirror(request).tag)
+        (report,) = await all_mirrors(self._reports, self._core, self._find_mirror(request).tag)
         return to_json(report)
 
-    async def ask(self, request: Request) -> Response:
+    async def run_subcommand(self, request: Request) -> Response:
         """Validate and run the mirror subcommand named in the request path."""
         verb: str = request.path_params["verb"]
-        if verb not in self._verbs:
+        if verb not in self._subcommands:
             raise HttpError(
                 404,
                 f'unknown mirror subcommand "{verb[:40]}"',
-                f"available subcommands: {', '.join(self._verbs)}",
+                f"available subcommands: {', '.join(self._subcommands)}",
             )
-        body, mirror = await read_body(request), self._mirror(request)
+        body, mirror = await read_body(request), self._find_mirror(request)
         if verb == "encrypt":
             decode(body, _Nothing, "send an empty body")
-            return to_answer(await self._encrypt(mirror))
+            return command_response(await self._encrypt(mirror))
         if verb == "convert":
             command = await self._convert(mirror, body)
         elif verb == "wipe":
             command = await self._wipe(mirror, body)
         else:
-            command = _VERBS[verb](mirror, verb, body)
+            command = _COMMAND_BUILDERS[verb](mirror, verb, body)
         if isinstance(command, str):
-            return to_answer(AnswerReport(accepted=False, text=command))
-        return to_answer(await self._core.command(command))
+            return command_response(AnswerReport(accepted=False, text=command))
+        return command_response(await self._core.command(command))
 
-    async def _convert(self, mirror: _Mirror, body: bytes) -> Wanted:
+    async def _convert(self, mirror: _Mirror, body: bytes) -> CommandOrRejection:
         """Build the `convert` command, or return the reason why the replica rules reject it.
 
         The rules are those of `create`. The command passes the sizes of the other nodes' disks to the kit.
         """
         params = decode(body, _Convert, 'send {"node": "NAME", "dry_run": false}')
-        node, lose = _node(mirror, params.node), params.lose_writes_of
-        if rejection := mirror.copies.why_not("convert", node, lose=lose):
+        node, lose = _require_node(mirror, params.node), params.lose_writes_of
+        if rejection := mirror.replicas.rejection("convert", node, lose=lose):
             return rejection
         (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
         sizes = (
@@ -184,22 +195,24 @@ class MirrorEndpoints:
             "lose_writes_of": ",".join(lose),
             "disk_bytes": ",".join(sizes),
         }
-        return mirror.kit_on(node, "convert", **{name: value for name, value in arguments.items() if value})
+        return mirror.kit_command(
+            node, "convert", **{name: value for name, value in arguments.items() if value}
+        )
 
-    async def _wipe(self, mirror: _Mirror, body: bytes) -> Wanted:
+    async def _wipe(self, mirror: _Mirror, body: bytes) -> CommandOrRejection:
         """Build the `wipe` command, or return the reason why the replica rules reject it.
 
         Before rejecting the command for a stopped mirror, ask the kits whether a replica was converted back
         to a plain filesystem, in which case the data is safe.
         """
         params = decode(body, _Wipe, 'send {"node": "NAME"}')
-        node, replicas = _node(mirror, params.node), mirror.copies
+        node, replicas = _require_node(mirror, params.node), mirror.replicas
         arguments = {"only_unrecognised": "yes"} if params.only_unrecognised else {}
-        if replicas.why_not("wipe", node) and replicas.owner is None:
+        if replicas.rejection("wipe", node) and replicas.owner is None:
             (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
-            replicas = copies(report)
+            replicas = replica_set(report)
             arguments["filesystem_on"] = ",".join(replicas.filesystem_on)
-        return replicas.why_not("wipe", node) or mirror.kit_on(node, "wipe", **arguments)
+        return replicas.rejection("wipe", node) or mirror.kit_command(node, "wipe", **arguments)
 
     async def _encrypt(self, mirror: _Mirror) -> AnswerReport:
         """Enable encrypted replication on each of the mirror's nodes in turn.
@@ -220,12 +233,12 @@ class MirrorEndpoints:
             return AnswerReport(accepted=False, text=rejection)
         unencrypted = [node for node, enabled in encrypted.items() if not enabled]
         for node in sorted(unencrypted, key=lambda node: node == report.owner):
-            answer = await self._core.command(mirror.kit_on(node, "encrypt"))
+            answer = await self._core.command(mirror.kit_command(node, "encrypt"))
             if not answer.accepted:
                 return AnswerReport(accepted=False, text=f"{node}: {answer.text}")
         return AnswerReport(accepted=True, text="all replication traffic of this mirror is now encrypted")
 
-    def _mirror(self, request: Request) -> _Mirror:
+    def _find_mirror(self, request: Request) -> _Mirror:
         status, tag = self._reports.status(), request.path_params["tag"]
         hierarchy = hierarchy_of_resource(status, tag)
         if hierarchy is None or not any(
@@ -240,67 +253,69 @@ class MirrorEndpoints:
             raise HttpError(
                 404, f'no mirror has the tag "{tag}"', f"configured mirrors: {', '.join(tags) or 'none'}"
             )
-        (report,) = mirrors_known(status, tag)
-        return _Mirror(tag, hierarchy, copies(report))
+        (report,) = mirrors_from_status(status, tag)
+        return _Mirror(tag, hierarchy, replica_set(report))
 
 
-Wanted = Command | str  # A command for the core, or the reason why the request is rejected.
+CommandOrRejection = Command | str  # A command for the core, or the reason why the request is rejected.
 
 
-def _of_a_node(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+def _target_command(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     """Build a command that the mirror's source runs for the one target node named in the request body."""
-    node = _node(mirror, decode(body, _OneNode, 'send {"node": "NAME"}').node)
-    return _of_source(mirror, verb, node=node)
+    node = _require_node(mirror, decode(body, _OneNode, 'send {"node": "NAME"}').node)
+    return _source_command(mirror, verb, node=node)
 
 
-def _whole_mirror(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+def _mirror_command(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     decode(body, _Nothing, "send an empty body")
-    return _of_source(mirror, verb)
+    return _source_command(mirror, verb)
 
 
-def _throttle(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+def _throttle(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     limit = decode(body, _Throttle, 'send {"bytes_per_s": 50000000}; 0 means unlimited').bytes_per_s
-    return _of_source(mirror, verb, bytes_per_s=str(limit))
+    return _source_command(mirror, verb, bytes_per_s=str(limit))
 
 
-def _of_source(mirror: _Mirror, verb: str, /, **arguments: str) -> Wanted:
+def _source_command(mirror: _Mirror, verb: str, /, **arguments: str) -> CommandOrRejection:
     name = mirror.hierarchy.name
     if mirror.hierarchy.owner is None:
         return (
             f"{name} is not in service on any node, so replication is not running. "
             f"Start it first: kage in-service {name}"
         )
-    return mirror.kit_on(None, verb, **arguments)
+    return mirror.kit_command(None, verb, **arguments)
 
 
-def _create(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+def _create(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     params = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}')
-    node, lose = _node(mirror, params.node), params.lose_writes_of
-    if rejection := mirror.copies.why_not(verb, node, lose=lose):
+    node, lose = _require_node(mirror, params.node), params.lose_writes_of
+    if rejection := mirror.replicas.rejection(verb, node, lose=lose):
         return rejection
     arguments: dict[str, str] = {"mkfs": params.mkfs} if params.mkfs else {}
     arguments |= {"overwrite": "yes"} if params.overwrite else {}
     arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}
-    return mirror.kit_on(node, verb, **arguments)
+    return mirror.kit_command(node, verb, **arguments)
 
 
-def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
     params = decode(body, _Unconvert, 'send {"node": "NAME", "dry_run": false}')
-    node, name = _node(mirror, params.node), mirror.hierarchy.name
+    node, name = _require_node(mirror, params.node), mirror.hierarchy.name
     if mirror.hierarchy.owner is not None:
         return f"{name} is in service on {mirror.hierarchy.owner}. Stop it first: kage out-of-service {name}"
     lose = params.lose_writes_of
     arguments = {"dry_run": "yes"} if params.dry_run else {}
     arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}
-    return mirror.copies.why_not(verb, node, lose=lose) or mirror.kit_on(node, verb, **arguments)
+    return mirror.replicas.rejection(verb, node, lose=lose) or mirror.kit_command(node, verb, **arguments)
 
 
-def _begin(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    return mirror.trust(verb, decode(body, _Begin, 'send {"node": "NAME"}'))
+def _begin(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
+    return mirror.trust_command(verb, decode(body, _Begin, 'send {"node": "NAME"}'))
 
 
-def _force(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    return mirror.trust(verb, decode(body, _Force, 'send {"node": "NAME", "lose_writes_of": ["NAME"]}'))
+def _force(mirror: _Mirror, verb: str, body: bytes) -> CommandOrRejection:
+    return mirror.trust_command(
+        verb, decode(body, _Force, 'send {"node": "NAME", "lose_writes_of": ["NAME"]}')
+    )
 
 
 BODIES: dict[str, type[msgspec.Struct]] = {
@@ -314,16 +329,22 @@ BODIES: dict[str, type[msgspec.Struct]] = {
     "begin": _Begin,
     "force": _Force,
 }
-HARMLESS = ("pause", "resume")  # Subcommands that a console user with the operator role may run.
-LOSING = ("force", "wipe")  # Subcommands that can destroy data. In the console, they need an administrator.
-_VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
-    "pause": _of_a_node,
-    "resume": _of_a_node,
-    "resync": _of_a_node,
-    "full-resync": _of_a_node,
-    "verify": _whole_mirror,
-    "grow": _whole_mirror,
-    "rebuild-bitmap": _whole_mirror,
+REVERSIBLE_SUBCOMMANDS = (
+    "pause",
+    "resume",
+)  # Subcommands that a console user with the operator role may run.
+DESTRUCTIVE_SUBCOMMANDS = (
+    "force",
+    "wipe",
+)  # Subcommands that can destroy data. In the console, they need an administrator.
+_COMMAND_BUILDERS: dict[str, Callable[[_Mirror, str, bytes], CommandOrRejection]] = {
+    "pause": _target_command,
+    "resume": _target_command,
+    "resync": _target_command,
+    "full-resync": _target_command,
+    "verify": _mirror_command,
+    "grow": _mirror_command,
+    "rebuild-bitmap": _mirror_command,
     "throttle": _throttle,
     "create": _create,
     "unconvert": _unconvert,
@@ -332,7 +353,7 @@ _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
 }
 
 
-def _node(mirror: _Mirror, name: str) -> str:
+def _require_node(mirror: _Mirror, name: str) -> str:
     nodes = mirror.hierarchy.nodes
     if name in nodes:
         return name

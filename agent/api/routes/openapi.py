@@ -16,13 +16,13 @@ from starlette.routing import Route
 from agent.api.reports import AnswerReport
 
 Endpoint = Callable[[Request], Awaitable[Response]]
-Within = Callable[[Endpoint], Endpoint]  # Adds the API's default request timeout to an endpoint.
+TimeoutWrapper = Callable[[Endpoint], Endpoint]  # Adds the API's default request timeout to an endpoint.
 
 
 class Guard(Protocol):
     """Restricts an endpoint to administrators when it is called through the console's socket."""
 
-    def __call__(self, endpoint: Endpoint, verbs: Collection[str] | None = None, /) -> Endpoint:
+    def __call__(self, endpoint: Endpoint, subcommands: Collection[str] | None = None, /) -> Endpoint:
         """Wrap `endpoint` to require an admin token, for all requests or only for `subcommands`."""
 
 
@@ -87,29 +87,29 @@ def openapi(operations: Iterable[Operation], version: str) -> dict[str, Any]:
         if parameters:
             description["parameters"] = parameters
         if body is not None:
-            description["requestBody"] = {"content": _json(schema_of[repr(body)])}
+            description["requestBody"] = {"content": _json_content(schema_of[repr(body)])}
         paths.setdefault(path, {})[operation.method.lower()] = description
     info = {"title": "Kagemusha", "version": version}
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": components}}
 
 
-def _responses(one: Operation, schema_of: Mapping[str, Any]) -> dict[str, Any]:
+def _responses(operation: Operation, schema_of: Mapping[str, Any]) -> dict[str, Any]:
     problem = {
         "description": "The request was invalid, failed or timed out.",
-        "content": _json(schema_of[repr(ProblemBody)]),
+        "content": _json_content(schema_of[repr(ProblemBody)]),
     }
-    if isinstance(one.answer, str):
-        text = {one.answer: {"schema": {"type": "string"}}}
+    if isinstance(operation.answer, str):
+        text = {operation.answer: {"schema": {"type": "string"}}}
         return {"200": {"description": "The response as text.", "content": text}, "default": problem}
-    content = _json(schema_of[repr(one.answer)])
+    content = _json_content(schema_of[repr(operation.answer)])
     responses = {
         "200": {"description": "The requested report or result.", "content": content},
         "default": problem,
     }
-    if one.method == "POST":
+    if operation.method == "POST":
         responses["409"] = {"description": "The command was rejected.", "content": content}
     return responses
 
 
-def _json(schema: Any) -> dict[str, Any]:
+def _json_content(schema: Any) -> dict[str, Any]:
     return {"application/json": {"schema": schema}}

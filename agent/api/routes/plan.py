@@ -8,18 +8,18 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown
+from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown_name_message
 from agent.api.reports import DrillReport, DrillsReport, PlanReport, PlanWanted, StatusReport
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.openapi import Guard, Operation, Within, console_get, console_post
-from agent.api.transport.caller import asker
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer, to_json
+from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.caller import current_caller
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.drills import Drills
 from agent.api.views.facade import Facade
 
-HOW = 'send {"event": "node-lost", "name": "NODE"}; docs/api.md lists the events'
+BODY_HINT = 'send {"event": "node-lost", "name": "NODE"}; docs/reference/api.md lists the events'
 
-LARGEST_REPORT_BYTES = 1 << 20
+MAX_REPORT_BYTES = 1 << 20
 
 
 class PlanEndpoints:
@@ -28,27 +28,35 @@ class PlanEndpoints:
     def __init__(self, reports: Facade, drills: Drills) -> None:
         self._reports, self._drills = reports, drills
 
-    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper, guard: Guard) -> tuple[Operation, ...]:
         """Return the API operations for plans and drills."""
         return (
             console_post(
                 "/v1/plan",
-                within(self.plan),
+                with_timeout(self.plan),
                 "Simulate an event and predict its effect",
                 answer=PlanReport,
                 body=PlanWanted,
             ),
             console_post(
-                "/v1/drills", guard(within(self.drill)), "Start a drill in the live cluster", body=PlanWanted
+                "/v1/drills",
+                guard(with_timeout(self.drill)),
+                "Start a drill in the live cluster",
+                body=PlanWanted,
             ),
             console_post(
                 "/v1/drills/report",
-                guard(within(self.keep)),
+                guard(with_timeout(self.save_report)),
                 "Store the report of a drill",
                 answer=DrillReport,
                 body=DrillReport,
             ),
-            console_get("/v1/drills", within(self.kept), "List the drill reports of all nodes", DrillsReport),
+            console_get(
+                "/v1/drills",
+                with_timeout(self.list_reports),
+                "List the drill reports of all nodes",
+                DrillsReport,
+            ),
         )
 
     async def drill(self, request: Request) -> Response:
@@ -57,7 +65,7 @@ class PlanEndpoints:
         A drill that stops a node's agent must be requested on another node, which can observe the result.
         """
         status = self._reports.status()
-        plan_request = _checked(decode(await read_body(request), PlanWanted, HOW), status)
+        plan_request = _validate_request(decode(await read_body(request), PlanWanted, BODY_HINT), status)
         if plan_request.event == "upgrade":
             raise HttpError(
                 400, "an upgrade cannot be run as a drill", "run `kage plan upgrade` to simulate it"
@@ -68,43 +76,49 @@ class PlanEndpoints:
                 "which then could not observe the result"
             )
             raise HttpError(400, text, "start the drill from another node")
-        return to_answer(answer_report(await self._drills.start(plan_request, asker())))
+        return command_response(answer_report(await self._drills.start(plan_request, current_caller())))
 
-    async def keep(self, request: Request) -> Response:
+    async def save_report(self, request: Request) -> Response:
         """Store the submitted drill report, and respond with the report and its storage location."""
         report = decode(
-            await read_body(request, LARGEST_REPORT_BYTES),
+            await read_body(request, MAX_REPORT_BYTES),
             DrillReport,
             "send the report that `kage drill` produced",
         )
         if not 0 <= report.start_time <= time.time():
             raise HttpError(400, "invalid drill report: start_time must not be negative or in the future")
-        return to_json(await self._drills.keep(report, asker()))
+        return to_json(await self._drills.save_report(report, current_caller()))
 
-    async def kept(self, _request: Request) -> Response:
+    async def list_reports(self, _request: Request) -> Response:
         """Respond with the drill reports stored on all nodes."""
         return to_json(await self._drills.all())
 
     async def plan(self, request: Request) -> Response:
         """Simulate the requested event on a copy of the cluster state, and respond with the prediction."""
-        plan_request = _checked(decode(await read_body(request), PlanWanted, HOW), self._reports.status())
+        plan_request = _validate_request(
+            decode(await read_body(request), PlanWanted, BODY_HINT), self._reports.status()
+        )
         try:
             return to_json(await self._reports.plan(plan_request))
         except LookupError as error:
             raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
 
 
-def _checked(wanted: PlanWanted, status: StatusReport) -> PlanWanted:
+def _validate_request(plan_request: PlanWanted, status: StatusReport) -> PlanWanted:
     """Validate the name in a plan request. For an in-service event, resolve a resource tag to its hierarchy.
 
     Raise `HttpError` if the named object does not exist, or if the named node is already unreachable.
     """
-    name = wanted.name
-    match wanted.event:
+    name = plan_request.name
+    match plan_request.event:
         case "node-lost" | "leave":
             nodes = [node.name for node in status.nodes]
             if name not in nodes:
-                error = unknown(status, name) if name in status.workers else f'no node is named "{name}"'
+                error = (
+                    unknown_name_message(status, name)
+                    if name in status.workers
+                    else f'no node is named "{name}"'
+                )
                 raise HttpError(404, error, f"the nodes are {', '.join(nodes)}")
             alive = [node.name for node in status.nodes if node.standing in {"self", "alive"}]
             if name not in alive:
@@ -128,7 +142,9 @@ def _checked(wanted: PlanWanted, status: StatusReport) -> PlanWanted:
             hierarchy = find_hierarchy(status, name)
             if hierarchy is None:
                 raise HttpError(
-                    404, unknown(status, name), "run `kage status` to list the hierarchies and resource tags"
+                    404,
+                    unknown_name_message(status, name),
+                    "run `kage status` to list the hierarchies and resource tags",
                 )
-            return replace(wanted, name=hierarchy.name)
-    return wanted
+            return replace(plan_request, name=hierarchy.name)
+    return plan_request

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.api.routes.auth import Rights
+from agent.api.routes.auth import AdminAuth
 from agent.api.routes.backend import Backend
-from agent.api.routes.balancers import PoolEndpoints
-from agent.api.routes.cluster import Endpoints
+from agent.api.routes.balancers import BalancerEndpoints
+from agent.api.routes.cluster import ClusterEndpoints
 from agent.api.routes.config import ConfigEndpoints
 from agent.api.routes.history import HistoryEndpoints
 from agent.api.routes.instances import InstanceEndpoints
@@ -16,14 +16,14 @@ from agent.api.routes.plan import PlanEndpoints
 from agent.api.routes.tasks import TaskEndpoints
 
 
-def operations(backend: Backend, api: Endpoints) -> tuple[Operation, ...]:
+def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]:
     """Return all API operations for one socket.
 
     If `api.privileged` is set, the socket's callers are root on this node and need no admin token.
     """
     reports, core, services = backend.reports, backend.core, backend.services
-    with_timeout, admin_auth = api.within_limit, Rights(reports)
-    guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.believed else admin_auth.guard
+    with_timeout, admin_auth = api.with_timeout, AdminAuth(reports)
+    guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.privileged else admin_auth.guard
     return (
         *api.operations(),
         *admin_auth.operations(with_timeout),
@@ -31,8 +31,10 @@ def operations(backend: Backend, api: Endpoints) -> tuple[Operation, ...]:
         *HistoryEndpoints(reports).operations(with_timeout),
         *MaintenanceEndpoints(reports, core).operations(with_timeout),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard),
-        *MirrorEndpoints(reports, core, believed=api.believed).operations(with_timeout, guard),
-        *PoolEndpoints(reports, core).operations(with_timeout),
-        *InstanceEndpoints(services.pools, believed=api.believed).operations(with_timeout),
-        *ConfigEndpoints(reports, services.reloader, services.applying).operations(with_timeout, guard),
+        *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),
+        *BalancerEndpoints(reports, core).operations(with_timeout),
+        *InstanceEndpoints(services.pools, privileged=api.privileged).operations(with_timeout),
+        *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(
+            with_timeout, guard
+        ),
     )

@@ -8,10 +8,10 @@ from starlette.responses import Response
 
 from agent.api.reports import TasksReport, TaskView
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.openapi import Operation, Within, console_get, console_post
-from agent.api.transport.caller import asker
-from agent.api.transport.responses import HttpError, decode, read_body, to_answer, to_json
-from agent.services.approvals import Tasks
+from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.caller import current_caller
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
+from agent.services.approvals import Approvals
 
 
 class TaskAnswer(msgspec.Struct, forbid_unknown_fields=True):
@@ -23,28 +23,30 @@ class TaskAnswer(msgspec.Struct, forbid_unknown_fields=True):
 class TaskEndpoints:
     """Request handlers for pending approval tasks (`/v1/tasks`)."""
 
-    def __init__(self, tasks: Tasks) -> None:
+    def __init__(self, tasks: Approvals) -> None:
         self._tasks = tasks
 
-    def operations(self, within: Within) -> tuple[Operation, ...]:
+    def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operations for approval tasks."""
         return (
             console_get(
                 "/v1/tasks",
-                within(self.all),
+                with_timeout(self.list_tasks),
                 "List the tasks that are waiting for an operator's approval",
                 TasksReport,
             ),
-            console_post("/v1/tasks/{number}", within(self.answer), "Accept or deny a task", body=TaskAnswer),
+            console_post(
+                "/v1/tasks/{number}", with_timeout(self.decide_task), "Accept or deny a task", body=TaskAnswer
+            ),
         )
 
-    async def all(self, _request: Request) -> Response:
+    async def list_tasks(self, _request: Request) -> Response:
         """Respond with the pending approval tasks of all nodes."""
-        tasks, unreachable = await self._tasks.all()
+        tasks, unreachable = await self._tasks.collect()
         views = [TaskView(**msgspec.structs.asdict(task)) for task in tasks]
         return to_json(TasksReport(tasks=views, silent=unreachable))
 
-    async def answer(self, request: Request) -> Response:
+    async def decide_task(self, request: Request) -> Response:
         """Accept or deny the approval task whose number is in the request path."""
         body = decode(await read_body(request), TaskAnswer, 'send {"accept": true} or {"accept": false}')
         number = request.path_params["number"]
@@ -52,6 +54,6 @@ class TaskEndpoints:
             raise HttpError(
                 400, f'"{number[:40]}" is not a valid task number', "run `kage tasks` to list the tasks"
             )
-        return to_answer(
-            answer_report(await self._tasks.answer(int(number), accept=body.accept, user=asker()))
+        return command_response(
+            answer_report(await self._tasks.answer(int(number), accept=body.accept, user=current_caller()))
         )

@@ -17,32 +17,35 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 HEADER = "From"  # RFC 9110, section 10.1.2. The value is a percent-encoded user name.
-LONGEST = 64
+MAX_NAME_LENGTH = 64
 
-_asker: ContextVar[str] = ContextVar("asker", default="")
+_caller: ContextVar[str] = ContextVar("asker", default="")
 
 
-def asker() -> str:
+def current_caller() -> str:
     """Return the name of the user who sent the current request, or "" if the request named no user."""
-    return _asker.get()
+    return _caller.get()
 
 
-def user_here() -> str:
+def local_user() -> str:
     """Return the name of the user who runs this process: the user who invoked sudo, or root."""
     return os.environ.get("SUDO_USER") or "root"  # Only root can open the agent's socket.
 
 
-def headers() -> dict[str, str]:
+def caller_headers() -> dict[str, str]:
     """Return the HTTP headers that identify the calling user to the agent.
 
     They include the admin token in `KAGE_RIGHT`, which the web console sets when it runs `kage` as a
     subprocess.
     """
-    identity, admin_token = {HEADER: quote(user_here()[:LONGEST], safe="")}, os.environ.get("KAGE_RIGHT")
+    identity, admin_token = (
+        {HEADER: quote(local_user()[:MAX_NAME_LENGTH], safe="")},
+        os.environ.get("KAGE_RIGHT"),
+    )
     return identity | ({"Authorization": f"Bearer {admin_token}"} if admin_token else {})
 
 
-class KnowsAsker:
+class CallerMiddleware:
     """ASGI middleware that makes the request's `From` header available through `current_caller`."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -51,5 +54,5 @@ class KnowsAsker:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Store the caller's name in a context variable, then call the wrapped application."""
         header = dict(scope["headers"]).get(HEADER.lower().encode(), b"").decode("latin-1")
-        _asker.set(one_line(unquote(header))[:LONGEST])
+        _caller.set(one_line(unquote(header))[:MAX_NAME_LENGTH])
         await self._app(scope, receive, send)

@@ -20,13 +20,13 @@ from typing import NamedTuple
 import uvicorn
 from starlette.applications import Starlette
 
-LARGEST_CROWD = 64  # Further concurrent connections receive a plain-text 503 response.
-WAITING = 128  # Connections that may wait to be accepted.
-END_WITHIN_S = 1  # At shutdown, requests that are still open are cancelled after this time.
+MAX_CONNECTIONS = 64  # Further concurrent connections receive a plain-text 503 response.
+LISTEN_BACKLOG = 128  # Connections that may wait to be accepted.
+SHUTDOWN_TIMEOUT_S = 1  # At shutdown, requests that are still open are cancelled after this time.
 
 
 async def serve_on(
-    path: Path, application: Starlette, end: Callable[[], None], *, group: int | None = None
+    path: Path, application: Starlette, on_shutdown: Callable[[], None], *, group: int | None = None
 ) -> None:
     """Serve `application` on the Unix socket `path` until cancelled.
 
@@ -34,8 +34,8 @@ async def serve_on(
     the socket's owner and `group`, if given, can connect. A stale socket is replaced. Raise `OSError`
     (EADDRINUSE) if another agent is listening on the path.
     """
-    with _listening(path, group) as listener:
-        await run(application, listener, end)
+    with _bound_socket(path, group) as listener:
+        await run(application, listener, on_shutdown)
 
 
 class Certificate(NamedTuple):
@@ -48,7 +48,7 @@ class Certificate(NamedTuple):
 async def run(
     application: Starlette,
     listener: socket.socket,
-    end: Callable[[], None],
+    on_shutdown: Callable[[], None],
     *,
     certificate: Certificate | None = None,
 ) -> None:
@@ -57,7 +57,7 @@ async def run(
     On cancellation, call `on_shutdown` and stop within about `SHUTDOWN_TIMEOUT_S`. Use TLS if `certificate`
     is given, and raise `OSError` (`ssl.SSLError`) if the certificate cannot be loaded.
     """
-    server = _Embedded(
+    server = _EmbeddedServer(
         uvicorn.Config(
             application,
             http="h11",
@@ -69,9 +69,9 @@ async def run(
             server_header=False,
             date_header=False,
             proxy_headers=False,
-            limit_concurrency=LARGEST_CROWD,
+            limit_concurrency=MAX_CONNECTIONS,
             backlog=1,  # See `_EmbeddedServer.startup` for the reason.
-            timeout_graceful_shutdown=END_WITHIN_S,
+            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
             ssl_certfile=certificate.chain if certificate is not None else None,
             ssl_keyfile=certificate.key if certificate is not None else None,
         )
@@ -80,12 +80,12 @@ async def run(
     try:
         await asyncio.shield(serving)
     finally:
-        end()
-        server.ending.set()
+        on_shutdown()
+        server.stop_requested.set()
         await serving
 
 
-class _Embedded(uvicorn.Server):
+class _EmbeddedServer(uvicorn.Server):
     """A uvicorn server that runs in the host program's event loop and leaves signal handling to that program.
 
     The main loop of uvicorn polls ten times per second, which costs 0.2 % of a core. This class waits on an
@@ -94,7 +94,7 @@ class _Embedded(uvicorn.Server):
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
-        self.ending = asyncio.Event()
+        self.stop_requested = asyncio.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start listening, then raise the kernel's listen backlog above the backlog that asyncio was given.
@@ -105,10 +105,10 @@ class _Embedded(uvicorn.Server):
         """
         await super().startup(sockets)
         for listener in sockets or ():
-            listener.listen(WAITING)
+            listener.listen(LISTEN_BACKLOG)
 
     async def main_loop(self) -> None:
-        await self.ending.wait()
+        await self.stop_requested.wait()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
@@ -116,7 +116,7 @@ class _Embedded(uvicorn.Server):
 
 
 @contextlib.contextmanager
-def _listening(path: Path, group: int | None) -> Generator[socket.socket, None, None]:
+def _bound_socket(path: Path, group: int | None) -> Generator[socket.socket, None, None]:
     _remove_stale(path)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))

@@ -10,26 +10,26 @@ from base64 import b64decode, b64encode
 COST, BLOCKS = 2**14, 8  # Each hash takes 16 MiB and about 50 ms (RFC 7914).
 
 
-def written(password: str) -> str:
+def hash_password(password: str) -> str:
     """Hash a password with a random salt, for the `password` key of a `[console.user.NAME]` table."""
     salt = secrets.token_bytes(16)
-    return _text(salt, _made(password, salt))
+    return _format_hash(salt, _scrypt(password, salt))
 
 
-def fits(password: str, known: str) -> bool:
+def verify_password(password: str, stored_hash: str) -> bool:
     """Return whether `password` matches the stored hash. The comparison takes constant time."""
-    _, salt, digest = known.split(":")
-    return hmac.compare_digest(_made(password, b64decode(salt + "==")), b64decode(digest + "="))
+    _, salt, digest = stored_hash.split(":")
+    return hmac.compare_digest(_scrypt(password, b64decode(salt + "==")), b64decode(digest + "="))
 
 
-def _text(salt: bytes, made: bytes) -> str:
-    return ":".join(["scrypt", *(b64encode(part).decode().rstrip("=") for part in (salt, made))])
+def _format_hash(salt: bytes, digest: bytes) -> str:
+    return ":".join(["scrypt", *(b64encode(part).decode().rstrip("=") for part in (salt, digest))])
 
 
-def _made(password: str, salt: bytes) -> bytes:
+def _scrypt(password: str, salt: bytes) -> bytes:
     return hashlib.scrypt(password.encode(errors="surrogatepass"), salt=salt, n=COST, r=BLOCKS, p=1, dklen=32)
 
 
 # Checked in place of a real hash if the user name is unknown, so that the check takes the same time. No
 # password matches it. It consists of random bytes, because computing a hash would delay every start.
-NOBODYS = _text(secrets.token_bytes(16), secrets.token_bytes(32))
+DUMMY_HASH = _format_hash(secrets.token_bytes(16), secrets.token_bytes(32))

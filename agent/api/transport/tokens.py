@@ -21,12 +21,16 @@ from typing import Literal, get_args
 import msgspec
 
 # Lifetime of a sign-in link from `kage console`. A link works once, and only on the node that printed it.
-LINK_S = 300
-SESSION_S = 12 * 3_600
-LONGEST = 1_024
+LINK_LIFETIME_S = 300
+SESSION_LIFETIME_S = 12 * 3_600
+MAX_TOKEN_LENGTH = 1_024
 
 Kind = Literal["link", "session", "right"]
-_LASTS_S: Mapping[Kind, int] = {"link": LINK_S, "session": SESSION_S, "right": SESSION_S}
+_LIFETIMES_S: Mapping[Kind, int] = {
+    "link": LINK_LIFETIME_S,
+    "session": SESSION_LIFETIME_S,
+    "right": SESSION_LIFETIME_S,
+}
 Role = Literal["guest", "operator", "administrator"]
 ROLES: tuple[Role, ...] = get_args(Role)  # Each role includes the permissions of the roles before it.
 
@@ -45,16 +49,16 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     right: str = ""  # An administrator's admin token for the agents, signed with a key that no console has.
 
     @property
-    def made(self) -> float:
+    def issued_at(self) -> float:
         """Return the time at which the token was issued, in seconds since the epoch."""
-        return self.until - _LASTS_S[self.kind]
+        return self.until - _LIFETIMES_S[self.kind]
 
 
-def make(
+def issue_token(
     kind: Kind, user: str, role: Role, *, by_password: bool = False, node: str = "", right: str = ""
 ) -> Token:
     """Create a token with a random ID and the standard lifetime for its kind."""
-    until = time.time() + _LASTS_S[kind]
+    until = time.time() + _LIFETIMES_S[kind]
     return Token(
         id=secrets.token_hex(8),
         kind=kind,
@@ -67,18 +71,18 @@ def make(
     )
 
 
-def write(token: Token, secret: bytes) -> str:
+def encode_token(token: Token, secret: bytes) -> str:
     """Sign a token with `secret` and encode it as URL-safe base64 text."""
     body = msgspec.json.encode(token)
     return urlsafe_b64encode(hmac.digest(secret, body, "sha256") + body).decode().rstrip("=")
 
 
-def read(text: str, accepted: Sequence[bytes]) -> Token | None:
+def verify_token(text: str, accepted: Sequence[bytes]) -> Token | None:
     """Decode a token and return it if it was signed with one of the `accepted` secrets and has not expired.
 
     Return None otherwise.
     """
-    if len(text) > LONGEST or not text.isascii():
+    if len(text) > MAX_TOKEN_LENGTH or not text.isascii():
         return None
     try:
         signed = b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)

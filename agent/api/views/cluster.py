@@ -24,15 +24,15 @@ from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy import maintenance
-from agent.core.policy.placement import UNREPORTED, WHY_AWAY
-from agent.core.state import NodeState, PeerLife
+from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
+from agent.core.state import NodeState, PeerState
 from agent.system.clock import boottime_ms
 
 
 def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
     """Return the status of the node `name` as seen by this node."""
     witness = name in node.state.cluster.witnesses
-    maintenance_window = maintenance_view(node.state, maintenance.of_node(node.state, name))
+    maintenance_window = maintenance_view(node.state, maintenance.node_record(node.state, name))
     if name == agent.me:
         views = [node_view(agent, node, peer) for peer in node.state.peers]
         return NodeView(
@@ -45,7 +45,7 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
             version=agent.version,
             keys=[key_id.hex() for key_id in agent.comm.key_ids],
             maintenance=maintenance_window,
-            lacks_arbiter=bool(reporting.arbiter_troubles(node.state)),
+            lacks_arbiter=bool(reporting.arbiter_errors(node.state)),
         )
     peer, info = node.state.peers[name], agent.comm.peer_info().get(name)
     paths = [
@@ -72,12 +72,12 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
         version=info.version if info else "",
         keys=[key_id.hex() for key_id in info.keys] if info else [],
         maintenance=maintenance_window,
-        heard_time=_heard_time(peer),
+        heard_time=_last_heartbeat_time(peer),
         lacks_arbiter=peer.report is not None and peer.report.lacks_arbiter,
     )
 
 
-def _heard_time(peer: PeerLife) -> float | None:
+def _last_heartbeat_time(peer: PeerState) -> float | None:
     """Return the time of the last heartbeat from a peer that is lost or has left, otherwise None."""
     if peer.standing not in (PeerStanding.LOST, PeerStanding.LEFT):
         return None
@@ -92,7 +92,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         name: {resource.tag: resource for resource in report.resources} if report else {}
         for name, report in reports.items()
     }
-    register, at = node.parts.authority.register(spec.name), boottime_ms()
+    register, at = node.context.authority.register(spec.name), boottime_ms()
     return HierarchyView(
         name=spec.name,
         owner=register.owner,
@@ -104,7 +104,9 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 priority=spec.rank(name) + 1,
                 phase=report.phase.value if report else "unknown",
                 eligible=report.eligible if report else False,
-                why_not=report.why_not if report else WHY_AWAY.get(node.parts.standing_of(name), UNREPORTED),
+                why_not=report.why_not
+                if report
+                else UNREACHABLE_REASONS.get(node.context.peer_status(name), UNREPORTED),
                 waits=wait_view(node, spec, name, report=report, at=at),
                 copies=copy_views(report),
                 reach=_reach_view(report),
@@ -127,7 +129,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         unattended=register.unattended,
         authority=authority_view(node, spec.name, at),
         in_sync=list(register.in_sync),
-        maintenance=maintenance_view(node.state, maintenance.of_hierarchy(node.state, spec.name)),
+        maintenance=maintenance_view(node.state, maintenance.hierarchy_record(node.state, spec.name)),
     )
 
 
@@ -137,13 +139,15 @@ def _reach_view(report: HierarchyReport | None) -> ReachView | None:
     return ReachView(reached=report.reach.reached, asked=report.reach.asked)
 
 
-def _resource_on(agent: ReportSource, node: NodeId, found: ResourceReport | None, tag: Tag) -> ResourceOnNode:
-    if found is None:
+def _resource_on(
+    agent: ReportSource, node: NodeId, report: ResourceReport | None, tag: Tag
+) -> ResourceOnNode:
+    if report is None:
         return ResourceOnNode(state="unknown")
     return ResourceOnNode(
-        state=found.state.value,
-        action=found.action.value if found.action else None,
-        why=found.why,
+        state=report.state.value,
+        action=report.action.value if report.action else None,
+        why=report.why,
         progress=agent.progress_of(tag) if node == agent.me else "",
     )
 
@@ -151,33 +155,34 @@ def _resource_on(agent: ReportSource, node: NodeId, found: ResourceReport | None
 def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
     """Return a node's latest report about a hierarchy, or None if that node is unreachable."""
     if name == agent.me:
-        return reporting.report_of(node.parts, spec.name, boottime_ms())
+        return reporting.build_hierarchy_report(node.context, spec.name, boottime_ms())
     if node.state.peers[name].standing is not PeerStanding.ALIVE:
         return None
-    return node.parts.reported(name, spec.name)
+    return node.context.peer_report(name, spec.name)
 
 
-def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceView | None:
+def maintenance_view(state: NodeState, record: Maintenance | None) -> MaintenanceView | None:
     """Convert an active maintenance record to its API view, or return None if there is no record.
 
     The view lists the live peers that have not received the record yet.
     """
-    if word is None:
+    if record is None:
         return None
     peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
     return MaintenanceView(
-        until_time=word.until_ms / 1_000,
-        since_time=word.since_ms / 1_000,
-        why=word.why,
-        stops=word.stops,
-        moves=word.moves,
+        until_time=record.until_ms / 1_000,
+        since_time=record.since_ms / 1_000,
+        why=record.why,
+        stops=record.stops,
+        moves=record.moves,
         unheard=[
             name
             for name, peer in peers.items()
-            if peer.report is None or not any(_same(reported, word) for reported in peer.report.maintenance)
+            if peer.report is None
+            or not any(_is_same_record(reported, record) for reported in peer.report.maintenance)
         ],
     )
 
 
-def _same(one: Maintenance, other: Maintenance) -> bool:
-    return (one.hierarchy, one.node, one.number) == (other.hierarchy, other.node, other.number)
+def _is_same_record(first: Maintenance, second: Maintenance) -> bool:
+    return (first.hierarchy, first.node, first.number) == (second.hierarchy, second.node, second.number)

@@ -15,7 +15,7 @@ def console_report(agent: ReportSource) -> ConsoleReport:
         node=agent.me,
         nodes=list(config.cluster.nodes),
         secrets=[secret.hex() for secret in agent.comm.keyring.console_secrets()],
-        rights=[secret.hex() for secret in agent.comm.keyring.rights_secrets()],
+        rights=[secret.hex() for secret in agent.comm.keyring.admin_token_secrets()],
         web=_web(config.console) if config.console is not None else None,
     )
 

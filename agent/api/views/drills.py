@@ -9,18 +9,18 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from agent.api.analysis.timeline_svg import Bar, PictureRow, draw
+from agent.api.analysis.timeline_svg import Bar, ChartRow, draw_chart
 from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, PlanWanted
-from agent.api.views.events import drill_notices, seconds
-from agent.api.views.plan import incident
+from agent.api.views.events import drill_notices, format_seconds
+from agent.api.views.plan import to_incident
 from agent.core.effects import Notice
 from agent.core.messages import BringInService
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
-from agent.services.drill_store import DrillBook
-from agent.services.drills import Drilling
+from agent.services.drill_store import DrillStore
+from agent.services.drills import DrillRunner
 
-LONGEST = 110  # Maximum number of characters in a heading of the chart.
+MAX_HEADING_LENGTH = 110  # Maximum number of characters in a heading of the chart.
 
 _log = logging.getLogger(__name__)
 
@@ -31,22 +31,22 @@ class Drills:
     def __init__(
         self,
         context: ServiceContext,
-        drilling: Drilling,
-        book: DrillBook,
+        runner: DrillRunner,
+        store: DrillStore,
         add_notice: Callable[[Notice], None],
     ) -> None:
-        self._context, self._book, self._add_notice = context, book, add_notice
-        self._drilling = drilling
+        self._context, self._store, self._add_notice = context, store, add_notice
+        self._runner = runner
 
-    async def start(self, wanted: PlanWanted, user: str) -> Result:
+    async def start(self, plan_request: PlanWanted, user: str) -> Result:
         """Start a drill. A switchover is an ordinary command; every other drill injects a fault."""
-        event = incident(wanted)
+        event = to_incident(plan_request)
         if isinstance(event, BringInService):
             answer = await self._context.submit(event, user)
             return Result.from_answer(answer.accepted, answer.text)
-        return await self._drilling.begin(wanted.event, wanted.name, user)
+        return await self._runner.start(plan_request.event, plan_request.name, user)
 
-    async def keep(self, report: DrillReport, user: str) -> DrillReport:
+    async def save_report(self, report: DrillReport, user: str) -> DrillReport:
         """Log a drill's results as events, and store its report and SVG chart on this node.
 
         Return the report with the node, the user and the chart's path filled in. If the files cannot be
@@ -55,10 +55,10 @@ class Drills:
         report = replace(report, node=self._context.me, user=user)
         for notice in drill_notices(report, self._context.clock.boottime_ms()):
             self._add_notice(notice)
-        path = self._book.place(report.event)
+        path = self._store.new_svg_path(report.event)
         stored = replace(report, picture=str(path))
         try:
-            await self._book.keep(path, drill_picture(stored), msgspec.json.encode(stored))
+            await self._store.save(path, drill_chart(stored), msgspec.json.encode(stored))
         except OSError as error:
             _log.warning("cannot save the drill report to %s: %s", path, error.strerror)
             return report
@@ -66,29 +66,29 @@ class Drills:
 
     async def all(self) -> DrillsReport:
         """Return the drill reports stored on all nodes, newest first."""
-        stored = await self._book.all()
-        drills = [drill for drill in map(_read, stored.reports) if drill is not None]
+        stored = await self._store.collect()
+        drills = [drill for drill in map(_decode_report, stored.reports) if drill is not None]
         drills.sort(key=lambda drill: drill.start_time, reverse=True)
-        return DrillsReport(drills=drills, silent=stored.silent)
+        return DrillsReport(drills=drills, silent=stored.errors)
 
 
-def _read(report: bytes) -> DrillReport | None:
+def _decode_report(report: bytes) -> DrillReport | None:
     try:
         return msgspec.json.decode(report, type=DrillReport)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # The report is truncated, or was written by an incompatible version.
 
 
-def drill_picture(report: DrillReport) -> str:
+def drill_chart(report: DrillReport) -> str:
     """Render a drill report as an SVG Gantt chart, with each step's planned bar above its measured bar."""
     rows = [row for hierarchy in report.hierarchies for row in _rows(hierarchy)]
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.start_time))
-    client = "" if report.client_out_ms is None else seconds(report.client_out_ms)
+    client = "" if report.client_out_ms is None else format_seconds(report.client_out_ms)
     subtitles = (
         f"Run at {at} on {report.node}, requested by {report.user or 'an operator'}.",
         client and f"The test client received no response for {client}.",
     )
-    return draw(
+    return draw_chart(
         f"Drill: {report.event} {report.name}",
         subtitles,
         rows,
@@ -96,7 +96,7 @@ def drill_picture(report: DrillReport) -> str:
     )
 
 
-def _rows(drilled: DrilledHierarchy) -> list[PictureRow]:
+def _rows(drilled: DrilledHierarchy) -> list[ChartRow]:
     planned, timeline = drilled.planned, drilled.timeline
     bars = dict[str, list[Bar]]()
     for planned_step in planned.steps:
@@ -105,6 +105,11 @@ def _rows(drilled: DrilledHierarchy) -> list[PictureRow]:
         )
     for step in timeline.steps if timeline is not None else ():
         bars.setdefault(step.name, []).append(Bar(step.start_ms, step.length_ms))
-    compared = f"out of service for {seconds(drilled.out_ms)} (predicted: {seconds(planned.out_ms)})"
+    compared = (
+        f"out of service for {format_seconds(drilled.out_ms)} (predicted: {format_seconds(planned.out_ms)})"
+    )
     heading = f"{drilled.text}: {compared}"
-    return [PictureRow(heading[:LONGEST]), *(PictureRow(name, step_bars) for name, step_bars in bars.items())]
+    return [
+        ChartRow(heading[:MAX_HEADING_LENGTH]),
+        *(ChartRow(name, step_bars) for name, step_bars in bars.items()),
+    ]

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from agent.api.reports import DrillReport, EventView, SourceView
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.runtime.notice_replication import NodeSource
 from agent.storage.notice_log import LoggedNotice
 
@@ -35,14 +35,14 @@ def event_view(logged: LoggedNotice) -> EventView:
 
 
 def event_views(
-    told: Mapping[NodeId, Sequence[LoggedNotice]],
+    notices_by_node: Mapping[NodeId, Sequence[LoggedNotice]],
 ) -> Generator[None, None, dict[str, Sequence[EventView]]]:
     """Convert the logged notices of each node to events, and return them by node.
 
-    There can be thousands, so this generator yields after each notice to let `in_slices` pause the work.
+    There can be thousands, so this generator yields after each notice to let `run_in_slices` pause the work.
     """
     views = dict[str, Sequence[EventView]]()
-    for node, notices in told.items():
+    for node, notices in notices_by_node.items():
         views[node] = node_events = list[EventView]()
         for notice in notices:
             node_events.append(event_view(notice))
@@ -50,34 +50,40 @@ def event_views(
     return views
 
 
-def source_view(source: NodeSource, told: Sequence[LoggedNotice]) -> SourceView:
+def source_view(source: NodeSource, notices: Sequence[LoggedNotice]) -> SourceView:
     """Describe a node's event log: the period it covers, any fetch error and the node's clock offset."""
     return SourceView(
         node=source.node,
-        trouble=source.trouble,
-        since_time=told[0].time if told else None,
-        until_time=told[-1].time if told else None,
+        trouble=source.error,
+        since_time=notices[0].time if notices else None,
+        until_time=notices[-1].time if notices else None,
         clock_ahead_ms=None if source.ahead_s is None else round(source.ahead_s * 1_000),
     )
 
 
 def drill_notices(report: DrillReport, at: Instant) -> Iterator[Notice]:
     """Yield one notice per hierarchy with the results of a drill, for the cluster's event log."""
-    subject = say("asked-by", what=f"{report.event} {report.name}", user=report.user or say("an-operator"))
+    subject = message(
+        "asked-by", what=f"{report.event} {report.name}", user=report.user or message("an-operator")
+    )
     for result in report.hierarchies:
         clauses = [
-            say("about", what=subject, why=result.text),
-            say("drill-measured", out=seconds(result.out_ms), planned=seconds(result.planned.out_ms)),
+            message("about", what=subject, why=result.text),
+            message(
+                "drill-measured",
+                out=format_seconds(result.out_ms),
+                planned=format_seconds(result.planned.out_ms),
+            ),
         ]
         if report.client_out_ms is not None:
-            clauses.append(say("drill-client", out=seconds(report.client_out_ms)))
+            clauses.append(message("drill-client", out=format_seconds(report.client_out_ms)))
         if result.returned:
-            clauses.append(say("drill-not-back", why=result.returned))
+            clauses.append(message("drill-not-back", why=result.returned))
         severity = Severity.INFO if result.reached and not result.returned else Severity.WARNING
-        text, name = say("clauses", clauses=clauses), HierarchyId(result.planned.hierarchy)
+        text, name = message("clauses", clauses=clauses), HierarchyId(result.planned.hierarchy)
         yield notify(at, Kind.DRILL, severity, text, hierarchy=name, took_ms=result.out_ms).notice
 
 
-def seconds(ms: int) -> str:
+def format_seconds(ms: int) -> str:
     """Format a duration in milliseconds as seconds with one decimal, such as "1.5 s"."""
     return f"{ms / 1_000:.1f} s"

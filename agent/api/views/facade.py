@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.api.analysis.timeline import every_timeline, timelines
+from agent.api.analysis.timeline import build_all_timelines, timelines
 from agent.api.reports import (
     ConfigReport,
     ConsoleReport,
@@ -26,25 +26,25 @@ from agent.api.reports import (
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
-from agent.api.views.plan import incident, plan_report
+from agent.api.views.plan import plan_report, to_incident
 from agent.api.views.quorum import arbiter_view
 from agent.api.views.readiness import ready_view
 from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
 from agent.api.views.upgrade_plan import plan_upgrade
-from agent.api.views.warnings import warnings
+from agent.api.views.warnings import status_warnings
 from agent.comm.rpc import PeerUnavailableError
 from agent.config.resolve.workers import is_worker
 from agent.core.ids import NodeId
 from agent.i18n import in_english
-from agent.pools.reports import Watched
-from agent.reconfig.rejected_file import FileRefused
+from agent.pools.reports import MonitoringStatus
+from agent.reconfig.rejected_file import FileRejection
 from agent.runtime.notice_replication import NodeSource
-from agent.runtime.readiness import ANSWER_WITHIN_S, StandbyLook
-from agent.system.timeslice import in_slices
+from agent.runtime.readiness import PEER_CHECK_TIMEOUT_S, StandbyCheck
+from agent.system.timeslice import run_in_slices
 
 
-class Story(NamedTuple):
+class ClusterHistory(NamedTuple):
     """The event logs of the cluster's nodes, with a description of how complete each log is."""
 
     events: Mapping[str, Sequence[EventView]]  # By node, oldest first.
@@ -72,10 +72,10 @@ class Facade:
             warnings=[
                 *(
                     in_english(collision.warning)
-                    for collision in [self._services.only_cluster.namesake]
+                    for collision in [self._services.collision_detector.collision]
                     if collision
                 ),
-                *warnings(agent, self._services.reloader, node, arbiter),
+                *status_warnings(agent, self._services.reloader, node, arbiter),
             ],
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],
@@ -85,8 +85,8 @@ class Facade:
                 heartbeats_heard=counters.heartbeats_heard,
                 dropped={str(reason): count for reason, count in counters.dropped.items()},
             ),
-            config_refused=_refused_view(agent.config.source, self._services.reloader.refused),
-            keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.refused),
+            config_refused=_refused_view(agent.config.source, self._services.reloader.rejection),
+            keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.rejection),
             pools=[str(pool.name) for pool in agent.config.pools],
             workers=[] if is_worker(agent.me, agent.config) else [*agent.config.guests],
         )
@@ -108,43 +108,43 @@ class Facade:
         """Return this node's newest `limit` failover, switchover and start timelines, newest first."""
         return timelines([event_view(notice) for notice in self._agent.notices.all()], limit)
 
-    async def history(self, after: Mapping[str, int], *, here: bool) -> Story:
+    async def history(self, after: Mapping[str, int], *, here: bool) -> ClusterHistory:
         """Return the events of all nodes, or only those of this node if `here` is set.
 
         `after` maps node names to event IDs. Only events with a greater ID are returned.
         """
         sources = [NodeSource(self._agent.me)] if here else await self._agent.history.refresh()
-        logs = self._agent.history.known()
+        logs = self._agent.history.notices_by_node()
         later = {
             source.node: [
                 notice for notice in logs.get(source.node, ()) if notice.id > after.get(source.node, 0)
             ]
             for source in sources
         }
-        events = await in_slices(event_views(later))
-        return Story(events, [source_view(source, logs.get(source.node, ())) for source in sources])
+        events = await run_in_slices(event_views(later))
+        return ClusterHistory(events, [source_view(source, logs.get(source.node, ())) for source in sources])
 
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
         """Return the takeover timelines of all nodes, or only of this node if `here` is set, newest first."""
         history = await self.history({}, here=here)
-        reports = await in_slices(every_timeline(history.events.values()))
+        reports = await run_in_slices(build_all_timelines(history.events.values()))
         return TimelinesReport(timelines=reports, nodes=history.nodes)
 
     async def ready(self) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""
         status, readiness = self.status(), self._agent.readiness
 
-        async def ask(node: NodeId) -> list[StandbyLook] | str:
+        async def check_node(node: NodeId) -> list[StandbyCheck] | str:
             try:
-                async with asyncio.timeout(ANSWER_WITHIN_S):
-                    return await (readiness.look() if node == self._agent.me else readiness.ask(node))
+                async with asyncio.timeout(PEER_CHECK_TIMEOUT_S):
+                    return await (readiness.check() if node == self._agent.me else readiness.check_peer(node))
             except PeerUnavailableError as error:
                 return str(error)
             except TimeoutError:
-                return f"the readiness check did not finish within {ANSWER_WITHIN_S:g} s"
+                return f"the readiness check did not finish within {PEER_CHECK_TIMEOUT_S:g} s"
 
         nodes = [NodeId(view.name) for view in status.nodes if not view.witness]
-        results = dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
+        results = dict(zip(nodes, await asyncio.gather(*map(check_node, nodes)), strict=True))
         return [ready_view(hierarchy, results) for hierarchy in status.hierarchies]
 
     def config(self) -> ConfigReport:
@@ -163,37 +163,41 @@ class Facade:
         """Return the settings and signing secrets that the web console needs to authenticate users."""
         return console_report(self._agent)
 
-    async def plan(self, wanted: PlanWanted) -> PlanReport:
+    async def plan(self, plan_request: PlanWanted) -> PlanReport:
         """Simulate an event and return its predicted effect on each hierarchy.
 
         Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
         """
-        if wanted.event == "upgrade":
+        if plan_request.event == "upgrade":
             return await plan_upgrade(
-                self._services.planning, wanted.name, self.status(), self._agent.config.notes
+                self._services.planner, plan_request.name, self.status(), self._agent.config.notes
             )
-        return plan_report(wanted.event, wanted.name, await self._services.planning.foresee(incident(wanted)))
+        return plan_report(
+            plan_request.event,
+            plan_request.name,
+            await self._services.planner.simulate(to_incident(plan_request)),
+        )
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
         """Predict how applying the configuration `text`, from the file `name`, would affect each hierarchy.
 
         Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
         """
-        checked = await self._services.applying.apply(text, dry_run=True, name=name)
+        checked = await self._services.config_coordinator.apply(text, dry_run=True, name=name)
         if not checked.accepted:
             return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
-        simulation = await self._services.planning.foresee(
-            await self._services.reloader.judge.incident(text, name)
+        simulation = await self._services.planner.simulate(
+            await self._services.reloader.validator.build_incident(text, name)
         )
         return plan_report("config-apply", name, simulation, checked.all_text.splitlines())
 
-    def watched(self) -> Watched:
+    def watched(self) -> MonitoringStatus:
         """Return the status of the managed pools and the health policies that this node supervises."""
-        pools = self._services.pools.watched()
-        return Watched(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
+        pools = self._services.pools.monitoring_report()
+        return MonitoringStatus(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
 
 
-def _refused_view(source: Path, refused: FileRefused | None) -> RefusedView | None:
+def _refused_view(source: Path, refused: FileRejection | None) -> RefusedView | None:
     if refused is None:
         return None
-    return RefusedView(source=str(source), since_time=refused.since_time, why=refused.why)
+    return RefusedView(source=str(source), since_time=refused.since_time, why=refused.reason)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from agent.api.analysis.timeline import TimedStep, actions, until_owned
+from agent.api.analysis.timeline import TimedStep, action_steps, steps_until_owned
 from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted
 from agent.api.views.events import event_view
 from agent.core.effects import Notice
@@ -13,91 +13,97 @@ from agent.core.enums import Action
 from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag
 from agent.core.messages import BringInService
 from agent.plan.incidents import Incident, NodeLeaves, NodeLost, PathLost, ResourceFailed
-from agent.plan.outcome import Course
-from agent.services.what_if import Rehearsed
+from agent.plan.outcome import HierarchyOutcome
+from agent.services.what_if import SimulationResult
 from agent.storage.notice_log import LoggedNotice
 
 
-def incident(wanted: PlanWanted) -> Incident:
+def to_incident(plan_request: PlanWanted) -> Incident:
     """Convert a plan request, whose names are already validated, to the incident to simulate.
 
     Raise `ValueError` for an upgrade, which is simulated as one incident per node.
     """
-    match wanted.event:
+    match plan_request.event:
         case "node-lost":
-            return NodeLost(NodeId(wanted.name))
+            return NodeLost(NodeId(plan_request.name))
         case "path-lost":
-            return PathLost(PathId(wanted.name))
+            return PathLost(PathId(plan_request.name))
         case "resource-failed":
-            return ResourceFailed(Tag(wanted.name))
+            return ResourceFailed(Tag(plan_request.name))
         case "leave":
-            return NodeLeaves(NodeId(wanted.name))
+            return NodeLeaves(NodeId(plan_request.name))
         case "upgrade":
             raise ValueError("an upgrade cannot be simulated as a single incident; it needs one per node")
         case "in-service":
-            node = None if wanted.node is None else NodeId(wanted.node)
-            return BringInService(hierarchy=HierarchyId(wanted.name), node=node)
+            node = None if plan_request.node is None else NodeId(plan_request.node)
+            return BringInService(hierarchy=HierarchyId(plan_request.name), node=node)
 
 
-def plan_report(event: str, name: str, rehearsed: Rehearsed, remarks: Sequence[str] = ()) -> PlanReport:
+def plan_report(
+    event: str, name: str, simulation: SimulationResult, remarks: Sequence[str] = ()
+) -> PlanReport:
     """Convert a simulation result to a plan report with each hierarchy's predicted outcome and steps."""
-    events = _events(rehearsed)
-    refused = rehearsed.rehearsal.refused
+    events = _events(simulation)
+    refused = simulation.simulation.rejection
     return PlanReport(
         event=event,
         name=name,
         refused=refused,
         remarks=list(remarks),
-        hierarchies=[_hierarchy(course, events, rehearsed) for course in rehearsed.courses],
+        hierarchies=[_planned_hierarchy(course, events, simulation) for course in simulation.courses],
     )
 
 
-def _events(rehearsed: Rehearsed) -> list[EventView]:
+def _events(simulation: SimulationResult) -> list[EventView]:
     """Return the notices of all simulated nodes as events, timed by the simulation's common clock."""
-    numbered = enumerate(rehearsed.rehearsal.notices, 1)
+    numbered = enumerate(simulation.simulation.notices, 1)
     return [
-        event_view(LoggedNotice(id_, at / 1_000, node, _moved(notice, at)))
+        event_view(LoggedNotice(id_, at / 1_000, node, _with_time(notice, at)))
         for id_, (at, node, notice) in numbered
     ]
 
 
-def _moved(notice: Notice, at: int) -> Notice:
+def _with_time(notice: Notice, at: int) -> Notice:
     return replace(notice, at=Instant(at))
 
 
-def _hierarchy(course: Course, events: Sequence[EventView], rehearsed: Rehearsed) -> PlannedHierarchy:
+def _planned_hierarchy(
+    course: HierarchyOutcome, events: Sequence[EventView], simulation: SimulationResult
+) -> PlannedHierarchy:
     name = course.hierarchy.name
-    steps = sorted(_steps(name, events, rehearsed), key=lambda step: step.start_ms)
+    steps = sorted(_steps(name, events, simulation), key=lambda step: step.start_ms)
     return PlannedHierarchy(
         hierarchy=name,
         before=course.before,
         after=course.after,
-        out_ms=course.out_ms,
-        why_not=course.why_not,
+        out_ms=course.downtime_ms,
+        why_not=course.outage_reason,
         steps=steps,
     )
 
 
-def _steps(name: str, events: Sequence[EventView], rehearsed: Rehearsed) -> Iterator[PlanStep]:
+def _steps(name: str, events: Sequence[EventView], simulation: SimulationResult) -> Iterator[PlanStep]:
     for event in events:
         if event.hierarchy != name:
             continue
         if event.kind == "resource-failed":
-            yield _bar(TimedStep(f"quick-check {event.tag}", 0, event.at_ms), event.node)
+            yield _plan_step(TimedStep(f"quick-check {event.tag}", 0, event.at_ms), event.node)
         elif event.kind == "ownership-sought":
             node_events = [other for other in events if other.node == event.node]
-            for step in until_owned(node_events, node_events.index(event)):
-                yield _bar(step, event.node)
-        for step in actions([event]):
-            length = rehearsed.lengths.of(NodeId(event.node), Tag(event.tag or ""), Action(event.action))
-            yield _bar(step, event.node, length.times)
+            for step in steps_until_owned(node_events, node_events.index(event)):
+                yield _plan_step(step, event.node)
+        for step in action_steps([event]):
+            length = simulation.durations.estimate_action(
+                NodeId(event.node), Tag(event.tag or ""), Action(event.action)
+            )
+            yield _plan_step(step, event.node, length.sample_count)
 
 
-def _bar(step: TimedStep, node: str, measured: int | None = None) -> PlanStep:
+def _plan_step(step: TimedStep, node: str, measured: int | None = None) -> PlanStep:
     return PlanStep(
         name=step.name,
-        start_ms=step.began_ms,
-        length_ms=step.ended_ms - step.began_ms,
+        start_ms=step.start_ms,
+        length_ms=step.end_ms - step.start_ms,
         outcome=step.outcome,
         node=node,
         measured=measured,

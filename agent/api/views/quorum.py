@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.api.views.source import ReportSource
 from agent.config.schema.arbiter import KINDS
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.election import ARBITER
-from agent.core.authority.state import SeatLife
+from agent.core.authority.state import ElectionState
 from agent.core.effects import Kind
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
@@ -18,7 +18,7 @@ from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy import preconditions
-from agent.core.reporting import arbiter_troubles
+from agent.core.reporting import arbiter_errors
 
 
 def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:
@@ -27,7 +27,7 @@ def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:
     if parameters is None:
         return None
     kind = next(kind for kind, type_ in KINDS.items() if isinstance(parameters, type_))
-    errors, needed = arbiter_troubles(node.state), node.state.cluster.needs_arbiter
+    errors, needed = arbiter_errors(node.state), node.state.cluster.needs_arbiter
     if not errors:
         return ArbiterView(kind=kind, needed=needed)
     error_times = {
@@ -43,13 +43,13 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     """Return this node's lease status and the known votes for a hierarchy, or None with quorum "none"."""
     if node.state.cluster.quorum is not Quorum.MAJORITY:
         return None
-    authority, margin_ms = node.parts.authority, node.state.cluster.margin_ms
-    standing, until = authority.standing(name, at), later(authority.safe_until(name), -margin_ms)
-    left_ms = until - at if standing is Standing.HELD and until < FOREVER else None
+    authority, margin_ms = node.context.authority, node.state.cluster.margin_ms
+    standing, until = authority.status(name, at), later(authority.safe_until(name), -margin_ms)
+    left_ms = until - at if standing is AuthorityStatus.HELD and until < FOREVER else None
     return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
 
 
-def missing_votes(node: Node, arbiter: ArbiterView | None) -> str:
+def quorum_warning(node: Node, arbiter: ArbiterView | None) -> str:
     """Return a warning if unreachable voters have cost this node its quorum, or if one more loss would.
 
     Return "" otherwise.
@@ -82,25 +82,25 @@ def wait_view(
         return WaitView(reason="votes", lack=reason)
     if report.waits_for not in {Reason.CONFIRMING, Reason.FENCING}:
         return WaitView(reason=reason)
-    lost = _lost(node, node.parts.authority.register(spec.name), spec, waiter)
+    lost = _awaited_nodes(node, node.context.authority.register(spec.name), spec, waiter)
     if report.waits_for is Reason.FENCING:
         fences = node.state.fences if waiter == me else {}
-        lost = list(preconditions.to_be_fenced(node.parts, spec.name)) if waiter == me else lost
+        lost = list(preconditions.nodes_to_fence(node.context, spec.name)) if waiter == me else lost
         errors = [fence.failed_why for name, fence in fences.items() if name in lost and fence.failed_why]
         return WaitView(reason=reason, lost=lost, why="; ".join(errors))
-    question = preconditions.question(node.parts, spec.name)
+    question = preconditions.latest_confirmation(node.context, spec.name)
     if waiter != me or question is None:
         return WaitView(reason=reason, lost=lost)
     return WaitView(
         reason=reason,
         lost=lost,
-        answered=question.asked.answer,
+        answered=question.request.answer,
         default=question.default,
         default_time=time.time() + (question.until - at) / 1_000,
     )
 
 
-def _lost(node: Node, register: Register, spec: Hierarchy, waiter: NodeId) -> list[str]:
+def _awaited_nodes(node: Node, register: Register, spec: Hierarchy, waiter: NodeId) -> list[str]:
     """Return the nodes that must be known to be down before `waiter` may start the hierarchy.
 
     If `waiter` already owns the hierarchy, these are the previous owners that are not yet known to be fenced.
@@ -112,26 +112,28 @@ def _lost(node: Node, register: Register, spec: Hierarchy, waiter: NodeId) -> li
     if register.owner is not None:
         return [register.owner]
     return [
-        name for name in spec.nodes if name != waiter and node.parts.standing_of(name) in preconditions.SILENT
+        name
+        for name in spec.nodes
+        if name != waiter and node.context.peer_status(name) in preconditions.SILENT
     ]
 
 
 def _votes(node: Node, name: HierarchyId, at: Instant) -> Iterator[tuple[str, VoteView]]:
     """Yield each voter's name and its most recent known vote for a hierarchy."""
     election = node.state.quorum.seats[name]
-    if (vote_state := node.parts.authority.stance(name)) is not None and vote_state.vote is not None:
+    if (vote_state := node.context.authority.vote_state(name)) is not None and vote_state.vote is not None:
         yield node.state.me, VoteView(candidate=vote_state.vote.candidate, term=vote_state.vote.term)
     for peer in node.state.peers:
-        report = node.parts.reported(peer, name)
+        report = node.context.peer_report(peer, name)
         vote = report.stance.vote if report is not None and report.stance is not None else None
         if vote is not None:
-            left_ms = _left_ms(election, peer, at)
+            left_ms = _grant_remaining_ms(election, peer, at)
             yield peer, VoteView(candidate=vote.candidate, term=vote.term, left_ms=left_ms)
     if (record := election.arbiter.record) is not None:
-        left_ms = _left_ms(election, ARBITER, at)
+        left_ms = _grant_remaining_ms(election, ARBITER, at)
         yield ARBITER, VoteView(candidate=record.candidate, term=record.term, left_ms=left_ms)
 
 
-def _left_ms(seat: SeatLife, voter: NodeId, at: Instant) -> int | None:
-    until = seat.claim.lease.until.get(voter, NEVER) if seat.claim is not None else NEVER
+def _grant_remaining_ms(election: ElectionState, voter: NodeId, at: Instant) -> int | None:
+    until = election.claim.lease.until.get(voter, NEVER) if election.claim is not None else NEVER
     return until - at if until > at else None

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from agent.api.views.drills import Drills
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.reload import Reloader
-from agent.services.approvals import Tasks
-from agent.services.explain import Explaining
+from agent.services.approvals import Approvals
+from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
-from agent.services.name_collision import OnlyCluster
+from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
-from agent.services.pools.worker import WorkerDuty
-from agent.services.scheduled_events import Announcements
-from agent.services.what_if import Planning
+from agent.services.pools.worker import PoolWorker
+from agent.services.scheduled_events import ScheduledEventMonitor
+from agent.services.what_if import IncidentSimulator
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,12 +22,12 @@ class Services:
     """The services of a running agent that the API's routes and reports use."""
 
     reloader: Reloader
-    applying: ConfigCoordinator
-    announcements: Announcements
-    only_cluster: OnlyCluster
-    pools: Coordinator | WorkerDuty
+    config_coordinator: ConfigCoordinator
+    announcements: ScheduledEventMonitor
+    collision_detector: NameCollisionDetector
+    pools: Coordinator | PoolWorker
     health: HierarchyHealth
-    tasks: Tasks
-    explaining: Explaining
-    planning: Planning
+    tasks: Approvals
+    explainer: Explainer
+    planner: IncidentSimulator
     drills: Drills

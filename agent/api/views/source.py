@@ -9,7 +9,7 @@ from agent.comm.comm import Comm
 from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
-from agent.runtime.notice_replication import History
+from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.storage.notice_log import NoticeLog
 
@@ -26,7 +26,7 @@ class ReportSource:
     node: Node
     comm: Comm
     notices: NoticeLog
-    history: History
+    history: NoticeReplicator
     readiness: Readiness
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.

@@ -14,12 +14,14 @@ from msgspec import structs
 from agent.api.reports import NodeView, PlannedHierarchy, PlanReport, PlanStep, StatusReport, UpgradeStep
 from agent.core.ids import NodeId
 from agent.plan.incidents import AgentStops
-from agent.plan.outcome import Course
-from agent.services.what_if import Planning
+from agent.plan.outcome import HierarchyOutcome
+from agent.services.what_if import IncidentSimulator
 
 _VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
-PRESENT = {"self", "alive"}
-UNWATCHED = "While a node's agent is being upgraded, its services are not monitored and do not fail over."
+REACHABLE = {"self", "alive"}
+UNMONITORED_REMARK = (
+    "While a node's agent is being upgraded, its services are not monitored and do not fail over."
+)
 
 
 def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
@@ -35,9 +37,9 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
         commands.append("kage mirror status")
     for node in sorted(status.nodes, key=lambda node: len(runs[node.name])):
         skip_reason = ""
-        if node.standing not in PRESENT:
+        if node.standing not in REACHABLE:
             skip_reason = "the node's agent is unreachable; upgrade the node when it is back"
-        elif _has(node, package):
+        elif _runs_version(node, package):
             skip_reason = "the node already runs this version"
         yield UpgradeStep(
             node=node.name,
@@ -48,7 +50,7 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
         )
 
 
-def _has(node: NodeView, package: str) -> bool:
+def _runs_version(node: NodeView, package: str) -> bool:
     """Return whether the node already runs the version in the package's file name.
 
     The file name spells pre-release versions with "~", so that dpkg and rpm sort them correctly.
@@ -57,7 +59,7 @@ def _has(node: NodeView, package: str) -> bool:
     return match is not None and match["version"].replace("~", "") == node.version.replace(".dev", "dev")
 
 
-def to_settle(status: StatusReport, notes: Collection[str]) -> list[str]:
+def upgrade_blockers(status: StatusReport, notes: Collection[str]) -> list[str]:
     """Return the status warnings that should be resolved before an upgrade.
 
     The configuration's `notes` are excluded, because they are permanent and do not affect an upgrade.
@@ -66,7 +68,7 @@ def to_settle(status: StatusReport, notes: Collection[str]) -> list[str]:
 
 
 async def plan_upgrade(
-    planning: Planning, package: str, status: StatusReport, notes: Collection[str]
+    planner: IncidentSimulator, package: str, status: StatusReport, notes: Collection[str]
 ) -> PlanReport:
     """Predict the effect of a rolling upgrade on each hierarchy, by simulating each node's agent restart.
 
@@ -74,33 +76,33 @@ async def plan_upgrade(
     simulation is unavailable.
     """
     bars, at_ms = list[PlanStep](), 0
-    skipped, worst = list[str](), dict[str, Course]()
+    skipped, worst = list[str](), dict[str, HierarchyOutcome]()
     for step in upgrade_steps(status, package):
         if step.why_not:
             skipped.append(f"{step.node} is skipped: {step.why_not}")
             continue
         node = NodeId(step.node)
-        simulation = await planning.foresee(AgentStops(node))
-        downtime = simulation.lengths.away(node)
+        simulation = await planner.simulate(AgentStops(node))
+        downtime = simulation.durations.estimate_downtime(node)
         bar = PlanStep(name=f"upgrade {node}", start_ms=at_ms, length_ms=downtime.ms, node=node)
-        bars.append(structs.replace(bar, measured=downtime.times))
+        bars.append(structs.replace(bar, measured=downtime.sample_count))
         at_ms += downtime.ms
         for course in simulation.courses:
-            worst[course.hierarchy.name] = max(worst.get(course.hierarchy.name, course), course, key=_harm)
+            worst[course.hierarchy.name] = max(worst.get(course.hierarchy.name, course), course, key=_impact)
     hierarchies = [
         PlannedHierarchy(
             hierarchy=name,
             before=course.before,
             after=course.after,
-            out_ms=course.out_ms,
-            why_not=course.why_not,
+            out_ms=course.downtime_ms,
+            why_not=course.outage_reason,
             steps=[bar for bar in bars if bar.node in course.hierarchy.nodes],
         )
         for name, course in worst.items()
     ]
-    remarks = [*to_settle(status, notes), *skipped, *([UNWATCHED] if bars else [])]
+    remarks = [*upgrade_blockers(status, notes), *skipped, *([UNMONITORED_REMARK] if bars else [])]
     return PlanReport(event="upgrade", name=package, hierarchies=hierarchies, remarks=remarks)
 
 
-def _harm(course: Course) -> tuple[bool, int]:
-    return course.before is not None and course.after is None, course.out_ms
+def _impact(course: HierarchyOutcome) -> tuple[bool, int]:
+    return course.before is not None and course.after is None, course.downtime_ms

@@ -5,36 +5,40 @@ from __future__ import annotations
 import time
 
 from agent.api.reports import ArbiterView
-from agent.api.views.quorum import missing_votes
+from agent.api.views.quorum import quorum_warning
 from agent.api.views.source import ReportSource
 from agent.comm.wire import DropReason
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.reconfig.reload import Reloader
 
 
-def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None) -> list[str]:
+def status_warnings(
+    agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None
+) -> list[str]:
     """Return a warning, with a fix if known, for each condition that weakens the cluster's protection."""
     messages = list(agent.config.notes)
     messages += [
         f"self-fencing on {agent.me} is degraded: {problem}" for problem in agent.missing_protections()
     ]
     messages += [
-        in_english(say("task-failing", task=task, why=cause)) for task, cause in agent.failing_tasks().items()
+        in_english(message("task-failing", task=task, why=cause))
+        for task, cause in agent.failing_tasks().items()
     ]
     if arbiter is not None and arbiter.trouble:
-        since = f" (since {_clock(arbiter.since_time)})" if arbiter.since_time is not None else ""
+        since = f" (since {_format_time(arbiter.since_time)})" if arbiter.since_time is not None else ""
         messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
-    if votes := missing_votes(node, arbiter):
+    if votes := quorum_warning(node, arbiter):
         messages.append(votes)
     if node.state.ownership.store_failed:
         messages.append(f"{agent.me} cannot write its state to disk: {node.state.ownership.store_failed}")
-    if reloader.unkept:
+    if reloader.save_error:
         messages.append(
-            f"{agent.me} cannot save the active configuration or keys for its next start: {reloader.unkept}"
+            f"{agent.me} cannot save the active configuration or keys for "
+            f"its next start: {reloader.save_error}"
         )
     missing = [name for name, peer in node.state.peers.items() if peer.standing is not PeerStanding.ALIVE]
     if missing and (dropped := agent.comm.counters().dropped.get(DropReason.KEY.value)):
@@ -44,17 +48,20 @@ def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: Arbit
             "systemctl restart kagemusha"
         )
     return messages + [
-        _differs(agent, reloader, name, info.config_digest)
+        _config_drift_warning(agent, reloader, name, info.config_digest)
         for name, info in agent.comm.peer_info().items()
         if info.config_digest != agent.config.digest and node.state.peers[name].standing is PeerStanding.ALIVE
     ]
 
 
-def _differs(agent: ReportSource, reloader: Reloader, peer: NodeId, digest: str) -> str:
+def _config_drift_warning(agent: ReportSource, reloader: Reloader, peer: NodeId, digest: str) -> str:
     """Return the warning for a peer whose active configuration differs, with the likely cause and fix."""
-    refused, local_digest = reloader.refused, agent.config.digest
+    refused, local_digest = reloader.rejection, agent.config.digest
     text = f"{peer} has a different active configuration ({digest}) than {agent.me} ({local_digest}). "
-    if reloader.renewal.next is not None and reloader.renewal.next.digest == digest:
+    if (
+        reloader.rolling_restart.pending_config is not None
+        and reloader.rolling_restart.pending_config.digest == digest
+    ):
         return (
             f"{text}{agent.me} is waiting for its turn in a rolling restart to activate it. If that takes "
             "long, run `kage events` to see why."
@@ -70,5 +77,5 @@ def _differs(agent: ReportSource, reloader: Reloader, peer: NodeId, digest: str)
     )
 
 
-def _clock(at_time: float) -> str:
+def _format_time(at_time: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_time))

@@ -10,7 +10,7 @@ from io import BytesIO
 from pathlib import Path
 
 
-class BadArchive(Exception):
+class BadArchiveError(Exception):
     """The file is damaged or is not the expected kind of archive. The message gives the reason."""
 
 
@@ -26,7 +26,7 @@ def pack(contents: Mapping[str, bytes]) -> bytes:
 
 
 def unpack(
-    path: Path, names: Collection[str], most: int, *, optional: Collection[str] = ()
+    path: Path, names: Collection[str], max_bytes: int, *, optional: Collection[str] = ()
 ) -> dict[str, bytes]:
     """Read the required files `names` and any `optional` files from a .tar.gz archive.
 
@@ -39,12 +39,17 @@ def unpack(
             # A valid archive has no other members, so a large unrelated archive is never read in full.
             for _ in expected:
                 member = archive.next()
-                if member is None or member.name not in expected or not member.isreg() or member.size > most:
+                if (
+                    member is None
+                    or member.name not in expected
+                    or not member.isreg()
+                    or member.size > max_bytes
+                ):
                     break
                 content = archive.extractfile(member)
                 contents[member.name] = content.read() if content is not None else b""
     except (tarfile.TarError, EOFError, zlib.error) as error:
-        raise BadArchive(f"{path} is not an archive, or is damaged: {error}") from error
+        raise BadArchiveError(f"{path} is not an archive, or is damaged: {error}") from error
     if missing := sorted(set(names) - contents.keys()):
-        raise BadArchive(f"{path} is not the expected archive: it does not contain {', '.join(missing)}")
+        raise BadArchiveError(f"{path} is not the expected archive: it does not contain {', '.join(missing)}")
     return contents

@@ -12,10 +12,10 @@ from agent.config.load import load, parse, read_text
 from agent.config.model import Config
 from recovery_kits.registry import kits
 
-ASK_S = 2.0
+AGENT_TIMEOUT_S = 2.0
 
 
-def unread(source: Path, otherwise: str) -> str:
+def load_error_hint(source: Path, fallback_hint: str) -> str:
     """Return the hint to print when the configuration file `source` cannot be loaded.
 
     The hint is "use sudo" if permission is denied, and `kage check` if the file is readable but invalid. For
@@ -26,7 +26,7 @@ def unread(source: Path, otherwise: str) -> str:
     except PermissionError:
         return "use sudo"
     except OSError:
-        return otherwise
+        return fallback_hint
     return f"kage check {source}"
 
 
@@ -41,7 +41,7 @@ def load_file(path: Path, socket: Path) -> Config:
     except ConfigError:
         text = read_text(path)
         try:
-            active_text = AgentClient(socket, ASK_S).config().text
+            active_text = AgentClient(socket, AGENT_TIMEOUT_S).config().text
         except ApiError:
             active_text = None
         if text != active_text:

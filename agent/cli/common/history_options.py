@@ -6,46 +6,46 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 
-from agent.api.analysis.event_filter import CLOCKS_DIFFER_S, LARGEST_LIMIT, Wanted
+from agent.api.analysis.event_filter import CLOCK_SKEW_S, MAX_LIMIT, HistoryQuery
 from agent.api.reports import SourceView
 from agent.cli.parser import Default
-from agent.cli.ui.terminal import complain
-from agent.cli.ui.times import span
+from agent.cli.ui.terminal import print_error
+from agent.cli.ui.times import time_range
 
 
-def wanted(options: Namespace, count: int) -> Wanted:
+def filter_from_options(options: Namespace, count: int) -> HistoryQuery:
     """Build the event filter from the command-line options.
 
     If `--since` or `--until` is given and `count` is still the parser's default, the maximum limit is used so
     that the whole time range is shown.
     """
-    since, until = span(options.since, options.until)
+    since, until = time_range(options.since, options.until)
     has_range = options.since is not None or options.until is not None
-    return Wanted(
+    return HistoryQuery(
         since=since,
         until=until,
         severity=getattr(options, "severity", "info"),
         of=options.of,
-        limit=LARGEST_LIMIT if has_range and isinstance(count, Default) else int(count),
+        limit=MAX_LIMIT if has_range and isinstance(count, Default) else int(count),
         here=options.here,
     )
 
 
-def tell_gaps(nodes: Sequence[SourceView]) -> None:
+def warn_about_gaps(nodes: Sequence[SourceView]) -> None:
     """Warn on stderr about nodes whose events could not be fetched or whose clocks are skewed."""
     for source in nodes:
         if source.trouble:
-            complain(f"{source.node}: {source.trouble}; {_known(source)}")
-        if abs(ahead_ms := source.clock_ahead_ms or 0) > CLOCKS_DIFFER_S * 1_000:
+            print_error(f"{source.node}: {source.trouble}; {_describe_coverage(source)}")
+        if abs(ahead_ms := source.clock_ahead_ms or 0) > CLOCK_SKEW_S * 1_000:
             direction = "ahead of" if ahead_ms > 0 else "behind"
-            complain(
+            print_error(
                 f"the clock of {source.node} is {abs(ahead_ms) / 1_000:.1f} s {direction} this node's clock, "
                 "so the timestamps of its events are offset by that amount",
                 "run `kage doctor` on both nodes to check clock synchronization",
             )
 
 
-def _known(source: SourceView) -> str:
+def _describe_coverage(source: SourceView) -> str:
     if source.until_time is None:
         return "none of its events are available on this node"
     until = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(source.until_time))

@@ -16,69 +16,69 @@ from pathlib import Path
 from typing import Any
 
 from agent.api.reports import FindingView
-from agent.arbiters.cluster_identity import mark_of, namesake
-from agent.arbiters.contract import Arbiter, ArbiterRefused, ArbiterUnanswered
+from agent.arbiters.cluster_identity import cluster_fingerprint, find_name_collision
+from agent.arbiters.contract import Arbiter, ArbiterRefusedError, ArbiterUnavailableError
 from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.comm import keys
 from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
-from agent.console.ports import CONSOLE_USER, HOST, port_of
+from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import below, doubles
+from agent.executor.preflight import dependencies_of, find_alias_conflicts
 from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
 from agent.i18n import in_english
 from agent.notify import validation as notices
-from agent.runtime.external import PROBE_LIMIT_S, reaches
+from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Unanswered
-from recovery_kits.linux.sockets import strangers
+from recovery_kits.linux.sockets import foreign_port_holders
 
-WITHIN_S = 20.0  # Applies to each check separately.
+CHECK_TIMEOUT_S = 20.0  # Applies to each check separately.
 
 # The label for a check's findings, and the function that runs the check.
-Look = tuple[str, Callable[[], Awaitable[list[Finding]]]]
+HostCheck = tuple[str, Callable[[], Awaitable[list[Finding]]]]
 
 
-async def look(config: Config, node: NodeId) -> tuple[list[FindingView], list[str]]:
+async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingView], list[str]]:
     """Run all checks on the local host, which acts as `node`, and return (problems, informational notes)."""
-    problems, notes = list(_start(config, node)), list[str]()
+    problems, notes = list(_startup_findings(config, node)), list[str]()
     with ExitStack() as stack:
         checks = [
-            *_kits(config, node, stack),
-            *_arbiter(config, stack),
-            *_fences(config, node, stack),
-            *_watchdog(config),
-            *_outside(config),
-            *_notices(config),
+            *_kit_checks(config, node, stack),
+            *_arbiter_checks(config, stack),
+            *_fencing_checks(config, node, stack),
+            *_watchdog_checks(config),
+            *_isolation_checks(config),
+            *_notification_checks(config),
         ]
-        for (tag, _), findings in zip(checks, await asyncio.gather(*map(_bounded, checks)), strict=True):
-            problems += [_shown(tag, finding) for finding in findings if not finding.note]
+        for (tag, _), findings in zip(checks, await asyncio.gather(*map(_run_check, checks)), strict=True):
+            problems += [_to_view(tag, finding) for finding in findings if not finding.note]
             notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
     return problems, notes
 
 
-async def _bounded(look: Look) -> list[Finding]:
+async def _run_check(check: HostCheck) -> list[Finding]:
     """Run one host check, and convert a kit error or a timeout into a finding."""
-    _, find = look
+    _, find = check
     try:
-        async with asyncio.timeout(WITHIN_S):
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
             return await find()
     except KitError as exc:
         certain = not isinstance(exc, Unanswered)
         return [Finding(exc.reason, "fix this error, then run the check again", certain=certain)]
     except TimeoutError:
-        problem = f"the check timed out after {WITHIN_S:g} s"
+        problem = f"the check timed out after {CHECK_TIMEOUT_S:g} s"
         return [Finding(problem, "find out what is not responding, then run the check again", certain=False)]
 
 
-def _shown(tag: str, finding: Finding) -> FindingView:
+def _to_view(tag: str, finding: Finding) -> FindingView:
     return FindingView(tag=tag, problem=finding.problem, remedy=finding.remedy, certain=finding.certain)
 
 
-def _start(config: Config, node: NodeId) -> Iterator[FindingView]:
+def _startup_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
     """Yield the problems that would prevent the agent from starting on this host or from reaching its peers.
 
     This covers the key file, the addresses and ports of the comm paths, and the console's port.
@@ -97,24 +97,24 @@ def _start(config: Config, node: NodeId) -> Iterator[FindingView]:
                 problem=f"the address {address} is not assigned to this host",
                 remedy=f"verify that this host is {node}; then correct the address or add it to an interface",
             )
-        for holder in strangers(str(address), path.port):
+        for holder in foreign_port_holders(str(address), path.port):
             yield FindingView(
                 tag=f"comm_path.{path.name}.{node}",
                 problem=f"port {path.port} on {address} is in use by {holder}, so the agent cannot start",
                 remedy="stop that program, or set cluster.port below 1024 so that only root can bind it",
             )
-    yield from _console(config, node)
+    yield from _console_findings(config, node)
 
 
-def _console(config: Config, node: NodeId) -> Iterator[FindingView]:
+def _console_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
     """Yield a finding if another user's process holds the web console's port.
 
     That process would receive the credentials of everyone who signs in.
     """
-    port = port_of(config.cluster.nodes, node)
+    port = console_port(config.cluster.nodes, node)
     if config.console is not None:
         port = config.console.table.port
-    for holder in strangers(HOST, port, (CONSOLE_USER,)):
+    for holder in foreign_port_holders(HOST, port, (CONSOLE_USER,)):
         yield FindingView(
             tag="console",
             problem=f"the console's sign-in port {port} is in use by {holder}",
@@ -122,7 +122,7 @@ def _console(config: Config, node: NodeId) -> Iterator[FindingView]:
         )
 
 
-def _kits(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
+def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostCheck]:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-check-"))
     factory = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
     kits = factory.make(config)
@@ -130,14 +130,14 @@ def _kits(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
     async def find_duplicates() -> list[Finding]:
         return [
             replace(finding, problem=f"{tag}: {finding.problem}")
-            for tag, finding in await doubles(kits, kits)
+            for tag, finding in await find_alias_conflicts(kits, kits)
         ]
 
-    checks = [(tag, partial(_of_kit, config, kits, tag)) for tag in kits]
+    checks = [(tag, partial(_validate_resource, config, kits, tag)) for tag in kits]
     return [*checks, ("resources", find_duplicates)]
 
 
-async def _of_kit(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> list[Finding]:
+async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> list[Finding]:
     """Run a resource's kit validation and return its findings.
 
     A finding is downgraded to a note if it concerns something that a dependency provides once it is in
@@ -145,7 +145,7 @@ async def _of_kit(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> lis
     """
     providers = {
         part: dependency
-        for dependency in below(config.cluster, tag)
+        for dependency in dependencies_of(config.cluster, tag)
         if kits[dependency].brings != EVERY_PART
         for part in kits[dependency].brings
     }
@@ -158,7 +158,7 @@ async def _of_kit(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> lis
     ]
 
 
-def _arbiter(config: Config, stack: ExitStack) -> list[Look]:
+def _arbiter_checks(config: Config, stack: ExitStack) -> list[HostCheck]:
     if config.arbiter is None:
         return []
     arbiter = open_arbiter(
@@ -170,26 +170,28 @@ def _arbiter(config: Config, stack: ExitStack) -> list[Look]:
     stack.callback(arbiter.close)
 
     async def find() -> list[Finding]:
-        return await arbiter.validate() or await _namesake(config, arbiter)
+        return await arbiter.validate() or await _name_collision_findings(config, arbiter)
 
     return [("arbiter", find)]
 
 
-async def _namesake(config: Config, arbiter: Arbiter) -> list[Finding]:
+async def _name_collision_findings(config: Config, arbiter: Arbiter) -> list[Finding]:
     """Return a finding if the arbiter knows a different cluster with the same name."""
     try:
-        own_fingerprint = mark_of(config, keys.load(config.key_file).ids)
-        fingerprints, _ = await arbiter.marks()
-    except (keys.KeyFileError, ArbiterUnanswered, ArbiterRefused):
+        own_fingerprint = cluster_fingerprint(config, keys.load(config.key_file).ids)
+        fingerprints, _ = await arbiter.read_fingerprints()
+    except (keys.KeyFileError, ArbiterUnavailableError, ArbiterRefusedError):
         # A key file error is reported separately, and the arbiter passed its validation a moment ago.
         return []
-    collision = namesake(config.cluster.name, own_fingerprint, fingerprints)
+    collision = find_name_collision(config.cluster.name, own_fingerprint, fingerprints)
     if collision is None:
         return []
-    return [Finding(in_english(collision.problem), in_english(collision.remedy), certain=collision.runs)]
+    return [
+        Finding(in_english(collision.problem), in_english(collision.remedy), certain=collision.is_running)
+    ]
 
 
-def _fences(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
+def _fencing_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostCheck]:
     if not config.fencing_levels:
         return []
     aws = config.aws
@@ -203,7 +205,7 @@ def _fences(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
     ]
 
 
-def _watchdog(config: Config) -> list[Look]:
+def _watchdog_checks(config: Config) -> list[HostCheck]:
     setup, cluster = config.watchdog, config.cluster
     if setup is None:
         return []
@@ -214,11 +216,11 @@ def _watchdog(config: Config) -> list[Look]:
     return [("watchdog", find)]
 
 
-def _outside(config: Config) -> list[Look]:
+def _isolation_checks(config: Config) -> list[HostCheck]:
     async def find() -> list[Finding]:
-        results = await asyncio.gather(*map(reaches, config.isolation_check))
+        results = await asyncio.gather(*map(is_reachable, config.isolation_check))
         return [
-            _unreached(target)
+            _unreachable_finding(target)
             for target, reachable in zip(config.isolation_check, results, strict=True)
             if not reachable
         ]
@@ -226,13 +228,13 @@ def _outside(config: Config) -> list[Look]:
     return [("isolation_check", find)]
 
 
-def _notices(config: Config) -> list[Look]:
+def _notification_checks(config: Config) -> list[HostCheck]:
     return [(f"notify {setup.name}", partial(notices.findings, setup)) for setup in config.notify]
 
 
-def _unreached(target: HostPort) -> Finding:
+def _unreachable_finding(target: HostPort) -> Finding:
     return Finding(
-        f"cannot connect to {target} within {PROBE_LIMIT_S:g} s",
+        f"cannot connect to {target} within {PROBE_TIMEOUT_S:g} s",
         "correct the address or allow the connection; a node that reaches fewer than half of the "
         "isolation_check addresses does not take over any hierarchy",
     )

@@ -10,18 +10,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from agent.api.analysis.lookup import find_hierarchy
-from agent.api.analysis.verdict import reason, sentence, steps, whereabouts
+from agent.api.analysis.verdict import reason_text, recommended_steps, verdict_headline, verdict_sentence
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports import HierarchyView
-from agent.cli.ui.status import DOING, doing, failure, goes_on
+from agent.cli.ui.status import ACTION_LABELS, describe_actions, describe_failure, is_making_progress
 
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 # Without an explicit timeout, waiting ends once no resource action has run for this long. A running action
 # cannot extend the wait forever, because the agent enforces the action's own timeout.
-IDLE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 # A goal must stay blocked for this long to count as failed, because reports from other nodes arrive late.
-HOPELESS_AFTER_S = 2.0
+BLOCKED_GRACE_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Observation:
     """The result of evaluating a goal against one status report: reached, blocked, or still in progress."""
 
     reached: bool = False
-    hopeless: str = ""  # Why the goal currently cannot be reached; empty if it still can.
+    blocker: str = ""  # Why the goal currently cannot be reached; empty if it still can.
     text: str = ""  # Describes the observed state if the hierarchy's own summary does not.
 
 
@@ -37,7 +37,7 @@ Goal = Callable[[HierarchyView], Observation]
 
 
 @dataclass(frozen=True)
-class Waited:
+class WaitResult:
     """The outcome of waiting for a goal. `timed_out` distinguishes a timeout from a definite failure."""
 
     reached: bool
@@ -51,7 +51,7 @@ def in_service_on(node: str | None) -> Goal:
 
     def evaluate(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
-        failure_text = failure(hierarchy)
+        failure_text = describe_failure(hierarchy)
         if (
             owner is not None
             and node in {None, owner}
@@ -59,7 +59,9 @@ def in_service_on(node: str | None) -> Goal:
             and not failure_text
         ):
             return Observation(reached=True)
-        return Observation(hopeless=_stuck(hierarchy) or failure_text or _unfit(hierarchy, node))
+        return Observation(
+            blocker=_stop_failure(hierarchy) or failure_text or _ineligibility(hierarchy, node)
+        )
 
     return evaluate
 
@@ -69,7 +71,7 @@ def out_of_service(hierarchy: HierarchyView) -> Observation:
     phases = {state.phase for state in hierarchy.nodes.values()}
     if hierarchy.held and hierarchy.owner is None and phases <= {"stopped", "unknown"}:
         return Observation(reached=True)
-    return Observation(hopeless=_stuck(hierarchy))
+    return Observation(blocker=_stop_failure(hierarchy))
 
 
 def recovered(tag: str) -> Goal:
@@ -82,38 +84,38 @@ def recovered(tag: str) -> Goal:
     def evaluate(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
         if owner is None:
-            return Observation(reached=hierarchy.held, hopeless=_unfit(hierarchy, None))
+            return Observation(reached=hierarchy.held, blocker=_ineligibility(hierarchy, None))
         state = next(
             (resource.nodes.get(owner) for resource in hierarchy.resources if resource.tag == tag), None
         )
-        is_stable = state is not None and state.state in {"ISP", "ISU"} and state.action not in DOING
+        is_stable = state is not None and state.state in {"ISP", "ISU"} and state.action not in ACTION_LABELS
         if is_stable and _phase(hierarchy, owner) == "running":
             return Observation(reached=True)
-        return Observation(hopeless=_stuck(hierarchy) or failure(hierarchy))
+        return Observation(blocker=_stop_failure(hierarchy) or describe_failure(hierarchy))
 
     return evaluate
 
 
-def stopped_alone(tag: str) -> Goal:
+def resource_stopped(tag: str) -> Goal:
     """Return the goal that the resource `tag` is out of service on the node that still runs its hierarchy."""
 
     def evaluate(hierarchy: HierarchyView) -> Observation:
         resource = next(view for view in hierarchy.resources if view.tag == tag)
         state = resource.nodes.get(hierarchy.owner or "")
-        if state is None or state.action in DOING:
+        if state is None or state.action in ACTION_LABELS:
             return Observation()
         return (
             Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
             if state.state == "OSU"
-            else Observation(hopeless=f"{tag} cannot be stopped and is still running")
+            else Observation(blocker=f"{tag} cannot be stopped and is still running")
         )
 
     return evaluate
 
 
 def wait(
-    client: AgentClient, name: str, goal: Goal, *, limit_s: float | None, tell: Callable[[str], None]
-) -> Waited:
+    client: AgentClient, name: str, goal: Goal, *, timeout_s: float | None, on_progress: Callable[[str], None]
+) -> WaitResult:
     """Poll the status of the hierarchy `name` until `goal` is reached, stays blocked, or times out.
 
     If `timeout_s` is None, the wait times out once no resource action has run for `IDLE_TIMEOUT_S`, because a
@@ -127,33 +129,33 @@ def wait(
         try:
             status = client.status()
         except Unreachable as exc:
-            if is_over(limit_s, started_at, last_activity_at):
+            if has_timed_out(timeout_s, started_at, last_activity_at):
                 raise
-            tell(exc.text)
-            time.sleep(POLL_S)
+            on_progress(exc.text)
+            time.sleep(POLL_INTERVAL_S)
             continue
         now, hierarchy = time.monotonic(), find_hierarchy(status, name)
         elapsed_s = now - started_at
         if hierarchy is None:
-            return Waited(reached=False, text=f"{name} is no longer configured", took_s=elapsed_s)
+            return WaitResult(reached=False, text=f"{name} is no longer configured", took_s=elapsed_s)
         observation = goal(hierarchy)
         if observation.reached:
-            text = observation.text or f"{hierarchy.name} is {whereabouts(hierarchy)}"
-            return Waited(reached=True, text=text, took_s=elapsed_s)
-        blocked_since = (blocked_since or now) if observation.hopeless else None
-        if blocked_since is not None and now - blocked_since >= HOPELESS_AFTER_S:
-            return Waited(reached=False, text=observation.hopeless, took_s=elapsed_s)
-        if goes_on(hierarchy):
+            text = observation.text or f"{hierarchy.name} is {verdict_headline(hierarchy)}"
+            return WaitResult(reached=True, text=text, took_s=elapsed_s)
+        blocked_since = (blocked_since or now) if observation.blocker else None
+        if blocked_since is not None and now - blocked_since >= BLOCKED_GRACE_S:
+            return WaitResult(reached=False, text=observation.blocker, took_s=elapsed_s)
+        if is_making_progress(hierarchy):
             last_activity_at = time.monotonic()
-        progress = doing(hierarchy) or _held_up(hierarchy, status.node)
-        if is_over(limit_s, started_at, last_activity_at):
+        progress = describe_actions(hierarchy) or _describe_delay(hierarchy, status.node)
+        if has_timed_out(timeout_s, started_at, last_activity_at):
             text = f"timed out; current state: {progress}"
-            return Waited(reached=False, text=text, took_s=time.monotonic() - started_at, timed_out=True)
-        tell(progress)
-        time.sleep(POLL_S)
+            return WaitResult(reached=False, text=text, took_s=time.monotonic() - started_at, timed_out=True)
+        on_progress(progress)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def is_over(limit_s: float | None, began: float, busy_at: float) -> bool:
+def has_timed_out(timeout_s: float | None, started_at: float, last_activity_at: float) -> bool:
     """Return whether a wait has timed out.
 
     The limit is `timeout_s` after `started_at` or, if `timeout_s` is None, `IDLE_TIMEOUT_S` after
@@ -161,28 +163,28 @@ def is_over(limit_s: float | None, began: float, busy_at: float) -> bool:
     clock.
     """
     now = time.monotonic()
-    return now - busy_at >= IDLE_S if limit_s is None else now - began >= limit_s
+    return now - last_activity_at >= IDLE_TIMEOUT_S if timeout_s is None else now - started_at >= timeout_s
 
 
-def _held_up(hierarchy: HierarchyView, seen_from: str) -> str:
+def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:
     """Describe a hierarchy's state, what it is waiting for, and the steps that an operator can take."""
-    return ". ".join([sentence(hierarchy), *steps(hierarchy, seen_from)])
+    return " ".join([f"{verdict_sentence(hierarchy)}.", *recommended_steps(hierarchy, seen_from)])
 
 
 def _phase(hierarchy: HierarchyView, node: str) -> str:
     return hierarchy.nodes[node].phase if node in hierarchy.nodes else "unknown"
 
 
-def _stuck(hierarchy: HierarchyView) -> str:
+def _stop_failure(hierarchy: HierarchyView) -> str:
     stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
     return f"a resource cannot be stopped on {', '.join(stuck)}" if stuck else ""
 
 
-def _unfit(hierarchy: HierarchyView, node: str | None) -> str:
+def _ineligibility(hierarchy: HierarchyView, node: str | None) -> str:
     """Return why the hierarchy cannot start on `node` (None: on any node), or "" if it still may."""
     candidates = {name: state for name, state in hierarchy.nodes.items() if node in {None, name}}
     if any(state.eligible or state.phase not in {"stopped", "unknown"} for state in candidates.values()):
         return ""
     return "; ".join(
-        reason("unfit", node=name, why=state.why_not or "?") for name, state in candidates.items()
+        reason_text("unfit", node=name, why=state.why_not or "?") for name, state in candidates.items()
     )

@@ -9,15 +9,15 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import ClassView, PoolMemberView, PoolReport
 from agent.cli import exits
-from agent.cli.operate.pools import page as instances_page
-from agent.cli.operate.pools import under_way, weight
+from agent.cli.operate.pools import format_in_flight, format_weight
+from agent.cli.operate.pools import managed_pools_page as instances_page
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_json, tell_answer
+from agent.cli.ui.terminal import print_json, print_response
 
 STATE_STYLES = {"up": "green", "down": "bold red"}
 
 
-def show(options: Namespace) -> int:
+def show_pools(options: Namespace) -> int:
     """Run `kage pools`: show the managed pools, and the backends of every load balancer pool."""
     client = AgentClient(options.socket)
     pools = client.pools()
@@ -30,8 +30,8 @@ def show(options: Namespace) -> int:
             if pool.owner in pool.nodes
             for backend in pool.nodes[pool.owner].members
         }
-        rows = [*instances_page(client.run_pools(), backends), *(page(pools) if pools else ())]
-        Screen.of_stdout().show(rows or page(pools))
+        rows = [*instances_page(client.run_pools(), backends), *(balancers_page(pools) if pools else ())]
+        Screen.for_stdout().show(rows or balancers_page(pools))
     return exits.OK
 
 
@@ -41,7 +41,7 @@ def show_classes(options: Namespace) -> int:
     if options.json:
         print_json(pools)
     else:
-        Screen.of_stdout().show(classes_page(pools))
+        Screen.for_stdout().show(classes_page(pools))
     return exits.OK
 
 
@@ -49,13 +49,13 @@ def drain(options: Namespace) -> int:
     """Run `kage drain`: stop sending new clients to a backend, or resume doing so with `--end`."""
     client = AgentClient(options.socket)
     for_s = _seconds(options)
-    return _told(options, client.drain(options.member, end=options.end, now=options.now, for_s=for_s))
+    return _print_result(options, client.drain(options.member, end=options.end, now=options.now, for_s=for_s))
 
 
 def switch_rule(options: Namespace) -> int:
     """Run `kage rule`: enable or disable a load balancer rule."""
     enabled = options.state == "on"
-    return _told(
+    return _print_result(
         options, AgentClient(options.socket).switch_rule(options.name, on=enabled, for_s=_seconds(options))
     )
 
@@ -64,49 +64,49 @@ def _seconds(options: Namespace) -> float | None:
     return None if options.for_ms is None else options.for_ms / 1_000
 
 
-def _told(options: Namespace, answer: AnswerReport) -> int:
-    return tell_answer(answer, "`kage pools` shows the current state", json=options.json)
+def _print_result(options: Namespace, response: AnswerReport) -> int:
+    return print_response(response, "`kage pools` shows the current state", json=options.json)
 
 
-def classes_page(found: Sequence[PoolReport]) -> Page:
+def classes_page(pools: Sequence[PoolReport]) -> Page:
     """Render a table of request classes for each in-service pool that has any."""
     rows: list[Grid | Row] = []
-    for pool in found:
+    for pool in pools:
         if pool.owner in pool.nodes and (details := pool.nodes[pool.owner]).classes:
             rows += [Row(), Row((Cell(details.pool, "bold"), Cell(f"  served by {pool.owner}", "green")))]
             titles = ("CLASS", "IMPORTANCE", "GOAL", "REQUESTS", "REFUSED", "ON TIME, LAST 5 MIN")
-            lines = [[Cell(title, "dim") for title in titles], *map(_class, details.classes)]
+            lines = [[Cell(title, "dim") for title in titles], *map(_class_row, details.classes)]
             rows.append(Grid(lines, indent=2))
     return rows[1:] or [Row((Cell("No in-service pool has request classes.", "dim"),))]
 
 
-def _class(each: ClassView) -> list[Cell]:
-    on_time_percent = each.lately_percent
+def _class_row(view: ClassView) -> list[Cell]:
+    on_time_percent = view.lately_percent
     return [
-        Cell(each.name or "(none)"),
-        Cell("-" if each.importance is None else str(each.importance)),
-        Cell("-" if each.goal_ms is None else f"{each.goal_ms} ms"),
-        Cell(str(each.requests)),
-        Cell(str(each.refused)),
+        Cell(view.name or "(none)"),
+        Cell("-" if view.importance is None else str(view.importance)),
+        Cell("-" if view.goal_ms is None else f"{view.goal_ms} ms"),
+        Cell(str(view.requests)),
+        Cell(str(view.refused)),
         Cell(
             "-" if on_time_percent is None else f"{on_time_percent} %",
-            "yellow" if on_time_percent is not None and on_time_percent < each.goal_percentile else "",
+            "yellow" if on_time_percent is not None and on_time_percent < view.goal_percentile else "",
         ),
     ]
 
 
-def page(found: Sequence[PoolReport]) -> Page:
+def balancers_page(pools: Sequence[PoolReport]) -> Page:
     """Render the backends of each load balancer pool, as seen by the load balancer on the owner.
 
     A node that sees a backend in a different state is listed next to that backend.
     """
     rows: list[Grid | Row] = []
-    for pool in found:
-        rows += [Row(), *_pool(pool)]
+    for pool in pools:
+        rows += [Row(), *_pool_rows(pool)]
     return rows[1:] or [Row((Cell("No load balancers are configured.", "dim"),))]
 
 
-def _pool(pool: PoolReport) -> Iterator[Grid | Row]:
+def _pool_rows(pool: PoolReport) -> Iterator[Grid | Row]:
     seen_by = pool.owner if pool.owner in pool.nodes else next(iter(pool.nodes), None)
     details = None if seen_by is None else pool.nodes[seen_by]
     location = (
@@ -118,7 +118,7 @@ def _pool(pool: PoolReport) -> Iterator[Grid | Row]:
     if details is not None:
         titles = ("BACKEND", "STATE", "WEIGHT", "REQUESTS", "IN FLIGHT", "RESPONSE TIME", "")
         lines = [[Cell(title, "dim") for title in titles]]
-        lines += [_member(pool, backend, str(seen_by)) for backend in details.members]
+        lines += [_backend_row(pool, backend, str(seen_by)) for backend in details.members]
         yield Grid(lines, indent=2)
         if details.rules:
             rules = ", ".join(
@@ -129,19 +129,19 @@ def _pool(pool: PoolReport) -> Iterator[Grid | Row]:
         yield Row((Cell(f"{node}: {error}", "yellow"),), indent=2)
 
 
-def _member(pool: PoolReport, member: PoolMemberView, seen_by: str) -> list[Cell]:
+def _backend_row(pool: PoolReport, backend: PoolMemberView, seen_by: str) -> list[Cell]:
     others = [
         f"{node}: {other.state}"
         for node, details in pool.nodes.items()
         for other in details.members
-        if node != seen_by and other.name == member.name and other.state != member.state
+        if node != seen_by and other.name == backend.name and other.state != backend.state
     ]
     return [
-        Cell(member.name),
-        Cell(member.state, STATE_STYLES.get(member.state, "yellow")),
-        Cell(weight(member)),
-        Cell(str(member.total)),
-        Cell(under_way(member)),
-        Cell(f"{member.answer_ms} ms" if member.total else "-"),
-        Cell("; ".join([*filter(None, [member.why]), *others]), "yellow"),
+        Cell(backend.name),
+        Cell(backend.state, STATE_STYLES.get(backend.state, "yellow")),
+        Cell(format_weight(backend)),
+        Cell(str(backend.total)),
+        Cell(format_in_flight(backend)),
+        Cell(f"{backend.answer_ms} ms" if backend.total else "-"),
+        Cell("; ".join([*filter(None, [backend.why]), *others]), "yellow"),
     ]

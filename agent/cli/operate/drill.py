@@ -16,9 +16,9 @@ from contextlib import nullcontext
 
 from msgspec.structs import replace
 
-from agent.api.analysis.event_filter import LARGEST_LIMIT, Wanted
+from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
 from agent.api.analysis.lookup import find_hierarchy
-from agent.api.analysis.timeline import with_removal
+from agent.api.analysis.timeline import with_stop_steps
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import (
@@ -32,17 +32,17 @@ from agent.api.reports import (
     PlanWanted,
 )
 from agent.cli import exits
-from agent.cli.common.polling import POLL_S, Observation, in_service_on, wait
-from agent.cli.operate.outage_probe import ANSWER_WITHIN_S, Knocking
+from agent.cli.common.polling import POLL_INTERVAL_S, Observation, in_service_on, wait
+from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page
-from agent.cli.show.timeline import bars
+from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import ProgressLine, complain, is_typed, print_json
+from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_json
 
 # Query the history from this long before the drill, because the outage of a lost node is dated from its
 # last heartbeat.
-BEFORE_S = 1.0
-MEANS = {
+LOOKBACK_S = 1.0
+CONFIRMATION_WARNINGS = {
     "node-lost": "The host {name} will be reset.",
     "path-lost": "The comm path {name} will be down between all nodes for a few seconds.",
     "resource-failed": "{name} will be treated as failed. The service will stop, and start on another node.",
@@ -53,35 +53,35 @@ MEANS = {
 
 def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
-    node = options.node or (_standby(client, options.name) if options.event == "in-service" else None)
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
+    node = options.node or (_best_standby(client, options.name) if options.event == "in-service" else None)
     request = PlanWanted(event=options.event, name=options.name, node=node)
     plan = client.plan(request)
-    probe = Knocking(options.client) if options.client is not None else None
-    if reason := _why_not(plan, probe):
-        complain(f"cannot start the drill: {reason}", "`kage plan` shows what would happen")
+    probe = OutageProbe(options.client) if options.client is not None else None
+    if reason := _refusal_reason(plan, probe):
+        print_error(f"cannot start the drill: {reason}", "`kage plan` shows what would happen")
         return exits.REFUSED
     if not options.json:
         screen.show(plan_page(plan, width=screen.width, bar="░" if screen.terminal else "-"))
-    if not options.yes and not _is_agreed(client, plan):
+    if not options.yes and not _confirm(client, plan):
         return exits.REFUSED
     start_time = client.status().time
     with probe or nullcontext():
         response = client.drill(request)
         if not response.accepted:
-            complain(f"refused: {response.text}", "`kage status` shows the current state")
+            print_error(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
-        results = _watch(client, options, plan, start_time)
+        results = _await_results(client, options, plan, start_time)
         if probe is not None:
-            probe.wait_for_answer(options.timeout / 1_000)
+            probe.wait_until_reachable(options.timeout / 1_000)
     if options.back:
-        results = [replace(result, returned=_go_back(client, options, result)) for result in results]
+        results = [replace(result, returned=_switch_back(client, options, result)) for result in results]
     report = DrillReport(
         event=plan.event,
         name=plan.name,
         start_time=start_time,
         hierarchies=results,
-        client_out_ms=probe.longest_ms if probe is not None else None,
+        client_out_ms=probe.longest_gap_ms if probe is not None else None,
     )
     report = client.keep_drill(report)
     if options.json:
@@ -89,14 +89,14 @@ def drill(options: Namespace) -> int:
     else:
         screen.show(drill_page(report, width=screen.width, bar="█" if screen.terminal else "#"))
     if not report.picture:
-        complain(
+        print_error(
             "cannot save the drill report; `kage events` still shows the measurements",
             "look for the cause in the agent's log: journalctl -u kagemusha",
         )
     return exits.OK if all(result.reached and not result.returned for result in results) else exits.REFUSED
 
 
-def _standby(client: AgentClient, name: str) -> str | None:
+def _best_standby(client: AgentClient, name: str) -> str | None:
     """Return the highest-priority eligible standby of a hierarchy, or None if there is none."""
     hierarchy = find_hierarchy(client.status(), name)
     if hierarchy is None:
@@ -105,7 +105,7 @@ def _standby(client: AgentClient, name: str) -> str | None:
     return min((candidate for candidate in eligible if candidate[1] != hierarchy.owner), default=(0, None))[1]
 
 
-def _concerned(plan: PlanReport) -> list[PlannedHierarchy]:
+def _affected_hierarchies(plan: PlanReport) -> list[PlannedHierarchy]:
     """Return the in-service hierarchies that the drill is planned to interrupt or move.
 
     For a "path-lost" drill, return all in-service hierarchies, to verify that none of them moves.
@@ -116,7 +116,7 @@ def _concerned(plan: PlanReport) -> list[PlannedHierarchy]:
     return [planned for planned in serving if planned.out_ms or planned.before != planned.after]
 
 
-def _why_not(plan: PlanReport, knocking: Knocking | None) -> str:
+def _refusal_reason(plan: PlanReport, probe: OutageProbe | None) -> str:
     """Return why the drill must not start, or "" if it may."""
     if plan.refused:
         return plan.refused
@@ -125,76 +125,94 @@ def _why_not(plan: PlanReport, knocking: Knocking | None) -> str:
             return f"{planned.hierarchy} would stay out of service: {planned.why_not}"
         if plan.event == "path-lost" and (planned.out_ms or planned.before != planned.after):
             return f"{planned.hierarchy} would fail over, because no other comm path is up"
-    if not _concerned(plan):
+    if not _affected_hierarchies(plan):
         return "no in-service hierarchy would be affected"
-    if knocking is not None and not knocking.answers():
-        return f"cannot connect to the --client address from this node within {ANSWER_WITHIN_S:g} s"
+    if probe is not None and not probe.can_connect():
+        return f"cannot connect to the --client address from this node within {CONNECT_TIMEOUT_S:g} s"
     return ""
 
 
-def _is_agreed(client: AgentClient, plan: PlanReport) -> bool:
+def _confirm(client: AgentClient, plan: PlanReport) -> bool:
     """Ask the operator to confirm the drill, warning about target standbys that are not known to be ready."""
     if not sys.stdin.isatty():
-        complain("confirmation is required, but standard input is not a terminal", "to continue, add --yes")
+        print_error(
+            "confirmation is required, but standard input is not a terminal", "to continue, add --yes"
+        )
         return False
-    targets = {(planned.hierarchy, planned.after) for planned in _concerned(plan)}
+    targets = {(planned.hierarchy, planned.after) for planned in _affected_hierarchies(plan)}
     unready = [
         f"{standby.node} is not known to be ready to take over {view.hierarchy}. See `kage ready`."
         for view in client.ready()
         for standby in view.standbys
         if (view.hierarchy, standby.node) in targets and not standby.ready
     ]
-    if is_typed(plan.name, "\n".join([*unready, MEANS[plan.event].format(name=plan.name)])):
+    if confirm_by_typing(
+        plan.name, "\n".join([*unready, CONFIRMATION_WARNINGS[plan.event].format(name=plan.name)])
+    ):
         return True
-    complain("not confirmed; the drill was not started")
+    print_error("not confirmed; the drill was not started")
     return False
 
 
-def _watch(client: AgentClient, options: Namespace, plan: PlanReport, began: float) -> list[DrilledHierarchy]:
+def _await_results(
+    client: AgentClient, options: Namespace, plan: PlanReport, start_time: float
+) -> list[DrilledHierarchy]:
     """Wait until each hierarchy affected by a drill runs on its planned node, and return the results."""
-    affected, timeout_s = _concerned(plan), options.timeout / 1_000
+    affected, timeout_s = _affected_hierarchies(plan), options.timeout / 1_000
     with ProgressLine(
-        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
-        path_error = _see_path(client, plan.name, timeout_s) if plan.event == "path-lost" else ""
+        path_error = _await_path_recovery(client, plan.name, timeout_s) if plan.event == "path-lost" else ""
         results = [
-            wait(client, item.hierarchy, in_service_on(item.after), limit_s=timeout_s, tell=progress.tell)
+            wait(
+                client,
+                item.hierarchy,
+                in_service_on(item.after),
+                timeout_s=timeout_s,
+                on_progress=progress.update,
+            )
             for item in affected
         ]
     if plan.event == "resource-failed":
         client.recover(plan.name)  # Clear the injected failure, so that the node is eligible again.
-    since = began - BEFORE_S
-    availability = {view.hierarchy: view for view in client.availability(Wanted(since=since)).hierarchies}
-    events = client.history(Wanted(since=since, limit=LARGEST_LIMIT)).events
-    timelines = client.all_timelines(Wanted(since=since, limit=100)).timelines
-    moves = [with_removal(timeline, events, began) for timeline in timelines if plan.event != "path-lost"]
+    since = start_time - LOOKBACK_S
+    availability = {
+        view.hierarchy: view for view in client.availability(HistoryQuery(since=since)).hierarchies
+    }
+    events = client.history(HistoryQuery(since=since, limit=MAX_LIMIT)).events
+    timelines = client.all_timelines(HistoryQuery(since=since, limit=100)).timelines
+    moves = [
+        with_stop_steps(timeline, events, start_time) for timeline in timelines if plan.event != "path-lost"
+    ]
     return [
         DrilledHierarchy(
             planned=planned,
             reached=result.reached and not path_error,
             text=path_error or result.text,
-            out_ms=_out_ms(plan.event, availability[planned.hierarchy], began),
+            out_ms=_outage_ms(plan.event, availability[planned.hierarchy], start_time),
             timeline=next((move for move in moves if move.hierarchy == planned.hierarchy), None),
         )
         for planned, result in zip(affected, results, strict=True)
     ]
 
 
-def _out_ms(event: str, known: AvailabilityView, began: float) -> int:
+def _outage_ms(event: str, availability: AvailabilityView, start_time: float) -> int:
     """Return how long a hierarchy was out of service since the start of the drill, in milliseconds.
 
     For "resource-failed", the outage is counted from the start of the drill, because a failed resource is
     already unusable before a quick check detects the failure.
     """
-    spans = [(max(began, span.since_time), span.since_time + span.length_s) for span in known.spans]
+    spans = [
+        (max(start_time, span.since_time), span.since_time + span.length_s) for span in availability.spans
+    ]
     if event == "resource-failed" and spans:
-        spans = [(began, spans[-1][1])]
+        spans = [(start_time, spans[-1][1])]
     return round(1_000 * sum(max(0, until - since) for since, until in spans))
 
 
-def _see_path(client: AgentClient, path: str, limit_s: float) -> str:
+def _await_path_recovery(client: AgentClient, path: str, timeout_s: float) -> str:
     """Wait until a comm path has gone down and come up again. Return "", or an error text on timeout."""
-    deadline, was_down = time.monotonic() + limit_s, False
+    deadline, was_down = time.monotonic() + timeout_s, False
     while time.monotonic() < deadline:
         down = any(
             view.name == path and view.state != "up" for node in client.status().nodes for view in node.paths
@@ -202,11 +220,11 @@ def _see_path(client: AgentClient, path: str, limit_s: float) -> str:
         if was_down and not down:
             return ""
         was_down |= down
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     return f"comm path {path} is still down" if was_down else f"comm path {path} was never reported as down"
 
 
-def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy) -> str:
+def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy) -> str:
     """Switch a hierarchy back to its original node after a drill, once that node is eligible.
 
     Return "" on success, or the reason for the failure.
@@ -220,9 +238,9 @@ def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy)
 
     timeout_s = options.timeout / 1_000
     with ProgressLine(
-        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
-        eligibility = wait(client, name, can_take, limit_s=timeout_s, tell=progress.tell)
+        eligibility = wait(client, name, can_take, timeout_s=timeout_s, on_progress=progress.update)
         if not eligibility.reached:
             return eligibility.text
         try:
@@ -231,7 +249,7 @@ def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy)
             return error.text
         if not response.accepted:
             return response.text
-        result = wait(client, name, in_service_on(node), limit_s=timeout_s, tell=progress.tell)
+        result = wait(client, name, in_service_on(node), timeout_s=timeout_s, on_progress=progress.update)
     return "" if result.reached else result.text
 
 
@@ -245,7 +263,7 @@ def drill_page(report: DrillReport, *, width: int, bar: str) -> Page:
         )
         page += [Row(), Row((Cell(result.text, style), Cell(compared, "bold")))]
         if result.timeline is not None:
-            page.append(bars(result.timeline.steps, result.timeline.total_ms, width=width, bar=bar))
+            page.append(bar_chart(result.timeline.steps, result.timeline.total_ms, width=width, bar=bar))
         if result.returned is not None:
             success = f"Switched back to {result.planned.before}."
             page.append(Row((Cell(f"Switchback failed: {result.returned}" if result.returned else success),)))
@@ -265,9 +283,9 @@ def show_reports(options: Namespace) -> int:
     if options.json:
         print_json(report)
     else:
-        Screen.of_stdout().show(reports_page(report))
+        Screen.for_stdout().show(reports_page(report))
         for node, reason in report.silent.items():
-            complain(f"cannot list the drill reports of {node}: {reason}")
+            print_error(f"cannot list the drill reports of {node}: {reason}")
     return exits.OK
 
 

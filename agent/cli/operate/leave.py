@@ -10,13 +10,13 @@ import time
 from argparse import Namespace
 from collections.abc import Collection
 
-from agent.api.analysis.verdict import whereabouts
+from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.polling import HOPELESS_AFTER_S, POLL_S
-from agent.cli.ui.status import doing
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
+from agent.cli.common.polling import BLOCKED_GRACE_S, POLL_INTERVAL_S
+from agent.cli.ui.status import describe_actions
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 
 
 def leave(options: Namespace) -> int:
@@ -27,73 +27,74 @@ def leave(options: Namespace) -> int:
     owned = [hierarchy.name for hierarchy in before.hierarchies if hierarchy.owner == before.node]
     client.depart()
     with ProgressLine(
-        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
-        after, pending = _watch(client, owned, options.timeout / 1_000, progress)
+        after, pending = _await_handover(client, owned, options.timeout / 1_000, progress)
     elapsed_s = time.monotonic() - started_at
-    text = "; ".join(map(_became, after.hierarchies)) or "There are no hierarchies to hand over"
+    text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
         print_json(
             MoveReport(accepted=True, reached=not pending, text=text, took_ms=round(elapsed_s * 1_000))
         )
     elif pending:
-        complain(
-            f"timed out before all hierarchies were handed over: {'; '.join(map(_now, pending))}",
+        print_error(
+            "timed out before all hierarchies were handed over: "
+            f"{'; '.join(map(_describe_progress, pending))}",
             "`kage events` shows what happened",
         )
     else:
-        say(f"{text} (took {elapsed_s:.1f} s)")
+        print_line(f"{text} (took {elapsed_s:.1f} s)")
     return exits.TIMED_OUT if pending else exits.OK
 
 
-def _watch(
-    client: AgentClient, mine: Collection[str], limit_s: float, progress: ProgressLine
+def _await_handover(
+    client: AgentClient, owned: Collection[str], timeout_s: float, progress: ProgressLine
 ) -> tuple[StatusReport, list[HierarchyView]]:
     """Poll until the handover is complete, and return the last status and the hierarchies that timed out.
 
     A hierarchy that has stopped on this node and that no other node takes over is not waited for, and does
     not count as timed out.
     """
-    deadline = time.monotonic() + limit_s
+    deadline = time.monotonic() + timeout_s
     unowned_since: float | None = None
     while True:
         status, now = client.status(), time.monotonic()
-        pending = _unfinished(status, mine)
+        pending = _unfinished(status, owned)
         all_unowned = all(
-            hierarchy.owner is None and _stopped_here(status, hierarchy) for hierarchy in pending
+            hierarchy.owner is None and _is_stopped_locally(status, hierarchy) for hierarchy in pending
         )
         unowned_since = (unowned_since or now) if all_unowned else None
-        given_up = unowned_since is not None and now - unowned_since >= HOPELESS_AFTER_S
+        given_up = unowned_since is not None and now - unowned_since >= BLOCKED_GRACE_S
         if not pending or given_up or now >= deadline:
             return status, [] if given_up else pending
-        progress.tell(_now(pending[0]))
-        time.sleep(POLL_S)
+        progress.update(_describe_progress(pending[0]))
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _unfinished(status: StatusReport, mine: Collection[str]) -> list[HierarchyView]:
+def _unfinished(status: StatusReport, owned: Collection[str]) -> list[HierarchyView]:
     """Return the hierarchies that have not stopped on this node or are still moving to another node."""
     return [
         hierarchy
         for hierarchy in status.hierarchies
-        if not _stopped_here(status, hierarchy) or _on_its_way(status, hierarchy, mine)
+        if not _is_stopped_locally(status, hierarchy) or _is_in_transit(status, hierarchy, owned)
     ]
 
 
-def _stopped_here(status: StatusReport, hierarchy: HierarchyView) -> bool:
+def _is_stopped_locally(status: StatusReport, hierarchy: HierarchyView) -> bool:
     state = hierarchy.nodes.get(status.node)
     return state is None or state.phase == "stopped"
 
 
-def _on_its_way(status: StatusReport, hierarchy: HierarchyView, mine: Collection[str]) -> bool:
+def _is_in_transit(status: StatusReport, hierarchy: HierarchyView, owned: Collection[str]) -> bool:
     """Return whether this node has released a hierarchy that is not yet in service on another node."""
-    if hierarchy.name not in mine or hierarchy.owner == status.node or hierarchy.held:
+    if hierarchy.name not in owned or hierarchy.owner == status.node or hierarchy.held:
         return False
     return hierarchy.owner is None or hierarchy.nodes[hierarchy.owner].phase != "running"
 
 
-def _became(hierarchy: HierarchyView) -> str:
+def _describe_outcome(hierarchy: HierarchyView) -> str:
     """Describe where a hierarchy runs after the handover, and how to start it if maintenance blocks that."""
-    text, maintenance = f"{hierarchy.name} is {whereabouts(hierarchy)}", hierarchy.maintenance
+    text, maintenance = f"{hierarchy.name} is {verdict_headline(hierarchy)}", hierarchy.maintenance
     if maintenance is None or maintenance.stops or hierarchy.owner is not None:
         return text
     return (
@@ -102,5 +103,5 @@ def _became(hierarchy: HierarchyView) -> str:
     )
 
 
-def _now(hierarchy: HierarchyView) -> str:
-    return doing(hierarchy) or f"{hierarchy.name} is {whereabouts(hierarchy)}"
+def _describe_progress(hierarchy: HierarchyView) -> str:
+    return describe_actions(hierarchy) or f"{hierarchy.name} is {verdict_headline(hierarchy)}"

@@ -12,38 +12,40 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
-from agent.cli.common.polling import POLL_S
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
+from agent.cli.common.polling import POLL_INTERVAL_S
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 
 
-def begin(options: Namespace) -> int:
+def enable_maintenance(options: Namespace) -> int:
     """Run `kage maintenance on`: put a node, a hierarchy or all hierarchies in maintenance mode."""
-    return _ask(options, for_ms=options.for_ms, why=options.why, stop=options.stop, move=options.move)
+    return _set_maintenance(
+        options, for_ms=options.for_ms, reason=options.why, stop=options.stop, move=options.move
+    )
 
 
-def end(options: Namespace) -> int:
+def disable_maintenance(options: Namespace) -> int:
     """Run `kage maintenance off`: take a node, a hierarchy or all hierarchies out of maintenance mode."""
     options.stop = options.move = False
     options.timeout = 10_000
-    return _ask(options, for_ms=0)
+    return _set_maintenance(options, for_ms=0)
 
 
-def _ask(
-    options: Namespace, *, for_ms: int | None, why: str = "", stop: bool = False, move: bool = False
+def _set_maintenance(
+    options: Namespace, *, for_ms: int | None, reason: str = "", stop: bool = False, move: bool = False
 ) -> int:
     if (options.name is None) is not options.all:
-        complain("specify either a node, a hierarchy or --all", "`kage status` lists the names")
+        print_error("specify either a node, a hierarchy or --all", "`kage status` lists the names")
         return exits.USAGE
     client, started_at = AgentClient(options.socket), time.monotonic()
-    response = client.maintain(options.name, for_ms=for_ms, why=why, stop=stop, move=move)
+    response = client.maintain(options.name, for_ms=for_ms, why=reason, stop=stop, move=move)
     if not response.accepted:
         if options.json:
             print_json(MoveReport(accepted=False, reached=None, text=response.text, took_ms=0))
         else:
-            complain(f"refused: {response.text}")
+            print_error(f"refused: {response.text}")
         return exits.REFUSED
     if not options.json:
-        say(response.text)
+        print_line(response.text)
     pending, status = _wait(client, options, started_at)
     absent = [node.name for node in status.nodes if node.standing not in {"self", "alive"}]
     if options.json:
@@ -52,35 +54,35 @@ def _ask(
             MoveReport(accepted=True, reached=not pending, text=pending or response.text, took_ms=took_ms)
         )
     elif pending:
-        complain(f"timed out; current state: {pending}", "`kage status` shows the current state")
+        print_error(f"timed out; current state: {pending}", "`kage status` shows the current state")
     else:
         for hierarchy in status.hierarchies if options.move else ():
             if hierarchy.owner == options.name:
-                say(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
+                print_line(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
         for name in absent:
-            say(f"{name} is unreachable; it will receive this change from a peer when it reconnects.")
+            print_line(f"{name} is unreachable; it will receive this change from a peer when it reconnects.")
     return exits.TIMED_OUT if pending else exits.OK
 
 
-def _wait(client: AgentClient, options: Namespace, began: float) -> tuple[str, StatusReport]:
+def _wait(client: AgentClient, options: Namespace, started_at: float) -> tuple[str, StatusReport]:
     """Poll until the maintenance change is complete or the timeout expires.
 
     Return a description of what is still pending ("" if nothing is) and the last status report.
     """
-    deadline = began + options.timeout / 1_000
+    deadline = started_at + options.timeout / 1_000
     with ProgressLine(
-        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
         while True:
             status = client.status()
-            pending = _left(status, options)
+            pending = _describe_pending(status, options)
             if not pending or time.monotonic() >= deadline:
                 return pending, status
-            progress.tell(pending)
-            time.sleep(POLL_S)
+            progress.update(pending)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _left(status: StatusReport, options: Namespace) -> str:
+def _describe_pending(status: StatusReport, options: Namespace) -> str:
     """Describe the part of the maintenance change that is still pending, or return "" if it is complete."""
     node = next((view for view in status.nodes if view.name == options.name), None)
     named = find_hierarchy(status, options.name) if options.name is not None and node is None else None
@@ -92,7 +94,7 @@ def _left(status: StatusReport, options: Namespace) -> str:
     if options.stop and (running := [view.name for view in hierarchies if not _is_down(view)]):
         return f"stopping {', '.join(running)}"
     unmoved = [view for view in status.hierarchies if view.owner == options.name and view.maintenance is None]
-    return "; ".join(_still_there(view, options.name) for view in unmoved) if options.move else ""
+    return "; ".join(_describe_pending_move(view, options.name) for view in unmoved) if options.move else ""
 
 
 def _is_down(hierarchy: HierarchyView) -> bool:
@@ -102,7 +104,7 @@ def _is_down(hierarchy: HierarchyView) -> bool:
     }
 
 
-def _still_there(hierarchy: HierarchyView, node: str) -> str:
+def _describe_pending_move(hierarchy: HierarchyView, node: str) -> str:
     others = {name: state for name, state in hierarchy.nodes.items() if name != node}
     if any(state.eligible for state in others.values()):
         return f"{hierarchy.name} is being moved"

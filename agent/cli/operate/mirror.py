@@ -10,12 +10,12 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.ui.mirror import mirrors_page
 from agent.cli.ui.screen import Screen
-from agent.cli.ui.terminal import print_json, tell_answer
+from agent.cli.ui.terminal import print_json, print_response
 
 
-def show(options: Namespace) -> int:
+def show_mirrors(options: Namespace) -> int:
     """Run `kage mirror status`: show every mirror, or only the one whose tag was given."""
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
     if options.tag is None:
         mirrors = client.mirrors()
         report: object = mirrors
@@ -29,26 +29,26 @@ def show(options: Namespace) -> int:
     return exits.OK
 
 
-def ask_about_node(options: Namespace) -> int:
+def send_target_command(options: Namespace) -> int:
     """Send `pause`, `resume`, `resync` or `full-resync` for one target node to the mirror's source."""
-    return _ask(options, options.verb, {"node": options.node})
+    return _send_command(options, options.verb, {"node": options.node})
 
 
-def ask_about_all(options: Namespace) -> int:
+def send_mirror_command(options: Namespace) -> int:
     """Send `verify`, `grow`, `rebuild-bitmap` or `encrypt`, which apply to all replicas of a mirror."""
-    return _ask(options, options.verb)
+    return _send_command(options, options.verb)
 
 
 def throttle(options: Namespace) -> int:
     """Run `kage mirror throttle`: limit the mirror's resync rate, in bytes per second."""
-    return _ask(options, "throttle", {"bytes_per_s": options.rate})
+    return _send_command(options, "throttle", {"bytes_per_s": options.rate})
 
 
-def _ask(options: Namespace, verb: str, body: Mapping[str, object] | None = None) -> int:
-    return told(options, AgentClient(options.socket).ask_mirror(options.tag, verb, body))
+def _send_command(options: Namespace, verb: str, body: Mapping[str, object] | None = None) -> int:
+    return print_mirror_response(options, AgentClient(options.socket).ask_mirror(options.tag, verb, body))
 
 
-def told(options: Namespace, answer: AnswerReport) -> int:
+def print_mirror_response(options: Namespace, response: AnswerReport) -> int:
     """Print the agent's response to a mirror command and return the exit code."""
     hint = f"`kage mirror status {options.tag}` shows the current state"
-    return tell_answer(answer, hint, json=options.json)
+    return print_response(response, hint, json=options.json)

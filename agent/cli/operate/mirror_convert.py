@@ -15,9 +15,14 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
-from agent.cli.operate.mirror import told
-from agent.cli.operate.mirror_destructive import listed_nodes, other_filesystem, prepare_disks, use_first_copy
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.operate.mirror import print_mirror_response
+from agent.cli.operate.mirror_destructive import (
+    activate_first_replica,
+    mismatched_filesystem,
+    parse_node_list,
+    prepare_disks,
+)
+from agent.cli.ui.terminal import print_error, print_json, print_line
 
 POLL_INTERVAL_S = 0.3
 
@@ -27,9 +32,9 @@ def convert(options: Namespace) -> int:
 
     The command is safe to repeat after an interruption.
     """
-    client, lose_writes_of = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
+    client, lose_writes_of = AgentClient(options.socket), parse_node_list(options.lose_writes_of)
     mirror = client.mirror(options.tag)
-    _, mounted_type = other_filesystem(client.config().text, mirror, "") or ("", None)
+    _, mounted_type = mismatched_filesystem(client.config().text, mirror, "") or ("", None)
     body = {"node": options.node, "filesystem": mounted_type, "lose_writes_of": lose_writes_of}
     dry_run_result = _run_job(client, options, "convert", body, dry_run=True)
     if dry_run_result is None or not dry_run_result.accepted:
@@ -43,21 +48,21 @@ def convert(options: Namespace) -> int:
     if result is None or not result.accepted:
         return _report(options, result)
     if not options.json:
-        say(result.text)
-    return use_first_copy(client, options, lose_writes_of)
+        print_line(result.text)
+    return activate_first_replica(client, options, lose_writes_of)
 
 
 def unconvert(options: Namespace) -> int:
     """Turn a node's converted mirror disk back into a plain filesystem."""
     client = AgentClient(options.socket)
-    body = {"node": options.node, "lose_writes_of": listed_nodes(options.lose_writes_of)}
+    body = {"node": options.node, "lose_writes_of": parse_node_list(options.lose_writes_of)}
     return _report(options, _run_job(client, options, "unconvert", body, dry_run=options.dry_run))
 
 
 def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
     for node, replica in mirror.nodes.items():
         if node != options.node and replica.details is not None and replica.details.disk.state == "foreign":
-            complain(
+            print_error(
                 f"{replica.details.disk.path} on {node} contains other data, so it is not used as a replica",
                 f"if that data is not needed, run: kage mirror wipe {options.tag} {node}",
             )
@@ -87,10 +92,10 @@ def _run_job(
 def _report(options: Namespace, result: AnswerReport | None) -> int:
     """Print a job's result, or that it timed out, and return the exit code."""
     if result is not None:
-        return told(options, result)
+        return print_mirror_response(options, result)
     text = f"timed out waiting for {options.node} to report the result of the job"
     if options.json:
         print_json(AnswerReport(accepted=False, text=text))
     else:
-        complain(text, "run the same command again")
+        print_error(text, "run the same command again")
     return exits.TIMED_OUT

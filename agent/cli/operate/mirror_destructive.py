@@ -14,21 +14,21 @@ import tomllib
 from argparse import Namespace
 from collections.abc import Iterator
 
-from agent.api.analysis.replicas import as_of, copies
+from agent.api.analysis.replicas import describe_data_age, replica_set
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, MoveReport
 from agent.api.reports.mirrors import JobDetails, MirrorReport
 from agent.cli import exits
 from agent.cli.common.polling import in_service_on
-from agent.cli.operate.mirror import told
-from agent.cli.operate.mirror_new_disks import NEW_VOLUMES, erase_unrecognised, unrecognised_disks
-from agent.cli.operate.service import follow
-from agent.cli.ui.terminal import ProgressLine, complain, is_typed, print_json, say
+from agent.cli.operate.mirror import print_mirror_response
+from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE, erase_unrecognised, unrecognised_disks
+from agent.cli.operate.service import await_result
+from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_json, print_line
 from agent.core.enums import Holds
 
-POLL_S = 0.3
+POLL_INTERVAL_S = 0.3
 # Assumed for a node that is too busy to report the state of its job.
-_UNTOLD = JobDetails(verb="create", state="running")
+_ASSUMED_RUNNING = JobDetails(verb="create", state="running")
 
 
 def create(options: Namespace) -> int:
@@ -36,17 +36,19 @@ def create(options: Namespace) -> int:
 
     If the command is repeated, it resumes where it stopped.
     """
-    client, lose_writes_of = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
+    client, lose_writes_of = AgentClient(options.socket), parse_node_list(options.lose_writes_of)
     mirror = client.mirror(options.tag)
-    if options.mkfs and (mismatch := other_filesystem(client.config().text, mirror, options.mkfs)):
+    if options.mkfs and (mismatch := mismatched_filesystem(client.config().text, mirror, options.mkfs)):
         filesystem, kind = mismatch
-        complain(
+        print_error(
             f'{filesystem} has type = "{kind}" and cannot mount {options.mkfs}; nothing was changed',
             f"use --mkfs {kind}, or change the type in the configuration first",
         )
         return exits.REFUSED
-    job = _creation(mirror, options.node)
-    recreate = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
+    job = _creation_job(mirror, options.node)
+    recreate = options.overwrite or (
+        options.node in mirror.nodes and replica_set(mirror).replica_on(options.node).is_invalid
+    )
     if job is None or job.state == "failed" or (job.state == "done" and recreate):
         if code := prepare_disks(client, options, mirror, keep_own=options.overwrite):
             return code
@@ -55,16 +57,16 @@ def create(options: Namespace) -> int:
         body |= {"lose_writes_of": lose_writes_of} if lose_writes_of else {}
         response = client.ask_mirror(options.tag, "create", body)
         if not response.accepted:
-            return told(options, response)
-        _tell(options, response.text)
+            return print_mirror_response(options, response)
+        _print_unless_json(options, response.text)
     started_at = time.monotonic()
     job = _await_creation(client, options, started_at)
     if job is not None and job.state == "failed":
-        return told(options, AnswerReport(accepted=False, text=job.text))
+        return print_mirror_response(options, AnswerReport(accepted=False, text=job.text))
     if job is not None and job.state == "running":
-        return _not_in_time(options)
+        return _report_timeout(options)
     options.timeout = max(0, options.timeout - round((time.monotonic() - started_at) * 1_000))
-    return use_first_copy(client, options, lose_writes_of)
+    return activate_first_replica(client, options, lose_writes_of)
 
 
 def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport, *, keep_own: bool) -> int:
@@ -73,12 +75,12 @@ def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport,
     Nothing is offered if the creation would be refused anyway. With `keep_own`, the disk of the node that
     gets the first replica is not offered. Return 0 to continue, or the exit code to stop with.
     """
-    named, node = listed_nodes(options.erase_unrecognised), options.node
+    named, node = parse_node_list(options.erase_unrecognised), options.node
     for name in named:
-        if code := _unknown(mirror, name):
+        if code := _check_node(mirror, name):
             return code
-    if node not in mirror.nodes or copies(mirror).why_not(
-        "create", node, lose=listed_nodes(options.lose_writes_of)
+    if node not in mirror.nodes or replica_set(mirror).rejection(
+        "create", node, lose=parse_node_list(options.lose_writes_of)
     ):
         return exits.OK
     disks = unrecognised_disks(mirror)
@@ -87,24 +89,24 @@ def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport,
     return erase_unrecognised(client, options, disks, None if options.erase_unrecognised is None else named)
 
 
-def other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
+def mismatched_filesystem(config_text: str, mirror: MirrorReport, fs_type: str) -> tuple[str, str] | None:
     """Return the (tag, type) of the mirror's filesystem resource if that type differs from `fs_type`.
 
     `config_text` is the cluster's TOML configuration. Return None if a filesystem on the mirror has that type
     or "auto", or if none has the type xfs or ext4.
     """
-    resources = tomllib.loads(text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
+    resources = tomllib.loads(config_text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
     kinds = {
         tag: resource.get("type", "auto")
         for tag, resource in resources.items()
         if resource["kit"] == "filesystem" and mirror.tag in resource.get("depends_on", ())
     }
-    if {made, "auto"} & set(kinds.values()):
+    if {fs_type, "auto"} & set(kinds.values()):
         return None
     return next(((tag, kind) for tag, kind in kinds.items() if kind in {"xfs", "ext4"}), None)
 
 
-def use_first_copy(client: AgentClient, options: Namespace, lose: list[str]) -> int:
+def activate_first_replica(client: AgentClient, options: Namespace, lose_writes_of: list[str]) -> int:
     """Bring the hierarchy in service on a newly created replica, and return the exit code.
 
     The replica may have been created long ago, and other replicas may have received writes since then. It
@@ -113,21 +115,23 @@ def use_first_copy(client: AgentClient, options: Namespace, lose: list[str]) -> 
     node, mirror = options.node, client.mirror(options.tag)
     if node in mirror.in_sync:
         options.name = options.tag
-        return follow(client, options, client.bring_in_service(mirror.hierarchy, node), in_service_on(node))
-    for sibling in _together(client, mirror):
-        replicas = copies(sibling)
-        if any(replica.good or replica.node not in lose for replica in replicas.counting):
-            reason = f"{sibling.tag}: {replicas.why_not('create', node, lose=lose)}"
-            return told(options, AnswerReport(accepted=False, text=reason))
+        return await_result(
+            client, options, client.bring_in_service(mirror.hierarchy, node), in_service_on(node)
+        )
+    for sibling in _hierarchy_mirrors(client, mirror):
+        replicas = replica_set(sibling)
+        if any(replica.is_current or replica.node not in lose_writes_of for replica in replicas.in_sync):
+            reason = f"{sibling.tag}: {replicas.rejection('create', node, lose=lose_writes_of)}"
+            return print_mirror_response(options, AnswerReport(accepted=False, text=reason))
     if mirror.in_sync:
-        body = {"node": node, "lose_writes_of": list(dict.fromkeys([*mirror.in_sync, *lose]))}
-        return _bring_in(client, options, "force", body)
+        body = {"node": node, "lose_writes_of": list(dict.fromkeys([*mirror.in_sync, *lose_writes_of]))}
+        return _activate_replica(client, options, "force", body)
     # Send lose_writes_of only when needed, because older agents do not know it.
-    body = {"node": node} | ({"lose_writes_of": lose} if lose else {})
-    return _bring_in(client, options, "begin", body)
+    body = {"node": node} | ({"lose_writes_of": lose_writes_of} if lose_writes_of else {})
+    return _activate_replica(client, options, "begin", body)
 
 
-def _together(client: AgentClient, mirror: MirrorReport) -> list[MirrorReport]:
+def _hierarchy_mirrors(client: AgentClient, mirror: MirrorReport) -> list[MirrorReport]:
     """Return all mirrors of the same hierarchy. A node's replicas of them are in sync or stale as a group."""
     return [other for other in client.mirrors() if other.hierarchy == mirror.hierarchy]
 
@@ -136,26 +140,28 @@ def wipe(options: Namespace) -> int:
     """Run `kage mirror wipe`: after confirmation, erase a node's replica so that it can be resynced."""
     client, node = AgentClient(options.socket), options.node
     mirror = client.mirror(options.tag)
-    if code := _unknown(mirror, node):  # Reject an unknown node before prompting for confirmation.
+    if code := _check_node(mirror, node):  # Reject an unknown node before prompting for confirmation.
         return code
-    replicas = copies(mirror)
-    if reason := replicas.why_not("wipe", node):
-        return told(options, AnswerReport(accepted=False, text=reason))
+    replicas = replica_set(mirror)
+    if reason := replicas.rejection("wipe", node):
+        return print_mirror_response(options, AnswerReport(accepted=False, text=reason))
     warning = f"All data in the replica of {options.tag} on {node} will be deleted."
     details = mirror.nodes[node].details
     if disk := unrecognised_disks(mirror).get(node):
-        warning = f"{disk} on {node} has unrecognised content and will be erased.\n  {NEW_VOLUMES}"
-    elif replicas.of(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
+        warning = f"{disk} on {node} has unrecognised content and will be erased.\n  {NEW_VOLUME_NOTE}"
+    elif replicas.replica_on(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
         warning += f"\n  {details.disk.why}"
-    if replicas.of(node).good:
+    if replicas.replica_on(node).is_current:
         others = " or ".join(replicas.filesystem_on)
         warning += f"\n  This replica is in sync. First check that the filesystem on {others} has your files."
-    if replicas.of(node).holds is Holds.UNKNOWN and not any(replica.good for replica in replicas.each):
+    if replicas.replica_on(node).holds is Holds.UNKNOWN and not any(
+        replica.is_current for replica in replicas.replicas
+    ):
         warning += "\n  The content of this replica is unknown; it may be the last complete replica."
     given = None if options.lose_copy_of is None else [options.lose_copy_of]
-    if code := _refused(warning, word=node, whose=[node], given=given, option="--lose-copy-of"):
+    if code := _confirm_data_loss(warning, expected=node, nodes=[node], given=given, option="--lose-copy-of"):
         return code
-    return told(options, client.ask_mirror(options.tag, "wipe", {"node": node}))
+    return print_mirror_response(options, client.ask_mirror(options.tag, "wipe", {"node": node}))
 
 
 def force(options: Namespace) -> int:
@@ -165,63 +171,73 @@ def force(options: Namespace) -> int:
     """
     client, node = AgentClient(options.socket), options.node
     mirror = client.mirror(options.tag)
-    if code := _unknown(mirror, node):
+    if code := _check_node(mirror, node):
         return code
-    replicas = copies(mirror)
-    if not mirror.in_sync and replicas.of(node).holds is not Holds.WHOLE:
-        complain(
+    replicas = replica_set(mirror)
+    if not mirror.in_sync and replicas.replica_on(node).holds is not Holds.WHOLE:
+        print_error(
             f"{mirror.tag} has no in-sync replica yet",
             f"create the first replica: kage mirror create {mirror.tag} {node}",
         )
         return exits.REFUSED
-    if (replica := replicas.of(node)).good or (replica.counts and not replica.present):
-        complain(
+    if (replica := replicas.replica_on(node)).is_current or (replica.in_sync and not replica.reachable):
+        print_error(
             f"the replica on {node} is in sync, so it does not need to be forced",
             f"kage in-service {mirror.hierarchy} --node {node}",
         )
         return exits.REFUSED
     # Check as if the data loss had been accepted; the confirmation is requested below.
-    if reason := replicas.why_not("force", node, lose=list(mirror.nodes)):
-        return told(options, AnswerReport(accepted=False, text=reason))
-    given = None if options.lose_writes_of is None else listed_nodes(options.lose_writes_of)
-    others = [copies(other) for other in _together(client, mirror) if other.tag != mirror.tag]
-    rollbacks = (f"  {other.tag} also reverts to its state {as_of(other.of(node))}." for other in others)
-    warning = "\n".join([*_what_is_lost(mirror, node), *rollbacks])
-    at_stake = {*mirror.in_sync, *(name for group in (replicas, *others) for name in group.at_stake(node))}
+    if reason := replicas.rejection("force", node, lose=list(mirror.nodes)):
+        return print_mirror_response(options, AnswerReport(accepted=False, text=reason))
+    given = None if options.lose_writes_of is None else parse_node_list(options.lose_writes_of)
+    others = [replica_set(other) for other in _hierarchy_mirrors(client, mirror) if other.tag != mirror.tag]
+    rollbacks = (
+        f"  {other.tag} also reverts to its state {describe_data_age(other.replica_on(node))}."
+        for other in others
+    )
+    warning = "\n".join([*_data_loss_warning(mirror, node), *rollbacks])
+    at_stake = {
+        *mirror.in_sync,
+        *(name for group in (replicas, *others) for name in group.nodes_at_risk(node)),
+    }
     losers = [name for name in mirror.nodes if name in at_stake]
-    if code := _refused(warning, word=mirror.hierarchy, whose=losers, given=given, option="--lose-writes-of"):
+    if code := _confirm_data_loss(
+        warning, expected=mirror.hierarchy, nodes=losers, given=given, option="--lose-writes-of"
+    ):
         return code
-    return _bring_in(client, options, "force", {"node": node, "lose_writes_of": losers})
+    return _activate_replica(client, options, "force", {"node": node, "lose_writes_of": losers})
 
 
-def listed_nodes(nodes: str | None) -> list[str]:
+def parse_node_list(nodes: str | None) -> list[str]:
     return [node for node in (nodes or "").split(",") if node]
 
 
-def _unknown(mirror: MirrorReport, node: str) -> int:
+def _check_node(mirror: MirrorReport, node: str) -> int:
     """Return 0 if `node` is one of the mirror's nodes. Otherwise print an error and return the exit code."""
     if node in mirror.nodes:
         return exits.OK
-    complain(f'{mirror.tag} has no replica on node "{node}"', f"its nodes are {' and '.join(mirror.nodes)}")
+    print_error(
+        f'{mirror.tag} has no replica on node "{node}"', f"its nodes are {' and '.join(mirror.nodes)}"
+    )
     return exits.REFUSED
 
 
-def _what_is_lost(mirror: MirrorReport, node: str) -> Iterator[str]:
+def _data_loss_warning(mirror: MirrorReport, node: str) -> Iterator[str]:
     """Yield the lines of the warning that describes what forcing the replica on `node` would lose."""
-    replicas = copies(mirror)
-    replica, newer = replicas.of(node), " and ".join(replicas.at_stake(node))
+    replicas = replica_set(mirror)
+    replica, newer = replicas.replica_on(node), " and ".join(replicas.nodes_at_risk(node))
     yield (
         f"{mirror.hierarchy} will run on the replica on {node}. Writes that this replica is missing will be "
         "lost permanently:"
     )
     if replica.holds is Holds.WHOLE:
-        yield f"  The data reverts to its state {as_of(replica)}."
+        yield f"  The data reverts to its state {describe_data_age(replica)}."
     else:
         yield f"  It is unknown whether the replica on {node} is complete, and how old it is."
     if newer:
         yield f"  {newer} may have acknowledged writes that {node} is missing, and will be overwritten."
-    for other in replicas.each:
-        if other.good:
+    for other in replicas.replicas:
+        if other.is_current:
             command = f"kage in-service {mirror.hierarchy} --node {other.node}"
             yield f"  {other.node} is reachable and in sync. To avoid any data loss, run instead: {command}"
     details = mirror.nodes[node].details if node in mirror.nodes else None
@@ -229,7 +245,9 @@ def _what_is_lost(mirror: MirrorReport, node: str) -> Iterator[str]:
         yield f"  Disk on {node}: {details.disk.why}"
 
 
-def _refused(warning: str, *, word: str, whose: list[str], given: list[str] | None, option: str) -> int:
+def _confirm_data_loss(
+    warning: str, *, expected: str, nodes: list[str], given: list[str] | None, option: str
+) -> int:
     """Require the operator to confirm the loss of the data on `nodes`.
 
     `given` holds the nodes that were passed to the command-line option `option`, and must match `nodes`
@@ -237,59 +255,63 @@ def _refused(warning: str, *, word: str, whose: list[str], given: list[str] | No
     Return 0 if confirmed, or the exit code to stop with.
     """
     # If no replica is in sync, the list of nodes is empty and is quoted as ''.
-    required = f"{option} {shlex.quote(','.join(whose))}"
+    required = f"{option} {shlex.quote(','.join(nodes))}"
     if given is not None:
-        if sorted(given) == sorted(whose):
+        if sorted(given) == sorted(nodes):
             return exits.OK
-        complain(
+        print_error(
             f"{option} {','.join(given)} does not match the nodes whose data will be lost", f"use {required}"
         )
         return exits.USAGE
     if not sys.stdin.isatty():
-        complain(
+        print_error(
             f"{warning}\nConfirmation is required, but standard input is not a terminal.",
             f"to accept the data loss, add {required}",
         )
         return exits.USAGE
-    if is_typed(word, warning):
+    if confirm_by_typing(expected, warning):
         return exits.OK
-    complain("not confirmed; nothing was changed", f"to continue, type {word}, or add {required}")
+    print_error("not confirmed; nothing was changed", f"to continue, type {expected}, or add {required}")
     return exits.REFUSED
 
 
-def _bring_in(client: AgentClient, options: Namespace, verb: str, body: dict[str, object]) -> int:
+def _activate_replica(client: AgentClient, options: Namespace, verb: str, body: dict[str, object]) -> int:
     """Send the command that makes a replica authoritative, then wait until the hierarchy runs on its node."""
     response = client.ask_mirror(options.tag, verb, body)
     options.name = options.tag
-    return follow(client, options, response, in_service_on(options.node))
+    return await_result(client, options, response, in_service_on(options.node))
 
 
-def _await_creation(client: AgentClient, options: Namespace, began: float) -> JobDetails | None:
+def _await_creation(client: AgentClient, options: Namespace, started_at: float) -> JobDetails | None:
     """Poll the mirror kit's creation job and return it once it has finished or the timeout has expired.
 
     Return None if the node reports no creation job, which means that none is needed.
     """
     hint = "run the same command again to resume"
-    with ProgressLine(wanted=not options.json, without_us=hint) as progress:
+    with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
         while True:
             mirror = client.mirror(options.tag)
-            job = _creation(mirror, options.node) if mirror.nodes[options.node].details else _UNTOLD
+            job = (
+                _creation_job(mirror, options.node)
+                if mirror.nodes[options.node].details
+                else _ASSUMED_RUNNING
+            )
             if job is None or job.state != "running":
                 return job
-            if time.monotonic() - began >= options.timeout / 1_000:
+            if time.monotonic() - started_at >= options.timeout / 1_000:
                 return job
             percent = f", {job.percent:.0f} %" if job.percent is not None else ""
-            progress.tell(f"creating the replica on {options.node}{percent}")
-            time.sleep(POLL_S)
+            progress.update(f"creating the replica on {options.node}{percent}")
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _creation(mirror: MirrorReport, node: str) -> JobDetails | None:
+def _creation_job(mirror: MirrorReport, node: str) -> JobDetails | None:
     replica = mirror.nodes.get(node)
     job = replica.details.job if replica is not None and replica.details is not None else None
     return job if job is not None and job.verb == "create" else None
 
 
-def _not_in_time(options: Namespace) -> int:
+def _report_timeout(options: Namespace) -> int:
     text, hint = (
         f"timed out; the replica on {options.node} is still being created",
         "run the same command again later",
@@ -297,10 +319,10 @@ def _not_in_time(options: Namespace) -> int:
     if options.json:
         print_json(MoveReport(accepted=True, reached=False, text=text, took_ms=options.timeout))
     else:
-        complain(text, hint)
+        print_error(text, hint)
     return exits.TIMED_OUT
 
 
-def _tell(options: Namespace, text: str) -> None:
+def _print_unless_json(options: Namespace, text: str) -> None:
     if not options.json:
-        say(text)
+        print_line(text)

@@ -18,10 +18,10 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
-from agent.cli.operate.mirror import told
-from agent.cli.ui.terminal import complain, is_typed, say
+from agent.cli.operate.mirror import print_mirror_response
+from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line
 
-NEW_VOLUMES = "A new encrypted volume looks like this, but so does raw or encrypted data."
+NEW_VOLUME_NOTE = "A new encrypted volume looks like this, but so does raw or encrypted data."
 POLL_INTERVAL_S = 0.3
 _CONFIRMATION = "erase"
 
@@ -45,9 +45,9 @@ def erase_unrecognised(
     can start without that replica.
     """
     if disks and named is None and sys.stdin.isatty():
-        if not is_typed(_CONFIRMATION, _warning(disks)):
+        if not confirm_by_typing(_CONFIRMATION, _warning(disks)):
             option = f"--erase-unrecognised {','.join(disks)}"
-            complain(
+            print_error(
                 "not confirmed; nothing was changed", f"to continue, type {_CONFIRMATION}, or add {option}"
             )
             return exits.REFUSED
@@ -56,23 +56,26 @@ def erase_unrecognised(
     if options.node in disks and options.node not in confirmed:
         hint = f"If the data on these disks is not needed, add --erase-unrecognised {','.join(disks)}"
         refusal = AnswerReport(accepted=False, text=f"{_warning(disks)}\n{hint}")
-        return told(options, refusal)
+        return print_mirror_response(options, refusal)
     for node, path in disks.items():
         if node not in confirmed:
-            complain(
-                f"{path} on {node} has unrecognised content, so it is not used as a replica. {NEW_VOLUMES}",
+            print_error(
+                f"{path} on {node} has unrecognised content, so it is not "
+                f"used as a replica. {NEW_VOLUME_NOTE}",
                 f"if the data on it is not needed, run: kage mirror wipe {options.tag} {node}",
             )
         elif failure := _erase(client, options, node):
-            return told(options, AnswerReport(accepted=False, text=f"{path} on {node}: {failure}"))
+            return print_mirror_response(
+                options, AnswerReport(accepted=False, text=f"{path} on {node}: {failure}")
+            )
         elif not options.json:
-            say(f"Erased {path} on {node}.")
+            print_line(f"Erased {path} on {node}.")
     return exits.OK
 
 
 def _warning(disks: Mapping[str, str]) -> str:
     lines = (f"  {node}: {path}" for node, path in disks.items())
-    return "\n".join(["these disks have unrecognised content and must be erased:", *lines, NEW_VOLUMES])
+    return "\n".join(["these disks have unrecognised content and must be erased:", *lines, NEW_VOLUME_NOTE])
 
 
 def _erase(client: AgentClient, options: Namespace, node: str) -> str:

@@ -22,13 +22,13 @@ from contextlib import closing
 
 import msgspec
 
-from agent.api.analysis.replicas import PRESENT
+from agent.api.analysis.replicas import REACHABLE
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports.mirrors import MirrorReport, ResyncDetails
 from agent.aws import AwsError, AwsSession
 from agent.cli import exits
-from agent.cli.common.config_file import load_file, unread
+from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.operate.snapshot_retention import (
     CLUSTER,
     MIRROR,
@@ -41,7 +41,7 @@ from agent.cli.operate.snapshot_retention import (
     plan_retention,
 )
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.core.enums import Holds
@@ -49,7 +49,7 @@ from agent.core.enums import Holds
 READ_TIMEOUT_MS = 30_000
 MAX_TAGGED_VOLUMES = 11  # An EC2 tag value is limited to 256 characters.
 MAX_LISTED = 5  # Skipped snapshots per line of text output; --json lists all of them.
-HOLDS_A_COPY = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
+HOLDS_REPLICA = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
 
 
 class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,7 +83,7 @@ class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
 def make_snapshot(options: Namespace) -> int:
     """Run `kage mirror snapshot`: create a backup, then delete the old backups beyond `--keep`."""
     if (options.tag is None) == (options.hierarchy is None):
-        complain("specify either one mirror or --hierarchy NAME", "`kage mirror status` lists the mirrors")
+        print_error("specify either one mirror or --hierarchy NAME", "`kage mirror status` lists the mirrors")
         return exits.USAGE
     client = AgentClient(options.socket)
     try:
@@ -93,16 +93,16 @@ def make_snapshot(options: Namespace) -> int:
         )
         report = asyncio.run(_back_up(client, config, mirrors, options.keep))
     except ConfigError as error:
-        complain(str(error), unread(options.config, "kage --config FILE mirror snapshot TAG"))
+        print_error(str(error), load_error_hint(options.config, "kage --config FILE mirror snapshot TAG"))
         return exits.USAGE
     except AwsError as error:
-        complain(str(error), "`kage iam-policy --with-snapshots` prints the required IAM permissions")
+        print_error(str(error), "`kage iam-policy --with-snapshots` prints the required IAM permissions")
         return exits.REFUSED
     except SnapshotError as error:
-        complain(str(error), error.hint)
+        print_error(str(error), error.hint)
         return exits.REFUSED
     if options.json:
-        print_json(report if options.tag is None else _single(report))
+        print_json(report if options.tag is None else _single_mirror_report(report))
     else:
         _print(report)
         if options.tag is not None:
@@ -161,7 +161,7 @@ async def _prune(
     ec2: Ec2Snapshots, cluster: str, in_use: Mapping[str, Sequence[str]], keep: int
 ) -> Retention:
     volumes = {volume for mirror_volumes in in_use.values() for volume in mirror_volumes}
-    retention = plan_retention(await ec2.named(cluster), in_use.keys(), volumes, keep)
+    retention = plan_retention(await ec2.list_for_cluster(cluster), in_use.keys(), volumes, keep)
     # Delete the oldest first, because newer snapshots are what links older ones to this cluster.
     for snapshot in reversed(retention.expired):
         await ec2.delete(snapshot)
@@ -184,7 +184,7 @@ def _volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
     node that is absent.
     """
     holders = {
-        node for node, replica in mirror.nodes.items() if replica.in_sync or replica.holds in HOLDS_A_COPY
+        node for node, replica in mirror.nodes.items() if replica.in_sync or replica.holds in HOLDS_REPLICA
     }
     return [volume for node, volume in configured_volumes(config, mirror.tag).items() if node in holders]
 
@@ -228,7 +228,7 @@ def _is_synchronous(mirror: MirrorReport) -> bool:
 def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
     """Return the mirror's source and the last resync of a node's replica, or None if it is not in sync."""
     replica, leg = mirror.nodes.get(node), mirror.leg(node)
-    if not mirror.in_service or replica is None or not replica.in_sync or replica.standing not in PRESENT:
+    if not mirror.in_service or replica is None or not replica.in_sync or replica.standing not in REACHABLE:
         return None
     if node != mirror.owner and (leg is None or leg.state != "in-sync"):
         return None
@@ -242,7 +242,7 @@ def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: s
         return False
 
 
-def _single(report: SnapshotSetReport) -> SnapshotReport:
+def _single_mirror_report(report: SnapshotSetReport) -> SnapshotReport:
     (only,) = report.snapshots
     return SnapshotReport(
         snapshot=only.snapshot,
@@ -257,14 +257,14 @@ def _print(report: SnapshotSetReport) -> None:
     lines = [f"{item.snapshot}: snapshot of {item.mirror} on {report.node}" for item in report.snapshots]
     if report.set:
         lines.append(f"set {report.set}")
-    say("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
+    print_line("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
     by_reason = defaultdict[str, list[str]](list)
     for skipped in report.skipped:
         by_reason[skipped.reason].append(skipped.snapshot)
     # These go to stderr, because scripts read the snapshot id from stdout.
     for reason, ids in by_reason.items():
         more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
-        complain(f"ignored by --keep and not deleted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
+        print_error(f"ignored by --keep and not deleted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
 
 
 def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
@@ -275,7 +275,7 @@ def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
         if hierarchy.name == mirror.hierarchy and resource.replicated and resource.tag != mirror.tag
     ]
     if others:
-        complain(
+        print_error(
             f"this snapshot is not consistent with snapshots of {', '.join(others)}",
             f"`kage mirror snapshot --hierarchy {mirror.hierarchy}` snapshots all mirrors at one instant",
         )

@@ -9,47 +9,49 @@ from threading import Event, Thread
 
 from agent.config.toml.host_port import HostPort
 
-EVERY_S, ANSWER_WITHIN_S = 0.02, 0.1
+PROBE_INTERVAL_S, CONNECT_TIMEOUT_S = 0.02, 0.1
 
 
-class Knocking:
+class OutageProbe:
     """A context manager whose thread connects to a service every 20 ms and records each success."""
 
-    def __init__(self, at: HostPort) -> None:
-        self._address = at.host, at.port
-        self._answered: list[float] = []
-        self._ended = Event()
+    def __init__(self, address: HostPort) -> None:
+        self._address = address.host, address.port
+        self._success_times: list[float] = []
+        self._stop_requested = Event()
         self._thread = Thread(target=self._run, name="client", daemon=True)
 
-    def answers(self) -> bool:
+    def can_connect(self) -> bool:
         """Return whether a TCP connection to the service succeeds within `CONNECT_TIMEOUT_S`."""
         try:
-            socket.create_connection(self._address, ANSWER_WITHIN_S).close()
+            socket.create_connection(self._address, CONNECT_TIMEOUT_S).close()
         except OSError:
             return False
         return True
 
-    def wait_for_answer(self, limit_s: float) -> None:
+    def wait_until_reachable(self, timeout_s: float) -> None:
         """Block until the service accepts a connection or `timeout_s` has passed."""
-        deadline = time.monotonic() + limit_s
-        while not self.answers() and time.monotonic() < deadline:
-            time.sleep(EVERY_S)
+        deadline = time.monotonic() + timeout_s
+        while not self.can_connect() and time.monotonic() < deadline:
+            time.sleep(PROBE_INTERVAL_S)
 
     @property
-    def longest_ms(self) -> int:
+    def longest_gap_ms(self) -> int:
         """Return the longest interval between two successful connections, in milliseconds."""
-        return round(1_000 * max((after - before for before, after in pairwise(self._answered)), default=0))
+        return round(
+            1_000 * max((after - before for before, after in pairwise(self._success_times)), default=0)
+        )
 
-    def __enter__(self) -> Knocking:
+    def __enter__(self) -> OutageProbe:
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
+        self._stop_requested.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._ended.wait(EVERY_S):
+        while not self._stop_requested.wait(PROBE_INTERVAL_S):
             attempted_at = time.monotonic()
-            if self.answers():
-                self._answered.append(attempted_at)
+            if self.can_connect():
+                self._success_times.append(attempted_at)

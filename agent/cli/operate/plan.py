@@ -8,12 +8,12 @@ from agent.api.client import AgentClient
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.setup.config import text_of
-from agent.cli.show.timeline import bars
+from agent.cli.setup.config import read_validated_text
+from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import complain, print_json
+from agent.cli.ui.terminal import print_error, print_json
 
-ENDLESS = "out of service until an operator intervenes"
+INDEFINITE_OUTAGE = "out of service until an operator intervenes"
 
 
 def show_plan(options: Namespace) -> int:
@@ -28,18 +28,20 @@ def show_plan(options: Namespace) -> int:
 def show_config_plan(options: Namespace) -> int:
     """Show the predicted steps and outage of applying a configuration file, without applying it."""
     file = options.file or options.config
-    if (text := text_of(file)) is None:
+    if (text := read_validated_text(file)) is None:
         return exits.USAGE
     client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
     return _show(options, client.plan_config(text, str(file)))
 
 
 def _show(options: Namespace, report: PlanReport) -> int:
-    screen = Screen.of_stdout()
+    screen = Screen.for_stdout()
     if options.json:
         print_json(report)
     elif report.refused:
-        complain(f"the operation would be refused: {report.refused}", "`kage status` shows the current state")
+        print_error(
+            f"the operation would be refused: {report.refused}", "`kage status` shows the current state"
+        )
     else:
         screen.show(plan_page(report, width=screen.width, bar="░" if screen.terminal else "-"))
     return exits.REFUSED if report.refused else exits.OK
@@ -53,7 +55,7 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
         if planned.why_not:
             page.append(Row((Cell(planned.why_not),), indent=2))
         if planned.steps:
-            page.append(bars(planned.steps, 0, width=width, bar=bar))
+            page.append(bar_chart(planned.steps, 0, width=width, bar=bar))
     estimated = [step.name for planned in report.hierarchies for step in planned.steps if step.measured == 0]
     if estimated:
         text = f"Estimated, because these steps were never measured: {', '.join(dict.fromkeys(estimated))}."
@@ -66,7 +68,7 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
 def _outcome(planned: PlannedHierarchy) -> Row:
     before, after = planned.before, planned.after
     if after is None:
-        return Row((Cell(planned.hierarchy, "bold"), Cell(f"  {ENDLESS}", "bold red")))
+        return Row((Cell(planned.hierarchy, "bold"), Cell(f"  {INDEFINITE_OUTAGE}", "bold red")))
     placement = f"stays on {after}" if before == after else f"moves from {before} to {after}"
     if before is None:
         placement = f"starts on {after}"

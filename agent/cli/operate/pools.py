@@ -13,30 +13,32 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import PoolMemberView
 from agent.cli import exits
-from agent.cli.common.polling import POLL_S
-from agent.cli.ui.pool_warnings import NOBODY_PLANS
+from agent.cli.common.polling import POLL_INTERVAL_S
+from agent.cli.ui.pool_warnings import NO_COORDINATOR
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_json, tell_answer
+from agent.cli.ui.terminal import print_json, print_response
 from agent.pools.reports import InstanceView, PoolShown
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
-BEGINS_WITHIN_S = 3.0  # The pool coordinator runs twice a second.
+ROLL_START_TIMEOUT_S = 3.0  # The pool coordinator runs twice a second.
 
 
-def show(options: Namespace) -> int:
+def show_managed_pools(options: Namespace) -> int:
     """Show every managed pool with its instances."""
     pools = AgentClient(options.socket).run_pools()
     if options.json:
         print_json(pools)
     else:
-        Screen.of_stdout().show(page(pools) or [Row((Cell("No managed pools are configured.", "dim"),))])
+        Screen.for_stdout().show(
+            managed_pools_page(pools) or [Row((Cell("No managed pools are configured.", "dim"),))]
+        )
     return exits.OK
 
 
-def order(options: Namespace) -> int:
+def send_pool_command(options: Namespace) -> int:
     """Send a `kage pool` command (start, stop, mode, roll or end-roll) and print the response."""
     client, for_s = AgentClient(options.socket), None if options.for_ms is None else options.for_ms / 1_000
-    before = _shown(client, options.name) if options.do == "roll" else None
+    before = _find_pool(client, options.name) if options.do == "roll" else None
     response = client.order_pool(
         options.name,
         options.do,
@@ -47,57 +49,59 @@ def order(options: Namespace) -> int:
         settle_s=options.settle_ms / 1_000,
     )
     hint = "`kage pools` shows the current state"
-    if response.accepted and before is not None and (halted := _halts_at_once(client, before)):
+    if response.accepted and before is not None and (halted := _early_halt_reason(client, before)):
         response = AnswerReport(accepted=False, text=f"{before.name}: the rolling change {halted}")
         hint += f"; `kage pool end-roll {before.name}` cancels the rolling change"
-        return tell_answer(response, hint, json=options.json, refused="")
-    return tell_answer(response, hint, json=options.json)
+        return print_response(response, hint, json=options.json, refusal_prefix="")
+    return print_response(response, hint, json=options.json)
 
 
-def _shown(client: AgentClient, name: str) -> PoolShown | None:
+def _find_pool(client: AgentClient, name: str) -> PoolShown | None:
     return next((pool for pool in client.run_pools() if pool.name == name), None)
 
 
-def _halts_at_once(client: AgentClient, before: PoolShown) -> str:
+def _early_halt_reason(client: AgentClient, before: PoolShown) -> str:
     """Wait briefly for a new rolling change to start, and return the reason if it halts instead.
 
     Return "" once its first step is taken, or if the change is still waiting after `ROLL_START_TIMEOUT_S`.
     """
     placement, deadline = (
         [instance.belongs for instance in before.instances],
-        time.monotonic() + BEGINS_WITHIN_S,
+        time.monotonic() + ROLL_START_TIMEOUT_S,
     )
     while time.monotonic() < deadline:
-        pool = _shown(client, before.name)
+        pool = _find_pool(client, before.name)
         if pool is not None and pool.halted:
             return pool.rolling
         if pool is None or not pool.left or [instance.belongs for instance in pool.instances] != placement:
             break
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     return ""
 
 
-def page(found: Sequence[PoolShown], members: Mapping[str, PoolMemberView] | None = None) -> Page:
+def managed_pools_page(
+    pools: Sequence[PoolShown], backends: Mapping[str, PoolMemberView] | None = None
+) -> Page:
     """Render a table of instances for each managed pool.
 
     `backends` holds the active load balancer's view of the instances, by backend name.
     """
-    return [row for pool in found for row in (*_pool(pool, members or {}), Row())]
+    return [row for pool in pools for row in (*_pool_rows(pool, backends or {}), Row())]
 
 
-def _pool(pool: PoolShown, members: Mapping[str, PoolMemberView]) -> Iterator[Grid | Row]:
+def _pool_rows(pool: PoolShown, backends: Mapping[str, PoolMemberView]) -> Iterator[Grid | Row]:
     up = sum(instance.state == "up" for instance in pool.instances)
     count = f"  {up} up ({pool.least} to {pool.most})"
     style = "green" if up >= pool.least else "bold red"
     details = "" if pool.load is None else f", load {pool.load:.0%}"
     details += ", stopped by an operator" if pool.stopped else ""
-    coordinator = f", coordinated by {pool.planned_by}" if pool.planned_by else f", {NOBODY_PLANS}"
+    coordinator = f", coordinated by {pool.planned_by}" if pool.planned_by else f", {NO_COORDINATOR}"
     yield Row(
         (Cell(pool.name, "bold"), Cell(count, style), Cell(f"  {pool.mode}{details}{coordinator}", "dim"))
     )
     if pool.rolling:
         yield Row((Cell(f"rolling change: {pool.rolling}", "yellow"),), indent=2)
-    balanced = any(instance.member in members for instance in pool.instances)
+    balanced = any(instance.member in backends for instance in pool.instances)
     titles = (
         "NODE",
         "INSTANCE",
@@ -107,41 +111,41 @@ def _pool(pool: PoolShown, members: Mapping[str, PoolMemberView]) -> Iterator[Gr
         "",
     )
     lines = [
-        _instance(instance, _member(members.get(instance.member)) if balanced else ())
+        _instance_row(instance, _backend_cells(backends.get(instance.member)) if balanced else ())
         for instance in pool.instances
     ]
     yield Grid([[Cell(title, "dim") for title in titles], *lines], indent=2)
 
 
-def _member(member: PoolMemberView | None) -> tuple[Cell, ...]:
-    if member is None:
+def _backend_cells(backend: PoolMemberView | None) -> tuple[Cell, ...]:
+    if backend is None:
         return Cell("-"), Cell("-"), Cell("-")
-    return Cell(member.state), Cell(weight(member)), Cell(under_way(member))
+    return Cell(backend.state), Cell(format_weight(backend)), Cell(format_in_flight(backend))
 
 
-def weight(member: PoolMemberView) -> str:
+def format_weight(backend: PoolMemberView) -> str:
     """Format a backend's load balancing weight, with the percentage in effect if that is not 100 %."""
-    share = member.weight_percent
-    return str(member.weight) if share == 100 else f"{share}% of {member.weight}"
+    share = backend.weight_percent
+    return str(backend.weight) if share == 100 else f"{share}% of {backend.weight}"
 
 
-def under_way(member: PoolMemberView) -> str:
+def format_in_flight(backend: PoolMemberView) -> str:
     """Format a backend's number of in-flight requests, with its concurrency limit if it has one."""
-    return f"{member.under_way} of {member.at_once}" if member.at_once else str(member.under_way)
+    return f"{backend.under_way} of {backend.at_once}" if backend.at_once else str(backend.under_way)
 
 
-def _instance(each: InstanceView, member: Iterable[Cell]) -> list[Cell]:
+def _instance_row(instance: InstanceView, backend_cells: Iterable[Cell]) -> list[Cell]:
     """Render one node's row in a pool's table.
 
     If the node has no instance, its state is "-", or "stopped" if an operator stopped the instance there.
     """
-    placeholder = "stopped" if each.stopped else "-"
-    state = each.state if each.belongs or each.state not in {"down", "lost"} else placeholder
+    placeholder = "stopped" if instance.stopped else "-"
+    state = instance.state if instance.belongs or instance.state not in {"down", "lost"} else placeholder
     return [
-        Cell(each.node),
+        Cell(instance.node),
         Cell(state, STYLES.get(state, "yellow")),
-        *member,
-        Cell("-" if each.cpu is None else f"{each.cpu:.0%}"),
-        Cell("-" if each.memory_free_mib is None else f"{each.memory_free_mib} MiB"),
-        Cell(each.why, "yellow"),
+        *backend_cells,
+        Cell("-" if instance.cpu is None else f"{instance.cpu:.0%}"),
+        Cell("-" if instance.memory_free_mib is None else f"{instance.memory_free_mib} MiB"),
+        Cell(instance.why, "yellow"),
     ]

@@ -13,51 +13,51 @@ from agent.api.reports import AnswerReport, MoveReport
 from agent.cli import exits
 from agent.cli.common.polling import (
     Goal,
-    Waited,
+    WaitResult,
     in_service_on,
     out_of_service,
     recovered,
-    stopped_alone,
+    resource_stopped,
     wait,
 )
 from agent.cli.operate import service_all
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 
 
 def bring_in_service(options: Namespace) -> int:
     """Run `kage in-service`: start a hierarchy, switch it over to another node, or start everything."""
     if options.all or options.name is None:
-        return _all(options, service_all.start)
+        return _run_for_all(options, service_all.start)
     client = AgentClient(options.socket)
     response = client.bring_in_service(options.name, options.node, options.owner_is_off)
-    return follow(client, options, response, in_service_on(options.node))
+    return await_result(client, options, response, in_service_on(options.node))
 
 
 def take_out_of_service(options: Namespace) -> int:
     """Run `kage out-of-service`: stop a hierarchy on every node, or stop all with `--all`."""
     if options.all or options.name is None:
-        return _all(options, service_all.stop)
+        return _run_for_all(options, service_all.stop)
     client = AgentClient(options.socket)
-    return follow(client, options, client.take_out_of_service(options.name), out_of_service)
+    return await_result(client, options, client.take_out_of_service(options.name), out_of_service)
 
 
 def recover(options: Namespace) -> int:
     """Run `kage recover`: retry a failed resource and wait until it is in service."""
     client = AgentClient(options.socket)
-    return follow(client, options, client.recover(options.name), recovered(options.name))
+    return await_result(client, options, client.recover(options.name), recovered(options.name))
 
 
-def stop_alone(options: Namespace) -> int:
+def stop_resource(options: Namespace) -> int:
     """Run `kage stop`: stop one resource while the rest of its hierarchy stays in service."""
     client = AgentClient(options.socket)
     response = client.stop_alone(options.name, above=options.above)
-    return follow(client, options, response, stopped_alone(options.name))
+    return await_result(client, options, response, resource_stopped(options.name))
 
 
-def start_alone(options: Namespace) -> int:
+def start_resource(options: Namespace) -> int:
     """Run `kage start`: start a resource that was stopped with `kage stop`."""
     client = AgentClient(options.socket)
-    return follow(client, options, client.start_alone(options.name), recovered(options.name))
+    return await_result(client, options, client.start_alone(options.name), recovered(options.name))
 
 
 def confirm(options: Namespace) -> int:
@@ -68,52 +68,52 @@ def confirm(options: Namespace) -> int:
     client, take = AgentClient(options.socket), options.answer == "yes"
     options.no_wait = options.no_wait or not take
     response = client.confirm(options.name, take=take)
-    return follow(client, options, response, in_service_on(None))
+    return await_result(client, options, response, in_service_on(None))
 
 
-def _all(options: Namespace, run: Callable[[Namespace], int]) -> int:
+def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
     """Check that the other options are compatible with `--all`, then call `run`. Return the exit code."""
     if options.name is not None or not options.all:
-        complain("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
+        print_error("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
     if options.no_wait or getattr(options, "node", None) or getattr(options, "owner_is_off", None):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
-        complain(text, "specify a single hierarchy to use the other options")
+        print_error(text, "specify a single hierarchy to use the other options")
         return exits.USAGE
     return run(options)
 
 
-def follow(client: AgentClient, options: Namespace, answer: AnswerReport, goal: Goal) -> int:
+def await_result(client: AgentClient, options: Namespace, response: AnswerReport, goal: Goal) -> int:
     """Print the agent's response to a command, wait for `goal`, print the outcome, and return the exit code.
 
     There is no wait if the command was refused or `--no-wait` was given.
     """
-    if answer.accepted and not options.json:
-        say(answer.text)
-    result = _wait(client, options, goal) if answer.accepted and not options.no_wait else None
+    if response.accepted and not options.json:
+        print_line(response.text)
+    result = _wait(client, options, goal) if response.accepted and not options.no_wait else None
     if options.json:
-        print_json(_report(answer, result))
-    elif not answer.accepted:
-        complain(f"refused: {answer.text}", "`kage status` shows the current state")
+        print_json(_move_report(response, result))
+    elif not response.accepted:
+        print_error(f"refused: {response.text}", "`kage status` shows the current state")
     elif result is not None and result.reached:
-        say(f"{result.text} (took {result.took_s:.1f} s)")
+        print_line(f"{result.text} (took {result.took_s:.1f} s)")
     elif result is not None:
-        complain(result.text, "`kage events` shows what happened; `kage status` shows the current state")
+        print_error(result.text, "`kage events` shows what happened; `kage status` shows the current state")
     if result is not None and result.timed_out:
         return exits.TIMED_OUT
-    return exits.OK if answer.accepted and (result is None or result.reached) else exits.REFUSED
+    return exits.OK if response.accepted and (result is None or result.reached) else exits.REFUSED
 
 
-def _wait(client: AgentClient, options: Namespace, goal: Goal) -> Waited:
+def _wait(client: AgentClient, options: Namespace, goal: Goal) -> WaitResult:
     with ProgressLine(
-        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+        enabled=not options.json, interrupt_hint="follow the progress with `kage status --watch`"
     ) as progress:
         timeout_s = None if options.timeout is None else options.timeout / 1_000
-        return wait(client, options.name, goal, limit_s=timeout_s, tell=progress.tell)
+        return wait(client, options.name, goal, timeout_s=timeout_s, on_progress=progress.update)
 
 
-def _report(answer: AnswerReport, waited: Waited | None) -> MoveReport:
-    if waited is None:
-        return MoveReport(accepted=answer.accepted, reached=None, text=answer.text, took_ms=0)
-    took_ms = round(waited.took_s * 1_000)
-    return MoveReport(accepted=True, reached=waited.reached, text=waited.text, took_ms=took_ms)
+def _move_report(response: AnswerReport, result: WaitResult | None) -> MoveReport:
+    if result is None:
+        return MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
+    took_ms = round(result.took_s * 1_000)
+    return MoveReport(accepted=True, reached=result.reached, text=result.text, took_ms=took_ms)

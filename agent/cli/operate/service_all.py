@@ -18,172 +18,181 @@ from agent.api.errors import Unreachable
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport
 from agent.cli import exits
 from agent.cli.common.polling import (
-    HOPELESS_AFTER_S,
-    POLL_S,
+    BLOCKED_GRACE_S,
+    POLL_INTERVAL_S,
     Observation,
+    has_timed_out,
     in_service_on,
-    is_over,
     out_of_service,
 )
-from agent.cli.ui.status import goes_on
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.status import is_making_progress
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
 
-Seen = HierarchyView | PoolShown
+StatusView = HierarchyView | PoolShown
 
 
 @dataclass
-class _Course:
+class _Operation:
     """The progress of starting or stopping one hierarchy or pool."""
 
-    thing: Together
+    item: Together
     waits_for: frozenset[str]
-    since: float | None = None  # When the operation started (monotonic clock); None until then.
-    busy_at: float = 0.0  # When an action was last seen running (monotonic clock).
-    hopeless_since: float | None = None
+    started_at: float | None = None  # When the operation started (monotonic clock); None until then.
+    last_activity_at: float = 0.0  # When an action was last seen running (monotonic clock).
+    blocked_since: float | None = None
     is_done: bool = False
-    why_not: str = ""  # Why the target state will not be reached; empty if it still can be.
-    is_kept: bool = False  # True if it is left stopped because an operator stopped it individually.
+    failure: str = ""  # Why the target state will not be reached; empty if it still can be.
+    is_held: bool = False  # True if it is left stopped because an operator stopped it individually.
 
     @property
-    def is_open(self) -> bool:
-        return not (self.is_done or self.why_not)
+    def is_pending(self) -> bool:
+        return not (self.is_done or self.failure)
 
 
-class _Sequence:
+class _Sequencer:
     """Starts (`up` is true) or stops all hierarchies and pools in dependency order."""
 
     def __init__(self, options: Namespace, *, up: bool) -> None:
         self._client = AgentClient(options.socket)
-        self._limit_s = None if options.timeout is None else options.timeout / 1_000
+        self._timeout_s = None if options.timeout is None else options.timeout / 1_000
         self._up, self._quiet = up, options.json
         self._timed_out = False
-        self._courses = {
-            item.name: _Course(item, frozenset(item.starts_after if up else item.stops_after))
+        self._operations = {
+            item.name: _Operation(item, frozenset(item.starts_after if up else item.stops_after))
             for item in self._client.together()
         }
 
-    def go(self) -> int:
+    def run(self) -> int:
         """Poll and advance all operations until each has finished or failed, and return the exit code."""
         started_at = last_response_at = time.monotonic()
         try:
-            while any(operation.is_open for operation in self._courses.values()):
+            while any(operation.is_pending for operation in self._operations.values()):
                 try:
-                    views = self._look()
+                    views = self._fetch_views()
                     last_response_at = time.monotonic()
                 except Unreachable:  # The agent may be restarting.
-                    if is_over(self._limit_s, last_response_at, last_response_at):
-                        self._complain_of_rest("the agent is not responding")
+                    if has_timed_out(self._timeout_s, last_response_at, last_response_at):
+                        self._report_unfinished("the agent is not responding")
                         raise
-                    time.sleep(POLL_S)
+                    time.sleep(POLL_INTERVAL_S)
                     continue
-                for operation in self._courses.values():
-                    if operation.is_open:
-                        self._go_on(operation, views.get(operation.thing.name))
-                time.sleep(POLL_S)
+                for operation in self._operations.values():
+                    if operation.is_pending:
+                        self._advance(operation, views.get(operation.item.name))
+                time.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
-            self._complain_of_rest("interrupted")
+            self._report_unfinished("interrupted")
             raise
-        return self._end(round((time.monotonic() - started_at) * 1_000))
+        return self._report_result(round((time.monotonic() - started_at) * 1_000))
 
-    def _look(self) -> dict[str, Seen]:
-        views: list[Seen] = [*self._client.status().hierarchies, *self._client.run_pools()]
+    def _fetch_views(self) -> dict[str, StatusView]:
+        views: list[StatusView] = [*self._client.status().hierarchies, *self._client.run_pools()]
         return {view.name: view for view in views}
 
-    def _go_on(self, course: _Course, seen: Seen | None) -> None:
-        name = course.thing.name
-        if seen is None:
-            course.is_done = True  # It was removed from the configuration.
-        elif course.since is not None:
-            self._watch(course, seen, course.since)
-        elif failed := [other for other in course.waits_for if self._courses[other].why_not]:
-            self._give_up(course, f"skipped, because it must wait for {', '.join(sorted(failed))}")
-        elif all(self._courses[other].is_done for other in course.waits_for):
-            self._begin(course, seen)
-        if course.is_done and course.since is not None:
-            self._say(f"{name} is {'in' if self._up else 'out of'} service (took {_since(course.since)})")
+    def _advance(self, operation: _Operation, view: StatusView | None) -> None:
+        name = operation.item.name
+        if view is None:
+            operation.is_done = True  # It was removed from the configuration.
+        elif operation.started_at is not None:
+            self._check_progress(operation, view, operation.started_at)
+        elif failed := [other for other in operation.waits_for if self._operations[other].failure]:
+            self._fail(operation, f"skipped, because it must wait for {', '.join(sorted(failed))}")
+        elif all(self._operations[other].is_done for other in operation.waits_for):
+            self._start_operation(operation, view)
+        if operation.is_done and operation.started_at is not None:
+            self._print(
+                f"{name} is {'in' if self._up else 'out of'} service (took "
+                f"{_format_elapsed(operation.started_at)})"
+            )
 
-    def _begin(self, course: _Course, seen: Seen) -> None:
+    def _start_operation(self, operation: _Operation, view: StatusView) -> None:
         """Send the start or stop command for a hierarchy or pool, unless that state was already requested."""
-        name, is_stopped = course.thing.name, _is_stopped(seen)
-        if self._up and is_stopped and not course.thing.stopped_with_all:
-            command = f"kage {'pool start' if course.thing.is_pool else 'in-service'} {name}"
-            course.why_not, course.is_kept = "an operator stopped it individually", True
-            self._say(f"{name} stays out of service because {course.why_not}. To start it, run: {command}")
+        name, is_stopped = operation.item.name, _is_stopped(view)
+        if self._up and is_stopped and not operation.item.stopped_with_all:
+            command = f"kage {'pool start' if operation.item.is_pool else 'in-service'} {name}"
+            operation.failure, operation.is_held = "an operator stopped it individually", True
+            self._print(
+                f"{name} stays out of service because {operation.failure}. To start it, run: {command}"
+            )
             return
         if is_stopped is not self._up:
-            course.is_done = self._judge(seen).reached
-            if course.is_done:
+            operation.is_done = self._evaluate(view).reached
+            if operation.is_done:
                 return
         else:
-            response = self._ask(course.thing)
+            response = self._send_command(operation.item)
             if not response.accepted:
-                self._give_up(course, response.text)
+                self._fail(operation, response.text)
                 return
-        course.since = course.busy_at = time.monotonic()
-        waiting = sorted(other.thing.name for other in self._courses.values() if name in other.waits_for)
+        operation.started_at = operation.last_activity_at = time.monotonic()
+        waiting = sorted(other.item.name for other in self._operations.values() if name in other.waits_for)
         suffix = f" (before {', '.join(waiting)})" if waiting else ""
-        self._say(f"{'Starting' if self._up else 'Stopping'} {name}{suffix}.")
+        self._print(f"{'Starting' if self._up else 'Stopping'} {name}{suffix}.")
 
-    def _ask(self, thing: Together) -> AnswerReport:
-        if thing.is_pool:
+    def _send_command(self, item: Together) -> AnswerReport:
+        if item.is_pool:
             command = "start" if self._up else "stop"
-            return self._client.order_pool(thing.name, command, with_all=not self._up)
+            return self._client.order_pool(item.name, command, with_all=not self._up)
         if self._up:
-            return self._client.bring_in_service(thing.name)
-        return self._client.take_out_of_service(thing.name, with_all=True)
+            return self._client.bring_in_service(item.name)
+        return self._client.take_out_of_service(item.name, with_all=True)
 
-    def _watch(self, course: _Course, seen: Seen, since: float) -> None:
-        observation, now = self._judge(seen), time.monotonic()
-        if _is_changing(seen) if isinstance(seen, PoolShown) else goes_on(seen):
-            course.busy_at = time.monotonic()
-        course.hopeless_since = (course.hopeless_since or now) if observation.hopeless else None
+    def _check_progress(self, operation: _Operation, view: StatusView, started_at: float) -> None:
+        observation, now = self._evaluate(view), time.monotonic()
+        if _is_changing(view) if isinstance(view, PoolShown) else is_making_progress(view):
+            operation.last_activity_at = time.monotonic()
+        operation.blocked_since = (operation.blocked_since or now) if observation.blocker else None
         if observation.reached:
-            course.is_done = True
-        elif course.hopeless_since is not None and now - course.hopeless_since >= HOPELESS_AFTER_S:
-            self._give_up(course, observation.hopeless)
-        elif is_over(self._limit_s, since, course.busy_at):
+            operation.is_done = True
+        elif operation.blocked_since is not None and now - operation.blocked_since >= BLOCKED_GRACE_S:
+            self._fail(operation, observation.blocker)
+        elif has_timed_out(self._timeout_s, started_at, operation.last_activity_at):
             self._timed_out = True
-            self._give_up(course, f"timed out{observation.text and '; current state: '}{observation.text}")
+            self._fail(operation, f"timed out{observation.text and '; current state: '}{observation.text}")
 
-    def _judge(self, seen: Seen) -> Observation:
-        if isinstance(seen, PoolShown):
-            return _pool_up(seen) if self._up else _pool_down(seen)
-        return in_service_on(None)(seen) if self._up else out_of_service(seen)
+    def _evaluate(self, view: StatusView) -> Observation:
+        if isinstance(view, PoolShown):
+            return _pool_up(view) if self._up else _pool_down(view)
+        return in_service_on(None)(view) if self._up else out_of_service(view)
 
-    def _give_up(self, course: _Course, why: str) -> None:
-        course.why_not = why
+    def _fail(self, operation: _Operation, reason: str) -> None:
+        operation.failure = reason
         if not self._quiet:
-            complain(f"{course.thing.name}: {why}")
+            print_error(f"{operation.item.name}: {reason}")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         if not self._quiet:
-            say(text)
+            print_line(text)
 
-    def _complain_of_rest(self, why: str) -> None:
+    def _report_unfinished(self, reason: str) -> None:
         """Print which operations are still running and which were not started, and how to resume."""
-        running = [op.thing.name for op in self._courses.values() if op.is_open and op.since is not None]
-        pending = [op.thing.name for op in self._courses.values() if not op.is_done and op.since is None]
+        running = [
+            op.item.name for op in self._operations.values() if op.is_pending and op.started_at is not None
+        ]
+        pending = [
+            op.item.name for op in self._operations.values() if not op.is_done and op.started_at is None
+        ]
         details = [
             *([f"still in progress on the cluster: {', '.join(running)}"] if running else []),
             *([f"not yet processed: {', '.join(pending)}"] if pending else []),
         ]
-        complain(f"{why}: {'; '.join(details)}", f"to resume, run: {self._command(up=self._up)}")
+        print_error(f"{reason}: {'; '.join(details)}", f"to resume, run: {self._command(up=self._up)}")
 
-    def _end(self, took_ms: int) -> int:
+    def _report_result(self, took_ms: int) -> int:
         state = "in service" if self._up else "out of service"
-        operations = self._courses.values()
-        failed = {op.thing.name: op.why_not for op in operations if op.why_not and not op.is_kept}
-        subject = "Everything else" if any(op.is_kept for op in operations) else "Everything"
+        operations = self._operations.values()
+        failed = {op.item.name: op.failure for op in operations if op.failure and not op.is_held}
+        subject = "Everything else" if any(op.is_held for op in operations) else "Everything"
         text = f"still not {state}: {', '.join(failed)}" if failed else f"{subject} is {state}."
         if self._quiet:
             reasons = "; ".join(f"{name}: {reason}" for name, reason in failed.items())
             print_json(MoveReport(accepted=True, reached=not failed, text=reasons or text, took_ms=took_ms))
         elif failed:
-            complain(text, "`kage status` and `kage pools` show the current state")
+            print_error(text, "`kage status` and `kage pools` show the current state")
         else:
-            say(text if self._up else f"{text} To start it again, run: {self._command(up=True)}")
+            print_line(text if self._up else f"{text} To start it again, run: {self._command(up=True)}")
         return exits.OK if not failed else exits.TIMED_OUT if self._timed_out else exits.REFUSED
 
     def _command(self, *, up: bool) -> str:
@@ -192,17 +201,17 @@ class _Sequence:
 
 def start(options: Namespace) -> int:
     """Run `kage in-service --all`: start everything that `kage out-of-service --all` stopped."""
-    return _Sequence(options, up=True).go()
+    return _Sequencer(options, up=True).run()
 
 
 def stop(options: Namespace) -> int:
     """Run `kage out-of-service --all`: stop every hierarchy and pool that is in service."""
-    return _Sequence(options, up=False).go()
+    return _Sequencer(options, up=False).run()
 
 
-def _is_stopped(seen: Seen) -> bool:
+def _is_stopped(view: StatusView) -> bool:
     """Return whether an operator has ordered a hierarchy or pool to stay out of service."""
-    return seen.stopped if isinstance(seen, PoolShown) else seen.held
+    return view.stopped if isinstance(view, PoolShown) else view.held
 
 
 def _is_changing(pool: PoolShown) -> bool:
@@ -217,7 +226,8 @@ def _pool_up(pool: PoolShown) -> Observation:
     assigned = [instance for instance in pool.instances if instance.belongs]
     enough = len(assigned) >= pool.least or pool.mode != "automatic"
     return Observation(
-        reached=enough and all(instance.state == "up" for instance in assigned), text=_where(pool, ("up",))
+        reached=enough and all(instance.state == "up" for instance in assigned),
+        text=_describe_pending(pool, ("up",)),
     )
 
 
@@ -229,19 +239,19 @@ def _pool_down(pool: PoolShown) -> Observation:
     stopped_states = ("down", "lost")
     return Observation(
         reached=all(instance.state in stopped_states for instance in pool.instances),
-        text=_where(pool, stopped_states),
+        text=_describe_pending(pool, stopped_states),
     )
 
 
-def _where(pool: PoolShown, wanted: Iterable[str]) -> str:
+def _describe_pending(pool: PoolShown, target_states: Iterable[str]) -> str:
     """Describe the instances of a pool that are not in one of `target_states`."""
     instances = [instance for instance in pool.instances if instance.belongs or instance.state != "down"]
     return ", ".join(
         f"{instance.state} on {instance.node}{instance.why and f' ({instance.why})'}"
         for instance in instances
-        if instance.state not in wanted
+        if instance.state not in target_states
     )
 
 
-def _since(since: float) -> str:
-    return f"{time.monotonic() - since:.1f} s"
+def _format_elapsed(started_at: float) -> str:
+    return f"{time.monotonic() - started_at:.1f} s"

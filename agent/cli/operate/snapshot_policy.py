@@ -30,7 +30,7 @@ def snapshot_permissions(config: Config) -> Iterator[Permission]:
     if not volumes:
         return
     yield Permission(why="Backup", actions=("ec2:CreateSnapshot",), resources=(*volumes, _ANY_SNAPSHOT))
-    yield _tag_on("CreateSnapshot", "TagBackup")
+    yield _tag_on_create_permission("CreateSnapshot", "TagBackup")
     yield Permission(
         why="KeepBackup",
         actions=("ec2:CreateTags", "ec2:DeleteSnapshot"),
@@ -42,11 +42,11 @@ def snapshot_permissions(config: Config) -> Iterator[Permission]:
         # The configuration has no instance ids, so any instance is allowed; the volume ARNs limit access.
         resources = (*in_sets, f"{_IN_ACCOUNT}instance/*", _ANY_SNAPSHOT)
         yield Permission(why="BackupSet", actions=("ec2:CreateSnapshots",), resources=resources)
-        yield _tag_on("CreateSnapshots", "TagBackupSet")
+        yield _tag_on_create_permission("CreateSnapshots", "TagBackupSet")
         yield Permission(why="BackupSet", actions=("ec2:DescribeInstances", "ec2:DescribeVolumes"))
 
 
-def _tag_on(action: str, statement_id: str) -> Permission:
+def _tag_on_create_permission(action: str, statement_id: str) -> Permission:
     return Permission(
         why=statement_id,
         actions=("ec2:CreateTags",),

@@ -60,7 +60,7 @@ class Ec2Snapshots:
             (volume,) = volumes
             response = await self._aws.ec2("create_snapshot", authority=ALWAYS, VolumeId=volume, **request)
             return {volume: response["SnapshotId"]}
-        selection = await self._select(volumes)
+        selection = await self._instance_specification(volumes)
         response = await self._aws.ec2(
             "create_snapshots", authority=ALWAYS, InstanceSpecification=selection, **request
         )
@@ -76,14 +76,14 @@ class Ec2Snapshots:
 
     async def tag(self, snapshots: Iterable[str], tags: Mapping[str, str]) -> None:
         """Add tags to snapshots that were just created."""
-        await self._change_new("create_tags", Resources=list(snapshots), Tags=_tag_list(tags))
+        await self._call_with_retries("create_tags", Resources=list(snapshots), Tags=_tag_list(tags))
 
     async def discard(self, snapshots: Iterable[str]) -> None:
         """Delete snapshots that were just created."""
         for snapshot in snapshots:
-            await self._change_new("delete_snapshot", SnapshotId=snapshot)
+            await self._call_with_retries("delete_snapshot", SnapshotId=snapshot)
 
-    async def named(self, cluster: str) -> list[Snapshot]:
+    async def list_for_cluster(self, cluster: str) -> list[Snapshot]:
         """List the account's snapshots that are tagged with this cluster name."""
         filters = [{"Name": f"tag:{CLUSTER}", "Values": [cluster]}]
         response = await self._aws.ec2("describe_snapshots", OwnerIds=["self"], Filters=filters)
@@ -97,7 +97,7 @@ class Ec2Snapshots:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
 
-    async def _select(self, volumes: Collection[str]) -> dict[str, Any]:
+    async def _instance_specification(self, volumes: Collection[str]) -> dict[str, Any]:
         """Build the InstanceSpecification that excludes every other volume of the volumes' instance."""
         described = (await self._aws.ec2("describe_volumes", VolumeIds=sorted(volumes)))["Volumes"]
         attached = [{item["InstanceId"] for item in volume.get("Attachments", ())} for volume in described]
@@ -120,7 +120,7 @@ class Ec2Snapshots:
         selection = {"InstanceId": instance["InstanceId"], "ExcludeBootVolume": boot is not None}
         return selection | ({"ExcludeDataVolumeIds": sorted(others.values())} if others else {})
 
-    async def _change_new(self, operation: str, **parameters: Any) -> None:
+    async def _call_with_retries(self, operation: str, **parameters: Any) -> None:
         """Call an EC2 operation on a newly created snapshot, with retries.
 
         EC2 is eventually consistent, so it may not yet know the snapshot or the tag that the IAM policy

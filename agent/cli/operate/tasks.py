@@ -8,7 +8,7 @@ from argparse import Namespace
 from agent.api.client import AgentClient
 from agent.api.reports import TaskView
 from agent.cli import exits
-from agent.cli.ui.terminal import complain, print_json, say, tell_answer
+from agent.cli.ui.terminal import print_error, print_json, print_line, print_response
 
 
 def show_tasks(options: Namespace) -> int:
@@ -18,32 +18,32 @@ def show_tasks(options: Namespace) -> int:
         print_json(report)
         return exits.OK
     for task in report.tasks:
-        say(f"{task.number}  {task.question}{_default(task)}")
+        print_line(f"{task.number}  {task.question}{_describe_default(task)}")
     if report.tasks:
-        say("To decide, run: kage accept NUMBER, or kage deny NUMBER")
+        print_line("To decide, run: kage accept NUMBER, or kage deny NUMBER")
     elif not report.silent:
-        say("No approvals are pending.")
+        print_line("No approvals are pending.")
     for node, reason in report.silent.items():
-        complain(f"cannot list the pending approvals of {node}: {reason}")
+        print_error(f"cannot list the pending approvals of {node}: {reason}")
     return exits.OK
 
 
 def accept(options: Namespace) -> int:
     """Run `kage accept`: approve the pending action with the given number."""
-    return _answer(options, accept=True)
+    return _decide(options, accept=True)
 
 
 def deny(options: Namespace) -> int:
     """Run `kage deny`: reject the pending action with the given number."""
-    return _answer(options, accept=False)
+    return _decide(options, accept=False)
 
 
-def _answer(options: Namespace, *, accept: bool) -> int:
+def _decide(options: Namespace, *, accept: bool) -> int:
     response = AgentClient(options.socket).answer_task(options.number, accept=accept)
-    return tell_answer(response, "`kage tasks` lists the pending approvals", json=options.json)
+    return print_response(response, "`kage tasks` lists the pending approvals", json=options.json)
 
 
-def _default(task: TaskView) -> str:
+def _describe_default(task: TaskView) -> str:
     if task.default_time is None:
         return ""
     deadline = time.strftime("%H:%M:%S", time.localtime(task.default_time))

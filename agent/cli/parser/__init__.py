@@ -17,18 +17,18 @@ from typing import NoReturn
 
 from agent import version
 from agent.cli.parser import admin, mirrors, operate, plan, setup, show
-from agent.cli.parser.builder import CONFIG, EXITS, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
+from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
 
-SUBJECTS = (show, plan, operate, mirrors, setup, admin)  # The help lists them in this order.
+COMMAND_MODULES = (show, plan, operate, mirrors, setup, admin)  # The help lists them in this order.
 
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.
 vars(argparse)["_"] = cache(gettext.gettext)
 
-_ALSO_CALLED = {"restart": "roll"}  # Maps a commonly guessed name to the subcommand to suggest.
+_SUGGESTIONS = {"restart": "roll"}  # Maps a commonly guessed name to the subcommand to suggest.
 
 
 class _ShowVersion(argparse.Action):
@@ -51,7 +51,7 @@ class _Parser(ArgumentParser):
         if action.metavar in {"SUBCOMMAND", "ACTION"} and choices is not None and value not in choices:
             import difflib  # noqa: PLC0415 (needed only to report an error)
 
-            matches = [choice for choice in choices if choice == _ALSO_CALLED.get(value)]
+            matches = [choice for choice in choices if choice == _SUGGESTIONS.get(value)]
             matches = matches or difflib.get_close_matches(value, map(str, choices), n=1)
             suggestion = (
                 f'; did you mean "{matches[0]}"?' if matches else f"; `{self.prog} --help` lists the choices"
@@ -65,27 +65,27 @@ def build_parser() -> ArgumentParser:
 
     The attribute `run` of the parsed namespace names the subcommand's handler as `module:function`.
     """
-    shared = _shared(argparse.SUPPRESS, argparse.SUPPRESS, argparse.SUPPRESS)
-    defaults = _shared(
+    shared = _global_options_parser(argparse.SUPPRESS, argparse.SUPPRESS, argparse.SUPPRESS)
+    defaults = _global_options_parser(
         Path(os.environ.get("KAGE_CONFIG") or CONFIG), Path(os.environ.get("KAGE_SOCKET") or SOCKET), False
     )
     parser: ArgumentParser = _Parser(
         prog="kage",
         description="Manage a Kagemusha high-availability cluster of EC2 instances.",
-        epilog=EXITS,
+        epilog=EXIT_CODES_HELP,
         parents=[defaults],
     )
     parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and exit")
     commands = CommandGroup(
         parser.add_subparsers(title="subcommands", metavar="SUBCOMMAND", required=True), shared
     )
-    for module in SUBJECTS:
+    for module in COMMAND_MODULES:
         for add_subcommand in module.VERBS:
             add_subcommand(commands)
     return parser
 
 
-def _shared(config: object, socket: object, json: object) -> ArgumentParser:
+def _global_options_parser(config: object, socket: object, json: object) -> ArgumentParser:
     """Return a parent parser with the global options, using the given values as their defaults.
 
     The global options are accepted both before and after the name of the subcommand.

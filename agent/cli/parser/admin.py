@@ -7,10 +7,10 @@ from pathlib import Path
 from agent.cli.parser.builder import CommandGroup, add_node, add_package, add_state_dir
 
 
-def _replay(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _replay(commands: CommandGroup) -> None:
+    parser = commands.add(
         "replay",
-        "tools.offline:walk_again",
+        "tools.offline:replay_journal",
         "replay an agent's decision journal offline, and print each decision",
     )
     parser.add_argument(
@@ -18,12 +18,12 @@ def _replay(menu: CommandGroup) -> None:
     )
 
 
-def _version(menu: CommandGroup) -> None:
-    menu.add("version", "tools.offline:show_version", "print the installed version of Kagemusha")
+def _version(commands: CommandGroup) -> None:
+    commands.add("version", "tools.offline:show_version", "print the installed version of Kagemusha")
 
 
-def _help(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _help(commands: CommandGroup) -> None:
+    parser = commands.add(
         "help", "tools.help:show_help", "show the help of a subcommand, or list all subcommands"
     )
     parser.add_argument(
@@ -34,8 +34,8 @@ def _help(menu: CommandGroup) -> None:
     )
 
 
-def _completion(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _completion(commands: CommandGroup) -> None:
+    parser = commands.add(
         "completion",
         "tools.completion:show_script",
         "print a shell completion script for kage",
@@ -43,8 +43,8 @@ def _completion(menu: CommandGroup) -> None:
     parser.add_argument("shell", choices=("bash", "zsh"), help="the shell to generate the script for")
 
 
-def _support(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _support(commands: CommandGroup) -> None:
+    parser = commands.add(
         "support",
         "show.support:make_bundle",
         "collect logs, status and configuration into a support bundle, with secrets redacted",
@@ -60,11 +60,11 @@ def _support(menu: CommandGroup) -> None:
     add_state_dir(parser)
 
 
-def _backup(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _backup(commands: CommandGroup) -> None:
+    parser = commands.add(
         "backup", "setup.backup:create", "back up or restore the cluster configuration and the cluster key"
     )
-    actions = menu.of(parser)
+    actions = commands.add_actions(parser)
     create = actions.add(
         "create",
         "setup.backup:create",
@@ -87,8 +87,8 @@ def _backup(menu: CommandGroup) -> None:
     add_state_dir(restore)
 
 
-def _upgrade(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _upgrade(commands: CommandGroup) -> None:
+    parser = commands.add(
         "upgrade",
         "setup.upgrade:show_plan",
         "print the commands for a rolling upgrade of the cluster, in the order to run them",
@@ -99,8 +99,8 @@ def _upgrade(menu: CommandGroup) -> None:
     add_package(parser, "package")
 
 
-def _import_lifekeeper(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _import_lifekeeper(commands: CommandGroup) -> None:
+    parser = commands.add(
         "import-lifekeeper",
         "setup.import_lifekeeper:convert",
         "generate cluster.toml from the output of LifeKeeper's lcdstatus command",
@@ -120,4 +120,4 @@ def _import_lifekeeper(menu: CommandGroup) -> None:
     )
 
 
-VERBS = (_replay, _version, _help, _completion, _support, _backup, _upgrade, _import_lifekeeper)
+SUBCOMMANDS = (_replay, _version, _help, _completion, _support, _backup, _upgrade, _import_lifekeeper)

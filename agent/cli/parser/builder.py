@@ -17,7 +17,7 @@ KEY_FILE = Path("/etc/kagemusha/cluster.key")
 STATE_DIR, RUNTIME_DIR = "/var/lib/kagemusha", "/run/kagemusha"
 SOCKET = f"{RUNTIME_DIR}/agent.sock"
 CONSOLE_SOCKET = Path("/run/kagemusha-console/agent.sock")
-EXITS = (
+EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 refused, failed or problems found; 2 invalid usage or configuration; 3 "
     "the agent did not respond; 4 timed out"
 )
@@ -29,46 +29,46 @@ class CommandGroup:
     Every parser in the group inherits the global options from the parent parser `shared`.
     """
 
-    def __init__(self, entries: _SubParsersAction[ArgumentParser], shared: ArgumentParser) -> None:
+    def __init__(self, subparsers: _SubParsersAction[ArgumentParser], shared: ArgumentParser) -> None:
         # This class is not a dataclass, because that would add 10 ms to every start of `kage`.
-        self._entries, self._shared = entries, shared
+        self._subparsers, self._shared = subparsers, shared
 
     def add(self, name: str, run: str, summary: str) -> ArgumentParser:
         """Add a subcommand and return its parser.
 
         `run` names the handler as `module:function`, where the module is relative to `agent.cli`.
         """
-        parser = self._entries.add_parser(
-            name, help=summary, description=summary, epilog=EXITS, parents=[self._shared]
+        parser = self._subparsers.add_parser(
+            name, help=summary, description=summary, epilog=EXIT_CODES_HELP, parents=[self._shared]
         )
         parser.set_defaults(run=run)
         return parser
 
-    def of(self, verb: ArgumentParser, *, required: bool = True) -> CommandGroup:
+    def add_actions(self, parser: ArgumentParser, *, required: bool = True) -> CommandGroup:
         """Create the group of nested actions of a subcommand, such as `create` in `kage mirror create`."""
         return CommandGroup(
-            verb.add_subparsers(title="actions", metavar="ACTION", required=required), self._shared
+            parser.add_subparsers(title="actions", metavar="ACTION", required=required), self._shared
         )
 
 
-def add_hierarchy(verb: ArgumentParser) -> None:
+def add_hierarchy(parser: ArgumentParser) -> None:
     """Add the positional argument NAME, which selects a hierarchy by its name or by one of its resources."""
-    verb.add_argument(
+    parser.add_argument(
         "name", metavar="NAME", help="the name of a hierarchy, or the tag of any resource in it"
     )
 
 
-def add_hierarchy_or_all(verb: ArgumentParser, what: str) -> None:
+def add_hierarchy_or_all(parser: ArgumentParser, all_help: str) -> None:
     """Add the optional positional argument NAME, which selects a hierarchy, and its alternative `--all`."""
-    verb.add_argument(
+    parser.add_argument(
         "name", metavar="NAME", nargs="?", help="the name of a hierarchy, or the tag of any resource in it"
     )
-    verb.add_argument("--all", action="store_true", help=what)
+    parser.add_argument("--all", action="store_true", help=all_help)
 
 
-def add_timeout(verb: ArgumentParser, default: str) -> None:
+def add_timeout(parser: ArgumentParser, default: str) -> None:
     """Add `--timeout`, which limits how long the subcommand waits for its operation to complete."""
-    verb.add_argument(
+    parser.add_argument(
         "--timeout",
         type=duration_ms,
         default=default,
@@ -77,30 +77,30 @@ def add_timeout(verb: ArgumentParser, default: str) -> None:
     )
 
 
-def add_waiting(verb: ArgumentParser) -> None:
+def add_wait_options(parser: ArgumentParser) -> None:
     """Add `--timeout` and `--no-wait` to a subcommand that waits for its operation to complete by default."""
-    verb.add_argument(
+    parser.add_argument(
         "--timeout",
         type=duration_ms,
         metavar="TIME",
         help="how long to wait for the operation to complete (default: until no resource action has "
         "run for 60s)",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--no-wait", action="store_true", help="return as soon as the agent has started the operation"
     )
 
 
-def add_node(verb: ArgumentParser) -> None:
+def add_node(parser: ArgumentParser) -> None:
     """Add `--node` to a subcommand that runs without an agent and so cannot query the local node's name."""
-    verb.add_argument(
+    parser.add_argument(
         "--node", metavar="NODE", help="the name of this node in the configuration (default: the host name)"
     )
 
 
-def add_file(verb: ArgumentParser) -> None:
+def add_file(parser: ArgumentParser) -> None:
     """Add the optional positional argument FILE, for a configuration file that is not installed yet."""
-    verb.add_argument(
+    parser.add_argument(
         "file",
         type=Path,
         nargs="?",
@@ -109,12 +109,12 @@ def add_file(verb: ArgumentParser) -> None:
     )
 
 
-def add_package(verb: ArgumentParser, name: str) -> None:
+def add_package(parser: ArgumentParser, name: str) -> None:
     """Add an optional positional argument for the package of an upgrade, stored under `name`.
 
     Only the file name is used; the file does not have to exist.
     """
-    verb.add_argument(
+    parser.add_argument(
         name,
         type=Path,
         nargs="?",
@@ -124,16 +124,16 @@ def add_package(verb: ArgumentParser, name: str) -> None:
     )
 
 
-def add_dry_run(verb: ArgumentParser) -> None:
+def add_dry_run(parser: ArgumentParser) -> None:
     """Add `--dry-run` to a subcommand that changes the active configuration or a disk."""
-    verb.add_argument(
+    parser.add_argument(
         "--dry-run", action="store_true", help="show what would be done, without changing anything"
     )
 
 
-def add_state_dir(verb: ArgumentParser) -> None:
+def add_state_dir(parser: ArgumentParser) -> None:
     """Add `--state-dir` to a subcommand that reads or writes the agent's state files directly."""
-    verb.add_argument(
+    parser.add_argument(
         "--state-dir",
         type=Path,
         default=Path(STATE_DIR),

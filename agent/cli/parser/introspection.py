@@ -9,11 +9,11 @@ from argparse import Action, ArgumentParser
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-EVERYWHERE = ("help", "config", "socket", "json")  # The options that every subcommand accepts.
+GLOBAL_OPTIONS = ("help", "config", "socket", "json")  # The options that every subcommand accepts.
 
 
 @dataclass(frozen=True)
-class Verb:
+class Subcommand:
     """The description of one subcommand of `kage`, or of a nested action such as `mirror create`."""
 
     name: str
@@ -26,47 +26,50 @@ class Verb:
     @property
     def usage(self) -> str:
         """Return the one-line usage synopsis of the subcommand, without the global options."""
-        parts = [*map(_in_usage, (*self.arguments, *self.options)), *(["ACTION …"] if self.actions else [])]
+        parts = [
+            *map(_format_for_usage, (*self.arguments, *self.options)),
+            *(["ACTION …"] if self.actions else []),
+        ]
         return " ".join(["kage", self.name, *parts])
 
 
-def verbs(parser: ArgumentParser, above: str = "") -> Iterator[Verb]:
+def iter_subcommands(parser: ArgumentParser, prefix: str = "") -> Iterator[Subcommand]:
     """Yield every subcommand of `parser` in help order, each followed by its nested actions."""
-    for name, (subparser, summary) in _below(parser).items():
+    for name, (subparser, summary) in _subparsers(parser).items():
         own_arguments = [
             action
             for action in subparser._actions
-            if action.dest not in EVERYWHERE and not isinstance(action, argparse._SubParsersAction)
+            if action.dest not in GLOBAL_OPTIONS and not isinstance(action, argparse._SubParsersAction)
         ]
-        yield Verb(
-            name=f"{above}{name}",
+        yield Subcommand(
+            name=f"{prefix}{name}",
             summary=summary,
             parser=subparser,
             arguments=tuple(action for action in own_arguments if not action.option_strings),
             options=tuple(action for action in own_arguments if action.option_strings),
-            actions=tuple(_below(subparser)),
+            actions=tuple(_subparsers(subparser)),
         )
-        yield from verbs(subparser, f"{above}{name} ")
+        yield from iter_subcommands(subparser, f"{prefix}{name} ")
 
 
 def shared_options(parser: ArgumentParser) -> list[Action]:
     """Return the global options, which every subcommand accepts."""
-    return [action for action in parser._actions if action.dest in EVERYWHERE]
+    return [action for action in parser._actions if action.dest in GLOBAL_OPTIONS]
 
 
-def shown(action: Action) -> str:
+def format_argument(action: Action) -> str:
     """Return the name of a positional argument, or an option's flags followed by its value placeholder."""
     if not action.option_strings:
         return str(action.metavar or action.dest)
-    return ", ".join(action.option_strings) + _value(action)
+    return ", ".join(action.option_strings) + _value_placeholder(action)
 
 
-def explained(action: Action) -> str:
+def format_argument_help(action: Action) -> str:
     """Return the help text of an argument, with its default value substituted for `%(default)s`."""
     return str(action.help).replace("%(default)s", str(action.default))
 
 
-def _below(parser: ArgumentParser) -> dict[str, tuple[ArgumentParser, str]]:
+def _subparsers(parser: ArgumentParser) -> dict[str, tuple[ArgumentParser, str]]:
     """Return the direct subcommands of `parser` as a mapping from name to (parser, summary)."""
     subparsers = {}
     for action in parser._actions:
@@ -78,7 +81,7 @@ def _below(parser: ArgumentParser) -> dict[str, tuple[ArgumentParser, str]]:
     return subparsers
 
 
-def _value(action: Action) -> str:
+def _value_placeholder(action: Action) -> str:
     if action.nargs == 0:
         return ""
     # Without a metavar, the choices would be joined by |, which breaks a Markdown table.
@@ -86,9 +89,9 @@ def _value(action: Action) -> str:
     return f" {action.metavar}"
 
 
-def _in_usage(action: Action) -> str:
+def _format_for_usage(action: Action) -> str:
     if action.option_strings:
-        text = action.option_strings[0] + _value(action)
+        text = action.option_strings[0] + _value_placeholder(action)
         return text if action.required else f"[{text}]"
-    text = "|".join(map(str, action.choices)) if action.choices else shown(action)
+    text = "|".join(map(str, action.choices)) if action.choices else format_argument(action)
     return {"?": f"[{text}]", "*": f"[{text} …]"}.get(str(action.nargs), text)

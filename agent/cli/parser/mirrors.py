@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from agent.cli.parser.builder import CommandGroup, add_dry_run, add_timeout, add_waiting
+from agent.cli.parser.builder import CommandGroup, add_dry_run, add_timeout, add_wait_options
 from agent.cli.parser.snapshots import add_snapshot
 from agent.cli.parser.values import rate
 
 
-def _mirror(menu: CommandGroup) -> None:
-    actions = menu.of(
-        menu.add(
+def _mirror(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add(
             "mirror",
-            "operate.mirror:show",
+            "operate.mirror:show_mirrors",
             "show or control mirrors (disks that are replicated between nodes)",
         )
     )
     status = actions.add(
         "status",
-        "operate.mirror:show",
+        "operate.mirror:show_mirrors",
         "show the state of each replica, operations in progress, and recommended actions",
     )
     status.add_argument(
@@ -31,9 +31,9 @@ def _mirror(menu: CommandGroup) -> None:
         ("resync", "detach a node's replica, and resync the blocks that differ"),
         ("full-resync", "detach a node's replica, and resync all of its data"),
     ):
-        action = actions.add(name, "operate.mirror:ask_about_node", summary)
+        action = actions.add(name, "operate.mirror:send_target_command", summary)
         action.set_defaults(verb=name)
-        _add_copy(action)
+        _add_tag_and_node(action)
     for name, summary in (
         ("verify", "compare the replicas in the background; `kage mirror status` shows the result"),
         ("grow", "grow the mirror and then its filesystem, after the disks have been enlarged"),
@@ -43,7 +43,7 @@ def _mirror(menu: CommandGroup) -> None:
         ),
         ("encrypt", "turn on encryption of the replication traffic, without stopping the service"),
     ):
-        action = actions.add(name, "operate.mirror:ask_about_all", summary)
+        action = actions.add(name, "operate.mirror:send_mirror_command", summary)
         action.set_defaults(verb=name)
         _add_tag(action)
     throttle = actions.add(
@@ -71,7 +71,7 @@ def _create(actions: CommandGroup) -> None:
         "create a mirror's first replica on a node, and bring it in service",
     )
     action.set_defaults(no_wait=False)
-    _add_copy(action)
+    _add_tag_and_node(action)
     action.add_argument(
         "--mkfs",
         choices=("xfs", "ext4"),
@@ -80,7 +80,7 @@ def _create(actions: CommandGroup) -> None:
     )
     action.add_argument("--overwrite", action="store_true", help="overwrite existing data on the node's disk")
     _add_erase_unrecognised(action)
-    _add_lost_writes(action)
+    _add_lose_writes_of(action)
     add_timeout(action, "10min")
 
 
@@ -92,10 +92,10 @@ def _convert(actions: CommandGroup) -> None:
         "it in service",
     )
     action.set_defaults(no_wait=False)
-    _add_copy(action)
+    _add_tag_and_node(action)
     add_dry_run(action)
     _add_erase_unrecognised(action)
-    _add_lost_writes(action)
+    _add_lose_writes_of(action)
     add_timeout(action, "10min")
 
 
@@ -105,9 +105,9 @@ def _unconvert(actions: CommandGroup) -> None:
         "operate.mirror_convert:unconvert",
         "undo `kage mirror convert`: turn a node's replica back into a plain filesystem",
     )
-    _add_copy(action)
+    _add_tag_and_node(action)
     add_dry_run(action)
-    _add_lost_writes(action)
+    _add_lose_writes_of(action)
     add_timeout(action, "1min")
 
 
@@ -117,7 +117,7 @@ def _wipe(actions: CommandGroup) -> None:
         "operate.mirror_destructive:wipe",
         "erase a node's replica, so that it can be rebuilt by a full resync",
     )
-    _add_copy(action)
+    _add_tag_and_node(action)
     action.add_argument(
         "--lose-copy-of",
         metavar="NODE",
@@ -132,16 +132,16 @@ def _force(actions: CommandGroup) -> None:
         "bring a stale replica in service when the in-sync replicas are lost; the writes that it "
         "missed are lost",
     )
-    _add_copy(action)
-    _add_lost_writes(action)
-    add_waiting(action)
+    _add_tag_and_node(action)
+    _add_lose_writes_of(action)
+    add_wait_options(action)
 
 
 def _add_tag(action: ArgumentParser) -> None:
     action.add_argument("tag", metavar="TAG", help="the tag of the mirror resource")
 
 
-def _add_copy(action: ArgumentParser) -> None:
+def _add_tag_and_node(action: ArgumentParser) -> None:
     _add_tag(action)
     action.add_argument("node", metavar="NODE", help="the node whose replica to act on")
 
@@ -155,7 +155,7 @@ def _add_erase_unrecognised(action: ArgumentParser) -> None:
     )
 
 
-def _add_lost_writes(action: ArgumentParser) -> None:
+def _add_lose_writes_of(action: ArgumentParser) -> None:
     action.add_argument(
         "--lose-writes-of",
         metavar="NODE,…",
@@ -163,4 +163,4 @@ def _add_lost_writes(action: ArgumentParser) -> None:
     )
 
 
-VERBS = (_mirror,)
+SUBCOMMANDS = (_mirror,)

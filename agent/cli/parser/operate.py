@@ -9,13 +9,13 @@ from agent.cli.parser.builder import (
     add_hierarchy,
     add_hierarchy_or_all,
     add_timeout,
-    add_waiting,
+    add_wait_options,
 )
 from agent.cli.parser.values import long_duration_ms, task_number
 
 
-def _in_service(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _in_service(commands: CommandGroup) -> None:
+    parser = commands.add(
         "in-service",
         "operate.service:bring_in_service",
         "start a hierarchy (a group of resources), or switch it over to another node",
@@ -31,52 +31,52 @@ def _in_service(menu: CommandGroup) -> None:
     )
     all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
     add_hierarchy_or_all(parser, all_help)
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _out_of_service(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _out_of_service(commands: CommandGroup) -> None:
+    parser = commands.add(
         "out-of-service",
         "operate.service:take_out_of_service",
         "stop a hierarchy, and keep it stopped on all nodes until `kage in-service`",
     )
     add_hierarchy_or_all(parser, "stop all pools and hierarchies, in reverse dependency order")
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _stop(menu: CommandGroup) -> None:
-    parser = menu.add(
-        "stop", "operate.service:stop_alone", "stop one resource; the rest of its hierarchy keeps running"
+def _stop(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "stop", "operate.service:stop_resource", "stop one resource; the rest of its hierarchy keeps running"
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to stop")
     parser.add_argument(
         "--above", action="store_true", help="also stop the resources that depend on this resource"
     )
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _start(menu: CommandGroup) -> None:
-    parser = menu.add(
-        "start", "operate.service:start_alone", "start a resource that was stopped with `kage stop`"
+def _start(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "start", "operate.service:start_resource", "start a resource that was stopped with `kage stop`"
     )
     parser.add_argument(
         "name", metavar="TAG", help="the tag of the resource to start; its dependencies are started too"
     )
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _recover(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _recover(commands: CommandGroup) -> None:
+    parser = commands.add(
         "recover",
         "operate.service:recover",
         "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _confirm(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _confirm(commands: CommandGroup) -> None:
+    parser = commands.add(
         "confirm",
         "operate.service:confirm",
         "approve or reject the pending failover of a hierarchy whose owner is unreachable",
@@ -87,11 +87,11 @@ def _confirm(menu: CommandGroup) -> None:
         choices=("yes", "no"),
         help="yes to fail over, no to leave the hierarchy with its current owner",
     )
-    add_waiting(parser)
+    add_wait_options(parser)
 
 
-def _leave(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _leave(commands: CommandGroup) -> None:
+    parser = commands.add(
         "leave",
         "operate.leave:leave",
         "move everything that runs on this node to other nodes, before the host is shut down",
@@ -99,17 +99,19 @@ def _leave(menu: CommandGroup) -> None:
     add_timeout(parser, "5min")
 
 
-def _maintenance(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _maintenance(commands: CommandGroup) -> None:
+    parser = commands.add(
         "maintenance",
-        "operate.maintenance:begin",
+        "operate.maintenance:enable_maintenance",
         "suspend or resume all automatic actions for a hierarchy or a node",
     )
-    actions = menu.of(parser)
+    actions = commands.add_actions(parser)
     turn_on = actions.add(
-        "on", "operate.maintenance:begin", "turn maintenance mode on, or change its settings"
+        "on", "operate.maintenance:enable_maintenance", "turn maintenance mode on, or change its settings"
     )
-    turn_off = actions.add("off", "operate.maintenance:end", "turn maintenance mode off immediately")
+    turn_off = actions.add(
+        "off", "operate.maintenance:disable_maintenance", "turn maintenance mode off immediately"
+    )
     for action in (turn_on, turn_off):
         action.add_argument(
             "name",
@@ -138,8 +140,8 @@ def _maintenance(menu: CommandGroup) -> None:
     add_timeout(turn_on, "60s")
 
 
-def _drain(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _drain(commands: CommandGroup) -> None:
+    parser = commands.add(
         "drain", "operate.balancers:drain", "stop sending new clients to a load balancer backend"
     )
     parser.add_argument(
@@ -164,13 +166,15 @@ def _drain(menu: CommandGroup) -> None:
     )
 
 
-def _pool(menu: CommandGroup) -> None:
-    actions = menu.of(
-        menu.add("pool", "operate.pools:show", "start, stop and manage the instances of a pool")
+def _pool(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add(
+            "pool", "operate.pools:show_managed_pools", "start, stop and manage the instances of a pool"
+        )
     )
 
     def add(do: str, summary: str) -> ArgumentParser:
-        parser = actions.add(do, "operate.pools:order", summary)
+        parser = actions.add(do, "operate.pools:send_pool_command", summary)
         parser.add_argument("name", metavar="NAME", help="the name of the pool, as in [pool.NAME]")
         parser.set_defaults(do=do, node=None, mode=None, for_ms=None, program="", settle_ms=60_000)
         return parser
@@ -212,8 +216,8 @@ def _pool(menu: CommandGroup) -> None:
     add("end-roll", "cancel the pool's rolling restart, and leave the instances in their current state")
 
 
-def _rule(menu: CommandGroup) -> None:
-    parser = menu.add("rule", "operate.balancers:switch_rule", "turn a load balancer rule on or off")
+def _rule(commands: CommandGroup) -> None:
+    parser = commands.add("rule", "operate.balancers:switch_rule", "turn a load balancer rule on or off")
     parser.add_argument("name", metavar="NAME", help="the name of the rule, as in [rule.NAME]")
     parser.add_argument("state", choices=("on", "off"), help="the new state of the rule")
     parser.add_argument(
@@ -225,29 +229,33 @@ def _rule(menu: CommandGroup) -> None:
     )
 
 
-def _tasks(menu: CommandGroup) -> None:
-    menu.add(
+def _tasks(commands: CommandGroup) -> None:
+    commands.add(
         "tasks",
         "operate.tasks:show_tasks",
         "list the tasks (proposed actions) that are waiting for an operator's approval",
     )
 
 
-def _accept(menu: CommandGroup) -> None:
-    _add_number(menu.add("accept", "operate.tasks:accept", "approve a pending task that `kage tasks` lists"))
+def _accept(commands: CommandGroup) -> None:
+    _add_task_number(
+        commands.add("accept", "operate.tasks:accept", "approve a pending task that `kage tasks` lists")
+    )
 
 
-def _deny(menu: CommandGroup) -> None:
-    _add_number(menu.add("deny", "operate.tasks:deny", "reject a pending task that `kage tasks` lists"))
+def _deny(commands: CommandGroup) -> None:
+    _add_task_number(
+        commands.add("deny", "operate.tasks:deny", "reject a pending task that `kage tasks` lists")
+    )
 
 
-def _add_number(verb: ArgumentParser) -> None:
-    verb.add_argument(
+def _add_task_number(parser: ArgumentParser) -> None:
+    parser.add_argument(
         "number", type=task_number, metavar="NUMBER", help="the task number, as shown by `kage tasks`"
     )
 
 
-VERBS = (
+SUBCOMMANDS = (
     _in_service,
     _out_of_service,
     _stop,

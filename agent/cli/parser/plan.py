@@ -6,9 +6,9 @@ from agent.cli.parser.builder import CommandGroup, add_file, add_package, add_ti
 from agent.cli.parser.values import host_port
 
 
-def _plan(menu: CommandGroup) -> None:
+def _plan(commands: CommandGroup) -> None:
     summary = "simulate a failure or an operation, and show the predicted steps without changing anything"
-    events = menu.of(menu.add("plan", "operate.plan:show_plan", summary))
+    events = commands.add_actions(commands.add("plan", "operate.plan:show_plan", summary))
     for name, metavar, event_help in (
         ("node-lost", "NODE", "simulate a power loss on a node"),
         ("path-lost", "PATH", "simulate the failure of a comm path between all nodes"),
@@ -32,7 +32,7 @@ def _plan(menu: CommandGroup) -> None:
     )
     upgrade.set_defaults(event="upgrade", node=None)
     add_package(upgrade, "name")
-    config = menu.of(
+    config = commands.add_actions(
         events.add("config", "operate.plan:show_config_plan", "simulate a cluster-wide configuration change")
     )
     add_file(
@@ -44,11 +44,11 @@ def _plan(menu: CommandGroup) -> None:
     )
 
 
-def _drill(menu: CommandGroup) -> None:
+def _drill(commands: CommandGroup) -> None:
     summary = (
         "trigger a real failure or switchover on the live cluster, measure the outage, and undo the fault"
     )
-    events = menu.of(menu.add("drill", "operate.drill:drill", summary))
+    events = commands.add_actions(commands.add("drill", "operate.drill:drill", summary))
     for name, metavar, event_help in (
         ("node-lost", "NODE", "hard-reset another node to test failover"),
         ("path-lost", "PATH", "make all nodes treat a comm path as down for a few seconds"),
@@ -89,4 +89,4 @@ def _drill(menu: CommandGroup) -> None:
     )
 
 
-VERBS = (_plan, _drill)
+SUBCOMMANDS = (_plan, _drill)

@@ -16,11 +16,11 @@ from agent.cli.parser.builder import (
     add_state_dir,
     add_timeout,
 )
-from agent.cli.parser.values import account, own_setting, path_address, region
+from agent.cli.parser.values import account, node_override, path_address, region
 
 
-def _agent(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _agent(commands: CommandGroup) -> None:
+    parser = commands.add(
         "agent",
         "tools.offline:run_agent",
         "run this node's agent in the foreground (used by the systemd unit)",
@@ -37,8 +37,8 @@ def _agent(menu: CommandGroup) -> None:
     )
 
 
-def _check(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _check(commands: CommandGroup) -> None:
+    parser = commands.add(
         "check",
         "setup.check:check",
         "validate a configuration file, and check that this node meets its requirements",
@@ -50,8 +50,8 @@ def _check(menu: CommandGroup) -> None:
     )
 
 
-def _doctor(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _doctor(commands: CommandGroup) -> None:
+    parser = commands.add(
         "doctor",
         "setup.doctor:show_doctor",
         "check that this host and the AWS account meet the requirements of the configuration",
@@ -60,8 +60,8 @@ def _doctor(menu: CommandGroup) -> None:
     add_node(parser)
 
 
-def _iam_policy(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _iam_policy(commands: CommandGroup) -> None:
+    parser = commands.add(
         "iam-policy",
         "tools.iam_policy:show_policy",
         "print the least-privilege IAM policy that the configuration requires",
@@ -95,9 +95,11 @@ def _iam_policy(menu: CommandGroup) -> None:
     )
 
 
-def _config(menu: CommandGroup) -> None:
-    actions = menu.of(
-        menu.add("config", "setup.config:show", "show, reload, apply or roll back the cluster configuration")
+def _config(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add(
+            "config", "setup.config:show", "show, reload, apply or roll back the cluster configuration"
+        )
     )
     actions.add("show", "setup.config:show", "print the active configuration as TOML")
     reload = actions.add(
@@ -138,34 +140,36 @@ def _config(menu: CommandGroup) -> None:
     actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 
-def _extend(menu: CommandGroup) -> None:
+def _extend(commands: CommandGroup) -> None:
     for name, summary in (
         ("extend", "add a cluster node to the nodes that may run a hierarchy"),
         ("unextend", "remove a node from the nodes that may run a hierarchy"),
     ):
-        parser = menu.add(name, f"setup.config:{name}", summary)
+        parser = commands.add(name, f"setup.config:{name}", summary)
         add_hierarchy(parser)
         parser.add_argument("node", metavar="NODE", help="the node to add to or remove from the hierarchy")
         if name == "extend":
-            _add_own_settings(parser)
+            _add_node_overrides(parser)
         add_dry_run(parser)
 
 
-def _add_own_settings(verb: ArgumentParser) -> None:
-    verb.add_argument(
+def _add_node_overrides(parser: ArgumentParser) -> None:
+    parser.add_argument(
         "--set",
         dest="settings",
         metavar="TAG.KEY=TEXT",
         action="append",
         default=[],
-        type=own_setting,
+        type=node_override,
         help="override a parameter of a resource or fencing level for NODE, such as its disk; may be "
         "repeated",
     )
 
 
-def _node(menu: CommandGroup) -> None:
-    actions = menu.of(menu.add("node", "setup.node:replace", "add, remove or replace cluster nodes"))
+def _node(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add("node", "setup.node:replace", "add, remove or replace cluster nodes")
+    )
     parser = actions.add(
         "replace", "setup.node:replace", "replace a node's host with a new host that keeps the node name"
     )
@@ -177,7 +181,7 @@ def _node(menu: CommandGroup) -> None:
         type=path_address,
         help="the new host's address on a comm path, if it differs from the old host's",
     )
-    _add_own_settings(parser)
+    _add_node_overrides(parser)
     add_dry_run(parser)
     parser = actions.add(
         "add",
@@ -192,7 +196,7 @@ def _node(menu: CommandGroup) -> None:
         type=path_address,
         help="the new node's address on each comm path",
     )
-    _add_own_settings(parser)
+    _add_node_overrides(parser)
     add_dry_run(parser)
     parser = actions.add(
         "remove", "setup.node:remove", "remove a node from the cluster configuration; stop its agent first"
@@ -211,8 +215,8 @@ def _node(menu: CommandGroup) -> None:
     add_timeout(parser, "30min")
 
 
-def _join(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _join(commands: CommandGroup) -> None:
+    parser = commands.add(
         "join",
         "setup.join:join",
         "receive the configuration and the cluster key from a node that runs `kage node invite`",
@@ -225,9 +229,9 @@ def _join(menu: CommandGroup) -> None:
     add_timeout(parser, "10min")
 
 
-def _notify(menu: CommandGroup) -> None:
-    parser = menu.add("notify", "setup.notify:send_tests", "test the delivery of notifications")
-    test = menu.of(parser).add(
+def _notify(commands: CommandGroup) -> None:
+    parser = commands.add("notify", "setup.notify:send_tests", "test the delivery of notifications")
+    test = commands.add_actions(parser).add(
         "test",
         "setup.notify:send_tests",
         "send a test notification to all configured destinations, or to one",
@@ -241,8 +245,8 @@ def _notify(menu: CommandGroup) -> None:
     add_node(test)
 
 
-def _keygen(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _keygen(commands: CommandGroup) -> None:
+    parser = commands.add(
         "keygen",
         "tools.offline:make_key",
         "generate the shared cluster key (once, on one node), or perform a step of a key rotation",
@@ -273,9 +277,9 @@ def _keygen(menu: CommandGroup) -> None:
         steps.add_argument(option, dest="step", action="store_const", const=step, help=summary)
 
 
-def _kit(menu: CommandGroup) -> None:
-    actions = menu.of(
-        menu.add(
+def _kit(commands: CommandGroup) -> None:
+    actions = commands.add_actions(
+        commands.add(
             "kit",
             "tools.kit:list_kits",
             "list, inspect, create and test recovery kits (the plugins that manage resources)",
@@ -326,4 +330,4 @@ def _kit(menu: CommandGroup) -> None:
     )
 
 
-VERBS = (_agent, _check, _doctor, _iam_policy, _config, _extend, _node, _join, _notify, _keygen, _kit)
+SUBCOMMANDS = (_agent, _check, _doctor, _iam_policy, _config, _extend, _node, _join, _notify, _keygen, _kit)

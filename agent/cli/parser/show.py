@@ -9,8 +9,8 @@ from agent.cli.parser.builder import CONSOLE_SOCKET, CommandGroup, add_hierarchy
 from agent.cli.parser.values import Default, count, moment, month
 
 
-def _status(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _status(commands: CommandGroup) -> None:
+    parser = commands.add(
         "status", "show.status:show_status", "show the state of the nodes, comm paths and hierarchies"
     )
     parser.add_argument(
@@ -23,12 +23,12 @@ def _status(menu: CommandGroup) -> None:
     parser.add_argument("--watch", action="store_true", help="keep refreshing the display until Ctrl-C")
 
 
-def _nodes(menu: CommandGroup) -> None:
-    menu.add("nodes", "show.status:show_nodes", "show details of each node and its comm paths")
+def _nodes(commands: CommandGroup) -> None:
+    commands.add("nodes", "show.status:show_nodes", "show details of each node and its comm paths")
 
 
-def _explain(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _explain(commands: CommandGroup) -> None:
+    parser = commands.add(
         "explain",
         "show.status:explain",
         "explain why a hierarchy runs on its current node and not on the other nodes",
@@ -36,8 +36,8 @@ def _explain(menu: CommandGroup) -> None:
     add_hierarchy(parser)
 
 
-def _is_active(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _is_active(commands: CommandGroup) -> None:
+    parser = commands.add(
         "is-active",
         "show.is_active:is_active",
         "exit with code 0 only if a hierarchy is in service on this node",
@@ -45,8 +45,8 @@ def _is_active(menu: CommandGroup) -> None:
     add_hierarchy(parser)
 
 
-def _events(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _events(commands: CommandGroup) -> None:
+    parser = commands.add(
         "events", "show.events:show_events", "show the event log of the cluster, oldest event first"
     )
     parser.add_argument(
@@ -64,11 +64,11 @@ def _events(menu: CommandGroup) -> None:
         metavar="SEVERITY",
         help="the minimum severity to show: info (default), warning or alarm",
     )
-    _add_window(parser)
+    _add_history_filters(parser)
 
 
-def _report(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _report(commands: CommandGroup) -> None:
+    parser = commands.add(
         "report",
         "show.report:show_report",
         "show the availability of each hierarchy in a month, and list each outage",
@@ -82,8 +82,10 @@ def _report(menu: CommandGroup) -> None:
     )
 
 
-def _ready(menu: CommandGroup) -> None:
-    parser = menu.add("ready", "show.ready:show_ready", "show whether the standbys are ready to take over")
+def _ready(commands: CommandGroup) -> None:
+    parser = commands.add(
+        "ready", "show.ready:show_ready", "show whether the standbys are ready to take over"
+    )
     parser.add_argument(
         "name",
         metavar="NAME",
@@ -92,14 +94,14 @@ def _ready(menu: CommandGroup) -> None:
     )
 
 
-def _metrics(menu: CommandGroup) -> None:
-    menu.add(
+def _metrics(commands: CommandGroup) -> None:
+    commands.add(
         "metrics", "show.metrics:show_metrics", "print this node's metrics in the Prometheus text format"
     )
 
 
-def _timeline(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _timeline(commands: CommandGroup) -> None:
+    parser = commands.add(
         "timeline",
         "show.timeline:show_timelines",
         "show the steps of the most recent failovers and switchovers, with their durations",
@@ -111,45 +113,47 @@ def _timeline(menu: CommandGroup) -> None:
         metavar="N",
         help="the number of failovers and switchovers to show (default: 1, or all with --since or --until)",
     )
-    _add_window(parser)
+    _add_history_filters(parser)
 
 
-def _add_window(verb: ArgumentParser) -> None:
+def _add_history_filters(parser: ArgumentParser) -> None:
     """Add the options that filter the event history by time range, subject and recording node."""
-    verb.add_argument(
+    parser.add_argument(
         "--since",
         type=moment,
         metavar="TIME",
         help='the start of the time range: 2h (two hours ago), 14:30, 2026-12-24 or "2026-12-24 14:30"',
     )
-    verb.add_argument(
+    parser.add_argument(
         "--until",
         type=moment,
         metavar="TIME",
         help="the end of the time range, in the same formats as --since",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--of", default="", metavar="NAME", help="show only entries about this hierarchy, resource or node"
     )
-    verb.add_argument("--here", action="store_true", help="show only entries that this node recorded")
+    parser.add_argument("--here", action="store_true", help="show only entries that this node recorded")
 
 
-def _pools(menu: CommandGroup) -> None:
-    menu.add(
-        "pools", "operate.balancers:show", "show the backends of each load balancer pool, and their states"
+def _pools(commands: CommandGroup) -> None:
+    commands.add(
+        "pools",
+        "operate.balancers:show_pools",
+        "show the backends of each load balancer pool, and their states",
     )
 
 
-def _classes(menu: CommandGroup) -> None:
-    menu.add(
+def _classes(commands: CommandGroup) -> None:
+    commands.add(
         "classes",
         "operate.balancers:show_classes",
         "show how many requests of each load balancer request class met their response time goal",
     )
 
 
-def _console(menu: CommandGroup) -> None:
-    parser = menu.add(
+def _console(commands: CommandGroup) -> None:
+    parser = commands.add(
         "console", "tools.console:show_address", "print a one-time sign-in URL for the web console"
     )
     roles = parser.add_mutually_exclusive_group()
@@ -170,7 +174,7 @@ def _console(menu: CommandGroup) -> None:
         metavar="NAME",
         help="the user name to show in the console and in logs (default: the current user)",
     )
-    actions = menu.of(parser, required=False)
+    actions = commands.add_actions(parser, required=False)
     actions.add(
         "passwd",
         "tools.console:show_password",
@@ -190,7 +194,7 @@ def _console(menu: CommandGroup) -> None:
     )
 
 
-VERBS = (
+SUBCOMMANDS = (
     _status,
     _nodes,
     _explain,

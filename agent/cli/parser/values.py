@@ -60,7 +60,7 @@ def host_port(text: str) -> HostPort:
         ) from None
 
 
-def own_setting(text: str) -> tuple[str, str]:
+def node_override(text: str) -> tuple[str, str]:
     """Parse `TAG.KEY=TEXT`, a per-node override of a resource or fencing parameter, into (TAG.KEY, TEXT)."""
     setting, _, value = text.partition("=")
     name, _, key = setting.rpartition(".")

@@ -15,18 +15,18 @@ from pathlib import Path
 
 from agent.api.reports import AnswerReport
 from agent.cli import exits
-from agent.cli.common.archive import BadArchive
-from agent.cli.common.config_file import load_file, unread
-from agent.cli.setup.bundle import CONFIGURATION, Bundle, bundle_up, read_bundle
-from agent.cli.ui.terminal import complain, tell_answer
+from agent.cli.common.archive import BadArchiveError
+from agent.cli.common.config_file import load_error_hint, load_file
+from agent.cli.setup.bundle import CONFIGURATION, Bundle, create_bundle, read_bundle
+from agent.cli.ui.terminal import print_error, print_response
 from agent.comm.keys import KeyFileError
-from agent.comm.passive_probe import overhear, speaking
+from agent.comm.passive_probe import collect_heartbeats, sending_peers
 from agent.config.errors import ConfigError
 from agent.core.ids import NodeId
-from agent.reconfig.startup import OVERHEAR_INTERVALS
+from agent.reconfig.startup import LISTEN_INTERVALS
 from agent.system.atomic_file import create_file
 from agent.system.hostname import this_node
-from agent.system.instance_lock import AlreadyInUse, only_agent
+from agent.system.instance_lock import DirectoryInUseError, lock_directories
 
 
 def create(options: Namespace) -> int:
@@ -34,15 +34,15 @@ def create(options: Namespace) -> int:
     file: Path = options.file
     try:
         config = load_file(options.config, options.socket)
-        create_file(file, bundle_up(config, options.state_dir))
+        create_file(file, create_bundle(config, options.state_dir))
     except ConfigError as error:
-        complain(str(error), unread(options.config, "kage --config FILE backup create …"))
+        print_error(str(error), load_error_hint(options.config, "kage --config FILE backup create …"))
         return exits.USAGE
     except KeyFileError as error:
-        complain(str(error))
+        print_error(str(error))
         return exits.REFUSED
     except FileExistsError:
-        complain(
+        print_error(
             f"cannot create the backup: {file} already exists",
             "specify a different file; a backup never overwrites an existing file",
         )
@@ -51,7 +51,7 @@ def create(options: Namespace) -> int:
         f"Saved the configuration and key of cluster {config.cluster.name} to {file}. Store it "
         "securely: anyone who can read it can join the cluster."
     )
-    return _answer(options, AnswerReport(accepted=True, text=text))
+    return _print_result(options, AnswerReport(accepted=True, text=text))
 
 
 def restore(options: Namespace) -> int:
@@ -62,18 +62,18 @@ def restore(options: Namespace) -> int:
     """
     try:
         backup = read_bundle(options.file, options.config)
-    except (BadArchive, KeyFileError) as error:
-        complain(str(error), "specify a file that was created by `kage backup create`")
+    except (BadArchiveError, KeyFileError) as error:
+        print_error(str(error), "specify a file that was created by `kage backup create`")
         return exits.USAGE
     except ConfigError as error:
-        complain(
+        print_error(
             str(error),
             f"extract the configuration from the backup and correct it: tar -xf {options.file} "
             f"{CONFIGURATION}",
         )
         return exits.USAGE
-    if not backup.differs:
-        return _answer(
+    if not backup.changed_files:
+        return _print_result(
             options,
             AnswerReport(
                 accepted=True,
@@ -82,35 +82,37 @@ def restore(options: Namespace) -> int:
         )
     directories = (options.state_dir, options.socket.parent)
     try:
-        with only_agent(directories):
+        with lock_directories(directories):
             pass
         node = this_node(backup.config.cluster.nodes, options.node)
-        if node is not None and (reasons := list(_against(backup, node))):
-            return _answer(options, AnswerReport(accepted=False, text="\n".join(reasons)))
-        if code := backup.unconfirmed(str(options.file), yes=options.yes):
+        if node is not None and (reasons := list(_peer_conflicts(backup, node))):
+            return _print_result(options, AnswerReport(accepted=False, text="\n".join(reasons)))
+        if code := backup.confirm_replacement(str(options.file), yes=options.yes):
             return code
         # The lock prevents an agent from starting with one old and one new file.
-        with only_agent(directories):
-            backup.put_in_place(options.state_dir)
-    except AlreadyInUse:
-        return _answer(options, AnswerReport(accepted=False, text=_while_running(backup, options.file)))
-    names = " and ".join(map(str, backup.differs))
-    return _answer(
+        with lock_directories(directories):
+            backup.install(options.state_dir)
+    except DirectoryInUseError:
+        return _print_result(
+            options, AnswerReport(accepted=False, text=_running_agent_refusal(backup, options.file))
+        )
+    names = " and ".join(map(str, backup.changed_files))
+    return _print_result(
         options,
         AnswerReport(accepted=True, text=f"Restored {names}. Next, run `kage check` and start the agent."),
     )
 
 
-def _while_running(backup: Bundle, file: Path) -> str:
+def _running_agent_refusal(backup: Bundle, file: Path) -> str:
     """Return the refusal for a node whose agent is running, with the steps to make the change online."""
     messages = []
-    if backup.config.source in backup.differs:
+    if backup.config.source in backup.changed_files:
         messages.append(
             "the agent on this node is running with a different configuration. To return all nodes to "
             f"the configuration in the backup, run: tar -xf {file} {CONFIGURATION}; kage config apply "
             f"{CONFIGURATION}"
         )
-    if (key_file := backup.config.key_file) in backup.differs:
+    if (key_file := backup.config.key_file) in backup.changed_files:
         messages.append(
             "the agent on this node is running with a different cluster key. All nodes need the same "
             f"{key_file}, so copy it from a working node. To return to an old key, first stop the "
@@ -119,15 +121,15 @@ def _while_running(backup: Bundle, file: Path) -> str:
     return "\n".join(messages)
 
 
-def _against(backup: Bundle, node: NodeId) -> Iterator[str]:
+def _peer_conflicts(backup: Bundle, node: NodeId) -> Iterator[str]:
     """Listen for heartbeats, and yield an error if a peer's key or configuration is not the backup's."""
     config, timeout_s = (
         backup.config,
-        OVERHEAR_INTERVALS * backup.config.cluster.heartbeat.interval_ms / 1_000,
+        LISTEN_INTERVALS * backup.config.cluster.heartbeat.interval_ms / 1_000,
     )
-    if not (senders := speaking(node, config.paths, timeout_s)):
+    if not (senders := sending_peers(node, config.paths, timeout_s)):
         return
-    heartbeats = overhear(node, config.paths, backup.keyring, timeout_s)
+    heartbeats = collect_heartbeats(node, config.paths, backup.keyring, timeout_s)
     advice = "from there instead of restoring the backup"
     if peers := ", ".join(sorted(senders - heartbeats.keys())):
         yield (
@@ -141,5 +143,5 @@ def _against(backup: Bundle, node: NodeId) -> Iterator[str]:
         yield f"a different configuration is active on {peers}. Copy {config.source} {advice}."
 
 
-def _answer(options: Namespace, answer: AnswerReport) -> int:
-    return tell_answer(answer, "nothing was changed", json=options.json)
+def _print_result(options: Namespace, result: AnswerReport) -> int:
+    return print_response(result, "nothing was changed", json=options.json)

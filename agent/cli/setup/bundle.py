@@ -18,22 +18,22 @@ from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.common.archive import pack, unpack
-from agent.cli.ui.terminal import complain
+from agent.cli.ui.terminal import print_error
 from agent.comm import keys
 from agent.comm.keys import KeyFileError, Keyring
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
 from agent.config.model import Config
-from agent.reconfig.history import HISTORY
+from agent.reconfig.history import HISTORY_FILE
 from agent.system.atomic_file import create_file, replace_file
-from agent.system.text import plain
+from agent.system.text import sanitize
 from recovery_kits.registry import kits
 
 CONFIGURATION, KEY = "cluster.toml", "cluster.key"
-MOST_BYTES = 16 << 20  # The limit for each file in the archive; the history is the largest.
+MAX_FILE_BYTES = 16 << 20  # The limit for each file in the archive; the history is the largest.
 
 
-def bundle_up(config: Config, state_dir: Path) -> bytes:
+def create_bundle(config: Config, state_dir: Path) -> bytes:
     """Return an archive of this node's configuration, history and cluster key.
 
     Raise KeyFileError if the key file is missing or invalid, and OSError if another read fails.
@@ -42,7 +42,7 @@ def bundle_up(config: Config, state_dir: Path) -> bytes:
     keys.load(config.key_file)
     contents = {CONFIGURATION: config.text.encode(), KEY: config.key_file.read_bytes()}
     with suppress(FileNotFoundError):  # There is no history if no agent has ever run on this host.
-        contents[HISTORY] = (state_dir / HISTORY).read_bytes()
+        contents[HISTORY_FILE] = (state_dir / HISTORY_FILE).read_bytes()
     return pack(contents)
 
 
@@ -57,33 +57,33 @@ class Bundle:
     history: bytes | None  # None if the archive has no configuration history.
 
     @property
-    def differs(self) -> list[Path]:
+    def changed_files(self) -> list[Path]:
         """Return the paths of the configuration and key files that installing the bundle would change."""
         text = [self.config.source] if self.text_before != self.config.text else []
         return text + ([self.config.key_file] if self.keys_before != self.keyring.ids else [])
 
-    def put_in_place(self, state_dir: Path) -> None:
+    def install(self, state_dir: Path) -> None:
         """Write the key and the configuration durably, and the history unless this node already has one.
 
         The caller must prevent an agent from starting during the call. Raise OSError if a write fails.
         """
-        self.keyring.keep(self.config.key_file)
+        self.keyring.save(self.config.key_file)
         replace_file(self.config.source, self.config.text.encode())
-        if self.history is not None and not (state_dir / HISTORY).exists():
-            replace_file(state_dir / HISTORY, self.history)
+        if self.history is not None and not (state_dir / HISTORY_FILE).exists():
+            replace_file(state_dir / HISTORY_FILE, self.history)
 
-    def unconfirmed(self, name: str, *, yes: bool) -> int:
+    def confirm_replacement(self, name: str, *, yes: bool) -> int:
         """Show the existing content that the bundle would replace, and ask the operator for confirmation.
 
         Return 0 to proceed, or the exit code with which to abort. There is no prompt if nothing would be
         replaced or if `yes` is set. `name` labels the archive in the diff.
         """
-        replaced = list(self._replaced(name))
+        replaced = list(self._describe_replacements(name))
         if not replaced or yes:
             return exits.OK
-        sys.stderr.write(plain("\n".join(replaced) + "\n"))
+        sys.stderr.write(sanitize("\n".join(replaced) + "\n"))
         if not sys.stdin.isatty():
-            complain(
+            print_error(
                 "cannot ask for confirmation to replace the existing files: standard input is not a terminal",
                 "add --yes to replace them without confirmation",
             )
@@ -92,13 +92,13 @@ class Bundle:
         sys.stderr.flush()
         if sys.stdin.readline().strip() == "yes":
             return exits.OK
-        complain(
+        print_error(
             "cancelled; no files were replaced",
             "to replace the files, run the command again and type yes, or add --yes",
         )
         return exits.REFUSED
 
-    def _replaced(self, name: str) -> Iterator[str]:
+    def _describe_replacements(self, name: str) -> Iterator[str]:
         if self.text_before not in {None, self.config.text}:
             assert self.text_before is not None
             before, after = self.text_before.splitlines(), self.config.text.splitlines()
@@ -110,23 +110,23 @@ class Bundle:
             yield f"{self.config.key_file}: cluster key {ids[0]} would be replaced by {ids[1]}"
 
 
-def read_bundle(file: Path, place: Path) -> Bundle:
+def read_bundle(file: Path, config_path: Path) -> Bundle:
     """Read and validate the archive `file`, whose configuration is to be installed at `config_path`.
 
     Raise BadArchiveError, ConfigError or KeyFileError if the archive, configuration or key is invalid.
     """
-    contents = unpack(file, (CONFIGURATION, KEY), MOST_BYTES, optional=(HISTORY,))
+    contents = unpack(file, (CONFIGURATION, KEY), MAX_FILE_BYTES, optional=(HISTORY_FILE,))
     with tempfile.TemporaryDirectory(prefix="kage-backup-") as folder:
         key = Path(folder) / KEY
         create_file(key, contents[KEY])
         keyring = keys.load(key)
-    config = parse(contents[CONFIGURATION].decode(errors="replace"), place, kits(), None)
+    config = parse(contents[CONFIGURATION].decode(errors="replace"), config_path, kits(), None)
     try:
-        text_before = read_text(place)
+        text_before = read_text(config_path)
     except ConfigError:
         text_before = None
     try:
         keys_before = keys.load(config.key_file).ids
     except KeyFileError:
         keys_before = ()
-    return Bundle(config, keyring, text_before, keys_before, contents.get(HISTORY))
+    return Bundle(config, keyring, text_before, keys_before, contents.get(HISTORY_FILE))

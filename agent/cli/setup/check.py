@@ -12,12 +12,12 @@ from pathlib import Path
 from agent.api.reports import CheckReport, ProblemView
 from agent.cli import exits
 from agent.cli.common.config_file import load_file
-from agent.cli.common.host_checks import look
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.common.host_checks import run_host_checks
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.system.hostname import this_node
-from agent.system.text import plain
+from agent.system.text import sanitize
 
 
 def check(options: Namespace) -> int:
@@ -29,16 +29,16 @@ def check(options: Namespace) -> int:
     try:
         config = load_file(source, options.socket)
     except ConfigError as exc:
-        return _invalid(exc, json=options.json)
+        return _report_invalid(exc, json=options.json)
     node = this_node(config.cluster.nodes, options.node)
     if options.node is not None and node is None:
-        complain(
+        print_error(
             f'unknown node "{options.node}"', f"the configured nodes are {', '.join(config.cluster.nodes)}"
         )
         return exits.USAGE
     if options.offline:
         node = None
-    findings, notes = ([], []) if node is None else asyncio.run(look(config, node))
+    findings, notes = ([], []) if node is None else asyncio.run(run_host_checks(config, node))
     report = CheckReport(
         source=str(source),
         valid=True,
@@ -50,45 +50,50 @@ def check(options: Namespace) -> int:
     if options.json:
         print_json(report)
     else:
-        sys.stdout.write(plain(_text(report, config, offline=options.offline)))
+        sys.stdout.write(sanitize(_format_report(report, config, offline=options.offline)))
     return exits.REFUSED if findings else exits.OK
 
 
-def _invalid(error: ConfigError, *, json: bool) -> int:
+def _report_invalid(error: ConfigError, *, json: bool) -> int:
     problems = [
         ProblemView(line=problem.line, key=problem.key, message=problem.message) for problem in error.problems
     ]
     if json:
         print_json(CheckReport(source=str(error.source), valid=False, problems=problems))
     else:
-        say(f"{error}\n{error.source}: invalid, {_many(len(problems), 'problem')}")
+        print_line(f"{error}\n{error.source}: invalid, {_pluralize(len(problems), 'problem')}")
     return exits.USAGE
 
 
-def _text(report: CheckReport, config: Config, *, offline: bool) -> str:
+def _format_report(report: CheckReport, config: Config, *, offline: bool) -> str:
     cluster = config.cluster
-    counts = [_many(len(cluster.hierarchies), "hierarchy"), _many(len(config.resources), "resource")]
+    counts = [
+        _pluralize(len(cluster.hierarchies), "hierarchy"),
+        _pluralize(len(config.resources), "resource"),
+    ]
     if config.pools:
-        counts.insert(1, f"{_many(len(config.pools), 'pool')} on {_many(len(config.guests), 'worker')}")
+        counts.insert(
+            1, f"{_pluralize(len(config.pools), 'pool')} on {_pluralize(len(config.guests), 'worker')}"
+        )
     host_is_unknown = report.node is None and not offline
-    lines = [_nobody(cluster.nodes)] if host_is_unknown else []
+    lines = [_unknown_host_note(cluster.nodes)] if host_is_unknown else []
     valid = f"{report.source}: valid; cluster {cluster.name}, nodes {', '.join(cluster.nodes)}"
     lines += [f"{valid}, {', '.join(counts)}, digest {report.digest}"]
     lines += [f"note: {note}" for note in report.notes]
     for finding in report.findings:
         lines += [f"finding: {finding.tag}: {finding.problem}", f"  remedy: {finding.remedy}"]
     if report.node is not None:
-        lines.append(f"{report.node}: {_many(len(report.findings), 'finding')}")
+        lines.append(f"{report.node}: {_pluralize(len(report.findings), 'finding')}")
     return "\n".join(lines) + "\n"
 
 
-def _nobody(nodes: Collection[str]) -> str:
+def _unknown_host_note(nodes: Collection[str]) -> str:
     return (
         f"Only the file was checked, because the host name {socket.gethostname()} does not match any "
         f"configured node. To check this host too, run: kage check --node NAME ({' or '.join(nodes)})"
     )
 
 
-def _many(count: int, what: str) -> str:
-    plural = what[:-1] + "ies" if what.endswith("y") else what + "s"
-    return f"{count or 'no'} {what if count == 1 else plural}"
+def _pluralize(count: int, noun: str) -> str:
+    plural = noun[:-1] + "ies" if noun.endswith("y") else noun + "s"
+    return f"{count or 'no'} {noun if count == 1 else plural}"

@@ -10,13 +10,13 @@ from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.api.analysis.lookup import find_hierarchy, unknown
+from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
 from agent.api.reports import VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say, tell_answer
-from agent.system.text import plain
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
+from agent.system.text import sanitize
 
 # Matches the comment header that `kage config show` prints. The header becomes part of the configuration if
 # an operator edits and applies that output, so `show` strips old headers before it adds a new one.
@@ -32,7 +32,7 @@ def show(options: Namespace) -> int:
     loaded = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.loaded_time))
     notes = "".join(f"# note: {note}\n" for note in report.notes)
     text = _HEADING.sub("", report.text)
-    sys.stdout.write(plain(f"# {report.source}, digest {report.digest}, loaded {loaded}\n{notes}{text}"))
+    sys.stdout.write(sanitize(f"# {report.source}, digest {report.digest}, loaded {loaded}\n{notes}{text}"))
     return exits.OK
 
 
@@ -42,7 +42,9 @@ def reload(options: Namespace) -> int:
         response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config()
     else:
         response = AgentClient(options.socket).reload_config()
-    return tell_answer(response, "the active configuration is unchanged", json=options.json, refused="")
+    return print_response(
+        response, "the active configuration is unchanged", json=options.json, refusal_prefix=""
+    )
 
 
 def apply(options: Namespace) -> int:
@@ -50,16 +52,16 @@ def apply(options: Namespace) -> int:
     from agent.config.load import digest_of  # noqa: PLC0415 (takes 0.1 s to load)
 
     file = options.file or options.config
-    if (text := text_of(file)) is None:
+    if (text := read_validated_text(file)) is None:
         return exits.USAGE
     if options.instead_of is None:
-        return put_in_force(options, text, name=str(file))
-    if (base_version := _version(options, options.instead_of)) is None:
+        return apply_config_text(options, text, name=str(file))
+    if (base_version := _find_version(options, options.instead_of)) is None:
         return exits.REFUSED
-    return put_in_force(options, text, digest_of(base_version.text), name=str(file))
+    return apply_config_text(options, text, digest_of(base_version.text), name=str(file))
 
 
-def text_of(file: Path) -> str | None:
+def read_validated_text(file: Path) -> str | None:
     """Return the text of a configuration file, or print the errors and return None if it is invalid.
 
     Violations that a running cluster may have grandfathered are left for the agents to evaluate.
@@ -71,31 +73,31 @@ def text_of(file: Path) -> str | None:
     try:
         return load(file, kits(), None).text
     except ConfigError as error:
-        complain(str(error), "nothing was changed")
+        print_error(str(error), "nothing was changed")
         return None
 
 
 def rollback(options: Namespace) -> int:
     """Run `kage config rollback`: activate a version from the configuration history on every node."""
-    version = _version(options, options.number)
+    version = _find_version(options, options.number)
     if version is None:
         return exits.REFUSED
-    return put_in_force(options, version.text, name=f"version {version.number}")
+    return apply_config_text(options, version.text, name=f"version {version.number}")
 
 
-def _version(options: Namespace, number: int) -> VersionView | None:
+def _find_version(options: Namespace, number: int) -> VersionView | None:
     """Return version `number` from the configuration history, or print an error and return None."""
     versions = AgentClient(options.socket).versions()
     found = next((version for version in reversed(versions) if version.number == number), None)
     if found is None:
-        complain(
+        print_error(
             f"configuration version {number} is not in this node's history",
             "`kage config history` lists the available versions",
         )
     return found
 
 
-def put_in_force(options: Namespace, text: str, instead_of: str = "", name: str = "") -> int:
+def apply_config_text(options: Namespace, text: str, base_digest: str = "", name: str = "") -> int:
     """Apply the configuration `text` on every reachable node, print the result, and return the exit code.
 
     If `base_digest` is given, the change is rejected unless the active configuration still has that digest
@@ -103,13 +105,13 @@ def put_in_force(options: Namespace, text: str, instead_of: str = "", name: str 
     """
     client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
     if options.dry_run and not options.json:
-        _show_difference(client.config().text, text, "active", "new")
+        _print_diff(client.config().text, text, "active", "new")
     interrupt_hint = "" if options.dry_run else "`kage config history` shows which configuration is active"
-    with ProgressLine(wanted=not options.json, without_us=interrupt_hint) as progress:
-        progress.tell("validating the configuration on every node")
-        response = client.apply_config(text, dry_run=options.dry_run, instead_of=instead_of, name=name)
+    with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
+        progress.update("validating the configuration on every node")
+        response = client.apply_config(text, dry_run=options.dry_run, instead_of=base_digest, name=name)
     hint = "`kage config history` and `kage status` show which configuration is active"
-    return tell_answer(response, hint, json=options.json, refused="")
+    return print_response(response, hint, json=options.json, refusal_prefix="")
 
 
 def history(options: Namespace) -> int:
@@ -125,7 +127,7 @@ def history(options: Namespace) -> int:
             if version.applied
             else f"loaded from the file on {version.node}"
         )
-        say(f"{version.number:>4}  {timestamp}  {version.digest}  {origin}")
+        print_line(f"{version.number:>4}  {timestamp}  {version.digest}  {origin}")
     return exits.OK
 
 
@@ -136,16 +138,18 @@ def diff(options: Namespace) -> int:
     if options.json:
         print_json(remote)
     elif local.text == remote.text:
-        say(f"{options.node} has the same configuration as this node.")
+        print_line(f"{options.node} has the same configuration as this node.")
     else:
-        _show_difference(local.text, remote.text, "this node", options.node)
+        _print_diff(local.text, remote.text, "this node", options.node)
     return exits.OK
 
 
-def _show_difference(before: str, after: str, one: str, other: str) -> None:
-    lines = difflib.unified_diff(before.splitlines(), after.splitlines(), one, other, lineterm="")
+def _print_diff(before: str, after: str, before_label: str, after_label: str) -> None:
+    lines = difflib.unified_diff(
+        before.splitlines(), after.splitlines(), before_label, after_label, lineterm=""
+    )
     for line in lines:
-        say(plain(line))
+        print_line(sanitize(line))
 
 
 def path(options: Namespace) -> int:
@@ -171,7 +175,7 @@ def unextend(options: Namespace) -> int:
 
 
 def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) -> int:
-    from agent.config.edit import with_nodes, with_own_settings  # noqa: PLC0415 (slow to load)
+    from agent.config.edit import with_node_overrides, with_nodes  # noqa: PLC0415 (slow to load)
     from agent.config.load import digest_of  # noqa: PLC0415
     from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415 (slow to load)
 
@@ -179,20 +183,22 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
     status = client.status()
     hierarchy = find_hierarchy(status, options.name)
     if hierarchy is None:
-        complain(unknown(status, options.name), "`kage status` lists the hierarchies")
+        print_error(unknown_name_message(status, options.name), "`kage status` lists the hierarchies")
         return exits.REFUSED
     if options.node not in {node.name for node in status.nodes}:
-        complain(f"{options.node} is not a node of this cluster", "`kage nodes` lists the nodes")
+        print_error(f"{options.node} is not a node of this cluster", "`kage nodes` lists the nodes")
         return exits.REFUSED
     config, before = client.config(), list(hierarchy.nodes)
     after = list(dict.fromkeys(change(before)))
     settings = dict(getattr(options, "settings", ()))
     if after == before and not settings:
-        say(f"Nothing to change: {hierarchy.name} is already configured to run on {', '.join(before)}.")
+        print_line(
+            f"Nothing to change: {hierarchy.name} is already configured to run on {', '.join(before)}."
+        )
         return exits.OK
     try:
-        text = with_own_settings(with_nodes(config.text, hierarchy.name, after), options.node, settings)
-        return put_in_force(options, text, digest_of(config.text), "the change")
+        text = with_node_overrides(with_nodes(config.text, hierarchy.name, after), options.node, settings)
+        return apply_config_text(options, text, digest_of(config.text), "the change")
     except ConfigEditError as error:
-        complain(str(error))
+        print_error(str(error))
         return exits.REFUSED

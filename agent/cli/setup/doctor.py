@@ -10,13 +10,13 @@ from pathlib import Path
 
 from agent.api.reports import DoctorReport, DoctorView, FindingView
 from agent.cli import exits
-from agent.cli.common.config_file import load_file, unread
-from agent.cli.common.host_checks import look
-from agent.cli.ui.terminal import complain, print_json
+from agent.cli.common.config_file import load_error_hint, load_file
+from agent.cli.common.host_checks import run_host_checks
+from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.doctor.checks import ACCOUNT, DoctorCheck, calls_aws, examine
+from agent.doctor.checks import ACCOUNT, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from agent.system.hostname import this_node
 from agent.system.text import one_line
@@ -33,7 +33,7 @@ def show_doctor(options: Namespace) -> int:
     try:
         config = load_file(source, options.socket)
     except ConfigError as exc:
-        complain(str(exc), unread(source, "kage doctor FILE"))
+        print_error(str(exc), load_error_hint(source, "kage doctor FILE"))
         return exits.USAGE
     node = this_node(config.cluster.nodes, options.node)
     if node is None:
@@ -42,26 +42,28 @@ def show_doctor(options: Namespace) -> int:
             if options.node
             else "the name of this host does not match any configured node"
         )
-        complain(error, f"specify --node with one of: {', '.join(config.cluster.nodes)}")
+        print_error(error, f"specify --node with one of: {', '.join(config.cluster.nodes)}")
         return exits.USAGE
-    report = asyncio.run(_examine(config, node))
+    report = asyncio.run(_build_report(config, node))
     if options.json:
         print_json(report)
     else:
-        sys.stdout.write(_text(report))
+        sys.stdout.write(_format_report(report))
     return exits.OK if all(row.outcome == DoctorOutcome.OK.value for row in report.rows) else exits.REFUSED
 
 
-async def _examine(config: Config, node: NodeId) -> DoctorReport:
-    (findings, host_notes), verdicts = await asyncio.gather(look(config, node), examine(config, node))
+async def _build_report(config: Config, node: NodeId) -> DoctorReport:
+    (findings, host_notes), verdicts = await asyncio.gather(
+        run_host_checks(config, node), run_checks(config, node)
+    )
     notes = [*config.notes, *host_notes]
-    if not calls_aws(config):
+    if not uses_aws(config):
         notes.append(f"the AWS {ACCOUNT} was not checked, because this configuration does not use AWS.")
-    rows = [*_from_check(findings), *(_row(*result) for result in verdicts)]
+    rows = [*_rows_from_findings(findings), *(_row(*result) for result in verdicts)]
     return DoctorReport(source=str(config.source), digest=config.digest, node=node, notes=notes, rows=rows)
 
 
-def _from_check(findings: Iterable[FindingView]) -> list[DoctorView]:
+def _rows_from_findings(findings: Iterable[FindingView]) -> list[DoctorView]:
     rows = [
         DoctorView(
             group="configuration",
@@ -87,7 +89,7 @@ def _row(check: DoctorCheck, verdict: DoctorVerdict) -> DoctorView:
     )
 
 
-def _text(report: DoctorReport) -> str:
+def _format_report(report: DoctorReport) -> str:
     lines = [f"{report.source}: digest {report.digest}, checked on {report.node}"]
     lines += [f"note: {note}" for note in report.notes]
     group = ""

@@ -19,15 +19,15 @@ from pathlib import Path
 
 from agent.cli import exits
 from agent.cli.setup import lcdstatus
-from agent.cli.setup.lcdstatus import LifekeeperResource, NotUnderstood, Printed
-from agent.cli.ui.terminal import complain, print_text
-from agent.system.text import decoded, one_line
+from agent.cli.setup.lcdstatus import LcdstatusParseError, LifekeeperResource, LifekeeperStatus
+from agent.cli.ui.terminal import print_error, print_text
+from agent.system.text import decode_text, one_line
 
-MOST_BYTES = 1 << 22
-LONGEST_NAME = 63
+MAX_INPUT_BYTES = 1 << 22
+MAX_NAME_LENGTH = 63
 FILL_IN = '""  # fill in: '
-DISKS = {"device", "disk", "scsidisk", "partition", "terminator"}
-HEAD = """\
+DISK_TYPES = {"device", "disk", "scsidisk", "partition", "terminator"}
+HEADER_TEMPLATE = """\
 # Generated from the output of `lcdstatus` on {here}. {what_next}
 # lcdstatus does not report check intervals, policies or quorum settings, so they were not imported.
 
@@ -47,65 +47,69 @@ def convert(options: Namespace) -> int:
     """Run `kage import-lifekeeper`: read `lcdstatus` output from a file or stdin, and print cluster.toml."""
     file: Path | None = None if str(options.file) == "-" else options.file
     if file is None and sys.stdin.isatty():
-        complain(
+        print_error(
             "no input: no file was given and standard input is a terminal",
             "run `lcdstatus | kage import-lifekeeper >cluster.toml`, or specify a file with the output "
             "of lcdstatus",
         )
         return exits.USAGE
     if file is None:
-        data = sys.stdin.buffer.read(MOST_BYTES)
+        data = sys.stdin.buffer.read(MAX_INPUT_BYTES)
     else:
         with file.open("rb") as stream:
-            data = stream.read(MOST_BYTES)
+            data = stream.read(MAX_INPUT_BYTES)
     try:
-        text = translate(lcdstatus.read(decoded(data), options.node or ""))
-    except NotUnderstood as error:
-        complain(f"{file or 'standard input'}: {error}")
+        text = translate(lcdstatus.read(decode_text(data), options.node or ""))
+    except LcdstatusParseError as error:
+        print_error(f"{file or 'standard input'}: {error}")
         return exits.USAGE
     return print_text(text, json=options.json)
 
 
-def translate(printed: Printed) -> str:
+def translate(status: LifekeeperStatus) -> str:
     """Return the text of a cluster.toml that corresponds to the parsed `lcdstatus` output."""
-    names = _Names()
-    nodes = {host: names.of(host) for host in printed.machines}
-    groups = list(_together(printed.resources))
-    body = [*_comm_paths(printed, nodes)]
+    names = _NameMapper()
+    nodes = {host: names.name_for(host) for host in status.hosts}
+    groups = list(_group_into_hierarchies(status.resources))
+    body = [*_comm_paths(status, nodes)]
     for group in groups:
-        body += _hierarchy(printed, group, nodes, names)
+        body += _hierarchy(status, group, nodes, names)
     count = sum(FILL_IN in line for line in body)
     next_step = (
         f"Complete the {count} values marked `fill in`; `kage check --offline FILE` lists them."
         if count
         else "Validate it with `kage check --offline FILE`."
     )
-    head = HEAD.format(
-        here=one_line(printed.here), what_next=next_step, name=_quoted(next(iter(nodes.values())))
+    head = HEADER_TEMPLATE.format(
+        here=one_line(status.local_host), what_next=next_step, name=_quoted(next(iter(nodes.values())))
     )
     return head + "\n".join(body) + "\n"
 
 
-class _Names:
+class _NameMapper:
     """Maps LifeKeeper host names and resource tags to unique names that are valid in Kagemusha."""
 
     def __init__(self) -> None:
-        self._given: dict[str, str] = {}
+        self._assigned: dict[str, str] = {}
 
-    def of(self, name: str) -> str:
+    def name_for(self, name: str) -> str:
         """Return the valid, unique name for the LifeKeeper name `name`, assigning one on first use."""
-        if name not in self._given:
-            sanitized = re.sub(r"[^A-Za-z0-9_.-]+", "-", name).strip("-_.")[: LONGEST_NAME - 5] or "unnamed"
-            taken, number = set(self._given.values()), 1
+        if name not in self._assigned:
+            sanitized = (
+                re.sub(r"[^A-Za-z0-9_.-]+", "-", name).strip("-_.")[: MAX_NAME_LENGTH - 5] or "unnamed"
+            )
+            taken, number = set(self._assigned.values()), 1
             candidate = sanitized
             while candidate in taken:
                 number += 1
                 candidate = f"{sanitized}-{number}"
-            self._given[name] = candidate
-        return self._given[name]
+            self._assigned[name] = candidate
+        return self._assigned[name]
 
 
-def _together(resources: Mapping[str, LifekeeperResource]) -> Iterator[list[LifekeeperResource]]:
+def _group_into_hierarchies(
+    resources: Mapping[str, LifekeeperResource],
+) -> Iterator[list[LifekeeperResource]]:
     """Group the resources into hierarchies: the connected components of the dependency graph.
 
     Each group lists parents before their dependencies. Two trees that share a resource form one group.
@@ -121,7 +125,9 @@ def _together(resources: Mapping[str, LifekeeperResource]) -> Iterator[list[Life
     try:
         order = list(TopologicalSorter(parents).static_order())
     except CycleError as error:
-        raise NotUnderstood(f"the resources have a dependency cycle: {' '.join(error.args[1])}") from None
+        raise LcdstatusParseError(
+            f"the resources have a dependency cycle: {' '.join(error.args[1])}"
+        ) from None
     remaining = dict.fromkeys(order)
     while remaining:
         group, pending = set[str](), [next(iter(remaining))]
@@ -134,30 +140,30 @@ def _together(resources: Mapping[str, LifekeeperResource]) -> Iterator[list[Life
         remaining = {tag: None for tag in remaining if tag not in group}
 
 
-def _comm_paths(printed: Printed, nodes: Mapping[str, str]) -> Iterator[str]:
+def _comm_paths(status: LifekeeperStatus, nodes: Mapping[str, str]) -> Iterator[str]:
     """Yield the TOML lines of the comm paths.
 
     There is one comm path for each address of the host that ran `lcdstatus`, which also contains the peer
     addresses reached from that address.
     """
     paths: list[tuple[str, dict[str, str]]] = []
-    for path in printed.paths:
+    for path in status.paths:
         if path.type != "TCP":
-            description = f"the comm path via {one_line(path.here)} to {one_line(path.machine)}"
+            description = f"the comm path via {one_line(path.local_address)} to {one_line(path.peer)}"
             yield from ("", f"# Omitted: {description}. Kagemusha sends heartbeats only over IP networks.")
             continue
         for local_address, peer_addresses in paths:
-            if local_address == path.here and path.machine not in peer_addresses:
-                peer_addresses[path.machine] = path.there
+            if local_address == path.local_address and path.peer not in peer_addresses:
+                peer_addresses[path.peer] = path.peer_address
                 break
         else:
-            paths.append((path.here, {path.machine: path.there}))
+            paths.append((path.local_address, {path.peer: path.peer_address}))
     used = set[str]()
     for number, (local_address, peer_addresses) in enumerate(paths or [("", {})], 1):
         yield from ("", f"[comm_path.net-{number}]", f"priority = {number}")
         for host, node in nodes.items():
             address = lcdstatus.address(
-                local_address if host == printed.here else peer_addresses.get(host, "")
+                local_address if host == status.local_host else peer_addresses.get(host, "")
             )
             is_usable = address and address not in used and not ip_address(address).is_unspecified
             used.add(address)
@@ -167,22 +173,22 @@ def _comm_paths(printed: Printed, nodes: Mapping[str, str]) -> Iterator[str]:
 
 
 @dataclass(frozen=True)
-class _Here:
+class _ResourceContext:
     """The inputs needed to translate one LifeKeeper resource into TOML."""
 
     resource: LifekeeperResource
     children: list[LifekeeperResource]
     nodes: list[str]
-    names: _Names
+    names: _NameMapper
 
 
 def _hierarchy(
-    printed: Printed, group: list[LifekeeperResource], nodes: Mapping[str, str], names: _Names
+    status: LifekeeperStatus, group: list[LifekeeperResource], nodes: Mapping[str, str], names: _NameMapper
 ) -> Iterator[str]:
     """Yield the TOML lines of one hierarchy: its own table, and one table for each resource except disks."""
-    protected = [resource for resource in group if resource.type not in DISKS]
+    protected = [resource for resource in group if resource.type not in DISK_TYPES]
     for resource in group:
-        if resource.type in DISKS:
+        if resource.type in DISK_TYPES:
             yield from (
                 "",
                 (
@@ -195,83 +201,87 @@ def _hierarchy(
     root, priorities = protected[0], protected[0].priorities
     order = sorted(priorities, key=lambda host: priorities[host])
     runs_on = [nodes[host] for host in order]
-    name = names.of(root.tag)
+    name = names.name_for(root.tag)
     yield from (
         "",
         f"[hierarchy.{_key(name)}]",
         f"nodes = [{', '.join(map(_quoted, runs_on))}]  # highest priority first",
     )
-    if printed.shutdown and printed.shutdown != "switchover":
+    if status.shutdown_strategy and status.shutdown_strategy != "switchover":
         yield 'on_shutdown = "stop"  # LifeKeeper\'s shutdown strategy was not to switch over'
     tags = {resource.tag: resource for resource in protected}
     for resource in protected:
         children = [tags[tag] for tag in resource.depends_on if tag in tags]
-        yield from ("", f"[hierarchy.{_key(name)}.resource.{_key(names.of(resource.tag))}]")
-        if names.of(resource.tag) != resource.tag:
+        yield from ("", f"[hierarchy.{_key(name)}.resource.{_key(names.name_for(resource.tag))}]")
+        if names.name_for(resource.tag) != resource.tag:
             yield f"# LifeKeeper's tag: {one_line(resource.tag)}"
-        yield from KITS.get(resource.type, _generic)(_Here(resource, children, runs_on, names))
+        yield from TRANSLATORS.get(resource.type, _generic)(
+            _ResourceContext(resource, children, runs_on, names)
+        )
         if children:
-            yield f"depends_on = [{', '.join(_quoted(names.of(child.tag)) for child in children)}]"
+            yield f"depends_on = [{', '.join(_quoted(names.name_for(child.tag)) for child in children)}]"
 
 
-def _ip(at: _Here) -> Iterator[str]:
-    address = lcdstatus.address(at.resource.id)
+def _ip(context: _ResourceContext) -> Iterator[str]:
+    address = lcdstatus.address(context.resource.id)
     yield 'kit = "ip"'
     yield (
-        f"address = {_with_length(address)}"
+        f"address = {_quoted_host_prefix(address)}"
         if address
         else f"address = {FILL_IN}the virtual IP address with prefix length, such as 10.1.0.10/32"
     )
     yield f"device = {FILL_IN}the network device, such as eth0"
 
 
-def _filesystem(at: _Here) -> Iterator[str]:
-    mirrors = [child for child in at.children if child.type == "netraid"]
-    path = at.resource.id
+def _filesystem(context: _ResourceContext) -> Iterator[str]:
+    mirrors = [child for child in context.children if child.type == "netraid"]
+    path = context.resource.id
     yield 'kit = "filesystem"'
     yield f"mount_point = {_quoted(path) if _is_plain_path(path) else f'{FILL_IN}the mount point'}"
     if len(mirrors) == 1:
-        yield f"device = {_quoted(f'/dev/md/{_mirror_name(mirrors[0], at.names)}')}"
+        yield f"device = {_quoted(f'/dev/md/{_mirror_name(mirrors[0], context.names)}')}"
     else:
         yield f"device = {FILL_IN}the block device, such as UUID=… as shown by blkid"
 
 
-def _mirror(at: _Here) -> Iterator[str]:
+def _mirror(context: _ResourceContext) -> Iterator[str]:
     yield (
         "# A LifeKeeper mirror cannot be reused in place. Create a new mirror and restore a backup into it."
     )
     yield 'kit = "mirror"'
-    yield f"name = {_quoted(_mirror_name(at.resource, at.names))}"
-    for node in at.nodes:
+    yield f"name = {_quoted(_mirror_name(context.resource, context.names))}"
+    for node in context.nodes:
         yield f"node.{_key(node)}.disk = {FILL_IN}a blank disk on {node}, as /dev/disk/by-id/…"
 
 
-def _route(at: _Here) -> Iterator[str]:
+def _route(context: _ResourceContext) -> Iterator[str]:
     addresses = [
-        address for resource in (at.resource, *at.children) if (address := lcdstatus.address(resource.id))
+        address
+        for resource in (context.resource, *context.children)
+        if (address := lcdstatus.address(resource.id))
     ]
     yield 'kit = "route"'
     yield (
-        f"destination = {_with_length(addresses[0])}"
+        f"destination = {_quoted_host_prefix(addresses[0])}"
         if addresses
         else f"destination = {FILL_IN}the virtual address, such as 10.1.0.10/32"
     )
     yield 'route_tables_by = "vip"  # update every route table with a route to it, like LifeKeeper'
 
 
-def _systemd(_: _Here) -> Iterator[str]:
+def _systemd(_: _ResourceContext) -> Iterator[str]:
     yield 'kit = "systemd"'
     yield f"unit = {FILL_IN}the unit that LifeKeeper started, such as httpd.service"
 
 
-def _generic(at: _Here) -> Iterator[str]:
-    if at.resource.type not in {"", "app"}:
+def _generic(context: _ResourceContext) -> Iterator[str]:
+    if context.resource.type not in {"", "app"}:
         yield (
-            f"# No recovery kit matches the LifeKeeper type {one_line(at.resource.type)}. Use scripts "
+            f"# No recovery kit matches the LifeKeeper type {one_line(context.resource.type)}. Use scripts "
             "or a systemd unit."
         )
     yield 'kit = "generic"'
-    yield f"id = {_quoted(at.resource.id or at.resource.tag)}"
+    yield f"id = {_quoted(context.resource.id or context.resource.tag)}"
     for key in ("restore", "remove"):
         yield (
             f"{key} = {FILL_IN}the {key} script used with LifeKeeper; a self-contained script runs unchanged"
@@ -281,7 +291,7 @@ def _generic(at: _Here) -> Iterator[str]:
     )
 
 
-KITS: Mapping[str, Callable[[_Here], Iterable[str]]] = {
+TRANSLATORS: Mapping[str, Callable[[_ResourceContext], Iterable[str]]] = {
     "ip": _ip,
     "filesys": _filesystem,
     "netraid": _mirror,
@@ -290,15 +300,15 @@ KITS: Mapping[str, Callable[[_Here], Iterable[str]]] = {
 }
 
 
-def _mirror_name(resource: LifekeeperResource, names: _Names) -> str:
-    return names.of(resource.tag)[:32]
+def _mirror_name(resource: LifekeeperResource, names: _NameMapper) -> str:
+    return names.name_for(resource.tag)[:32]
 
 
 def _is_plain_path(path: str) -> bool:
     return path.startswith("/") and path == one_line(path)
 
 
-def _with_length(address: str) -> str:
+def _quoted_host_prefix(address: str) -> str:
     return _quoted(f"{address}/{ip_address(address).max_prefixlen}")
 
 

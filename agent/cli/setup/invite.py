@@ -19,22 +19,24 @@ from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports import AnswerReport
 from agent.cli import exits
-from agent.cli.common.config_file import load_file, unread
-from agent.cli.setup.bundle import bundle_up
-from agent.cli.setup.join_protocol import Invitation, Unexpected, receive, send
-from agent.cli.ui.terminal import ProgressLine, complain, print_json_line, say
+from agent.cli.common.config_file import load_error_hint, load_file
+from agent.cli.setup.bundle import create_bundle
+from agent.cli.setup.join_protocol import Invitation, JoinProtocolError, receive, send
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.model import Config
-from agent.reconfig.history import HISTORY
+from agent.reconfig.history import HISTORY_FILE
 from agent.system.hostname import this_node
 
-CONNECT_S, PAUSE_S = 3.0, 1.0
-CONFIRM_S = 300.0  # Long enough for an operator on the new host to confirm that files may be replaced.
-MOST_ANSWER_BYTES = 1 << 16
+CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 1.0
+CONFIRM_TIMEOUT_S = (
+    300.0  # Long enough for an operator on the new host to confirm that files may be replaced.
+)
+MAX_RESPONSE_BYTES = 1 << 16
 
 
-class NotYet(OSError):
+class ConfigNotActiveError(OSError):
     """The configuration file cannot be sent yet, because it is not known to be the active one."""
 
 
@@ -44,29 +46,29 @@ def invite(options: Namespace) -> int:
         config = load_file(options.config, options.socket)
         if options.node not in config.cluster.nodes:
             node_names = ", ".join(config.cluster.nodes)
-            complain(
+            print_error(
                 f"{options.node} is not a node of this cluster",
                 f"the nodes are {node_names}; to add one, use `kage node add`",
             )
             return exits.REFUSED
         if this_node([options.node], None):
-            complain(
+            print_error(
                 f"cannot invite {options.node}: it is the host on which this command is running",
                 "run this command on another node of the cluster, and `kage join` on the new host",
             )
             return exits.REFUSED
         # Report unreadable files now, before the operator starts to wait.
-        bundle_up(config, options.state_dir)
-        return _wait(options, config)
+        create_bundle(config, options.state_dir)
+        return _wait_for_join(options, config)
     except ConfigError as error:
-        complain(str(error), unread(options.config, "kage --config FILE node invite …"))
+        print_error(str(error), load_error_hint(options.config, "kage --config FILE node invite …"))
         return exits.USAGE
     except KeyFileError as error:
-        complain(str(error))
+        print_error(str(error))
         return exits.REFUSED
 
 
-def _wait(options: Namespace, config: Config) -> int:
+def _wait_for_join(options: Namespace, config: Config) -> int:
     """Print a new invitation, and retry the invited node's addresses until it responds or time runs out."""
     node, deadline = options.node, time.monotonic() + options.timeout / 1_000
     addresses = {str(path.addresses[node]): "" for path in config.paths if node in path.addresses}
@@ -74,50 +76,50 @@ def _wait(options: Namespace, config: Config) -> int:
     if options.json:
         print_json_line({"node": node, "invitation": str(invitation)})
     else:
-        say(
+        print_line(
             f"The new host needs the Kagemusha package, the host name {node}, and the address "
             f"{' or '.join(addresses)} (to change addresses, use `kage node replace`).\nRun `kage join` "
             f"on that host, and enter the following code.\nInvitation: {invitation}"
         )
-    with ProgressLine(wanted=not options.json) as progress:
+    with ProgressLine(enabled=not options.json) as progress:
         while time.monotonic() < deadline:
             for address in addresses:
                 try:
-                    response = _give(invitation, address, options)
+                    response = _send_bundle(invitation, address, options)
                 except OSError as error:
-                    reason = addresses[address] = _why_not(error, invitation.port)
-                    progress.tell(f"waiting for {node} at {address}: {reason}")
+                    reason = addresses[address] = _describe_error(error, invitation.port)
+                    progress.update(f"waiting for {node} at {address}: {reason}")
                 else:
-                    return _tell(options, response)
-            time.sleep(PAUSE_S)
+                    return _print_result(options, response)
+            time.sleep(RETRY_INTERVAL_S)
     reasons = "\n".join(f"{address}: {reason}" for address, reason in addresses.items())
-    complain(
+    print_error(
         f"timed out waiting for {node} to join\n{reasons}",
         f"run `kage node invite {node}` again to create a new invitation",
     )
     return exits.TIMED_OUT
 
 
-def _give(invitation: Invitation, address: str, options: Namespace) -> AnswerReport:
+def _send_bundle(invitation: Invitation, address: str, options: Namespace) -> AnswerReport:
     """Send the configuration and key to `kage join` at `address`, and return its response.
 
     Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
     """
-    bundle = bundle_up(_in_force(options), options.state_dir)
+    bundle = create_bundle(_load_active_config(options), options.state_dir)
     with (
-        socket.create_connection((address, invitation.port), CONNECT_S) as sock,
-        invitation.secure(sock, serves=False) as connection,
+        socket.create_connection((address, invitation.port), CONNECT_TIMEOUT_S) as sock,
+        invitation.wrap_socket(sock, server_side=False) as connection,
     ):
-        connection.settimeout(CONFIRM_S)
+        connection.settimeout(CONFIRM_TIMEOUT_S)
         send(connection, options.node.encode())
         send(connection, bundle)
         try:
-            return msgspec.json.decode(receive(connection, MOST_ANSWER_BYTES), type=AnswerReport)
+            return msgspec.json.decode(receive(connection, MAX_RESPONSE_BYTES), type=AnswerReport)
         except msgspec.MsgspecError as error:
-            raise Unexpected(f"cannot decode the response of the new host: {error}") from error
+            raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
 
 
-def _in_force(options: Namespace) -> Config:
+def _load_active_config(options: Namespace) -> Config:
     """Load the configuration file, and verify that it is the local agent's active configuration.
 
     A membership change becomes active only when the agent has restarted. Raise ConfigNotActiveError if the
@@ -127,21 +129,21 @@ def _in_force(options: Namespace) -> Config:
     try:
         active_text = AgentClient(options.socket).config().text
     except Unreachable:
-        if (options.state_dir / HISTORY).exists():
-            raise NotYet(
+        if (options.state_dir / HISTORY_FILE).exists():
+            raise ConfigNotActiveError(
                 "the agent on this node is not responding. Start it if it does not restart by itself."
             ) from None
         return config
     if active_text != config.text:
-        raise NotYet(
+        raise ConfigNotActiveError(
             f"{config.source} is not active on this node yet. If this persists, `kage status` shows why."
         )
     return config
 
 
-def _why_not(error: OSError, port: int) -> str:
+def _describe_error(error: OSError, port: int) -> str:
     match error:
-        case NotYet() | Unexpected():
+        case ConfigNotActiveError() | JoinProtocolError():
             return str(error)
         case ConnectionRefusedError():
             return "connection refused; `kage join` is not running on that host"
@@ -159,14 +161,14 @@ def _why_not(error: OSError, port: int) -> str:
             return error.strerror or str(error)
 
 
-def _tell(options: Namespace, answer: AnswerReport) -> int:
+def _print_result(options: Namespace, response: AnswerReport) -> int:
     if options.json:
-        print_json_line(answer)
-    elif answer.accepted:
-        say(f"{options.node}: {answer.text}")
+        print_json_line(response)
+    elif response.accepted:
+        print_line(f"{options.node}: {response.text}")
     else:
-        complain(
-            f"{options.node}: {answer.text}",
+        print_error(
+            f"{options.node}: {response.text}",
             f"fix the problem, then run `kage node invite {options.node}` again",
         )
-    return exits.OK if answer.accepted else exits.REFUSED
+    return exits.OK if response.accepted else exits.REFUSED

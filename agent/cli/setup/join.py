@@ -21,22 +21,29 @@ import msgspec
 
 from agent.api.reports import AnswerReport
 from agent.cli import exits
-from agent.cli.common.archive import BadArchive
-from agent.cli.setup.bundle import MOST_BYTES, read_bundle
-from agent.cli.setup.join_protocol import LETTERS, BadInvitation, Invitation, letters_of, receive, send
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
+from agent.cli.common.archive import BadArchiveError
+from agent.cli.setup.bundle import MAX_FILE_BYTES, read_bundle
+from agent.cli.setup.join_protocol import (
+    INVITATION_LENGTH,
+    InvalidInvitationError,
+    Invitation,
+    invitation_characters,
+    receive,
+    send,
+)
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.core.ids import NodeId
 from agent.system.atomic_file import create_file
 from agent.system.hostname import this_node
-from agent.system.instance_lock import AlreadyInUse, only_agent
+from agent.system.instance_lock import DirectoryInUseError, lock_directories
 
-LOOK_S = 1.0
-STEP_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
-MOST_NAME_BYTES = 1_024
-MOST_LINES = 8  # An email or a narrow terminal may have wrapped the invitation over several lines.
-_NEWEST = (
+ACCEPT_TIMEOUT_S = 1.0
+IO_TIMEOUT_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
+MAX_NAME_BYTES = 1_024
+MAX_INVITATION_LINES = 8  # An email or a narrow terminal may have wrapped the invitation over several lines.
+_STALE_INVITATION_HINT = (
     "an invitation is valid only while its `kage node invite` is still waiting; run `kage join` again "
     "with the current invitation"
 )
@@ -46,42 +53,45 @@ def join(options: Namespace) -> int:
     """Run `kage join`: prompt for the invitation, and wait for the inviting node to connect."""
     try:
         # The lock prevents an agent from starting when only some of its files are installed.
-        with only_agent((options.state_dir, options.socket.parent)):
-            return _wait(options, _ask())
-    except AlreadyInUse:
-        complain(
+        with lock_directories((options.state_dir, options.socket.parent)):
+            return _wait_for_inviter(options, _prompt_for_invitation())
+    except DirectoryInUseError:
+        print_error(
             "cannot join a cluster: this host already runs an agent with a configuration and a cluster key",
             "`kage status` shows its cluster. To join a different cluster, first run: systemctl "
             "disable --now kagemusha",
         )
         return exits.REFUSED
-    except BadInvitation as error:
-        complain(
+    except InvalidInvitationError as error:
+        print_error(
             str(error), "to get an invitation, run `kage node invite NODE` on a working node of the cluster"
         )
         return exits.USAGE
 
 
-def _ask() -> Invitation:
+def _prompt_for_invitation() -> Invitation:
     """Read the invitation from standard input. Raise InvalidInvitationError if it is malformed.
 
     The invitation is a secret, and a command-line argument would be visible to every user of the host.
     """
     text, prompt = "", "Enter the invitation that `kage node invite` printed on a working node: "
-    for _ in range(MOST_LINES):
+    for _ in range(MAX_INVITATION_LINES):
         if sys.stdin.isatty():
             sys.stderr.write(prompt)
             sys.stderr.flush()
         text += (line := sys.stdin.readline())
-        count = len(letters_of(text))
-        if not line or count >= LETTERS or (count and not line.strip()):
+        count = len(invitation_characters(text))
+        if not line or count >= INVITATION_LENGTH or (count and not line.strip()):
             break
         if count:
-            prompt = f"Received {count} of {LETTERS} letters and digits. Enter the rest of the invitation: "
-    return Invitation.read(text)
+            prompt = (
+                f"Received {count} of {INVITATION_LENGTH} letters and digits. "
+                "Enter the rest of the invitation: "
+            )
+    return Invitation.parse(text)
 
 
-def _wait(options: Namespace, invitation: Invitation) -> int:
+def _wait_for_inviter(options: Namespace, invitation: Invitation) -> int:
     """Listen until a node with the same invitation connects, install its files, and return the exit code."""
     port, deadline = invitation.port, time.monotonic() + options.timeout / 1_000
     dual_stack = socket.has_dualstack_ipv6()
@@ -89,50 +99,50 @@ def _wait(options: Namespace, invitation: Invitation) -> int:
     try:
         listener = socket.create_server(("", port), family=family, dualstack_ipv6=dual_stack)
     except OSError as error:
-        complain(
+        print_error(
             f"cannot listen on TCP port {port}: {error.strerror}",
             f"stop the program that uses the port; find it with: ss -ltnp sport = {port}",
         )
         return exits.REFUSED
     inviter, saw_mismatch = None, False
-    with listener, ProgressLine(wanted=not options.json) as progress:
-        listener.settimeout(LOOK_S)
+    with listener, ProgressLine(enabled=not options.json) as progress:
+        listener.settimeout(ACCEPT_TIMEOUT_S)
         while inviter is None and time.monotonic() < deadline:
-            progress.tell("waiting for the inviting node to connect")
+            progress.update("waiting for the inviting node to connect")
             try:
-                inviter = _meet(listener, invitation)
-            except _OtherInvitation as mismatch:
+                inviter = _accept_inviter(listener, invitation)
+            except _InvitationMismatchError as mismatch:
                 if not saw_mismatch:  # Warn only once, because the inviting node retries every second.
-                    complain(f"{mismatch} connected with a different invitation", _NEWEST)
+                    print_error(f"{mismatch} connected with a different invitation", _STALE_INVITATION_HINT)
                 saw_mismatch = True
     if inviter is not None:
         with inviter.connection:
-            return _answer(inviter, options)
+            return _install_and_respond(inviter, options)
     unreachable_hint = (
         "an invitation can be used only once. Check that `kage node invite` is still waiting, that it "
         "shows this host's addresses (`kage node replace` sets them), and that the inviting node can "
         f"reach TCP port {port} on this host."
     )
-    complain(
+    print_error(
         "timed out waiting for a node to connect with this invitation",
-        _NEWEST if saw_mismatch else unreachable_hint,
+        _STALE_INVITATION_HINT if saw_mismatch else unreachable_hint,
     )
     return exits.TIMED_OUT
 
 
-class _OtherInvitation(Exception):
+class _InvitationMismatchError(Exception):
     """A peer failed the TLS handshake, so it has a different invitation. The message is its IP address."""
 
 
-class _Guest(NamedTuple):
+class _Inviter(NamedTuple):
     """An authenticated connection from the inviting node, with the invited node's name and the archive."""
 
     connection: ssl.SSLSocket
-    invites: NodeId
+    invited_node: NodeId
     archive: bytes
 
 
-def _meet(listener: socket.socket, invitation: Invitation) -> _Guest | None:
+def _accept_inviter(listener: socket.socket, invitation: Invitation) -> _Inviter | None:
     """Accept one connection, authenticate it with the invitation, and receive the node name and archive.
 
     Return None if no peer connects in time or the transfer is incomplete. Raise _InvitationMismatchError on a
@@ -142,35 +152,35 @@ def _meet(listener: socket.socket, invitation: Invitation) -> _Guest | None:
         sock, (address, *_) = listener.accept()
     except TimeoutError:
         return None
-    sock.settimeout(STEP_S)
+    sock.settimeout(IO_TIMEOUT_S)
     with ExitStack() as cleanup:
         cleanup.callback(sock.close)
         try:
-            connection = cleanup.enter_context(invitation.secure(sock, serves=True))
-            node, archive = receive(connection, MOST_NAME_BYTES), receive(connection, 2 * MOST_BYTES)
+            connection = cleanup.enter_context(invitation.wrap_socket(sock, server_side=True))
+            node, archive = receive(connection, MAX_NAME_BYTES), receive(connection, 2 * MAX_FILE_BYTES)
         except ssl.SSLError:
-            raise _OtherInvitation(address.removeprefix("::ffff:")) from None
+            raise _InvitationMismatchError(address.removeprefix("::ffff:")) from None
         except OSError:
             return None
         cleanup.pop_all()
-    return _Guest(connection, NodeId(node.decode(errors="replace")), archive)
+    return _Inviter(connection, NodeId(node.decode(errors="replace")), archive)
 
 
-def _answer(guest: _Guest, options: Namespace) -> int:
+def _install_and_respond(inviter: _Inviter, options: Namespace) -> int:
     """Install the received files, report the result on both hosts, and return the exit code."""
-    result = _take(guest, options)
-    send(guest.connection, msgspec.json.encode(result))
+    result = _install_bundle(inviter, options)
+    send(inviter.connection, msgspec.json.encode(result))
     if options.json:
         print_json(result)
     elif result.accepted:
-        say(f"{result.text}\nNext, run `kage check`, and then `systemctl enable --now kagemusha`.")
+        print_line(f"{result.text}\nNext, run `kage check`, and then `systemctl enable --now kagemusha`.")
     else:
-        complain(result.text, "nothing was changed")
+        print_error(result.text, "nothing was changed")
     return exits.OK if result.accepted else exits.REFUSED
 
 
-def _take(guest: _Guest, options: Namespace) -> AnswerReport:
-    node = guest.invites
+def _install_bundle(inviter: _Inviter, options: Namespace) -> AnswerReport:
+    node = inviter.invited_node
     if this_node([node], options.node) is None:
         name = options.node or socket.gethostname()
         reason = (
@@ -180,22 +190,22 @@ def _take(guest: _Guest, options: Namespace) -> AnswerReport:
         return AnswerReport(accepted=False, text=reason)
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
-        create_file(file, guest.archive)
+        create_file(file, inviter.archive)
         try:
             bundle = read_bundle(file, options.config)
         # For example, the inviting node runs a newer version.
-        except (BadArchive, ConfigError, KeyFileError) as error:
+        except (BadArchiveError, ConfigError, KeyFileError) as error:
             return AnswerReport(
                 accepted=False,
                 text="the version of kage on the joining host cannot use the configuration or key that "
                 f"it received: {error}",
             )
-    if bundle.unconfirmed(f"from {node}'s cluster", yes=options.yes):
+    if bundle.confirm_replacement(f"from {node}'s cluster", yes=options.yes):
         return AnswerReport(
             accepted=False,
             text="the joining host already has a configuration or key, and replacing it was not confirmed",
         )
-    bundle.put_in_place(options.state_dir)
+    bundle.install(options.state_dir)
     config = bundle.config
     text = f"Received {config.source} and {config.key_file} for cluster {config.cluster.name}."
     return AnswerReport(accepted=True, text=text)

@@ -12,21 +12,21 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-LONGEST_LINE = 1_000
+MAX_LINE_LENGTH = 1_000
 _STATES = r"(?:ISP|ISU|OSU|OSF|ILLSTATE|UNKNOWN)"
 # Matches a resource row of the short format: BACKUP  TAG  ID  STATE  PRIO  PRIMARY. The indentation of the
 # tag gives the resource's depth in the dependency tree. Some versions draw tree lines before the tag.
-_ROW = re.compile(
+_RESOURCE_ROW = re.compile(
     rf"(?P<first>\S+)\s+(?:\|[-\u2013\u2014]*\s*)*(?P<tag>\S+)\s+(?:(?P<id>\S.*?)\s+)?{_STATES}"
     r"\s+(?P<priority>\d+|-+)\s+(?P<primary>\S+)\s*\Z"
 )
-_ROW_OF_PATH = re.compile(r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\s")
+_PATH_ROW = re.compile(r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\s")
 _RESOURCE = re.compile(
     rf"(?P<tag>\S+):\s+id=(?P<id>.*?)\s+app=(?P<app>\S*)\s+type=(?P<type>\S*)\s+state={_STATES}\b"
 )
 _CHILDREN = re.compile(r"Depends on resources:(?P<tags>.*)", re.IGNORECASE)
-_HERE = re.compile(r"Local priority\s*=\s*(?P<priority>\d+)")
-_THERE = re.compile(
+_LOCAL_PRIORITY = re.compile(r"Local priority\s*=\s*(?P<priority>\d+)")
+_REMOTE_PRIORITY = re.compile(
     r"SHARED equivalency with resource .* on machine (?P<machine>[^\s,]+),\s*priority\s*=\s*(?P<priority>\d+)"
 )
 _MACHINE = re.compile(r"machine=(?P<machine>\S+)\s+state=")
@@ -34,7 +34,7 @@ _PATH = re.compile(r"to machine=(?P<machine>\S+)\s+type=(?P<type>\S+)\s+addresse
 _STRATEGY = re.compile(r"shutdown strategy is set to:\s*(?P<strategy>.*?)\.?\Z")
 
 
-class NotUnderstood(ValueError):
+class LcdstatusParseError(ValueError):
     """The input is not usable `lcdstatus` output. The message gives the reason and the next step."""
 
 
@@ -54,47 +54,47 @@ class LifekeeperResource:
 
 
 @dataclass(frozen=True)
-class Path:
+class LifekeeperCommPath:
     """A LifeKeeper comm path from the host that ran `lcdstatus` to a peer."""
 
-    machine: str
+    peer: str
     type: str  # "TCP", or "TTY" for a serial line.
-    here: str  # The local IP address, or the device of a serial line.
-    there: str  # The peer's IP address; empty for a serial line.
+    local_address: str  # The local IP address, or the device of a serial line.
+    peer_address: str  # The peer's IP address; empty for a serial line.
 
 
 @dataclass
-class Printed:
+class LifekeeperStatus:
     """The hosts, resources and comm paths parsed from the output of `lcdstatus`."""
 
-    here: str = ""  # The host that ran `lcdstatus`; empty if the output does not name it.
-    machines: list[str] = field(default_factory=list)
+    local_host: str = ""  # The host that ran `lcdstatus`; empty if the output does not name it.
+    hosts: list[str] = field(default_factory=list)
     resources: dict[str, LifekeeperResource] = field(default_factory=dict)
-    paths: list[Path] = field(default_factory=list)
-    shutdown: str = ""  # LifeKeeper's shutdown strategy; empty if it is not reported.
+    paths: list[LifekeeperCommPath] = field(default_factory=list)
+    shutdown_strategy: str = ""  # LifeKeeper's shutdown strategy; empty if it is not reported.
 
 
-def read(text: str, here: str = "") -> Printed:
+def read(text: str, local_host: str = "") -> LifekeeperStatus:
     """Parse the output of `lcdstatus`. `local_host` names the host that ran the command, if it is known.
 
     Raise LcdstatusParseError if the output has no resources, does not identify the local host, or names fewer
     than two hosts.
     """
-    lines = [line[:LONGEST_LINE] for line in text.splitlines()]
+    lines = [line[:MAX_LINE_LENGTH] for line in text.splitlines()]
     status = (
         _read_detailed(lines) if any(_RESOURCE.match(line.strip()) for line in lines) else _read_short(lines)
     )
     if not status.resources:
-        raise NotUnderstood(
+        raise LcdstatusParseError(
             "the input lists no LifeKeeper resources. Provide the complete output of `lcdstatus` or "
             "`lcdstatus -e`."
         )
-    _find_here(status, here)
+    _resolve_hosts(status, local_host)
     return status
 
 
-def _read_detailed(lines: Iterable[str]) -> Printed:
-    status, resource = Printed(), LifekeeperResource("", "", "")
+def _read_detailed(lines: Iterable[str]) -> LifekeeperStatus:
+    status, resource = LifekeeperStatus(), LifekeeperResource("", "", "")
     for line in map(str.strip, lines):
         if match := _RESOURCE.match(line):
             new = LifekeeperResource(match["tag"], match["id"], match["type"])
@@ -102,28 +102,28 @@ def _read_detailed(lines: Iterable[str]) -> Printed:
             resource = status.resources.setdefault(new.tag, new)
         elif match := _CHILDREN.match(line):
             resource.depends_on += [tag for tag in re.split(r"[\s,]+", match["tags"]) if tag]
-        elif match := _HERE.match(line):
+        elif match := _LOCAL_PRIORITY.match(line):
             resource.priorities[""] = int(match["priority"])
-        elif match := _THERE.match(line):
+        elif match := _REMOTE_PRIORITY.match(line):
             resource.priorities[match["machine"]] = int(match["priority"])
         elif match := _PATH.match(line):
             status.paths.append(_path(match))
         elif match := _MACHINE.match(line):
-            status.machines.append(match["machine"])
+            status.hosts.append(match["machine"])
         elif match := _STRATEGY.search(line):
-            status.shutdown = match["strategy"]
+            status.shutdown_strategy = match["strategy"]
     return status
 
 
-def _read_short(lines: Iterable[str]) -> Printed:
+def _read_short(lines: Iterable[str]) -> LifekeeperStatus:
     # `ancestors` is a stack of (column, tag) for the resources above the current row in the dependency tree.
-    status, local, ancestors = Printed(), False, list[tuple[int, str]]()
+    status, local, ancestors = LifekeeperStatus(), False, list[tuple[int, str]]()
     for line in lines:
         if line.split()[:2] in (["LOCAL", "TAG"], ["BACKUP", "TAG"]):
             local, ancestors = line.startswith("LOCAL"), []
-        elif match := _ROW_OF_PATH.match(line):
+        elif match := _PATH_ROW.match(line):
             status.paths.append(_path(match))
-        elif match := _ROW.match(line):
+        elif match := _RESOURCE_ROW.match(line):
             tag, column = match["tag"], match.start("tag")
             while ancestors and ancestors[-1][0] >= column:
                 ancestors.pop()
@@ -131,14 +131,14 @@ def _read_short(lines: Iterable[str]) -> Printed:
                 status.resources[ancestors[-1][1]].depends_on.append(tag)
             ancestors.append((column, tag))
             resource = status.resources.setdefault(tag, LifekeeperResource(tag, match["id"] or tag, ""))
-            resource.type = _guess(resource)
+            resource.type = _guess_type(resource)
             if local:
-                status.here = match["first"]
-            _order(resource, match, local=local)
+                status.local_host = match["first"]
+            _record_priorities(resource, match, local=local)
     return status
 
 
-def _order(resource: LifekeeperResource, row: re.Match[str], *, local: bool) -> None:
+def _record_priorities(resource: LifekeeperResource, row: re.Match[str], *, local: bool) -> None:
     """Record the host priorities that one row of the short format implies, with the primary host first.
 
     The local host's priority is stored under the key "" until its name is known.
@@ -151,14 +151,14 @@ def _order(resource: LifekeeperResource, row: re.Match[str], *, local: bool) -> 
     resource.priorities[row["primary"]] = 0
 
 
-def _path(found: re.Match[str]) -> Path:
-    local_address, _, peer_address = found["addresses"].partition("/")
-    if found["type"] == "TCP":
-        return Path(found["machine"], "TCP", local_address, peer_address)
-    return Path(found["machine"], found["type"], found["addresses"], "")
+def _path(match: re.Match[str]) -> LifekeeperCommPath:
+    local_address, _, peer_address = match["addresses"].partition("/")
+    if match["type"] == "TCP":
+        return LifekeeperCommPath(match["machine"], "TCP", local_address, peer_address)
+    return LifekeeperCommPath(match["machine"], match["type"], match["addresses"], "")
 
 
-def _guess(resource: LifekeeperResource) -> str:
+def _guess_type(resource: LifekeeperResource) -> str:
     """Guess a resource's LifeKeeper type from LifeKeeper's default naming of tags and IDs; "" if unknown."""
     for prefix, kind in (("datarep", "netraid"), ("device", "device"), ("disk", "disk"), ("ec2", "ec2")):
         if resource.tag.startswith(prefix):
@@ -176,31 +176,31 @@ def address(text: str) -> str:
         return ""
 
 
-def _find_here(printed: Printed, given: str) -> None:
+def _resolve_hosts(status: LifekeeperStatus, given: str) -> None:
     """Determine which host ran `lcdstatus`, and complete the list of hosts and the local priorities.
 
     `given` is the host name from `--node`, which takes precedence. Raise LcdstatusParseError if the local
     host cannot be determined or there are fewer than two hosts.
     """
-    peers = dict.fromkeys(path.machine for path in printed.paths)
+    peers = dict.fromkeys(path.peer for path in status.paths)
     named = dict.fromkeys(
         [
-            *printed.machines,
-            *(name for resource in printed.resources.values() for name in resource.priorities if name),
+            *status.hosts,
+            *(name for resource in status.resources.values() for name in resource.priorities if name),
         ]
     )
     candidates = [name for name in named if name not in peers]
-    printed.here = given or printed.here or (candidates[0] if len(candidates) == 1 else "")
-    if not printed.here:
-        raise NotUnderstood(
+    status.local_host = given or status.local_host or (candidates[0] if len(candidates) == 1 else "")
+    if not status.local_host:
+        raise LcdstatusParseError(
             "cannot determine on which host lcdstatus was run. Specify that host with --node NODE."
         )
-    for resource in printed.resources.values():
+    for resource in status.resources.values():
         local = resource.priorities.pop("", 1)
-        resource.priorities.setdefault(printed.here, local)
-    printed.machines = list(dict.fromkeys([printed.here, *peers, *named]))
-    if len(printed.machines) < 2:
-        raise NotUnderstood(
+        resource.priorities.setdefault(status.local_host, local)
+    status.hosts = list(dict.fromkeys([status.local_host, *peers, *named]))
+    if len(status.hosts) < 2:
+        raise LcdstatusParseError(
             "the lcdstatus output names only one host. Run lcdstatus while LifeKeeper's comm paths are "
             "configured."
         )

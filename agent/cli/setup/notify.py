@@ -11,20 +11,20 @@ from contextlib import closing
 
 from agent.api.reports import NotifyTestView
 from agent.cli import exits
-from agent.cli.ui.terminal import complain, print_json
+from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.config.model import Config
 from agent.config.schema.notify import NotifySetup
 from agent.notify.cloudwatch import CloudWatch
-from agent.notify.contract import NotSent
-from agent.notify.factory import Sessions, open_destination
+from agent.notify.contract import NotSentError
+from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.message import sample_message
 from agent.system.hostname import this_node
 from agent.system.text import one_line
 from recovery_kits.registry import kits
 
-WITHIN_S = 60.0  # The timeout for each destination.
+SEND_TIMEOUT_S = 60.0  # The timeout for each destination.
 
 
 def send_tests(options: Namespace) -> int:
@@ -32,7 +32,7 @@ def send_tests(options: Namespace) -> int:
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
-        complain(str(exc), f"kage check {options.config}")
+        print_error(str(exc), f"kage check {options.config}")
         return exits.USAGE
     chosen = [setup for setup in config.notify if options.name in (None, setup.name)]
     if not chosen:
@@ -42,7 +42,7 @@ def send_tests(options: Namespace) -> int:
             if options.name
             else "no notification destination is configured"
         )
-        complain(
+        print_error(
             error,
             f"the configured destinations are {names}"
             if names
@@ -54,35 +54,35 @@ def send_tests(options: Namespace) -> int:
     if options.json:
         print_json(results)
     else:
-        sys.stdout.write("".join(f"{_line(result)}\n" for result in results))
+        sys.stdout.write("".join(f"{_format_result(result)}\n" for result in results))
     return exits.OK if all(result.sent for result in results) else exits.REFUSED
 
 
 async def _send_all(config: Config, chosen: Sequence[NotifySetup], node: str) -> list[NotifyTestView]:
-    with closing(Sessions(config)) as sessions:
+    with closing(RegionalSessions(config)) as sessions:
         return list(await asyncio.gather(*(_send(config, setup, node, sessions) for setup in chosen)))
 
 
-async def _send(config: Config, setup: NotifySetup, node: str, sessions: Sessions) -> NotifyTestView:
+async def _send(config: Config, setup: NotifySetup, node: str, sessions: RegionalSessions) -> NotifyTestView:
     cluster, started_at = config.cluster.name, time.monotonic()
     destination = open_destination(setup, cluster, node, sessions)
     failure = ""
     try:
-        async with asyncio.timeout(WITHIN_S):
+        async with asyncio.timeout(SEND_TIMEOUT_S):
             if isinstance(destination, CloudWatch):
                 await destination.put(0)
             else:
                 await destination.send(sample_message(node, cluster, setup.table.language))
-    except NotSent as error:
+    except NotSentError as error:
         failure = str(error)
     except TimeoutError:
-        failure = f"the destination did not respond within {WITHIN_S:g} s"
+        failure = f"the destination did not respond within {SEND_TIMEOUT_S:g} s"
     took_ms = round((time.monotonic() - started_at) * 1_000)
     return NotifyTestView(
         name=setup.name, kind=setup.table.kind, sent=not failure, why=failure, took_ms=took_ms
     )
 
 
-def _line(result: NotifyTestView) -> str:
+def _format_result(result: NotifyTestView) -> str:
     outcome = f"sent in {result.took_ms} ms" if result.sent else f"failed: {one_line(result.why)}"
     return f"{result.name} ({result.kind}): {outcome}"

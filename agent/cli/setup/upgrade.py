@@ -7,10 +7,10 @@ from argparse import Namespace
 
 from agent.api.client import AgentClient
 from agent.api.reports import UpgradeStep
-from agent.api.views.upgrade_plan import to_settle, upgrade_steps
+from agent.api.views.upgrade_plan import upgrade_blockers, upgrade_steps
 from agent.cli import exits
 from agent.cli.ui.terminal import print_json
-from agent.system.text import plain
+from agent.system.text import sanitize
 
 
 def show_plan(options: Namespace) -> int:
@@ -21,12 +21,12 @@ def show_plan(options: Namespace) -> int:
     if options.json:
         print_json(steps)
     else:
-        sys.stdout.write(plain(_text(steps, to_settle(status, notes))))
+        sys.stdout.write(sanitize(_format_plan(steps, upgrade_blockers(status, notes))))
     return exits.OK
 
 
-def _text(steps: list[UpgradeStep], unsettled: list[str]) -> str:
-    lines = [f"# {warning}" for warning in unsettled]
+def _format_plan(steps: list[UpgradeStep], warnings: list[str]) -> str:
+    lines = [f"# {warning}" for warning in warnings]
     for step in steps:
         runs = f"runs {', '.join(step.runs)}" if step.runs else "runs no hierarchies"
         head = f"# {step.node}, {step.version or 'version unknown'}, {runs}"

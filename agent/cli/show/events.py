@@ -9,47 +9,55 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agent.api.analysis.event_filter import CLOCKS_DIFFER_S, LARGEST_LIMIT, Wanted, read_places, write_places
+from agent.api.analysis.event_filter import (
+    CLOCK_SKEW_S,
+    MAX_LIMIT,
+    HistoryQuery,
+    decode_cursor,
+    encode_cursor,
+)
 from agent.api.client import AgentClient
 from agent.api.errors import NotOffered, Unreachable
 from agent.api.reports import EventView, HistoryReport
 from agent.cli import exits
-from agent.cli.common.history_options import tell_gaps, wanted
+from agent.cli.common.history_options import filter_from_options, warn_about_gaps
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Page, Row, Screen
-from agent.cli.ui.terminal import complain, print_json, print_json_line
+from agent.cli.ui.terminal import print_error, print_json, print_json_line
 from agent.i18n import texts
 
-Ask = Callable[[Wanted], HistoryReport]
+FetchHistory = Callable[[HistoryQuery], HistoryReport]
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 STYLES = {"warning": "yellow", "alarm": "bold red"}
 
 
 def show_events(options: Namespace) -> int:
     """Run `kage events`: show the most recent events, oldest first, and then new ones with `--follow`."""
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
-    query = wanted(options, options.limit)
-    fetch: Ask = client.history
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
+    query = filter_from_options(options, options.limit)
+    fetch: FetchHistory = client.history
     try:
         report = fetch(query)
     except NotOffered:
-        complain("the local agent is an older version, so only the events of this node are shown")
-        fetch = partial(_told_here, client)
+        print_error("the local agent is an older version, so only the events of this node are shown")
+        fetch = partial(_fetch_local_history, client)
         report = fetch(query)
-    tell_gaps(report.nodes)
-    if report.left_out and query.limit == LARGEST_LIMIT:
-        complain(f"{report.left_out} earlier events were omitted", "narrow the time range, or use --severity")
+    warn_about_gaps(report.nodes)
+    if report.left_out and query.limit == MAX_LIMIT:
+        print_error(
+            f"{report.left_out} earlier events were omitted", "narrow the time range, or use --severity"
+        )
     if not options.follow and options.json:
         print_json(report.events)
         return exits.OK
     if not report.events:
-        complain(
+        print_error(
             "no matching events", "`kage status` lists the names that --of accepts" if options.of else ""
         )
     _print(report.events, screen, json=options.json)
     if options.follow:
-        _follow(fetch, screen, replace(query, after=report.after, limit=LARGEST_LIMIT), json=options.json)
+        _follow(fetch, screen, replace(query, after=report.after, limit=MAX_LIMIT), json=options.json)
     return exits.OK
 
 
@@ -62,20 +70,20 @@ def events_page(events: Sequence[EventView]) -> Page:
     page, newest = [], dict[str, float]()  # `newest` holds the time of each node's latest event.
     for event in events:
         others = (timestamp for node, timestamp in newest.items() if node != event.node)
-        page.append(Row(_line(event, unordered=event.time - max(others, default=0.0) < CLOCKS_DIFFER_S)))
+        page.append(Row(_line(event, unordered=event.time - max(others, default=0.0) < CLOCK_SKEW_S)))
         newest[event.node] = event.time
     return page
 
 
-def _told_here(client: AgentClient, what: Wanted) -> HistoryReport:
+def _fetch_local_history(client: AgentClient, query: HistoryQuery) -> HistoryReport:
     """Fetch only the local node's events, for an older agent that has no cluster-wide history endpoint."""
-    newest = max(read_places(what.after).values(), default=0)
-    events = client.events(what.limit, newest)
+    newest = max(decode_cursor(query.after).values(), default=0)
+    events = client.events(query.limit, newest)
     return HistoryReport(
-        events=[event for event in events if what.is_event(event)],
+        events=[event for event in events if query.matches_event(event)],
         left_out=0,
         nodes=[],
-        after=write_places({event.node: event.id for event in events}) or what.after,
+        after=encode_cursor({event.node: event.id for event in events}) or query.after,
     )
 
 
@@ -83,7 +91,7 @@ def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.time))
     style = STYLES.get(event.severity, "")
     subject = " ".join(part for part in (event.hierarchy, event.tag, event.peer) if part)
-    text = texts(language()).event(event.phrase, event.text)
+    text = texts(language()).render_event(event.phrase, event.text)
     duration = "" if event.took_ms is None or str(event.took_ms) in text.split() else f" ({event.took_ms} ms)"
     return (
         Cell(f"{timestamp}.{int(event.time * 1000) % 1000:03d}{'~' if unordered else ' '} ", "dim"),
@@ -96,22 +104,22 @@ def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
     )
 
 
-def _follow(ask: Ask, screen: Screen, what: Wanted, *, json: bool) -> None:
+def _follow(fetch: FetchHistory, screen: Screen, query: HistoryQuery, *, json: bool) -> None:
     """Poll for new events and print them until Ctrl-C, retrying while the agent is unreachable."""
     unreachable = False
     while True:
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
         try:
-            report = ask(what)
+            report = fetch(query)
         except Unreachable as exc:
             if not unreachable:
-                complain(f"{exc.text}; retrying until the agent responds", exc.hint)
+                print_error(f"{exc.text}; retrying until the agent responds", exc.hint)
             unreachable = True
             continue
         unreachable = False
         if report.events:
             _print(report.events, screen, json=json)
-        what = replace(what, after=report.after)
+        query = replace(query, after=report.after)
 
 
 def _print(events: Sequence[EventView], screen: Screen, *, json: bool) -> None:

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from agent.api.analysis.lookup import named, runs_here
+from agent.api.analysis.lookup import is_active_locally, require_hierarchy
 from agent.api.client import AgentClient
 from agent.cli import exits
 from agent.cli.ui.terminal import print_json
 
-ANSWER_WITHIN_S = 5.0  # The timeout is short so that a hung agent does not block the calling job.
+AGENT_TIMEOUT_S = 5.0  # The timeout is short so that a hung agent does not block the calling job.
 
 
 def is_active(options: Namespace) -> int:
@@ -22,8 +22,8 @@ def is_active(options: Namespace) -> int:
 
     Nothing is printed without `--json`, because cron would email the output from every standby.
     """
-    status = AgentClient(options.socket, ANSWER_WITHIN_S).status()
-    active = runs_here(status, named(status, options.name))
+    status = AgentClient(options.socket, AGENT_TIMEOUT_S).status()
+    active = is_active_locally(status, require_hierarchy(status, options.name))
     if options.json:
         print_json({"active": active})
     return exits.OK if active else exits.REFUSED

@@ -5,26 +5,26 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Sequence
 
-from agent.api.analysis.lookup import named
+from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import ReadyView, StandbyView
 from agent.cli import exits
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
 
-_ANSWERS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
+_READINESS_LABELS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("unknown", "yellow")}
 
 
 def show_ready(options: Namespace) -> int:
     """Run `kage ready`: show whether the standbys can take over, and exit with 0 only if all can."""
     client, name = AgentClient(options.socket), options.name
     if name is not None:
-        name = named(client.status(), name).name
+        name = require_hierarchy(client.status(), name).name
     report = [view for view in client.ready() if name in {None, view.hierarchy}]
     if options.json:
         print_json(report)
     else:
-        Screen.of_stdout().show(ready_page(report))
+        Screen.for_stdout().show(ready_page(report))
     ready = all(standby.ready for view in report for standby in view.standbys)
     return exits.OK if ready else exits.REFUSED
 
@@ -36,14 +36,14 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
         owner = f"owned by {view.owner}" if view.owner else "no owner"
         page += [Row(), Row((Cell(f"{view.hierarchy}  ", "bold"), Cell(owner)))]
         for standby in view.standbys:
-            page += _standby(standby)
+            page += _standby_rows(standby)
         if not view.standbys:
             page.append(Row((Cell("No standby is configured for this hierarchy.", "yellow"),), indent=2))
     return page[1:]
 
 
-def _standby(standby: StandbyView) -> list[Row]:
-    label, style = _ANSWERS[standby.ready]
+def _standby_rows(standby: StandbyView) -> list[Row]:
+    label, style = _READINESS_LABELS[standby.ready]
     lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
     for shortfall in standby.shortfalls:
         lines.append(Row((Cell(f"{shortfall.about}: {shortfall.problem}"),), indent=4))

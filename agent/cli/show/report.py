@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 
-from agent.api.analysis.event_filter import Wanted
+from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.client import AgentClient
 from agent.api.reports import AvailabilityReport, AvailabilityView, SpanView
 from agent.cli import exits
-from agent.cli.common.history_options import tell_gaps
+from agent.cli.common.history_options import warn_about_gaps
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import complain, print_json
+from agent.cli.ui.terminal import print_error, print_json
 
 STYLES = {"failure": "bold red", "unknown": "yellow", "planned": ""}
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
@@ -19,22 +19,22 @@ _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 def show_report(options: Namespace) -> int:
     """Run `kage report`: show the availability for a calendar month, by default the current month so far."""
-    since, until = _month(options.month or time.strftime("%Y-%m"))
+    since, until = _month_range(options.month or time.strftime("%Y-%m"))
     if since > time.time():
-        complain(f"cannot report on {options.month}: that month is in the future")
+        print_error(f"cannot report on {options.month}: that month is in the future")
         return exits.USAGE
-    report = AgentClient(options.socket).availability(Wanted(since=since, until=until))
-    tell_gaps(report.nodes)
+    report = AgentClient(options.socket).availability(HistoryQuery(since=since, until=until))
+    warn_about_gaps(report.nodes)
     if options.json:
         print_json(report)
     else:
-        Screen.of_stdout().show(report_page(report))
+        Screen.for_stdout().show(report_page(report))
     return exits.OK
 
 
 def report_page(report: AvailabilityReport) -> Page:
     """Render an availability report: a summary line and a table of outages for each hierarchy."""
-    title = f"{report.cluster}  {_clock(report.since_time)} to {_clock(report.until_time)}"
+    title = f"{report.cluster}  {_format_time(report.since_time)} to {_format_time(report.until_time)}"
     page: list[Grid | Row] = [Row((Cell(title, "bold"),))]
     for view in report.hierarchies:
         page += [Row(), Row(_summary(view))]
@@ -50,7 +50,7 @@ def _summary(view: AvailabilityView) -> tuple[Cell, ...]:
     share = f"{int(view.percent * 1_000) / 1_000:.3f} %"
     parts = [f"in service {share} of the observed time"]
     parts += [
-        f"{name} {duration(length_s)}"
+        f"{name} {format_length(length_s)}"
         for name, length_s in (
             ("failures", view.failure_s),
             ("planned", view.planned_s),
@@ -62,16 +62,16 @@ def _summary(view: AvailabilityView) -> tuple[Cell, ...]:
 
 
 def _row(span: SpanView) -> tuple[Cell, ...]:
-    length = duration(span.length_s) + ("" if span.until_time is not None else ", ongoing")
+    length = format_length(span.length_s) + ("" if span.until_time is not None else ", ongoing")
     return (
-        Cell(_clock(span.since_time), "dim"),
+        Cell(_format_time(span.since_time), "dim"),
         Cell(length),
         Cell(span.kind, STYLES[span.kind]),
         Cell(span.why),
     )
 
 
-def duration(length_s: float) -> str:
+def format_length(length_s: float) -> str:
     """Format a duration in its two largest units, such as "2.3 s", "4 min 10 s" or "3 d 2 h"."""
     if length_s < 60:
         return f"{length_s:.1f} s"
@@ -83,11 +83,11 @@ def duration(length_s: float) -> str:
     return " ".join(filter(None, parts[:2]))
 
 
-def _month(text: str) -> tuple[float, float]:
+def _month_range(text: str) -> tuple[float, float]:
     year, month = map(int, text.split("-"))
     start, end = ((year, month + offset, 1, 0, 0, 0, 0, 0, -1) for offset in (0, 1))
     return time.mktime(start), time.mktime(end)
 
 
-def _clock(at: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
+def _format_time(timestamp: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp))

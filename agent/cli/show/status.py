@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from agent.api.analysis.event_filter import Wanted
-from agent.api.analysis.lookup import named
+from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport
@@ -17,17 +17,22 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page
-from agent.cli.ui.pool_warnings import of_balancers, run_pools, troubles, whole
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen, drawing
-from agent.cli.ui.status import lacks_copies, nodes_page, status_page
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.pool_warnings import (
+    balancer_warnings,
+    fetch_full_status,
+    fetch_managed_pools,
+    pool_and_approval_warnings,
+)
+from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen, to_renderable
+from agent.cli.ui.status import has_stale_replica, nodes_page, status_page
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.core.enums import Reason
-from agent.system.text import plain
+from agent.system.text import sanitize
 
-REFRESH_S = 0.25
-LAST_EVENTS = 10  # The number of events that `kage status NAME` shows.
+REFRESH_INTERVAL_S = 0.25
+RECENT_EVENT_COUNT = 10  # The number of events that `kage status NAME` shows.
 # Reasons to wait that stem from a vote's lease, which the owner keeps renewing for as long as it is alive.
-RENEWED = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}
+RENEWABLE_REASONS = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}
 
 
 def show_status(options: Namespace) -> int:
@@ -35,18 +40,25 @@ def show_status(options: Namespace) -> int:
 
     With `--watch`, the screen is refreshed until Ctrl-C.
     """
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
     if options.watch:
         return _watch(client, screen, options.name, json=options.json)
-    report = whole(client, _about(client.status(), options.name))
+    report = fetch_full_status(client, _filter_hierarchy(client.status(), options.name))
     if options.json:
         print_json(report)
         return exits.OK
-    warnings = [] if options.name else [*of_balancers(client, report), *troubles(report)]
-    page = status_page(
-        report, terminal=screen.terminal, mirrors=_incomplete(client, report), troubles=warnings
+    warnings = (
+        [] if options.name else [*balancer_warnings(client, report), *pool_and_approval_warnings(report)]
     )
-    screen.show([*page, *_in_full(client, screen, report.hierarchies[0])] if options.name else page)
+    page = status_page(
+        report,
+        terminal=screen.terminal,
+        mirrors=_fetch_mirrors_if_stale(client, report),
+        extra_warnings=warnings,
+    )
+    screen.show(
+        [*page, *_fetch_details_page(client, screen, report.hierarchies[0])] if options.name else page
+    )
     return exits.OK
 
 
@@ -58,23 +70,23 @@ def explain(options: Namespace) -> int:
         return exits.OK
     width = max(len(explanation.node) for explanation in explanations)
     for explanation in explanations:
-        qualifier = "unless renewed" if explanation.reason in RENEWED else "at the latest"
+        qualifier = "unless renewed" if explanation.reason in RENEWABLE_REASONS else "at the latest"
         expiry = (
             f" (expires in {explanation.left_ms / 1_000:.1f} s {qualifier})"
             if explanation.left_ms is not None
             else ""
         )
-        say(plain(f"{explanation.node:<{width}}  {explanation.why}{expiry}"))
+        print_line(sanitize(f"{explanation.node:<{width}}  {explanation.why}{expiry}"))
     return exits.OK
 
 
-def _about(report: StatusReport, name: str | None) -> StatusReport:
+def _filter_hierarchy(report: StatusReport, name: str | None) -> StatusReport:
     """Restrict a status report to the hierarchy `name`, if given. Raises ApiError if it does not exist."""
-    return report if name is None else replace(report, hierarchies=[named(report, name)])
+    return report if name is None else replace(report, hierarchies=[require_hierarchy(report, name)])
 
 
-def _in_full(client: AgentClient, screen: Screen, hierarchy: HierarchyView) -> Page:
-    query = Wanted(of=hierarchy.name, limit=LAST_EVENTS)
+def _fetch_details_page(client: AgentClient, screen: Screen, hierarchy: HierarchyView) -> Page:
+    query = HistoryQuery(of=hierarchy.name, limit=RECENT_EVENT_COUNT)
     try:
         events = client.history(query).events
         moves = client.all_timelines(replace(query, limit=1)).timelines
@@ -83,9 +95,9 @@ def _in_full(client: AgentClient, screen: Screen, hierarchy: HierarchyView) -> P
     return hierarchy_page(hierarchy, moves, events, width=screen.width, bar="█" if screen.terminal else "#")
 
 
-def _incomplete(client: AgentClient, report: StatusReport) -> list[MirrorReport]:
+def _fetch_mirrors_if_stale(client: AgentClient, report: StatusReport) -> list[MirrorReport]:
     """Fetch the mirror reports, which include resync progress, but only if some replica is out of sync."""
-    if not any(lacks_copies(hierarchy) for hierarchy in report.hierarchies):
+    if not any(has_stale_replica(hierarchy) for hierarchy in report.hierarchies):
         return []
     try:
         return client.mirrors()
@@ -95,18 +107,18 @@ def _incomplete(client: AgentClient, report: StatusReport) -> list[MirrorReport]
 
 def show_nodes(options: Namespace) -> int:
     """Run `kage nodes`: show the details of all nodes and comm paths."""
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
     report = client.status()
     if options.json:
         print_json(report.nodes)
     else:
-        screen.show(nodes_page(report, terminal=screen.terminal, pools=run_pools(client)))
+        screen.show(nodes_page(report, terminal=screen.terminal, pools=fetch_managed_pools(client)))
     return exits.OK
 
 
 def _watch(client: AgentClient, screen: Screen, name: str | None, *, json: bool) -> int:
     if json or not screen.terminal:
-        complain(
+        print_error(
             "status --watch requires a terminal and cannot be combined with --json",
             "in a script, poll `kage status --json` instead",
         )
@@ -114,20 +126,20 @@ def _watch(client: AgentClient, screen: Screen, name: str | None, *, json: bool)
     from rich.live import Live  # noqa: PLC0415 (slow to import; only terminals need it)
 
     # Fail at once if the agent or the hierarchy is missing. Later errors are shown on the screen instead.
-    _about(client.status(), name)
+    _filter_hierarchy(client.status(), name)
     try:
         with Live(console=screen.console(), screen=True, auto_refresh=False) as live:
             while True:
-                live.update(drawing(_look(client, name)), refresh=True)
-                time.sleep(REFRESH_S)
+                live.update(to_renderable(_poll_status_page(client, name)), refresh=True)
+                time.sleep(REFRESH_INTERVAL_S)
     except KeyboardInterrupt:
         return exits.OK
 
 
-def _look(client: AgentClient, name: str | None) -> Page:
+def _poll_status_page(client: AgentClient, name: str | None) -> Page:
     try:
-        report = _about(client.status(), name)
-        return status_page(report, terminal=True, mirrors=_incomplete(client, report))
+        report = _filter_hierarchy(client.status(), name)
+        return status_page(report, terminal=True, mirrors=_fetch_mirrors_if_stale(client, report))
     except ApiError as exc:
         return [Row((Cell(exc.text, "bold red"),)), Row((Cell(f"hint: {exc.hint}"),))]
 

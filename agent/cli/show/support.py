@@ -28,19 +28,19 @@ from agent import version
 from agent.api.reports import SupportReport
 from agent.cli import exits
 from agent.cli.common.archive import pack
-from agent.cli.show.redaction import hider
-from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
-from agent.cli.ui.units import show_bytes
+from agent.cli.show.redaction import make_redactor
+from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
+from agent.cli.ui.units import format_bytes
 from agent.config.load import MAX_BYTES
-from agent.reconfig.active import KeptDamaged, read_kept
-from agent.storage.journal import FILE_BYTES, KEPT
+from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
+from agent.storage.journal import FILE_BYTES, MAX_FILES
 from agent.system.atomic_file import create_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from agent.system.child import Child
 from agent.system.text import one_line
 
-WITHIN_S = 45.0  # Applies to each file of the bundle; the files are collected concurrently.
-LARGEST_BYTES = 2 * FILE_BYTES  # Applies to each file of the bundle; a longer file is truncated.
+COLLECT_TIMEOUT_S = 45.0  # Applies to each file of the bundle; the files are collected concurrently.
+MAX_FILE_BYTES = 2 * FILE_BYTES  # Applies to each file of the bundle; a longer file is truncated.
 REPORTS: Mapping[str, tuple[str, ...]] = {  # Arguments of `kage`, by file name in the bundle.
     "status.txt": ("status",),
     "status.json": ("status", "--json"),
@@ -73,12 +73,12 @@ PROGRAMS: Mapping[str, tuple[str, ...]] = {  # System commands, by file name in 
 }
 
 # Kill each child process when this process exits, and limit the child's output to the size that is kept.
-_LAUNCHER = ("setpriv", "--pdeathsig", "KILL", "--", "prlimit", f"--fsize={LARGEST_BYTES}", "--")
+_LAUNCHER = ("setpriv", "--pdeathsig", "KILL", "--", "prlimit", f"--fsize={MAX_FILE_BYTES}", "--")
 
-Get = Callable[[], Awaitable[str]]
+Collector = Callable[[], Awaitable[str]]
 
 
-class _Lacks(Exception):
+class _CollectionError(Exception):
     """A file of the support bundle cannot be collected. The message gives the reason."""
 
 
@@ -88,83 +88,83 @@ def make_bundle(options: Namespace) -> int:
     file: Path = options.file or Path(f"{name}.tar.gz")
     # Check this first, because collecting the data can take a minute.
     if file.exists() or not os.access(file.absolute().parent, os.W_OK):
-        complain(
+        print_error(
             f"cannot create {file}: it already exists, or its directory is not writable",
             "specify a different file: kage support FILE",
         )
         return exits.REFUSED
-    with ProgressLine(wanted=not options.json) as progress:
-        progress.tell("collecting agent, host and AWS data; this may take a minute")
-        parts, missing, redact = asyncio.run(_get_all(options))
+    with ProgressLine(enabled=not options.json) as progress:
+        progress.update("collecting agent, host and AWS data; this may take a minute")
+        parts, missing, redact = asyncio.run(_collect_all(options))
     texts = {file_name: redact(text) for file_name, text in parts.items()}
     missing = {file_name: redact(reason) for file_name, reason in missing.items()}
-    texts["README.txt"] = _contents(texts, missing)
+    texts["README.txt"] = _readme(texts, missing)
     bundle = pack({f"{name}/{part}": text.encode() for part, text in texts.items()})
     create_file(file, bundle)
     report = SupportReport(file=str(file), bytes=len(bundle), parts=sorted(texts), lacks=missing)
     if options.json:
         print_json(report)
     else:
-        say(_text(report))
+        print_line(_summary(report))
     return exits.OK
 
 
-async def _get_all(options: Namespace) -> tuple[dict[str, str], dict[str, str], Callable[[str], str]]:
+async def _collect_all(options: Namespace) -> tuple[dict[str, str], dict[str, str], Callable[[str], str]]:
     """Collect all files of the support bundle concurrently.
 
     Return the collected texts by file name, the reasons for the missing files, and a function that redacts
     secrets from either.
     """
-    disk = Blocking("the disk", limit_s=WITHIN_S, most=2 * KEPT)
-    collectors = dict(_all(options, disk))
-    results = await asyncio.gather(*(_bounded(collect) for collect in collectors.values()))
+    disk = BlockingRunner("the disk", timeout_s=COLLECT_TIMEOUT_S, max_pending=2 * MAX_FILES)
+    collectors = dict(_collectors(options, disk))
+    results = await asyncio.gather(*(_collect(collect) for collect in collectors.values()))
     parts = {name: text for name, (text, error) in zip(collectors, results, strict=True) if not error}
     missing = {name: error for name, (_, error) in zip(collectors, results, strict=True) if error}
     configurations = [text for name, text in parts.items() if name.endswith(".toml")]
-    return parts, missing, await disk.do(partial(hider, configurations))
+    return parts, missing, await disk.run(partial(make_redactor, configurations))
 
 
-async def _bounded(get: Get) -> tuple[str, str]:
+async def _collect(collector: Collector) -> tuple[str, str]:
     """Run one collector with a timeout, and return (text, "") on success or ("", reason) on failure."""
     try:
-        async with asyncio.timeout(WITHIN_S):
-            return await get(), ""
-    except _Lacks as error:
+        async with asyncio.timeout(COLLECT_TIMEOUT_S):
+            return await collector(), ""
+    except _CollectionError as error:
         return "", str(error)
     except TimeoutError:
-        return "", f"timed out after {WITHIN_S:g} s"
+        return "", f"timed out after {COLLECT_TIMEOUT_S:g} s"
     except OSError as error:
         return "", ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
 
 
-def _all(options: Namespace, disk: Blocking) -> Iterator[tuple[str, Get]]:
+def _collectors(options: Namespace, disk: BlockingRunner) -> Iterator[tuple[str, Collector]]:
     """Yield the name of each file of the support bundle, with the function that collects its content."""
     state: Path = options.state_dir
-    yield "versions.txt", partial(disk.do, _versions)
-    yield "cluster.toml", partial(disk.do, partial(_read, options.config, MAX_BYTES))
-    yield "cluster-accepted.toml", partial(disk.do, partial(_accepted, state))
-    for number in range(KEPT):
+    yield "versions.txt", partial(disk.run, _versions)
+    yield "cluster.toml", partial(disk.run, partial(_read, options.config, MAX_BYTES))
+    yield "cluster-accepted.toml", partial(disk.run, partial(_stored_config, state))
+    for number in range(MAX_FILES):
         journal = state / "journal" / f"journal-{number}.jsonl"
         if number == 0 or os.access(journal, os.F_OK):
-            yield journal.name, partial(disk.do, partial(_read, journal, LARGEST_BYTES))
+            yield journal.name, partial(disk.run, partial(_read, journal, MAX_FILE_BYTES))
     python = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
     path_options = ("--config", str(options.config.absolute()), "--socket", str(options.socket.absolute()))
     for name, arguments in REPORTS.items():
-        yield name, partial(_printed, *python, *arguments, *path_options)
+        yield name, partial(_capture_output, *python, *arguments, *path_options)
     for name, program in PROGRAMS.items():
-        yield name, partial(_printed, *program)
+        yield name, partial(_capture_output, *program)
 
 
-async def _printed(*argv: str) -> str:
+async def _capture_output(*argv: str) -> str:
     """Run a program and return its stdout followed by its stderr.
 
     The exit code is ignored, because `kage doctor`, for example, exits with an error when it finds problems.
     Raises `_CollectionError` if the program is not installed or prints nothing to stdout.
     """
     if shutil.which(argv[0]) is None:
-        raise _Lacks(f"{argv[0]} is not installed")
+        raise _CollectionError(f"{argv[0]} is not installed")
     environment = {**os.environ, "COLUMNS": "160", "LC_ALL": "C.UTF-8"}
-    with _memory() as out, _memory() as err:
+    with _memory_file() as out, _memory_file() as err:
         child = Child(
             (*_LAUNCHER, *argv), environment, stdin=DEVNULL, stdout=out.fileno(), stderr=err.fileno()
         )
@@ -173,34 +173,34 @@ async def _printed(*argv: str) -> str:
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)  # This also kills any descendants that it left running.
-            child.leave_behind()
+            child.abandon()
         output, errors = (
-            os.pread(stream.fileno(), LARGEST_BYTES, 0).decode(errors="replace") for stream in (out, err)
+            os.pread(stream.fileno(), MAX_FILE_BYTES, 0).decode(errors="replace") for stream in (out, err)
         )
     if not output.strip():
         reason = one_line(errors.strip().partition("\n")[0]).removeprefix("kage: ")
-        raise _Lacks(reason or "the command produced no output")
+        raise _CollectionError(reason or "the command produced no output")
     return output + errors
 
 
-def _memory() -> BinaryIO:
+def _memory_file() -> BinaryIO:
     """Create an anonymous in-memory file, which works even if the disk is full."""
     return open(os.memfd_create("kage-support"), "w+b")  # noqa: PTH123 (opens a file descriptor)
 
 
-def _read(path: Path, most: int) -> str:
+def _read(path: Path, max_bytes: int) -> str:
     with path.open("rb") as file:
-        return file.read(most).decode(errors="replace")
+        return file.read(max_bytes).decode(errors="replace")
 
 
-def _accepted(state_dir: Path) -> str:
+def _stored_config(state_dir: Path) -> str:
     """Return the text of the stored configuration, which the agent uses when it starts."""
     try:
-        stored = read_kept(state_dir)
-    except KeptDamaged as error:
-        raise _Lacks(str(error)) from error
+        stored = read_saved_config(state_dir)
+    except SavedConfigDamagedError as error:
+        raise _CollectionError(str(error)) from error
     if stored is None:
-        raise _Lacks("the agent on this node has not stored a configuration yet")
+        raise _CollectionError("the agent on this node has not stored a configuration yet")
     return stored.text
 
 
@@ -209,18 +209,18 @@ def _versions() -> str:
     return f"kage {version()}\npython {platform.python_version()}\n{platform.platform()}\n{release}\n"
 
 
-def _contents(texts: Mapping[str, str], lacks: Mapping[str, str]) -> str:
+def _readme(texts: Mapping[str, str], missing: Mapping[str, str]) -> str:
     now = time.strftime("%Y-%m-%d %H:%M:%S %z")
     lines = [f"Created by `kage support` {version()} on {socket.gethostname()} at {now}.", "", *sorted(texts)]
-    if lacks:
-        lines += ["", "Not collected:", *(f"{name}: {reason}" for name, reason in lacks.items())]
+    if missing:
+        lines += ["", "Not collected:", *(f"{name}: {reason}" for name, reason in missing.items())]
     return "\n".join(lines) + "\n"
 
 
-def _text(report: SupportReport) -> str:
+def _summary(report: SupportReport) -> str:
     reasons: dict[str, list[str]] = {}
     for name, reason in report.lacks.items():
         reasons.setdefault(reason, []).append(name)
-    lines = [f"Wrote {report.file} ({show_bytes(report.bytes)}). Recognised secrets were redacted."]
+    lines = [f"Wrote {report.file} ({format_bytes(report.bytes)}). Recognised secrets were redacted."]
     lines += [f"Could not collect {', '.join(names)}: {reason}" for reason, names in reasons.items()]
     return "\n".join(lines)

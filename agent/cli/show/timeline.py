@@ -10,28 +10,28 @@ from agent.api.client import AgentClient
 from agent.api.errors import NotOffered
 from agent.api.reports import TimelineReport, TimelinesReport, TimelineStep
 from agent.cli import exits
-from agent.cli.common.history_options import tell_gaps, wanted
+from agent.cli.common.history_options import filter_from_options, warn_about_gaps
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.i18n import texts
 
-WIDEST_NAME = 30
-SMALLEST_BAR = 10
+MAX_NAME_WIDTH = 30
+MIN_CHART_WIDTH = 10
 
 
 def show_timelines(options: Namespace) -> int:
     """Run `kage timeline`: show the cluster's most recent failovers and switchovers, newest first."""
-    client, screen = AgentClient(options.socket), Screen.of_stdout()
-    query = wanted(options, options.last)
+    client, screen = AgentClient(options.socket), Screen.for_stdout()
+    query = filter_from_options(options, options.last)
     try:
         report = client.all_timelines(query)
     except NotOffered:
-        local = [timeline for timeline in client.timelines(query.limit) if query.is_timeline(timeline)]
+        local = [timeline for timeline in client.timelines(query.limit) if query.matches_timeline(timeline)]
         report = TimelinesReport(timelines=local, nodes=[])
     timelines = report.timelines
-    tell_gaps(report.nodes)
+    warn_about_gaps(report.nodes)
     if options.json:
         print_json(timelines)
     else:
@@ -43,43 +43,47 @@ def timelines_page(timelines: Sequence[TimelineReport], *, width: int, bar: str)
     """Render each failover or switchover as a heading followed by a bar chart of its steps."""
     page: list[Grid | Row] = []
     for timeline in timelines:
-        page += [Row(), *_heading(timeline), bars(timeline.steps, timeline.total_ms, width=width, bar=bar)]
-    return page[1:] or [Row((Cell(texts(language()).tell(say("no-timeline")), "dim"),))]
+        page += [
+            Row(),
+            *_heading(timeline),
+            bar_chart(timeline.steps, timeline.total_ms, width=width, bar=bar),
+        ]
+    return page[1:] or [Row((Cell(texts(language()).render(message("no-timeline")), "dim"),))]
 
 
 def _heading(timeline: TimelineReport) -> list[Row]:
     started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timeline.start_time))
     style, catalogue = "green" if timeline.complete else "bold red", texts(language())
-    cause = say(f"cause-{timeline.cause}", hierarchy=timeline.hierarchy, node=timeline.node)
-    total = catalogue.tell(
-        say("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
+    cause = message(f"cause-{timeline.cause}", hierarchy=timeline.hierarchy, node=timeline.node)
+    total = catalogue.render(
+        message("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
     )
     lines = [
         Row(
             (
-                Cell(catalogue.tell(cause, timeline.hierarchy), "bold"),
+                Cell(catalogue.render(cause, timeline.hierarchy), "bold"),
                 Cell(f"  {started}  "),
                 Cell(total, style),
             )
         )
     ]
-    reason = catalogue.event(say(f"reason-{timeline.reason}"), timeline.why)
+    reason = catalogue.render_event(message(f"reason-{timeline.reason}"), timeline.why)
     return [*lines, Row((Cell(reason),), indent=2)] if timeline.why else lines
 
 
-def bars(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: str) -> Grid:
+def bar_chart(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: str) -> Grid:
     """Render timeline steps as a Gantt chart that fits `width` columns, drawn with the character `bar`."""
-    name_width = min(WIDEST_NAME, max((len(step.name) for step in steps), default=0))
-    chart_width = max(SMALLEST_BAR, width - name_width - len("100000 ms timed-out") - 8)
+    name_width = min(MAX_NAME_WIDTH, max((len(step.name) for step in steps), default=0))
+    chart_width = max(MIN_CHART_WIDTH, width - name_width - len("100000 ms timed-out") - 8)
     span_ms = max([total_ms, 1, *(step.start_ms + step.length_ms for step in steps)])
     return Grid([_row(step, chart_width, span_ms, bar) for step in steps], indent=2)
 
 
-def _row(step: TimelineStep, room: int, whole_ms: int, bar: str) -> tuple[Cell, ...]:
-    start = min(room - 1, step.start_ms * room // whole_ms)
-    length = min(room - start, max(1, round(step.length_ms * room / whole_ms)))
+def _row(step: TimelineStep, chart_width: int, span_ms: int, bar: str) -> tuple[Cell, ...]:
+    start = min(chart_width - 1, step.start_ms * chart_width // span_ms)
+    length = min(chart_width - start, max(1, round(step.length_ms * chart_width / span_ms)))
     succeeded = step.outcome == "ok"
-    chart = (" " * start + bar * length).ljust(room)
+    chart = (" " * start + bar * length).ljust(chart_width)
     duration = f"{step.length_ms:>6} ms" + ("" if succeeded else f" {step.outcome}")
     return (
         Cell(step.name),

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from agent.cli import names
 from agent.cli.parser import SOCKET, build_parser
-from agent.cli.parser.introspection import shared_options, verbs
+from agent.cli.parser.introspection import iter_subcommands, shared_options
 from agent.cli.ui.terminal import print_text
 
-ASK_S = 0.2
+QUERY_TIMEOUT_S = 0.2
 KINDS = {  # The source of completions for each metavar; values of other metavars are not completed.
     "NODE": "@nodes",
     "NODE,…": "@nodes",
@@ -143,7 +143,7 @@ def script(shell: str, python: str, program: Path) -> str:
     common = SCRIPT.format(
         shell=shell,
         cases="\n".join(_cases()),
-        ask_s=ASK_S,
+        ask_s=QUERY_TIMEOUT_S,
         python=shlex.quote(python),
         program=shlex.quote(str(program)),
         socket=SOCKET,
@@ -154,7 +154,7 @@ def script(shell: str, python: str, program: Path) -> str:
 def _cases() -> Iterator[str]:
     """Yield a `case` branch of the shell function `_kage_verb` for `kage` itself and for each subcommand."""
     parser = build_parser()
-    common, subcommands = shared_options(parser), list(verbs(parser))
+    common, subcommands = shared_options(parser), list(iter_subcommands(parser))
     yield _case("", common, [command.name for command in subcommands if " " not in command.name], ())
     for verb in subcommands:
         yield _case(verb.name, (*verb.options, *common), verb.actions, verb.arguments)
@@ -173,9 +173,9 @@ def _case(name: str, options: Iterable[Action], actions: Iterable[str], argument
     return f"    '{name}') flags='{' '.join(flags)}' kinds='{' '.join(kinds)}' args='{args}' ;;"
 
 
-def _kind(action: Action, verb: str) -> str:
+def _kind(action: Action, subcommand: str) -> str:
     """Return the completions for an argument: its comma-separated choices, a source from `KINDS`, or ""."""
     if action.choices:
         return ",".join(map(str, action.choices))
     kind = KINDS.get(str(action.metavar), "")
-    return "@mirrors" if kind == "@resources" and verb.startswith("mirror ") else kind
+    return "@mirrors" if kind == "@resources" and subcommand.startswith("mirror ") else kind

@@ -6,16 +6,16 @@ from argparse import Namespace
 
 from agent.cli import exits
 from agent.cli.parser import build_parser
-from agent.cli.parser.introspection import verbs
-from agent.cli.ui.terminal import complain, print_text
+from agent.cli.parser.introspection import iter_subcommands
+from agent.cli.ui.terminal import print_error, print_text
 
 
 def show_help(options: Namespace) -> int:
     """Print the help of one subcommand, or of `kage` itself if none is given."""
     parser, name = build_parser(), " ".join(options.verb)
-    parsers = {"": parser} | {subcommand.name: subcommand.parser for subcommand in verbs(parser)}
+    parsers = {"": parser} | {subcommand.name: subcommand.parser for subcommand in iter_subcommands(parser)}
     if name not in parsers:
-        complain(f'unknown subcommand "{name}"', "`kage help` lists the subcommands")
+        print_error(f'unknown subcommand "{name}"', "`kage help` lists the subcommands")
         return exits.USAGE
     text = parsers[name].format_help()
     return print_text(text, json=options.json)

@@ -6,16 +6,16 @@ from argparse import Namespace
 
 from agent.aws import AwsError
 from agent.aws.metadata import read_account
-from agent.aws.policy import LONGEST_INLINE, Home, document, size
+from agent.aws.policy import MAX_INLINE_POLICY_SIZE, ArnScope, build_policy, policy_size
 from agent.aws.session import METADATA_TIMEOUT_S
 from agent.cli import exits
-from agent.cli.common.config_file import unread
+from agent.cli.common.config_file import load_error_hint
 from agent.cli.operate.snapshot_policy import snapshot_permissions
-from agent.cli.ui.terminal import complain, print_json
+from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.doctor.collect import PERMISSION
-from agent.doctor.permissions import permissions
+from agent.doctor.permissions import required_permissions
 from recovery_kits.registry import kits
 
 
@@ -24,29 +24,32 @@ def show_policy(options: Namespace) -> int:
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
-        complain(str(exc), unread(options.config, "kage --config FILE iam-policy"))
+        print_error(str(exc), load_error_hint(options.config, "kage --config FILE iam-policy"))
         return exits.USAGE
     if options.node is not None and options.node not in config.cluster.nodes:
-        complain(f'unknown node "{options.node}"', f"the nodes are {', '.join(config.cluster.nodes)}")
+        print_error(f'unknown node "{options.node}"', f"the nodes are {', '.join(config.cluster.nodes)}")
         return exits.USAGE
-    required = permissions(config, options.node)
+    required = required_permissions(config, options.node)
     if options.with_doctor:
         required.append(PERMISSION)
     if options.with_snapshots:
         required += snapshot_permissions(config)
     if not required:
-        complain("this configuration does not use AWS, so no IAM policy is needed")
-    policy = document(required, _home(options.account, options.region or config.aws.region))
-    if (length := size(policy)) > LONGEST_INLINE:
-        complain(
-            f"the policy has {length} characters, but a role's inline policy limit is {LONGEST_INLINE}",
+        print_error("this configuration does not use AWS, so no IAM policy is needed")
+    policy = build_policy(
+        required, _resolve_account_and_region(options.account, options.region or config.aws.region)
+    )
+    if (length := policy_size(policy)) > MAX_INLINE_POLICY_SIZE:
+        print_error(
+            f"the policy has {length} characters, but a role's inline "
+            f"policy limit is {MAX_INLINE_POLICY_SIZE}",
             "generate one policy for each node with --node, or attach it as managed policies",
         )
     print_json(policy)
     return exits.OK
 
 
-def _home(account: str | None, region: str | None) -> Home:
+def _resolve_account_and_region(account: str | None, region: str | None) -> ArnScope:
     """Determine the account and region for ARNs: from the arguments, otherwise from IMDS, otherwise "*"."""
     if account is None or region is None:
         try:
@@ -54,7 +57,7 @@ def _home(account: str | None, region: str | None) -> Home:
         except AwsError as error:
             missing = {"--account": account, "--region": region}
             options = " and ".join(option for option, value in missing.items() if value is None)
-            complain(f"{error.text}; the policy's ARNs use * for the unknown values", f"specify {options}")
+            print_error(f"{error.text}; the policy's ARNs use * for the unknown values", f"specify {options}")
             own_account = own_region = "*"
         account, region = account or own_account, region or own_region
-    return Home(account=account, region=region)
+    return ArnScope(account=account, region=region)

@@ -11,15 +11,15 @@ from pathlib import Path
 
 from agent.api.reports import KitReport, KitView, ParameterView
 from agent.cli import exits
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.aliases import kit_aliases
-from agent.config.reference import default_of, written
+from agent.config.reference import describe_type, format_default
 from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import did_you_mean, show
 from agent.process.runner import Runner
 from recovery_kits.ocf.agents import OcfAgent, installed
-from recovery_kits.ocf.metadata import Metadata, Undescribed, describe
+from recovery_kits.ocf.metadata import Metadata, MetadataError, describe
 from recovery_kits.registry import kits
 
 WIDTH = 100
@@ -39,12 +39,12 @@ def list_kits(options: Namespace) -> int:
         print_json([*kit_views, *agents])
         return exits.OK
     width = max(len(view.name) for view in kit_views)
-    say("\n".join(f"{view.name:{width}}  {view.summary}" for view in kit_views))
+    print_line("\n".join(f"{view.name:{width}}  {view.summary}" for view in kit_views))
     for kind, reason in registry.broken.items():
-        complain(f"cannot load the kit {kind}: {reason}")
+        print_error(f"cannot load the kit {kind}: {reason}")
     if agents:
         names = textwrap.fill(" ".join(view.name for view in agents), WIDTH, break_on_hyphens=False)
-        say(f'\nOCF agents installed on this host (use them with kit = "ocf"):\n{names}')
+        print_line(f'\nOCF agents installed on this host (use them with kit = "ocf"):\n{names}')
     return exits.OK
 
 
@@ -55,31 +55,31 @@ def show_kit(options: Namespace) -> int:
         provider, _, own_name = name.partition(":")
         agent = OcfAgent(provider, own_name)
         if agent not in installed():
-            complain(f"the OCF agent {agent.path} is not installed", "kage kit list")
+            print_error(f"the OCF agent {agent.path} is not installed", "kage kit list")
             return exits.REFUSED
         try:
-            report = _of_agent(agent, asyncio.run(_ask(agent)))
-        except (Undescribed, OSError) as error:
-            complain(str(error), f"{agent.path} meta-data")
+            report = _ocf_agent_report(agent, asyncio.run(_read_metadata(agent)))
+        except (MetadataError, OSError) as error:
+            print_error(str(error), f"{agent.path} meta-data")
             return exits.REFUSED
     elif name in kits():
-        report = _of_kit(name)
+        report = _kit_report(name)
     else:
-        complain(f"unknown kit {show(name)}{did_you_mean(name, kits())}", "kage kit list")
+        print_error(f"unknown kit {show(name)}{did_you_mean(name, kits())}", "kage kit list")
         return exits.REFUSED
     if options.json:
         print_json(report)
     else:
-        say(_text(report))
+        print_line(_format_report(report))
     return exits.OK
 
 
-async def _ask(agent: OcfAgent) -> Metadata:
+async def _read_metadata(agent: OcfAgent) -> Metadata:
     with tempfile.TemporaryDirectory(prefix="kage-kit-") as directory:
         return await describe(Runner(Path(directory)), agent)
 
 
-def _of_kit(kind: str) -> KitReport:
+def _kit_report(kind: str) -> KitReport:
     kit = kits()[kind]
     example = Path(inspect.getfile(kit)).with_name("example.toml")
     return KitReport(
@@ -88,9 +88,9 @@ def _of_kit(kind: str) -> KitReport:
         parameters=[
             ParameterView(
                 key=kit_aliases(kind).get(parameter.key, parameter.key),
-                write=written(parameter),
+                write=describe_type(parameter),
                 required=parameter.required,
-                default=default_of(parameter),
+                default=format_default(parameter),
                 text=parameter.description,
             )
             for parameter in parameters_of(kit.Parameters).values()
@@ -99,9 +99,9 @@ def _of_kit(kind: str) -> KitReport:
     )
 
 
-def _of_agent(agent: OcfAgent, metadata: Metadata) -> KitReport:
+def _ocf_agent_report(agent: OcfAgent, metadata: Metadata) -> KitReport:
     required = ", ".join(f'{parameter.name} = "…"' for parameter in metadata.parameters if parameter.required)
-    advised = metadata.limits()
+    advised = metadata.recommended_timeouts()
     timeouts = ", ".join(
         f'{key} = "{format_duration(minimum_ms)}"' for key, minimum_ms in advised.items() if minimum_ms
     )
@@ -132,7 +132,7 @@ def _of_agent(agent: OcfAgent, metadata: Metadata) -> KitReport:
     )
 
 
-def _text(report: KitReport) -> str:
+def _format_report(report: KitReport) -> str:
     lines = [f"{report.name}: {report.summary}", ""]
     for parameter in report.parameters:
         default = (

@@ -9,7 +9,7 @@ from string import Template
 
 from agent.api.reports import AnswerReport
 from agent.cli import exits
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.toml.values import show
 from recovery_kits.registry import kits
 
@@ -28,20 +28,20 @@ def make_kit(options: Namespace) -> int:
     """Write a new kit package into a new directory named after the kit. Existing files are never changed."""
     kind: str = options.name
     if re.fullmatch(r"[a-z][a-z0-9]*(-[a-z0-9]+)*", kind) is None:
-        complain(
+        print_error(
             f"invalid kit name {show(kind)}",
             "use lower-case letters, digits and hyphens, such as oracle or our-queue",
         )
         return exits.USAGE
     if kind in kits():
-        complain(f"a kit named {show(kind)} already exists", f"kage kit show {kind}")
+        print_error(f"a kit named {show(kind)} already exists", f"kage kit show {kind}")
         return exits.REFUSED
     folder, module = Path(kind), f"{kind.replace('-', '_')}_kit"
     substitutions = {"kind": kind, "module": module, "name": "".join(map(str.capitalize, kind.split("-")))}
     try:
         folder.mkdir()
     except FileExistsError:
-        complain(f"{folder.absolute()} already exists", "choose a different name or working directory")
+        print_error(f"{folder.absolute()} already exists", "choose a different name or working directory")
         return exits.REFUSED
     for template, name in FILES.items():
         file = folder / name.format(module)
@@ -54,5 +54,5 @@ def make_kit(options: Namespace) -> int:
     if options.json:
         print_json(AnswerReport(accepted=True, text=text))
     else:
-        say(text)
+        print_line(text)
     return exits.OK

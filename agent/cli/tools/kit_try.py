@@ -17,7 +17,7 @@ from contextlib import closing
 from pathlib import Path
 
 from agent.cli import exits
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.config.model import Config
@@ -26,8 +26,8 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, NodeId, Tag
-from agent.core.resources.machine import limit_ms, most_ms
-from agent.executor.actions import Actions
+from agent.core.resources.machine import action_timeout_ms, max_total_ms
+from agent.executor.actions import ActionRunner
 from agent.executor.factory import KitFactory
 from agent.system.clock import boottime_ms
 from agent.system.hostname import this_node
@@ -40,7 +40,7 @@ STATE = Path("/var/lib/kagemusha/state.db")  # Exists once an agent has run on t
 def try_action(options: Namespace) -> int:
     """Run a resource action as the agent would, with its timeout, and stream its output to stderr."""
     if STATE.exists() or options.socket.exists():
-        complain(
+        print_error(
             "cannot try an action on a cluster node, because another node may be running the same resource",
             "use a host that is not in a cluster; on a node, use `kage in-service` or `kage recover`",
         )
@@ -48,24 +48,26 @@ def try_action(options: Namespace) -> int:
     try:
         config = load(options.file, kits())
     except ConfigError as error:
-        complain(str(error), f"kage check {options.file}")
+        print_error(str(error), f"kage check {options.file}")
         return exits.USAGE
     tag, requested = Tag(options.tag), options.node
     if tag not in config.resources:
-        complain(f"unknown resource {show(tag)}{did_you_mean(tag, config.resources)}")
+        print_error(f"unknown resource {show(tag)}{did_you_mean(tag, config.resources)}")
         return exits.USAGE
     nodes = list(config.resources[tag].parameters)
     node = this_node(nodes, requested) if requested else this_node(nodes, None) or nodes[0]
     if node is None:
-        complain(f"{tag} is not configured on node {show(requested)}", f"its nodes are {', '.join(nodes)}")
+        print_error(f"{tag} is not configured on node {show(requested)}", f"its nodes are {', '.join(nodes)}")
         return exits.USAGE
     result = asyncio.run(_run(config, node, tag, Action(options.action)))
     if options.json:
         print_json({"outcome": result.outcome.value, "detail": result.detail})
     else:
-        say(f"{options.action}: {result.outcome.value}" + (f": {result.detail}" if result.detail else ""))
+        print_line(
+            f"{options.action}: {result.outcome.value}" + (f": {result.detail}" if result.detail else "")
+        )
     if result.outcome is Outcome.CANCELLED:
-        complain(
+        print_error(
             "the action was cancelled and may have been partly executed",
             f"to clean up, run: kage kit try {options.file} {tag} remove",
         )
@@ -81,7 +83,7 @@ async def _run(config: Config, node: NodeId, tag: Tag, action: Action) -> Action
             sys.stderr.write(f"{one_line(text)}\n")
 
     def on_progress(source: Tag, text: str) -> None:
-        actions.progressed(source, text)
+        actions.record_progress(source, text)
         print_output(source, text)
 
     with tempfile.TemporaryDirectory(prefix="kage-try-") as directory:
@@ -96,21 +98,21 @@ async def _run(config: Config, node: NodeId, tag: Tag, action: Action) -> Action
         )
         with closing(factory):
             async with asyncio.TaskGroup() as group:
-                actions = Actions(group, boottime_ms, results.append)
+                actions = ActionRunner(group, boottime_ms, results.append)
                 actions.use(factory.make(config))
-                actions.start(_order(config, tag, action))
+                actions.start(_start_action_effect(config, tag, action))
                 for signal_number in (signal.SIGINT, signal.SIGTERM):
                     asyncio.get_running_loop().add_signal_handler(signal_number, actions.cancel, ActionId(1))
-                await actions.idle()
+                await actions.wait_until_idle()
     return results[0]
 
 
-def _order(config: Config, tag: Tag, action: Action) -> StartAction:
+def _start_action_effect(config: Config, tag: Tag, action: Action) -> StartAction:
     hierarchy, limits = next(
         (spec.name, resource.limits)
         for spec in config.cluster.hierarchies
         for resource in spec.resources
         if resource.tag == tag
     )
-    timeout_ms, max_timeout_ms = limit_ms(limits, action), most_ms(limits, action)
+    timeout_ms, max_timeout_ms = action_timeout_ms(limits, action), max_total_ms(limits, action)
     return StartAction(ActionId(1), hierarchy, tag, action, limit_ms=timeout_ms, most_ms=max_timeout_ms)

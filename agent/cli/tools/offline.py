@@ -11,7 +11,7 @@ from pathlib import Path
 from agent import version
 from agent.cli import exits
 from agent.cli.parser import KEY_FILE
-from agent.cli.ui.terminal import complain, print_json, say
+from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.system.text import one_line
 
 
@@ -55,7 +55,7 @@ def make_key(options: Namespace) -> int:
         before = keys.load(file).ids if options.step else ()
         ring = step(file)
     except keys.KeyFileError as exc:
-        complain(str(exc))
+        print_error(str(exc))
         return exits.REFUSED
     summary = summary.format(deleted=", ".join(key_id.hex() for key_id in before if key_id not in ring))
     if options.json:
@@ -80,7 +80,7 @@ def _key_file(config: Path) -> Path:
     return Path(configured) if isinstance(configured, str) else KEY_FILE
 
 
-def walk_again(options: Namespace) -> int:
+def replay_journal(options: Namespace) -> int:
     """Run `kage replay`: replay a journal through the core and print the result, as a list with `--json`."""
     from agent.storage.replay import ReplayError, replay  # noqa: PLC0415
 
@@ -89,9 +89,9 @@ def walk_again(options: Namespace) -> int:
             print_json(list(replay(options.file)))
             return exits.OK
         for line in replay(options.file):
-            say(one_line(line))
+            print_line(one_line(line))
     except ReplayError as exc:
-        complain(str(exc))
+        print_error(str(exc))
         return exits.REFUSED
     return exits.OK
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 import functools
 import os
 
-from agent.cli.ui.terminal import complain
+from agent.cli.ui.terminal import print_error
 from agent.i18n import LANGUAGES
 
 
 def language() -> str:
     """Return the language code from KAGE_LANG (a code or a locale such as ja_JP), or "en" by default."""
-    return _known(os.environ.get("KAGE_LANG") or "en")
+    return _resolve_language(os.environ.get("KAGE_LANG") or "en")
 
 
 @functools.cache  # Caching ensures that the warning is printed only once.
-def _known(wanted: str) -> str:
-    if (name := wanted.partition("_")[0]) in LANGUAGES:
+def _resolve_language(requested: str) -> str:
+    if (name := requested.partition("_")[0]) in LANGUAGES:
         return name
-    complain(f"unsupported KAGE_LANG {wanted!r}; using English", f"set it to {' or '.join(LANGUAGES)}")
+    print_error(f"unsupported KAGE_LANG {requested!r}; using English", f"set it to {' or '.join(LANGUAGES)}")
     return "en"

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
 from agent.cli.ui.screen import Cell, Grid, Page, Row
-from agent.cli.ui.status import UNSURE
-from agent.cli.ui.units import progress, show_bytes, show_seconds
+from agent.cli.ui.status import UNKNOWN_STYLE
+from agent.cli.ui.units import format_bytes, format_resync_progress, format_seconds
 
 STATE_STYLES = {"in-sync": "green", "ok": "green", "copying": "cyan", "": "dim"}
-INSTEAD = {  # Labels for a disk that does not hold a complete replica, by its content.
+CONTENT_LABELS = {  # Labels for a disk that does not hold a complete replica, by its content.
     "partial": "partially synced",
     "blank": "blank",
     "foreign": "foreign data",
@@ -24,8 +24,8 @@ def mirrors_page(mirrors: Sequence[MirrorReport]) -> Page:
     """Render each mirror as a headline, a table of its replicas, the operations in progress, and warnings."""
     page: list[Grid | Row] = []
     for mirror in mirrors:
-        page += [Row(), _headline(mirror), _copies(mirror)]
-        page += [Row((cell,), indent=2) for cell in _going_on(mirror)]
+        page += [Row(), _headline(mirror), _replica_table(mirror)]
+        page += [Row((cell,), indent=2) for cell in _activity(mirror)]
         page += [Row((Cell(text, "yellow"),), indent=2) for text in mirror.remarks]
     return page[1:] or [Row((Cell("No replicated resources are configured.", "dim"),))]
 
@@ -38,14 +38,14 @@ def _headline(mirror: MirrorReport) -> Row:
     facts = [f"hierarchy {mirror.hierarchy}"]
     source = mirror.nodes.get(mirror.owner or "")
     if source is not None and (details := source.details) is not None:
-        facts += [show_bytes(details.size_bytes)] if details.size_bytes is not None else []
+        facts += [format_bytes(details.size_bytes)] if details.size_bytes is not None else []
         facts += [details.mode] if details.mode else []
         limit = details.resync_limit_bytes_per_s
-        facts += [f"resync limit {show_bytes(limit)}/s"] if limit else []
+        facts += [f"resync limit {format_bytes(limit)}/s"] if limit else []
     return Row((Cell(mirror.tag, "bold"), location, Cell(f"  {', '.join(facts)}", "dim")))
 
 
-def _copies(mirror: MirrorReport) -> Grid:
+def _replica_table(mirror: MirrorReport) -> Grid:
     rows = [[Cell(title, "dim") for title in ("NODE", "ROLE", "IN SYNC", "STATE", "LAG", "VIA")]]
     for node, replica in mirror.nodes.items():
         leg = mirror.leg(node)
@@ -63,50 +63,52 @@ def _copies(mirror: MirrorReport) -> Grid:
     return Grid(rows, indent=2)
 
 
-def _in_sync(on: MirrorOnNode) -> Cell:
-    if not on.in_sync or on.holds in INSTEAD:
+def _in_sync(replica: MirrorOnNode) -> Cell:
+    if not replica.in_sync or replica.holds in CONTENT_LABELS:
         return Cell("no", "yellow")
-    return Cell("unknown", UNSURE) if on.may_lack_writes_of else Cell("yes", "green")
+    return Cell("unknown", UNKNOWN_STYLE) if replica.may_lack_writes_of else Cell("yes", "green")
 
 
-def _state(on: MirrorOnNode, leg: LegDetails | None) -> Cell:
+def _state(replica: MirrorOnNode, leg: LegDetails | None) -> Cell:
     if leg is not None:
         stall = f", writes stalled {leg.stalled_ms / 1_000:.1f} s" if leg.stalled_ms >= LONG_STALL_MS else ""
         return Cell(leg.state + stall, "bold red" if stall else STATE_STYLES.get(leg.state, "yellow"))
-    if on.details is None:
-        return Cell(on.trouble, UNSURE)
-    disk = on.details.disk
+    if replica.details is None:
+        return Cell(replica.trouble, UNKNOWN_STYLE)
+    disk = replica.details.disk
     if disk.state in {"failed", "slow"}:
         return Cell(f"disk {disk.state}", "yellow")
     if disk.state == "unrecognised":
         return Cell(disk.state, "yellow")
-    if on.holds in INSTEAD:
+    if replica.holds in CONTENT_LABELS:
         percent = f", {disk.percent:.0f} %" if disk.percent is not None else ""
-        return Cell(INSTEAD[on.holds] + percent, "yellow")
-    if on.holds == "whole" and not on.in_sync and on.as_of_time is not None:
-        return Cell(time.strftime("stale, as of %Y-%m-%d %H:%M", time.localtime(on.as_of_time)), "yellow")
+        return Cell(CONTENT_LABELS[replica.holds] + percent, "yellow")
+    if replica.holds == "whole" and not replica.in_sync and replica.as_of_time is not None:
+        return Cell(
+            time.strftime("stale, as of %Y-%m-%d %H:%M", time.localtime(replica.as_of_time)), "yellow"
+        )
     return Cell(f"disk {disk.state}" if disk.state else "-", STATE_STYLES.get(disk.state, "yellow"))
 
 
 def _lag(leg: LegDetails | None) -> str:
     if leg is None or (leg.state == "in-sync" and not leg.lag_bytes):
         return "-"
-    parts = [show_bytes(leg.lacks_bytes)] if leg.lacks_bytes is not None else []
-    parts += [show_seconds(leg.lag_s)] if leg.lag_s is not None else []
+    parts = [format_bytes(leg.lacks_bytes)] if leg.lacks_bytes is not None else []
+    parts += [format_seconds(leg.lag_s)] if leg.lag_s is not None else []
     return ", ".join(parts) or "-"
 
 
-def _going_on(mirror: MirrorReport) -> Iterator[Cell]:
+def _activity(mirror: MirrorReport) -> Iterator[Cell]:
     """Yield status lines for a mirror's running resyncs, last completed resyncs and maintenance jobs."""
     for node, replica in mirror.nodes.items():
         if (leg := mirror.leg(node)) is not None:
-            if text := progress(leg):
+            if text := format_resync_progress(leg):
                 risk = f"; until then, only {mirror.owner} has all data" if len(mirror.in_sync) == 1 else ""
                 yield Cell(f"{node}: {text}{risk}", "cyan")
             if (last := leg.last_resync) is not None:
                 kind = "changed blocks only" if last.kind == "union" else last.kind
                 kind += ", resumed" if last.resumed else ""
-                summary = f"{show_bytes(last.bytes)} in {show_seconds(last.seconds)}"
+                summary = f"{format_bytes(last.bytes)} in {format_seconds(last.seconds)}"
                 yield Cell(f"{node}: last resync copied {summary} ({kind})", "dim")
         job = replica.details.job if replica.details is not None else None
         if job is not None and job.state != "failed":  # A failed job is already shown among the warnings.

@@ -11,19 +11,19 @@ from agent.api.reports.balancers import BALANCERS
 from agent.cli.ui.screen import Cell, Row
 from agent.pools.reports import PoolShown
 
-NOBODY_PLANS = "no coordinator: too few nodes are reachable, or their pool configurations differ"
+NO_COORDINATOR = "no coordinator: too few nodes are reachable, or their pool configurations differ"
 
 
-def whole(client: AgentClient, report: StatusReport) -> WholeStatus:
+def fetch_full_status(client: AgentClient, report: StatusReport) -> WholeStatus:
     """Extend a status report with the managed pools and pending approvals, as far as they can be fetched."""
     return WholeStatus(
         **{name: getattr(report, name) for name in report.__struct_fields__},
-        instances=run_pools(client) if report.pools else [],
-        tasks=_tasks(client),
+        instances=fetch_managed_pools(client) if report.pools else [],
+        tasks=_fetch_approvals(client),
     )
 
 
-def run_pools(client: AgentClient) -> list[PoolShown]:
+def fetch_managed_pools(client: AgentClient) -> list[PoolShown]:
     """Fetch the managed pools, or return [] if the agent is too old or no pool coordinator responds."""
     try:
         return client.run_pools()
@@ -31,17 +31,17 @@ def run_pools(client: AgentClient) -> list[PoolShown]:
         return []
 
 
-def _tasks(client: AgentClient) -> list[TaskView]:
+def _fetch_approvals(client: AgentClient) -> list[TaskView]:
     try:
         return client.tasks().tasks
     except ApiError:
         return []
 
 
-def troubles(report: WholeStatus) -> Iterator[Row]:
+def pool_and_approval_warnings(report: WholeStatus) -> Iterator[Row]:
     """Yield a warning line for each pool problem, unreachable worker and pending approval."""
     for pool in report.instances:
-        yield from _of_pool(pool)
+        yield from _pool_warnings(pool)
     lost = {
         instance.node: None
         for pool in report.instances
@@ -56,7 +56,7 @@ def troubles(report: WholeStatus) -> Iterator[Row]:
             yield Row((Cell(f"{task.question} {hint}", "yellow"),))
 
 
-def of_balancers(client: AgentClient, report: StatusReport) -> Iterator[Row]:
+def balancer_warnings(client: AgentClient, report: StatusReport) -> Iterator[Row]:
     """Yield a warning line for each in-service load balancer pool that has backends down or none up."""
     active_kits = (
         resource.kit
@@ -78,7 +78,7 @@ def of_balancers(client: AgentClient, report: StatusReport) -> Iterator[Row]:
             yield Row((Cell(f"{view.pool}: {names} down. See `kage pools`.", "yellow"),))
 
 
-def _of_pool(pool: PoolShown) -> Iterator[Row]:
+def _pool_warnings(pool: PoolShown) -> Iterator[Row]:
     up = sum(instance.state == "up" for instance in pool.instances)
     if up < pool.least and not pool.stopped:
         text = f"{pool.name} is below its minimum size: {up} of {pool.least} required instances are up."
@@ -86,4 +86,4 @@ def _of_pool(pool: PoolShown) -> Iterator[Row]:
     if pool.halted:
         yield Row((Cell(f"{pool.name}: the rolling change {pool.rolling}", "yellow"),))
     if not pool.planned_by:
-        yield Row((Cell(f"{pool.name}: {NOBODY_PLANS}", "yellow"),))
+        yield Row((Cell(f"{pool.name}: {NO_COORDINATOR}", "yellow"),))

@@ -61,7 +61,7 @@ class Screen:
         self._out, self._width = out, width
 
     @classmethod
-    def of_stdout(cls) -> Screen:
+    def for_stdout(cls) -> Screen:
         """Create a screen for stdout, detecting whether it is a terminal.
 
         Colour is used on a terminal unless NO_COLOR is set (see no-color.org).
@@ -79,9 +79,9 @@ class Screen:
     def show(self, page: Page) -> None:
         """Render a page to the output stream and flush it."""
         if self.terminal:
-            self.console().print(drawing(page))
+            self.console().print(to_renderable(page))
         else:
-            self._out.write(plain(page))
+            self._out.write(render_plain(page))
         self._out.flush()
 
     def console(self) -> Console:
@@ -98,26 +98,26 @@ class Screen:
         )
 
 
-def plain(page: Page) -> str:
+def render_plain(page: Page) -> str:
     """Render a page as plain text, with newline-terminated lines and no trailing spaces."""
     lines: list[str] = []
     for part in page:
         if isinstance(part, Row):
             lines.append(" " * part.indent + "".join(cell.text for cell in part.cells))
         else:
-            lines += _aligned(part)
+            lines += _align_columns(part)
     return "".join(line.rstrip() + "\n" for line in lines)
 
 
-def drawing(page: Page) -> RenderableType:
+def to_renderable(page: Page) -> RenderableType:
     """Convert a page to a Rich renderable."""
     from rich.console import Group  # noqa: PLC0415
     from rich.padding import Padding  # noqa: PLC0415
 
-    return Group(*(Padding(_drawn(part), (0, 0, 0, part.indent)) for part in page))
+    return Group(*(Padding(_part_to_renderable(part), (0, 0, 0, part.indent)) for part in page))
 
 
-def _drawn(part: Grid | Row) -> RenderableType:
+def _part_to_renderable(part: Grid | Row) -> RenderableType:
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
 
@@ -131,7 +131,7 @@ def _drawn(part: Grid | Row) -> RenderableType:
     return table
 
 
-def _aligned(grid: Grid) -> Iterable[str]:
+def _align_columns(grid: Grid) -> Iterable[str]:
     columns = max(map(len, grid.rows), default=0)
     widths = [
         max((len(row[column].text) for row in grid.rows if column < len(row)), default=0)

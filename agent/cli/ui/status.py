@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
-from agent.api.analysis.lookup import failed, is_in_service
-from agent.api.analysis.verdict import reason, sentence, steps, whereabouts
+from agent.api.analysis.lookup import failed_resources, is_in_service
+from agent.api.analysis.verdict import reason_text, recommended_steps, verdict_headline, verdict_sentence
 from agent.api.reports import (
     HierarchyView,
     NodeView,
@@ -18,16 +18,16 @@ from agent.api.reports import (
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row
-from agent.cli.ui.units import progress
+from agent.cli.ui.units import format_resync_progress
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
 
 STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"}
 # Styles by the tone of a hierarchy's verdict; other tones are yellow.
-TONES = {"ok": "green", "down": "bold red"}
-UNSURE = "magenta"
+TONE_STYLES = {"ok": "green", "down": "bold red"}
+UNKNOWN_STYLE = "magenta"
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
-DOING = {
+ACTION_LABELS = {
     "restore": "restoring…",
     "remove": "removing…",
     "force-remove": "forced removal…",
@@ -40,21 +40,24 @@ def status_page(
     *,
     terminal: bool,
     mirrors: Sequence[MirrorReport] = (),
-    troubles: Sequence[Row] = (),
+    extra_warnings: Sequence[Row] = (),
 ) -> Page:
     """Render the output of `kage status`.
 
     `extra_warnings` are lines about pools and pending approvals, which are shown below the hierarchy
     summaries.
     """
-    page: list[Grid | Row] = [*_refused(report)]
-    if summary := [*map(_verdict, report.hierarchies), *troubles]:
+    page: list[Grid | Row] = [*_rejection_rows(report)]
+    if summary := [*map(_verdict, report.hierarchies), *extra_warnings]:
         page += [*summary, Row()]
-    page += [_header(report), *_warnings(report), Row(), _comm(report, terminal=terminal)]
+    page += [_header(report), *_warnings(report), Row(), _comm_table(report, terminal=terminal)]
     for hierarchy in report.hierarchies:
         page += [Row(), _headline(hierarchy), _tree(hierarchy, terminal=terminal)]
-        page += [Row((cell,), indent=2) for cell in remarks(hierarchy, mirrors)]
-        page += [Row((Cell(step, "yellow"),), indent=2) for step in steps(hierarchy, report.node, language())]
+        page += [Row((cell,), indent=2) for cell in resource_remarks(hierarchy, mirrors)]
+        page += [
+            Row((Cell(step, "yellow"),), indent=2)
+            for step in recommended_steps(hierarchy, report.node, language())
+        ]
     if not report.hierarchies:
         page += [Row(), Row((Cell("No hierarchies are configured.", "dim"),))]
     if report.workers:
@@ -65,54 +68,54 @@ def status_page(
 
 def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShown] = ()) -> Page:
     """Render the output of `kage nodes`: nodes, roles, comm paths and heartbeat counters."""
-    nodes = [_title("NODE", "COMM", "STATUS", "VERSION", "CONFIG", "KEYS")]
+    nodes = [_header_row("NODE", "COMM", "STATUS", "VERSION", "CONFIG", "KEYS")]
     active_keys = {node.keys[0] for node in report.nodes if node.keys}
     for node in report.nodes:
         same_config = node.config_digest in {"", report.config_digest}
         nodes.append(
             (
                 _with_icon(node.name, node.comm, terminal=terminal),
-                Cell(node.comm, ICONS.get(node.comm, ("", UNSURE))[1]),
-                Cell(_standing_word(node) + (", witness" if node.witness else "")),
+                Cell(node.comm, ICONS.get(node.comm, ("", UNKNOWN_STYLE))[1]),
+                Cell(_peer_status_label(node) + (", witness" if node.witness else "")),
                 Cell(node.version or "-"),
                 Cell(node.config_digest or "-", "" if same_config else "yellow"),
                 Cell(", ".join(node.keys) or "-", "yellow" if len(active_keys) > 1 else ""),
             )
         )
-    paths = [_title("TO", "PATH", "STATE", "RTT", "LOSS", "PRIORITY", "LOCAL", "REMOTE")]
+    paths = [_header_row("TO", "PATH", "STATE", "RTT", "LOSS", "PRIORITY", "LOCAL", "REMOTE")]
     for node in report.nodes:
         for path in node.paths:
             priority = Cell(str(path.priority))
             endpoints = Cell(path.local), Cell(path.remote)
-            paths.append((Cell(node.name), *_path(path, terminal=terminal), priority, *endpoints))
-    tables = Grid(nodes), Row(), roles(report, pools), Row(), Grid(paths), Row()
-    return [*tables, Row((Cell(_counted(report), "dim"),))]
+            paths.append((Cell(node.name), *_path_cells(path, terminal=terminal), priority, *endpoints))
+    tables = Grid(nodes), Row(), roles_table(report, pools), Row(), Grid(paths), Row()
+    return [*tables, Row((Cell(_heartbeat_summary(report), "dim"),))]
 
 
-def failure(hierarchy: HierarchyView) -> str:
+def describe_failure(hierarchy: HierarchyView) -> str:
     """Describe the first resource that has failed on the hierarchy's owner and is not being recovered.
 
     Return "" if there is no such resource.
     """
-    for tag in failed(hierarchy):
+    for tag in failed_resources(hierarchy):
         state = next(resource for resource in hierarchy.resources if resource.tag == tag).nodes[
             hierarchy.owner or ""
         ]
-        return f"{reason('failed-there', tags=tag, node=hierarchy.owner or '')}: {state.why or '?'}"
+        return f"{reason_text('failed-there', tags=tag, node=hierarchy.owner or '')}: {state.why or '?'}"
     return ""
 
 
-def doing(hierarchy: HierarchyView) -> str:
+def describe_actions(hierarchy: HierarchyView) -> str:
     """Describe the running resource actions, such as "db-02: restoring… cyde_5_0", or return ""."""
     return ", ".join(
-        f"{node}: {DOING[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
+        f"{node}: {ACTION_LABELS[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
         for resource in reversed(hierarchy.resources)
         for node, state in resource.nodes.items()
-        if state.action in DOING
+        if state.action in ACTION_LABELS
     )
 
 
-def goes_on(hierarchy: HierarchyView) -> bool:
+def is_making_progress(hierarchy: HierarchyView) -> bool:
     """Return whether a resource action is running in a hierarchy.
 
     The retry of a failed action counts only if it reports progress.
@@ -121,7 +124,7 @@ def goes_on(hierarchy: HierarchyView) -> bool:
         state
         for resource in hierarchy.resources
         for state in resource.nodes.values()
-        if state.action in DOING
+        if state.action in ACTION_LABELS
     ]
     return any(state.progress or not state.why for state in running)
 
@@ -135,7 +138,7 @@ def _header(report: StatusReport) -> Row:
     return Row((Cell(report.cluster, "bold"), Cell(f"  {facts}")))
 
 
-def _refused(report: StatusReport) -> list[Row]:
+def _rejection_rows(report: StatusReport) -> list[Row]:
     """Render the banner that tells the operator that the configuration file or key file was rejected."""
     lines = list[Row]()
     for rejection, still_active in (
@@ -154,11 +157,11 @@ def _warnings(report: StatusReport) -> list[Row]:
     return [Row((Cell(f"warning: {text}", "yellow"),)) for text in report.warnings]
 
 
-def _comm(report: StatusReport, *, terminal: bool) -> Grid:
-    rows = [_title("NODE", "COMM", "PATH", "STATE", "RTT", "LOSS")]
+def _comm_table(report: StatusReport, *, terminal: bool) -> Grid:
+    rows = [_header_row("NODE", "COMM", "PATH", "STATE", "RTT", "LOSS")]
     for node in report.nodes:
-        node_cells = (_with_icon(node.name, node.comm, terminal=terminal), _standing(node))
-        paths = [_path(path, terminal=terminal) for path in node.paths] or [()]
+        node_cells = (_with_icon(node.name, node.comm, terminal=terminal), _comm_cell(node))
+        paths = [_path_cells(path, terminal=terminal) for path in node.paths] or [()]
         rows += [
             (*node_cells, *path) if not index else (Cell(""), Cell(""), *path)
             for index, path in enumerate(paths)
@@ -166,23 +169,23 @@ def _comm(report: StatusReport, *, terminal: bool) -> Grid:
     return Grid(rows)
 
 
-def _standing(node: NodeView) -> Cell:
+def _comm_cell(node: NodeView) -> Cell:
     """Render a node's COMM cell: its comm state, followed by its peer status unless that is "alive"."""
-    style = ICONS.get(node.comm, ("", UNSURE))[1]
+    style = ICONS.get(node.comm, ("", UNKNOWN_STYLE))[1]
     flags = (", witness" if node.witness else "") + (", in maintenance" if node.maintenance else "")
     if node.standing == "self" and node.comm == "up":
         return Cell("this node" + flags, "yellow" if node.maintenance else "")
-    extra = "" if node.standing == "alive" else f", {_standing_word(node)}"
+    extra = "" if node.standing == "alive" else f", {_peer_status_label(node)}"
     return Cell(node.comm + extra + flags, style)
 
 
-def _standing_word(node: NodeView) -> str:
+def _peer_status_label(node: NodeView) -> str:
     standing = node.standing
     return "this node" if standing == "self" else texts().page.get(f"standing-{standing}", standing)
 
 
-def _path(path: PathView, *, terminal: bool) -> tuple[Cell, ...]:
-    style = ICONS.get(path.state, ("", UNSURE))[1]
+def _path_cells(path: PathView, *, terminal: bool) -> tuple[Cell, ...]:
+    style = ICONS.get(path.state, ("", UNKNOWN_STYLE))[1]
     rtt = "-" if path.rtt_ms is None else f"{path.rtt_ms:.1f} ms"
     loss = "-" if path.loss_percent is None else f"{path.loss_percent:.0f} %"
     state = _with_icon(path.state, path.state, terminal=terminal)
@@ -195,36 +198,38 @@ def _path(path: PathView, *, terminal: bool) -> tuple[Cell, ...]:
 
 
 def _with_icon(text: str, state: str, *, terminal: bool) -> Cell:
-    icon, style = ICONS.get(state, ("?", UNSURE))
+    icon, style = ICONS.get(state, ("?", UNKNOWN_STYLE))
     return Cell(f"{icon} {text}" if terminal else text, style if terminal else "")
 
 
 def _verdict(hierarchy: HierarchyView) -> Row:
-    return Row((Cell(sentence(hierarchy, language()), _style(hierarchy)),))
+    return Row((Cell(verdict_sentence(hierarchy, language()), _style(hierarchy)),))
 
 
 def _headline(hierarchy: HierarchyView) -> Row:
-    location = Cell(f"  {whereabouts(hierarchy, language())}", _style(hierarchy))
+    location = Cell(f"  {verdict_headline(hierarchy, language())}", _style(hierarchy))
     details = f"  switchback {hierarchy.switchback}, term {hierarchy.term}"
     return Row((Cell(hierarchy.name, "bold"), location, Cell(details, "dim")))
 
 
 def _style(hierarchy: HierarchyView) -> str:
-    return TONES.get(hierarchy.verdict.tone if hierarchy.verdict else "", "yellow")
+    return TONE_STYLES.get(hierarchy.verdict.tone if hierarchy.verdict else "", "yellow")
 
 
 def _tree(hierarchy: HierarchyView, *, terminal: bool) -> Grid:
-    rows = [_title("RESOURCE", *(f"{name} ({state.priority})" for name, state in hierarchy.nodes.items()))]
-    for branch, resource, is_repeat in walk(hierarchy, terminal=terminal):
+    rows = [
+        _header_row("RESOURCE", *(f"{name} ({state.priority})" for name, state in hierarchy.nodes.items()))
+    ]
+    for branch, resource, is_repeat in walk_tree(hierarchy, terminal=terminal):
         if is_repeat:
             rows.append((Cell(f"{branch}{resource.tag} (above)", "dim"),))
             continue
-        states = (_state(resource.nodes.get(name)) for name in hierarchy.nodes)
+        states = (_state_cell(resource.nodes.get(name)) for name in hierarchy.nodes)
         rows.append((Cell(branch + resource.tag), *states))
     return Grid(rows, indent=2)
 
 
-def walk(hierarchy: HierarchyView, *, terminal: bool) -> Iterator[tuple[str, ResourceView, bool]]:
+def walk_tree(hierarchy: HierarchyView, *, terminal: bool) -> Iterator[tuple[str, ResourceView, bool]]:
     """Traverse a hierarchy's dependency tree depth-first, yielding (line prefix, resource, is_repeat).
 
     A resource comes before its dependencies. A resource that several others depend on is expanded only the
@@ -249,25 +254,27 @@ def walk(hierarchy: HierarchyView, *, terminal: bool) -> Iterator[tuple[str, Res
             stack.append((child, child_prefix + elbow, child_prefix + stem))
 
 
-def _state(on: ResourceOnNode | None) -> Cell:
-    if on is None:
+def _state_cell(resource: ResourceOnNode | None) -> Cell:
+    if resource is None:
         return Cell("-", "dim")
-    action = f" {DOING[on.action]}" if on.action in DOING else ""
-    return Cell(on.state + action, "cyan" if action else STATE_STYLES.get(on.state, UNSURE))
+    action = f" {ACTION_LABELS[resource.action]}" if resource.action in ACTION_LABELS else ""
+    return Cell(
+        resource.state + action, "cyan" if action else STATE_STYLES.get(resource.state, UNKNOWN_STYLE)
+    )
 
 
-def _counted(report: StatusReport) -> str:
+def _heartbeat_summary(report: StatusReport) -> str:
     counters = report.counters
     dropped = ", ".join(f"{count} {reason}" for reason, count in sorted(counters.dropped.items()) if count)
     sent, received = counters.heartbeats_sent, counters.heartbeats_heard
     return f"Heartbeats: {sent} sent, {received} received; dropped: {dropped or 'none'}"
 
 
-def _title(*names: str) -> tuple[Cell, ...]:
+def _header_row(*names: str) -> tuple[Cell, ...]:
     return tuple(Cell(name, "dim") for name in names)
 
 
-def remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
+def resource_remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
     """Yield the progress, error and resync lines shown below a hierarchy's resource tree, if there are any.
 
     `mirrors` supplies the resync progress. It is empty if the caller did not fetch the mirror reports.
@@ -280,11 +287,11 @@ def remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterat
                 yield Cell(
                     f"{resource.tag} on {name}: {state.why}", "red" if state.state == "OSF" else "yellow"
                 )
-    if lacks_copies(hierarchy):
-        yield from _copying(hierarchy, mirrors)
+    if has_stale_replica(hierarchy):
+        yield from _resync_progress(hierarchy, mirrors)
 
 
-def lacks_copies(hierarchy: HierarchyView) -> bool:
+def has_stale_replica(hierarchy: HierarchyView) -> bool:
     """Return whether a mirrored hierarchy is in service while some node's replica is out of sync."""
     return (
         bool(hierarchy.in_sync)
@@ -293,27 +300,27 @@ def lacks_copies(hierarchy: HierarchyView) -> bool:
     )
 
 
-def _copying(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
+def _resync_progress(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
     tags = {resource.tag for resource in hierarchy.resources if resource.replicated}
     for mirror in mirrors:
         legs = (mirror.leg(node) for node in hierarchy.nodes if mirror.tag in tags)
         for leg in legs:
-            if leg is not None and (text := progress(leg)):
+            if leg is not None and (text := format_resync_progress(leg)):
                 yield Cell(f"{mirror.tag} on {leg.node}: {text}", "cyan")
 
 
-def roles(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
+def roles_table(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
     """Render the table of node roles in `kage nodes`, listing the voting nodes first and then the workers."""
     rows = [(Cell("NODE", "dim"), Cell("ROLE", "dim"))]
     for node in report.nodes:
-        cells = [*_of_voter(node, report.hierarchies, pools)] or [Cell("voter")]
+        cells = [*_voter_roles(node, report.hierarchies, pools)] or [Cell("voter")]
         rows += [(Cell("" if index else node.name), cell) for index, cell in enumerate(cells)]
     for name in dict.fromkeys(instance.node for pool in pools for instance in pool.instances):
-        rows.append((Cell(name), _of_worker(name, pools)))
+        rows.append((Cell(name), _worker_role(name, pools)))
     return Grid(rows)
 
 
-def _of_voter(
+def _voter_roles(
     node: NodeView, hierarchies: Sequence[HierarchyView], pools: Sequence[PoolShown]
 ) -> Iterator[Cell]:
     for hierarchy in hierarchies:
@@ -330,7 +337,7 @@ def _of_voter(
         yield Cell("witness")
 
 
-def _of_worker(name: str, pools: Sequence[PoolShown]) -> Cell:
+def _worker_role(name: str, pools: Sequence[PoolShown]) -> Cell:
     by_pool = {pool.name: instance for pool in pools for instance in pool.instances if instance.node == name}
     if any(instance.state == "lost" for instance in by_pool.values()):
         return Cell("worker: unreachable", "bold red")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cli import exits
-from agent.system.text import escaped, one_line, plain
+from agent.system.text import escape_json, one_line, sanitize
 
 if TYPE_CHECKING:
     from agent.api.reports import AnswerReport
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 SPINNER = "|/-\\"
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Print `text` and a newline to stdout, with unprintable characters replaced, and flush."""
-    sys.stdout.write(plain(text) + "\n")
+    sys.stdout.write(sanitize(text) + "\n")
     sys.stdout.flush()
 
 
 def print_json(report: object) -> None:
     """Print a report to stdout as indented JSON."""
-    sys.stdout.write(escaped(msgspec.json.format(msgspec.json.encode(report), indent=2).decode()) + "\n")
+    sys.stdout.write(escape_json(msgspec.json.format(msgspec.json.encode(report), indent=2).decode()) + "\n")
 
 
 def print_text(text: str, *, json: bool) -> int:
@@ -39,27 +39,29 @@ def print_text(text: str, *, json: bool) -> int:
 
 def print_json_line(report: object) -> None:
     """Print a report to stdout as a single line of JSON, and flush."""
-    sys.stdout.write(escaped(msgspec.json.encode(report).decode()) + "\n")
+    sys.stdout.write(escape_json(msgspec.json.encode(report).decode()) + "\n")
     sys.stdout.flush()
 
 
-def complain(text: str, hint: str = "") -> None:
+def print_error(text: str, hint: str = "") -> None:
     """Print an error or a warning to stderr, followed by the suggested next step `hint` if there is one."""
-    sys.stderr.write(f"kage: {plain(text)}\n" + (f"  hint: {plain(hint)}\n" if hint else ""))
+    sys.stderr.write(f"kage: {sanitize(text)}\n" + (f"  hint: {sanitize(hint)}\n" if hint else ""))
 
 
-def tell_answer(answer: AnswerReport, hint: str, *, json: bool, refused: str = "refused: ") -> int:
+def print_response(
+    response: AnswerReport, hint: str, *, json: bool, refusal_prefix: str = "refused: "
+) -> int:
     """Print the agent's response to a command and return the exit code.
 
     A refusal is printed to stderr, with `refusal_prefix` before it and `hint` as the next step.
     """
     if json:
-        print_json(answer)
-    elif answer.accepted:
-        say(answer.text)
+        print_json(response)
+    elif response.accepted:
+        print_line(response.text)
     else:
-        complain(f"{refused}{answer.text}", hint)
-    return exits.OK if answer.accepted else exits.REFUSED
+        print_error(f"{refusal_prefix}{response.text}", hint)
+    return exits.OK if response.accepted else exits.REFUSED
 
 
 class ProgressLine:
@@ -69,17 +71,17 @@ class ProgressLine:
     `interrupt_hint` is printed to tell the user how to follow the operation, which the agents continue.
     """
 
-    def __init__(self, *, wanted: bool, without_us: str = "") -> None:
-        self._shown, self._without_us = wanted and sys.stderr.isatty(), without_us
-        self._since = time.monotonic()
-        self._turns = 0
+    def __init__(self, *, enabled: bool, interrupt_hint: str = "") -> None:
+        self._visible, self._interrupt_hint = enabled and sys.stderr.isatty(), interrupt_hint
+        self._started_at = time.monotonic()
+        self._frame = 0
 
-    def tell(self, text: str) -> None:
+    def update(self, text: str) -> None:
         """Replace the status text on the progress line and advance the spinner."""
-        if self._shown:
-            self._turns += 1
-            elapsed_s = time.monotonic() - self._since
-            line = f"{SPINNER[self._turns % len(SPINNER)]} {elapsed_s:5.1f} s  {one_line(text)}"
+        if self._visible:
+            self._frame += 1
+            elapsed_s = time.monotonic() - self._started_at
+            line = f"{SPINNER[self._frame % len(SPINNER)]} {elapsed_s:5.1f} s  {one_line(text)}"
             sys.stderr.write(f"\r\x1b[K{line[:79]}")
             sys.stderr.flush()
 
@@ -87,15 +89,15 @@ class ProgressLine:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if self._shown:
+        if self._visible:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
-        if kind is KeyboardInterrupt and self._without_us:
-            complain("stopped waiting; the operation continues on the cluster", self._without_us)
+        if kind is KeyboardInterrupt and self._interrupt_hint:
+            print_error("stopped waiting; the operation continues on the cluster", self._interrupt_hint)
 
 
-def is_typed(word: str, warning: str) -> bool:
+def confirm_by_typing(expected: str, warning: str) -> bool:
     """Print `warning` to stderr, prompt for confirmation, and return whether the user typed `expected`."""
-    sys.stderr.write(f"{plain(warning)}\nType {word} to continue: ")
+    sys.stderr.write(f"{sanitize(warning)}\nType {expected} to continue: ")
     sys.stderr.flush()
-    return sys.stdin.readline().strip() == word
+    return sys.stdin.readline().strip() == expected

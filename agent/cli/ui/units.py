@@ -28,7 +28,7 @@ def parse_rate(text: str) -> int:
     return round(float(match[1]) * _UNITS[unit])
 
 
-def show_bytes(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a byte count in binary units with about three digits, such as "812 B" or "5.7 GiB"."""
     size, unit = float(count), "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
@@ -38,7 +38,7 @@ def show_bytes(count: float) -> str:
     return f"{size:.0f} {unit}" if unit == "B" or size >= 100 else f"{size:.1f} {unit}"
 
 
-def show_seconds(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Format a duration approximately, in a single unit, such as "0.8 s", "62 s", "8 min" or "3 h"."""
     if seconds < 10:
         return f"{seconds:.1f} s"
@@ -47,7 +47,7 @@ def show_seconds(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.0f} h"
 
 
-def progress(leg: LegDetails) -> str:
+def format_resync_progress(leg: LegDetails) -> str:
     """Describe the progress of a mirror target's resync, or return "" if no resync is running.
 
     Example: "43 % copied, 57.3 GiB left at 118 MiB/s, 8 min remaining".
@@ -56,8 +56,8 @@ def progress(leg: LegDetails) -> str:
         return ""
     parts = [f"{leg.percent:.0f} % copied" if leg.percent is not None else "resync in progress"]
     if leg.bytes_left is not None:
-        rate = f" at {show_bytes(leg.rate_bytes_per_s)}/s" if leg.rate_bytes_per_s is not None else ""
-        parts.append(f"{show_bytes(leg.bytes_left)} left{rate}")
+        rate = f" at {format_bytes(leg.rate_bytes_per_s)}/s" if leg.rate_bytes_per_s is not None else ""
+        parts.append(f"{format_bytes(leg.bytes_left)} left{rate}")
     if leg.seconds_left is not None:
-        parts.append(f"{show_seconds(leg.seconds_left)} remaining")
+        parts.append(f"{format_seconds(leg.seconds_left)} remaining")
     return ", ".join(parts)

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from agent.config.model import Address, PathAddresses
 from agent.config.tables import ClusterTable, Name, PathTable
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, read_one, refuse_unknown, subtables
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import NodeId, PathId
 
@@ -22,16 +22,16 @@ class PathDraft:
     priority: int | None
     addresses: Mapping[str, Address | None]  # None marks an address that is present but invalid.
 
-    def where(self, *keys: str) -> Where:
+    def where(self, *keys: str) -> KeyPath:
         """Return the key path of `keys` within the table of this comm path."""
         return ("comm_path", self.name, *keys)
 
 
-def check_named(key: str, given: Sequence[str], nodes: Sequence[NodeId], problems: Problems) -> None:
+def check_node_list(key: str, listed: Sequence[str], nodes: Sequence[NodeId], problems: Problems) -> None:
     """Report the entries of the node list `cluster.KEY` that are duplicates or are not in any comm path."""
-    for position, node in enumerate(given):
+    for position, node in enumerate(listed):
         where = ("cluster", key, position)
-        if node in given[:position]:
+        if node in listed[:position]:
             problems.add(where, f"{show(node)} is listed more than once")
         elif nodes and node not in nodes:
             hint = did_you_mean(node, nodes) or f"; the comm paths define these nodes: {', '.join(nodes)}"
@@ -86,7 +86,7 @@ def notes(paths: tuple[PathAddresses, ...]) -> Iterator[str]:
         )
 
 
-def loopbacks(drafts: list[PathDraft]) -> Iterator[tuple[Where, str]]:
+def loopback_errors(drafts: list[PathDraft]) -> Iterator[tuple[KeyPath, str]]:
     """Yield the key path and error message for each loopback address that a peer cannot reach.
 
     A comm path with only loopback addresses is valid, because all agents may run on one host.
@@ -101,7 +101,7 @@ def loopbacks(drafts: list[PathDraft]) -> Iterator[tuple[Where, str]]:
 
 
 def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
-    where: Where = ("comm_path", name)
+    where: KeyPath = ("comm_path", name)
     convert(Name, name, where, problems)
     known = parameters_of(PathTable)
     settings = read_known(PathTable, table, lambda key: (*where, key), problems)
@@ -110,9 +110,9 @@ def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
         if node in known:
             continue
         if not isinstance(value, str) and did_you_mean(node, known):
-            refuse_unknown([node], known, where, problems)
+            reject_unknown([node], known, where, problems)
             continue
-        if isinstance(value, dict) and (dotted := _dotted(node, value)) is not None:
+        if isinstance(value, dict) and (dotted := _unquoted_dotted_name(node, value)) is not None:
             problems.add(
                 (*where, node),
                 f'a node name that contains dots must be quoted, as in "{dotted[0]}" = "{dotted[1]}"',
@@ -124,11 +124,11 @@ def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
             problems.add((*where, node), f"expected the unicast address of the node, but got {show(value)}")
             address = None
         addresses[node] = address
-    priority = read_one(PathTable, "priority", table, where=where, problems=problems)
+    priority = read_key(PathTable, "priority", table, where=where, problems=problems)
     return PathDraft(name, settings, priority, addresses)
 
 
-def _dotted(name: str, value: Table) -> tuple[str, str] | None:
+def _unquoted_dotted_name(name: str, value: Table) -> tuple[str, str] | None:
     """Recover the node name and address from an unquoted dotted key such as `a.b.c = "10.0.3.4"`.
 
     TOML parses such a key as nested tables. Return None if `value` does not have that shape.

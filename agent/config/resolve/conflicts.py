@@ -12,13 +12,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from agent.config.errors import Clash
 from agent.config.resolve.comm_paths import PathDraft
 from agent.config.resolve.hierarchies import HierarchyDraft
-from agent.config.toml.positions import Where, show_key
+from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.values import Problems
 from agent.core.ids import NodeId
 from agent.core.model import Thing
 from recovery_kits.contract import address_in_vpc, address_on_node
 
-_Held = tuple[Thing, NodeId | None]  # A managed object and its node, or None if it is cluster-wide.
+_Claim = tuple[Thing, NodeId | None]  # A managed object and its node, or None if it is cluster-wide.
 
 
 def clash_text(clash: Clash, problems: Problems) -> str:
@@ -37,7 +37,7 @@ def clash_text(clash: Clash, problems: Problems) -> str:
 
 def find_clashes(paths: Iterable[PathDraft], hierarchies: Sequence[HierarchyDraft]) -> Iterator[Clash]:
     """Yield a conflict whenever a resource manages an object of a comm path or of an earlier resource."""
-    holders = dict[_Held, Where]()
+    holders = dict[_Claim, KeyPath]()
     for path in paths:
         for node, address in path.addresses.items():
             if address is not None:

@@ -11,8 +11,8 @@ from agent.config.model import ResourceSetup
 from agent.config.resolve.pool_references import Pools, read_pools
 from agent.config.resolve.resources import Kits, ResourceDraft, read_resource
 from agent.config.tables import HierarchyTable, Name
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, read_one, refuse_unknown, subtables
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Resource
@@ -39,20 +39,20 @@ def read_hierarchies(
     kits: Kits,
     problems: Problems,
     workers: Collection[NodeId] = (),
-    placed: Collection[str] = (),
+    managed_pools: Collection[str] = (),
 ) -> list[HierarchyDraft]:
     """Read every [hierarchy.NAME] table, and validate the hierarchies individually and against each other.
 
     `managed_pools` lists the names of the pools whose instances the cluster runs on workers.
     """
     tables = subtables(document, "hierarchy", "NAME", where=(), problems=problems)
-    pools = read_pools(document, problems, placed)
+    pools = read_pools(document, problems, managed_pools)
     drafts = [
         _read_hierarchy(name, table, nodes, workers, kits=kits, pools=pools, problems=problems)
         for name, table in tables.items()
     ]
     for draft in drafts:
-        _check_who_runs(draft, witnesses, workers, problems)
+        _check_node_roles(draft, witnesses, workers, problems)
     check_resources(drafts, problems)
     return drafts
 
@@ -76,10 +76,10 @@ def check_resources(drafts: Sequence[HierarchyDraft], problems: Problems, only: 
     for draft in drafts:
         if any(member.where[0] == only for member in draft.resources.values()):
             _check_dependencies(draft, owners, problems)
-            _check_circles(draft, problems)
+            _check_cycles(draft, problems)
 
 
-def in_order(draft: HierarchyDraft) -> tuple[Resource, ...]:
+def sorted_resources(draft: HierarchyDraft) -> tuple[Resource, ...]:
     """Build the core's resources of a valid hierarchy, sorted so that dependencies come first."""
     order = _sorter(draft.resources.values()).static_order()
     return tuple(draft.resources[tag].resource() for tag in order)
@@ -90,7 +90,7 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
     assert draft.settings is not None, draft.name
     return Hierarchy(
         name=HierarchyId(draft.name),
-        resources=in_order(draft),
+        resources=sorted_resources(draft),
         nodes=tuple(NodeId(node) for node in draft.settings.nodes),
         switchback=draft.settings.switchback,
         switchback_after_ms=draft.settings.switchback_after_ms,
@@ -105,7 +105,7 @@ def finish_setups(drafts: Iterable[HierarchyDraft]) -> dict[Tag, ResourceSetup]:
     return {Tag(tag): resource.setup() for draft in drafts for tag, resource in draft.resources.items()}
 
 
-def compared(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
+def files_to_compare(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
     """Return the files that `kage ready` compares between nodes, for each hierarchy that sets `compare`."""
     return {
         HierarchyId(draft.name): draft.settings.compare
@@ -133,11 +133,11 @@ def _read_hierarchy(
     pools: Pools,
     problems: Problems,
 ) -> HierarchyDraft:
-    where: Where = ("hierarchy", name)
+    where: KeyPath = ("hierarchy", name)
     convert(Name, name, where, problems)
-    refuse_unknown(table, [*parameters_of(HierarchyTable), "resource"], where, problems)
+    reject_unknown(table, [*parameters_of(HierarchyTable), "resource"], where, problems)
     settings = read_known(HierarchyTable, table, lambda key: (*where, key), problems)
-    own_nodes = read_one(HierarchyTable, "nodes", table, where=where, problems=problems) or tuple(nodes)
+    own_nodes = read_key(HierarchyTable, "nodes", table, where=where, problems=problems) or tuple(nodes)
     _check_nodes(own_nodes, [*nodes, *workers], (*where, "nodes"), problems)
     resources = subtables(table, "resource", "TAG", where=where, problems=problems)
     if "resource" not in table:
@@ -165,7 +165,7 @@ def _read_hierarchy(
     )
 
 
-def _check_nodes(own_nodes: tuple[str, ...], nodes: list[NodeId], where: Where, problems: Problems) -> None:
+def _check_nodes(own_nodes: tuple[str, ...], nodes: list[NodeId], where: KeyPath, problems: Problems) -> None:
     for position, node in enumerate(own_nodes):
         if node in own_nodes[:position]:
             problems.add((*where, position), f"{show(node)} is listed more than once")
@@ -174,7 +174,7 @@ def _check_nodes(own_nodes: tuple[str, ...], nodes: list[NodeId], where: Where, 
             problems.add((*where, position), f"unknown node {show(node)}{hint}")
 
 
-def _check_who_runs(
+def _check_node_roles(
     draft: HierarchyDraft, witnesses: Collection[str], workers: Collection[str], problems: Problems
 ) -> None:
     for position, node in enumerate(draft.settings.nodes if draft.settings else ()):
@@ -192,7 +192,7 @@ def _check_who_runs(
             )
 
 
-def _check_dependencies(draft: HierarchyDraft, homes: Mapping[str, str], problems: Problems) -> None:
+def _check_dependencies(draft: HierarchyDraft, owners: Mapping[str, str], problems: Problems) -> None:
     for tag, resource in draft.resources.items():
         for position, child in enumerate(resource.depends_on):
             where = (*resource.where, "depends_on", position)
@@ -202,25 +202,25 @@ def _check_dependencies(draft: HierarchyDraft, homes: Mapping[str, str], problem
                 problems.add(where, f"the resource {show(tag)} cannot depend on itself")
             elif child in draft.resources:
                 continue
-            elif child in homes:
+            elif child in owners:
                 problems.add(
                     where,
-                    f"cannot depend on {show(child)}, which belongs to hierarchy {show(homes[child])}. Each "
+                    f"cannot depend on {show(child)}, which belongs to hierarchy {show(owners[child])}. Each "
                     "hierarchy fails over as a unit, so put both resources in the same hierarchy.",
                 )
             else:
-                hint = "" if problems.are_many else did_you_mean(child, draft.resources)
+                hint = "" if problems.has_many else did_you_mean(child, draft.resources)
                 problems.add(where, f"this hierarchy has no resource with the tag {show(child)}{hint}")
 
 
-def _check_circles(draft: HierarchyDraft, problems: Problems) -> None:
+def _check_cycles(draft: HierarchyDraft, problems: Problems) -> None:
     """Report the dependency cycles of a hierarchy, removing each cycle's resources before the next search."""
     remaining = dict(draft.resources)
     while True:
         try:
             _sorter(remaining.values()).prepare()
         except graphlib.CycleError as error:
-            cycle = _from_first(list(reversed(error.args[1]))[:-1], list(remaining))
+            cycle = _rotate_cycle(list(reversed(error.args[1]))[:-1], list(remaining))
             problems.add(
                 (*remaining[cycle[0]].where, "depends_on"),
                 f"the dependencies form a cycle: {' -> '.join([*cycle, cycle[0]])}. Remove one of these "
@@ -232,10 +232,10 @@ def _check_circles(draft: HierarchyDraft, problems: Problems) -> None:
             return
 
 
-def _from_first(circle: list[str], order: list[str]) -> list[str]:
+def _rotate_cycle(cycle: list[str], order: list[str]) -> list[str]:
     """Rotate a dependency cycle so that it starts with the tag that comes first in `order`."""
-    start = min(range(len(circle)), key=lambda i: order.index(circle[i]))
-    return circle[start:] + circle[:start]
+    start = min(range(len(cycle)), key=lambda i: order.index(cycle[i]))
+    return cycle[start:] + cycle[:start]
 
 
 def _sorter(resources: Iterable[ResourceDraft]) -> graphlib.TopologicalSorter[str]:

@@ -14,15 +14,15 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.resolve.comm_paths import PathDraft
-from agent.config.resolve.hierarchies import HierarchyDraft, check_resources, in_order
-from agent.config.resolve.pool_references import is_run_here
+from agent.config.resolve.hierarchies import HierarchyDraft, check_resources, sorted_resources
+from agent.config.resolve.pool_references import is_managed
 from agent.config.resolve.resources import Kits, read_resource
 from agent.config.resolve.start_order import check_names
 from agent.config.schema.balancer_pools import PoolTable
 from agent.config.tables import DAY_MS, Port
 from agent.config.toml.host_port import HostPort
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, read_one, refuse_unknown, subtables
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, did_you_mean, show
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
@@ -109,7 +109,7 @@ class InstancesTable:
 
 
 KEYS = (*parameters_of(InstancesTable), "resource")
-_FOR_BALANCERS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, "members", "members_by"})
+_BALANCER_KEYS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, "members", "members_by"})
 
 
 @dataclass(frozen=True)
@@ -129,7 +129,7 @@ class PoolDraft:
         settings = self.settings
         assert settings is not None, self.instance.name
         nodes = tuple(NodeId(node) for node in settings.nodes)
-        resources, drafts = in_order(self.instance), self.instance.resources
+        resources, drafts = sorted_resources(self.instance), self.instance.resources
         return PoolSpec(
             hierarchy=Hierarchy(
                 name=HierarchyId(self.instance.name),
@@ -149,7 +149,7 @@ class PoolDraft:
         )
 
 
-def read_instances(
+def read_managed_pools(
     document: Table,
     workers: Sequence[NodeId],
     hierarchies: Sequence[HierarchyDraft],
@@ -158,30 +158,32 @@ def read_instances(
     problems: Problems,
 ) -> list[PoolDraft]:
     """Read and validate every managed pool, including its conflicts with hierarchies and with other pools."""
-    tables = run_here(document)
-    drafts = [_read(name, table, workers, kits=kits, problems=problems) for name, table in tables.items()]
+    tables = managed_pool_tables(document)
+    drafts = [
+        _read_pool(name, table, workers, kits=kits, problems=problems) for name, table in tables.items()
+    ]
     names = [hierarchy.name for hierarchy in hierarchies]
     for draft in drafts:
         name = draft.instance.name
         if name in names:
             problems.add(("pool", name), "a hierarchy already has this name. Give the pool a different name.")
-        after_names = read_one(InstancesTable, "after", tables[name], where=("pool", name), problems=problems)
+        after_names = read_key(InstancesTable, "after", tables[name], where=("pool", name), problems=problems)
         check_names(after_names or (), names, ("pool", name, "after"), problems)
     check_resources([*hierarchies, *(pool.instance for pool in drafts)], problems, only="pool")
     for draft in drafts:
-        _refuse_single_things(draft.instance, problems)
-    _refuse_same_ports(drafts, problems)
+        _check_cluster_wide_objects(draft.instance, problems)
+    _check_port_conflicts(drafts, problems)
     return drafts
 
 
-def run_here(document: Table) -> Mapping[str, Table]:
+def managed_pool_tables(document: Table) -> Mapping[str, Table]:
     """Return the [pool.NAME] tables of the managed pools, indexed by name."""
     # Errors are discarded because `read_pools` reports them.
     tables = subtables(document, "pool", "NAME", where=(), problems=Problems({}))
-    return {name: table for name, table in tables.items() if is_run_here(table)}
+    return {name: table for name, table in tables.items() if is_managed(table)}
 
 
-def for_balancers(document: Table, paths: Iterable[PathDraft]) -> Table:
+def with_pool_backends(document: Table, paths: Iterable[PathDraft]) -> Table:
     """Return a copy of the document in which each managed pool is rewritten as a list of backends.
 
     The `members` of such a pool become the addresses of its `nodes` at its `port`, and only the load balancer
@@ -191,7 +193,10 @@ def for_balancers(document: Table, paths: Iterable[PathDraft]) -> Table:
     if not isinstance(tables, dict):
         return document
     addresses = _addresses(paths)
-    return {**document, "pool": {name: _balanced(table, addresses) for name, table in tables.items()}}
+    return {
+        **document,
+        "pool": {name: _as_balancer_table(table, addresses) for name, table in tables.items()},
+    }
 
 
 def _addresses(paths: Iterable[PathDraft]) -> Mapping[str, str]:
@@ -204,21 +209,25 @@ def _addresses(paths: Iterable[PathDraft]) -> Mapping[str, str]:
     return addresses
 
 
-def _balanced(table: Any, at: Mapping[str, str]) -> Any:
-    if not isinstance(table, dict) or not is_run_here(table):
+def _as_balancer_table(table: Any, addresses: Mapping[str, str]) -> Any:
+    if not isinstance(table, dict) or not is_managed(table):
         return table
     port: Any = table.get("port")
     nodes = table.get("nodes")
     if port not in range(1, 65_536) or not isinstance(nodes, list):
         return table
-    members = [str(HostPort(at[node], port)) for node in dict.fromkeys(map(str, nodes)) if node in at]
-    rest = {key: table[key] for key in _FOR_BALANCERS if key in table}
+    members = [
+        str(HostPort(addresses[node], port)) for node in dict.fromkeys(map(str, nodes)) if node in addresses
+    ]
+    rest = {key: table[key] for key in _BALANCER_KEYS if key in table}
     return {**rest, "members": members} if members else table
 
 
-def _read(name: str, table: Table, workers: Sequence[NodeId], *, kits: Kits, problems: Problems) -> PoolDraft:
-    where: Where = ("pool", name)
-    refuse_unknown(table, {*KEYS, *parameters_of(PoolTable)}, where, problems)
+def _read_pool(
+    name: str, table: Table, workers: Sequence[NodeId], *, kits: Kits, problems: Problems
+) -> PoolDraft:
+    where: KeyPath = ("pool", name)
+    reject_unknown(table, {*KEYS, *parameters_of(PoolTable)}, where, problems)
     settings = read_known(InstancesTable, table, lambda key: (*where, key), problems)
     for key in table.keys() & {"members", "members_by"}:
         problems.add(
@@ -226,7 +235,7 @@ def _read(name: str, table: Table, workers: Sequence[NodeId], *, kits: Kits, pro
             "a pool with `nodes` cannot have this key, because its backends are those nodes at `port`. "
             "Remove the key.",
         )
-    for key in _FOR_BALANCERS if "port" not in table else ():
+    for key in _BALANCER_KEYS if "port" not in table else ():
         if key in table:
             problems.add(
                 (*where, key),
@@ -257,7 +266,7 @@ def _read(name: str, table: Table, workers: Sequence[NodeId], *, kits: Kits, pro
     return PoolDraft(settings, HierarchyDraft(name, None, tuple(pool_workers), drafts))
 
 
-def _refuse_same_ports(drafts: Iterable[PoolDraft], problems: Problems) -> None:
+def _check_port_conflicts(drafts: Iterable[PoolDraft], problems: Problems) -> None:
     """Report pools that use the same port on the same worker."""
     taken = dict[tuple[NodeId, int], str]()
     for draft in drafts:
@@ -273,13 +282,13 @@ def _refuse_same_ports(drafts: Iterable[PoolDraft], problems: Problems) -> None:
             problems.add(("pool", name, "port"), f"{conflict}. Give each pool its own port.")
 
 
-def _refuse_single_things(instance: HierarchyDraft, problems: Problems) -> None:
+def _check_cluster_wide_objects(instance: HierarchyDraft, problems: Problems) -> None:
     """Report resources of a pool that manage a cluster-wide object, such as a virtual IP address.
 
     Such an object can be active on only one node, but a pool runs its resources on several nodes at once.
     """
     for resource in instance.resources.values():
-        for name in _single(resource.touches.values()):
+        for name in _cluster_wide_names(resource.touches.values()):
             text = (
                 f"{name} can be active on only one node at a time, but a pool runs its resources on several "
                 "nodes. Move the resource to a hierarchy."
@@ -287,6 +296,8 @@ def _refuse_single_things(instance: HierarchyDraft, problems: Problems) -> None:
             problems.add(resource.where, text)
 
 
-def _single(touched: Iterable[Iterable[Any]]) -> Iterator[str]:
+def _cluster_wide_names(objects_by_node: Iterable[Iterable[Any]]) -> Iterator[str]:
     """Yield the distinct names of the managed objects that are cluster-wide rather than node-local."""
-    yield from dict.fromkeys(managed.name for objects in touched for managed in objects if not managed.local)
+    yield from dict.fromkeys(
+        managed.name for objects in objects_by_node for managed in objects if not managed.local
+    )

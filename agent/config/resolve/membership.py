@@ -16,10 +16,10 @@ from typing import assert_never
 from agent.config.model import Config
 from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 
-CLOSEST = 2  # The minimum number of a peer's heartbeats that must fit into `dead_after`.
+MIN_HEARTBEATS = 2  # The minimum number of a peer's heartbeats that must fit into `dead_after`.
 
 
-def mark(
+def voter_identity(
     nodes: Sequence[str],
     replaced: Sequence[str],
     arbiter: ArbiterParameters | None,
@@ -34,10 +34,10 @@ def mark(
     """
     described = "None" if arbiter is None else _identity_text(arbiter, arbiter.region)
     text = f"({sorted(nodes)!r}, {sorted(replaced)!r}, {described}, {implied_region(arbiter, region)!r})"
-    return _digest(text if former is None else f"{text} {arbiter_mark(former, region)}")
+    return _digest(text if former is None else f"{text} {arbiter_identity(former, region)}")
 
 
-def arbiter_mark(arbiter: ArbiterParameters, region: str | None) -> str:
+def arbiter_identity(arbiter: ArbiterParameters, region: str | None) -> str:
     """Return the hash that identifies an arbiter, regardless of whether [arbiter] or [aws] sets its
     region.
     """
@@ -70,7 +70,7 @@ def implied_region(arbiter: ArbiterParameters | None, region: str | None) -> str
     return region if arbiter is not None and arbiter.region is None else None
 
 
-def why_not_one_by_one(before: Config, after: Config) -> Iterator[str]:
+def rolling_restart_blockers(before: Config, after: Config) -> Iterator[str]:
     """Yield the reasons why a rolling restart cannot change the configuration from `before` to `after`.
 
     During a rolling restart, nodes with the old and the new configuration must be able to work together.
@@ -81,16 +81,16 @@ def why_not_one_by_one(before: Config, after: Config) -> Iterator[str]:
     if old.name != new.name:
         yield "cluster.name can be changed only while every hierarchy is out of service"
     for receiver, sender in ((old.heartbeat, new.heartbeat), (new.heartbeat, old.heartbeat)):
-        if receiver.dead_after_ms < CLOSEST * sender.interval_ms:
+        if receiver.dead_after_ms < MIN_HEARTBEATS * sender.interval_ms:
             yield (
                 "cluster.dead_after would be too short for the heartbeat_interval that other nodes use "
                 "during the rolling restart. Make the change in two steps: first apply the shorter "
                 "heartbeat_interval together with the longer dead_after."
             )
-    yield from _why_unheard(before, after)
+    yield from _connectivity_blockers(before, after)
 
 
-def _why_unheard(before: Config, after: Config) -> Iterator[str]:
+def _connectivity_blockers(before: Config, after: Config) -> Iterator[str]:
     """Yield the reasons why nodes would lose contact with each other during a rolling restart.
 
     Every pair of nodes that stays in the cluster needs a comm path whose name, port and addresses are the

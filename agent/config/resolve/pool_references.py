@@ -10,7 +10,7 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.request_classes import read_classes
 from agent.config.schema.rules import Rule, read_rules
 from agent.config.tables import Name
-from agent.config.toml.positions import Where
+from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Parameter, Table, inner_table, read, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 
@@ -18,7 +18,7 @@ from agent.config.toml.values import Problems, convert, did_you_mean, show
 Pools = Mapping[str, Pool | str | None]
 
 
-def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()) -> Pools:
+def read_pools(document: Table, problems: Problems, managed: Collection[str] = ()) -> Pools:
     """Read every [pool.NAME] table, and attach the file's rules and request classes to the HTTP pools.
 
     `managed` lists the names of the managed pools. `managed_pools.with_pool_backends` must already have
@@ -31,7 +31,7 @@ def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()
 
     def pool(name: str, table: Table) -> Pool | str | None:
         convert(Name, name, ("pool", name), problems)
-        if is_run_here(table):
+        if is_managed(table):
             return (
                 None
                 if "port" in table
@@ -41,7 +41,7 @@ def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()
         if settings is None:
             return None
         http_settings = (rules, classes) if settings.protocol == "http" else ((), ())
-        return Pool(name, settings, *http_settings, is_placed=name in placed)
+        return Pool(name, settings, *http_settings, is_placed=name in managed)
 
     pools = {name: pool(name, pool_table) for name, pool_table in tables.items()}
     targets = {target.name: target for rule in rules if (target := _target(rule, pools, problems))}
@@ -51,7 +51,7 @@ def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()
 def _target(rule: Rule, pools: Pools, problems: Problems) -> Pool | None:
     """Return the pool to which a rule sends requests, or None if it names no valid HTTP pool."""
     where = ("rule", rule.name, "answer")
-    pool = _find(rule.settings.pool, where, pools, problems) if rule.settings.pool else None
+    pool = _find_pool(rule.settings.pool, where, pools, problems) if rule.settings.pool else None
     if pool is not None and pool.settings.protocol != "http":
         problems.add(
             where,
@@ -68,15 +68,15 @@ def _with_others(pool: Pool | str | None, targets: Mapping[str, Pool]) -> Pool |
     return replace(pool, others=tuple(others))
 
 
-def is_run_here(table: Table) -> bool:
+def is_managed(table: Table) -> bool:
     """Return whether a [pool.NAME] table declares a managed pool, that is, has `nodes` or `resource`."""
     return not table.keys().isdisjoint(("nodes", "resource"))
 
 
-def put_in(
+def resolve_pool_references(
     table: Table,
     parameters: Mapping[str, Parameter],
-    where: Where,
+    where: KeyPath,
     *,
     pools: Pools,
     problems: Problems,
@@ -88,7 +88,7 @@ def put_in(
     keys = [
         key for key, parameter in parameters.items() if key in table and inner_table(parameter.hint) is Pool
     ]
-    resolved = {key: _find(table[key], (*where, key), pools, problems) for key in keys}
+    resolved = {key: _find_pool(table[key], (*where, key), pools, problems) for key in keys}
     for pool in filter(None, resolved.values()):
         _check_cookies(pool, problems)
     return {**table, **resolved}
@@ -113,7 +113,7 @@ def _check_cookies(pool: Pool, problems: Problems) -> None:
             )
 
 
-def _find(name: Any, where: Where, pools: Pools, problems: Problems) -> Pool | None:
+def _find_pool(name: Any, where: KeyPath, pools: Pools, problems: Problems) -> Pool | None:
     if isinstance(name, str) and name in pools:
         if not isinstance(found := pools[name], str):
             return found

@@ -10,18 +10,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from agent.config.resolve.comm_paths import check_named
+from agent.config.resolve.comm_paths import check_node_list
 from agent.config.schema.fencing import FencingDraft
-from agent.config.schema.watchdog import WatchdogSetup, least_dead_after_ms, timeouts_for
+from agent.config.schema.watchdog import WatchdogSetup, min_dead_after_ms, timeouts_for
 from agent.config.tables import ClusterTable
 from agent.config.toml.durations import format_duration
-from agent.config.toml.reader import Table, parameters_of, read_one
+from agent.config.toml.reader import Table, parameters_of, read_key
 from agent.config.toml.values import Problems, show
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
 
-_INSTEAD = 'Remove this setting, or set quorum = "majority".'
+_REMOVE_OR_USE_MAJORITY = 'Remove this setting, or set quorum = "majority".'
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,10 @@ def read_authority(document: Table, nodes: list[NodeId], problems: Problems) -> 
     table = document.get("cluster")
     if not isinstance(table, dict):
         return AuthorityDraft(None, ())
-    draft = AuthorityDraft(_value("quorum", table, problems), _value("witnesses", table, problems) or ())
-    check_named("witnesses", draft.witnesses, nodes, problems)
+    draft = AuthorityDraft(
+        _cluster_value("quorum", table, problems), _cluster_value("witnesses", table, problems) or ()
+    )
+    check_node_list("witnesses", draft.witnesses, nodes, problems)
     _check_stop(table, draft.quorum, problems)
     return draft
 
@@ -56,16 +58,19 @@ def check_votes(
         )
     if draft.quorum is Quorum.NONE:
         if arbiter:
-            problems.add(("arbiter",), f'the arbiter is never used with quorum = "none". {_INSTEAD}')
+            problems.add(
+                ("arbiter",), f'the arbiter is never used with quorum = "none". {_REMOVE_OR_USE_MAJORITY}'
+            )
         if draft.witnesses:
             problems.add(
-                ("cluster", "witnesses"), f'witnesses are never used with quorum = "none". {_INSTEAD}'
+                ("cluster", "witnesses"),
+                f'witnesses are never used with quorum = "none". {_REMOVE_OR_USE_MAJORITY}',
             )
         if fencing.required is False:
             problems.add(
                 ("fencing", "required"),
                 'fencing must be required with quorum = "none", because nothing else prevents two nodes '
-                f"from running the same hierarchy. {_INSTEAD}",
+                f"from running the same hierarchy. {_REMOVE_OR_USE_MAJORITY}",
             )
 
 
@@ -91,24 +96,24 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
         )
     if cluster.fencing is not Fencing.REQUIRED:
         yield from _watchdog_notes(cluster, watchdog)
-    yield from _harmless_notes(cluster)
+    yield from _self_fence_notes(cluster)
 
 
-def _value(key: str, table: Table, problems: Problems) -> Any:
+def _cluster_value(key: str, table: Table, problems: Problems) -> Any:
     """Return one key of [cluster], its default if the key is missing, or None if the value is invalid."""
     if key not in table:
         return parameters_of(ClusterTable)[key].default
-    return read_one(ClusterTable, key, table, where=("cluster",), problems=problems)
+    return read_key(ClusterTable, key, table, where=("cluster",), problems=problems)
 
 
 def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None:
-    action = _value("on_authority_lost", table, problems)
+    action = _cluster_value("on_authority_lost", table, problems)
     has_timeout = "stop_within" in table
     if action is OnAuthorityLost.STOP and quorum is Quorum.NONE:
         problems.add(
             ("cluster", "on_authority_lost"),
             'this setting has no effect with quorum = "none", because a node then never loses quorum. '
-            f"{_INSTEAD}",
+            f"{_REMOVE_OR_USE_MAJORITY}",
         )
     elif action is OnAuthorityLost.STOP and not has_timeout:
         problems.add(
@@ -127,7 +132,7 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
 def _watchdog_notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
     risk = "a node whose kernel or agent processes hang cannot self-fence before another node takes over"
     if timeouts_for(cluster) is None:
-        minimum = format_duration(least_dead_after_ms(cluster))
+        minimum = format_duration(min_dead_after_ms(cluster))
         yield (
             f"No watchdog is used, because dead_after ({format_duration(cluster.heartbeat.dead_after_ms)}) "
             f"is too short for devices that count whole seconds, so {risk}. Add [fencing] with required = "
@@ -140,7 +145,7 @@ def _watchdog_notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterato
         )
 
 
-def _harmless_notes(cluster: Cluster) -> Iterator[str]:
+def _self_fence_notes(cluster: Cluster) -> Iterator[str]:
     if cluster.on_authority_lost is OnAuthorityLost.POWEROFF and cluster.takeover_margin_ms < 1_000:
         yield (
             'With on_authority_lost = "poweroff", the kernel first shuts down devices, and applications '

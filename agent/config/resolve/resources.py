@@ -9,11 +9,11 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from agent.config.model import ResourceSetup
-from agent.config.resolve.pool_references import Pools, put_in
+from agent.config.resolve.pool_references import Pools, resolve_pool_references
 from agent.config.tables import Name, ResourceTable
 from agent.config.toml.overrides import read_for_nodes, read_overrides
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, read_one, refuse_unknown
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Resource, Thing
@@ -64,7 +64,7 @@ class ConfigurableKit(Protocol):
 
 
 Kits = Mapping[str, type[ConfigurableKit]]
-_COMMON = parameters_of(ResourceTable)
+_COMMON_KEYS = parameters_of(ResourceTable)
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class ResourceDraft:
     """A partially validated resource, with the properties that its kit derives from its parameters."""
 
     tag: str
-    where: Where
+    where: KeyPath
     settings: ResourceTable | None
     depends_on: tuple[str, ...]  # The tags of its dependencies, not yet checked for existence.
     parameters: Mapping[NodeId, Any]
@@ -125,7 +125,7 @@ class ResourceDraft:
 def read_resource(
     tag: str,
     table: Table,
-    where: Where,
+    where: KeyPath,
     *,
     nodes: list[NodeId],
     kits: Kits,
@@ -139,24 +139,26 @@ def read_resource(
     parameters: dict[NodeId, Any] = {}
     if kit is not None:
         kit_keys = parameters_of(kit.Parameters)
-        for key in kit_keys.keys() & {*_COMMON, "node"}:
+        for key in kit_keys.keys() & {*_COMMON_KEYS, "node"}:
             problems.add(
                 (*where, "kit"),
                 f"the kit {kit.kind} cannot be used: its parameter {key} has the same name as a key that is "
                 "common to all resources",
             )
-        refuse_unknown(table, [*_COMMON, *kit_keys, "node"], where, problems)
+        reject_unknown(table, [*_COMMON_KEYS, *kit_keys, "node"], where, problems)
         overrides = {
-            node: put_in(override, kit_keys, (*where, "node", node), pools=pools, problems=problems)
+            node: resolve_pool_references(
+                override, kit_keys, (*where, "node", node), pools=pools, problems=problems
+            )
             for node, override in read_overrides(
-                table, where, nodes, whose="this hierarchy", problems=problems
+                table, where, nodes, scope="this hierarchy", problems=problems
             ).items()
         }
-        table = put_in(table, kit_keys, where, pools=pools, problems=problems)
+        table = resolve_pool_references(table, kit_keys, where, pools=pools, problems=problems)
         parameters = read_for_nodes(
-            kit.Parameters, table, overrides, where=where, nodes=nodes, problems=problems, common=_COMMON
+            kit.Parameters, table, overrides, where=where, nodes=nodes, problems=problems, common=_COMMON_KEYS
         )
-    depends_on = read_one(ResourceTable, "depends_on", table, where=where, problems=problems) or ()
+    depends_on = read_key(ResourceTable, "depends_on", table, where=where, problems=problems) or ()
     return ResourceDraft(
         tag=tag,
         where=where,
@@ -173,20 +175,20 @@ def read_resource(
         touches={node: tuple(kit.touches(node_parameters)) for node, node_parameters in parameters.items()}
         if kit
         else {},
-        answers_on=_of_all(kit.answers_on, parameters) if kit else (),
-        leads=_of_all(kit.leads, parameters) if kit else (),
-        notes=_of_all(kit.notes, parameters) if kit else (),
+        answers_on=_collect(kit.answers_on, parameters) if kit else (),
+        leads=_collect(kit.leads, parameters) if kit else (),
+        notes=_collect(kit.notes, parameters) if kit else (),
     )
 
 
-def _of_all(ask: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:
+def _collect(query: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:
     """Call `query` with the kit parameters of each node, and return the distinct results."""
     return tuple(
-        dict.fromkeys(item for node_parameters in parameters.values() for item in ask(node_parameters))
+        dict.fromkeys(item for node_parameters in parameters.values() for item in query(node_parameters))
     )
 
 
-def _kit_of(table: Table, where: Where, kits: Kits, problems: Problems) -> type[ConfigurableKit] | None:
+def _kit_of(table: Table, where: KeyPath, kits: Kits, problems: Problems) -> type[ConfigurableKit] | None:
     kind = table.get("kit")
     if not isinstance(kind, str):
         return None  # A missing or mistyped `kit` is reported with the other keys of the table.

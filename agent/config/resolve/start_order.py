@@ -6,12 +6,12 @@ import graphlib
 from collections.abc import Iterable, Sequence
 
 from agent.config.resolve.hierarchies import HierarchyDraft
-from agent.config.toml.positions import Where
+from agent.config.toml.positions import KeyPath
 from agent.config.toml.values import Problems, did_you_mean, show
 from agent.core.ids import HierarchyId
 
 
-def check_names(after: Iterable[str], names: Sequence[str], where: Where, problems: Problems) -> None:
+def check_names(after: Iterable[str], names: Sequence[str], where: KeyPath, problems: Problems) -> None:
     """Report each entry of an `after` list that is not one of the hierarchy names in `names`."""
     for position, name in enumerate(after):
         if name not in names:

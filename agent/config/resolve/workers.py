@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from agent.config.model import Address, Config
-from agent.config.resolve.comm_paths import PathDraft, check_named
+from agent.config.resolve.comm_paths import PathDraft, check_node_list
 from agent.config.tables import ClusterTable
-from agent.config.toml.reader import Table, read_one
+from agent.config.toml.reader import Table, read_key
 from agent.config.toml.values import Problems
 from agent.core.enums import Fencing, Quorum
 from agent.core.ids import NodeId, PathId
@@ -25,11 +25,11 @@ def read_workers(document: Table, nodes: Sequence[NodeId], problems: Problems) -
     table = document.get("cluster")
     discarded = Problems({})  # Type errors in the key are reported with the other keys of [cluster].
     listed = (
-        read_one(ClusterTable, "workers", table, where=("cluster",), problems=discarded)
+        read_key(ClusterTable, "workers", table, where=("cluster",), problems=discarded)
         if isinstance(table, dict)
         else None
     ) or ()
-    check_named("workers", listed, nodes, problems)
+    check_node_list("workers", listed, nodes, problems)
     if listed and nodes and len(set(nodes).difference(listed)) < 2:
         problems.add(
             ("cluster", "workers"),
@@ -54,7 +54,7 @@ def addresses_of(
     }
 
 
-def seen_by(me: NodeId, config: Config) -> Config:
+def config_for_node(me: NodeId, config: Config) -> Config:
     """Return the configuration as the agent on `me` uses it.
 
     For a voting node, this is `config` itself. For a worker, it is a single-node cluster without quorum or

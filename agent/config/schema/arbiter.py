@@ -12,8 +12,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from agent.config.tables import Region
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, refuse_unknown, subtable
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtable
 from agent.config.toml.values import Problems
 
 ArbiterKind = Literal["dynamodb", "s3"]
@@ -86,7 +86,7 @@ FORMER = "former"  # The key of the [arbiter.former] subtable.
 
 def read_arbiter(document: Table, problems: Problems) -> ArbiterParameters | None:
     """Read the [arbiter] table. Return None if it is absent or invalid."""
-    return _read(document, ("arbiter",), problems, more=(FORMER,))
+    return _read(document, ("arbiter",), problems, extra_keys=(FORMER,))
 
 
 def read_former(document: Table, problems: Problems) -> ArbiterParameters | None:
@@ -96,7 +96,7 @@ def read_former(document: Table, problems: Problems) -> ArbiterParameters | None
     """
     table = subtable(document, "arbiter", (), problems=problems)
     former = _read(table, ("arbiter", FORMER), problems) if table else None
-    if former is not None and _is_same(former, _read(document, ("arbiter",), problems, more=(FORMER,))):
+    if former is not None and _is_same(former, _read(document, ("arbiter",), problems, extra_keys=(FORMER,))):
         problems.add(
             ("arbiter", FORMER),
             "the former arbiter is the same as [arbiter], so it would vote twice. Delete [arbiter.former], "
@@ -113,16 +113,16 @@ def _is_same(one: ArbiterParameters, other: ArbiterParameters | None) -> bool:
 
 
 def _read(
-    above: Table, where: Where, problems: Problems, *, more: tuple[str, ...] = ()
+    parent: Table, where: KeyPath, problems: Problems, *, extra_keys: tuple[str, ...] = ()
 ) -> ArbiterParameters | None:
     """Read the arbiter table at `where` from its parent table, without reporting `extra_keys` as unknown."""
     key = str(where[-1])
-    if key not in above or (table := subtable(above, key, where[:-1], problems=problems)) is None:
+    if key not in parent or (table := subtable(parent, key, where[:-1], problems=problems)) is None:
         return None
     settings = read_known(ArbiterTable, table, lambda key: (*where, key), problems)
     if settings is None:
         return None
     cls: type[ArbiterParameters] = KINDS[settings.kind]
-    keys = [key for key in table if key not in more]
-    refuse_unknown(keys, [*parameters_of(ArbiterTable), *parameters_of(cls)], where, problems)
+    keys = [key for key in table if key not in extra_keys]
+    reject_unknown(keys, [*parameters_of(ArbiterTable), *parameters_of(cls)], where, problems)
     return read_known(cls, table, lambda key: (*where, key), problems)

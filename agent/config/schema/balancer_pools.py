@@ -26,9 +26,9 @@ from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import show
 
 _MEMBER = re.compile(r"(\S+)(?: weight ([0-9]{1,3}))?")
-_MOST_WEIGHT = 256  # The limit of HAProxy.
-_ASK_AS = ("mysql", "pgsql")  # Health checks that log in and therefore need `check_user`.
-_COOKIES = {"active": "KAGE", "active-conditional": "JSESSIONID", "passive": "JSESSIONID"}
+_MAX_WEIGHT = 256  # The limit of HAProxy.
+_CHECKS_WITH_USER = ("mysql", "pgsql")  # Health checks that log in and therefore need `check_user`.
+_DEFAULT_COOKIES = {"active": "KAGE", "active-conditional": "JSESSIONID", "passive": "JSESSIONID"}
 
 _MemberText = Annotated[
     str,
@@ -38,12 +38,12 @@ _MemberText = Annotated[
     ),
 ]
 # The HTTP status codes for which HAProxy supports custom error pages.
-_ERRORS = (400, 401, 403, 404, 405, 407, 408, 410, 413, 425, 429, 500, 501, 502, 503, 504)
+_ERROR_STATUSES = (400, 401, 403, 404, 405, 407, 408, 410, 413, 425, 429, 500, 501, 502, 503, 504)
 _ErrorPage = Annotated[
     str,
     Meta(
         title="an HTTP status and a file path,",
-        pattern=rf"^(4xx|5xx|{'|'.join(map(str, _ERRORS))}) /[^\x00-\x1f\x7f]+\Z",
+        pattern=rf"^(4xx|5xx|{'|'.join(map(str, _ERROR_STATUSES))}) /[^\x00-\x1f\x7f]+\Z",
         examples=["404 /etc/kagemusha/404.html", "5xx /etc/kagemusha/5xx.html"],
     ),
 ]
@@ -288,16 +288,16 @@ class PoolTable:
                     "drained", f"{show(text)} must start with a backend that is listed in members"
                 )
             parse_hours(hours, "drained")
-        for key, is_met, requirement in self._each_need():
+        for key, is_met, requirement in self._requirements():
             if getattr(self, key) and not is_met:
                 raise BadParameter(key, f"this setting requires {requirement}")
-        if self.checks_by in _ASK_AS and self.check_user is None:
+        if self.checks_by in _CHECKS_WITH_USER and self.check_user is None:
             raise BadParameter(
                 "check_user",
                 f'required key is missing; check = "{self.checks_by}" needs the database user to connect as',
             )
 
-    def _each_need(self) -> Iterator[tuple[str, bool, str]]:
+    def _requirements(self) -> Iterator[tuple[str, bool, str]]:
         """Yield (key, is_met, requirement) for each pool key that is valid only with another setting."""
         http = self.protocol == "http"
         yield "affinity", http or self.affinity == "client", 'protocol = "http"'
@@ -305,10 +305,10 @@ class PoolTable:
             yield key, http, 'protocol = "http"'
         for key in ("check_host", "check_body", "check_expect", "check_closing"):
             yield key, self.checks_by == "http", 'check = "http"'
-        yield "check_user", self.checks_by in _ASK_AS, 'check = "mysql" or "pgsql"'
+        yield "check_user", self.checks_by in _CHECKS_WITH_USER, 'check = "mysql" or "pgsql"'
         yield (
             "affinity_cookie",
-            self.affinity in _COOKIES,
+            self.affinity in _DEFAULT_COOKIES,
             'a cookie-based affinity, such as affinity = "active"',
         )
         yield (
@@ -349,7 +349,7 @@ class PoolTable:
     @property
     def cookie(self) -> str:
         """Return the name of the session affinity cookie, or "" if the pool does not use one."""
-        return self.affinity_cookie or _COOKIES.get(self.affinity or "", "")
+        return self.affinity_cookie or _DEFAULT_COOKIES.get(self.affinity or "", "")
 
     @property
     def is_remembered(self) -> bool:
@@ -366,7 +366,7 @@ class PoolTable:
         by_status = {
             status: Path(file)
             for pattern, file in sorted(pages, key=lambda page: page[0].isdigit())
-            for status in _ERRORS
+            for status in _ERROR_STATUSES
             if pattern in {str(status), f"{status // 100}xx"}
         }
         if self.sorry_page is not None:
@@ -382,7 +382,7 @@ class PoolTable:
 
     def each_member(self) -> tuple[PoolMember, ...]:
         """Return the backends in `members`, in file order. Raise BadParameter for an invalid entry."""
-        return tuple(map(_member, self.members))
+        return tuple(map(_parse_member, self.members))
 
 
 def _name_of(text: str) -> str:
@@ -424,7 +424,7 @@ class Pool:
         )
 
 
-def _member(text: str) -> PoolMember:
+def _parse_member(text: str) -> PoolMember:
     try:
         if (match := _MEMBER.fullmatch(text)) is None:
             raise ValueError(text)
@@ -436,8 +436,8 @@ def _member(text: str) -> PoolMember:
             'expected an IP address and port, such as "10.0.3.21:8080" or "10.0.3.21:8080 weight 2", but '
             f"got {show(text)}",
         ) from error
-    if not 1 <= weight <= _MOST_WEIGHT:
+    if not 1 <= weight <= _MAX_WEIGHT:
         raise BadParameter(
-            "members", f"the weight of a backend must be from 1 to {_MOST_WEIGHT}, but got {weight}"
+            "members", f"the weight of a backend must be from 1 to {_MAX_WEIGHT}, but got {weight}"
         )
     return PoolMember(endpoint, weight)

@@ -17,7 +17,7 @@ from agent.config.toml.reader import (
     parameters_of,
     read,
     read_known,
-    refuse_unknown,
+    reject_unknown,
     subtable,
     subtables,
 )
@@ -102,7 +102,7 @@ def read_console(document: Table, problems: Problems) -> ConsoleSetup | None:
     table = subtable(document, "console", (), problems=problems) if "console" in document else None
     if table is None:
         return None
-    refuse_unknown(table, [*parameters_of(ConsoleTable), "user"], ("console",), problems)
+    reject_unknown(table, [*parameters_of(ConsoleTable), "user"], ("console",), problems)
     settings = read_known(ConsoleTable, table, lambda key: ("console", key), problems)
     users = dict[str, ConsoleUserTable]()
     for name, user_table in subtables(table, "user", "NAME", where=("console",), problems=problems).items():

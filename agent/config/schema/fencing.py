@@ -17,8 +17,8 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from agent.config.tables import Name
 from agent.config.toml.overrides import read_for_nodes, read_overrides
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, refuse_unknown, subtable, subtables
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtable, subtables
 from agent.config.toml.values import Problems, convert, show
 from agent.core.enums import Fencing, Quorum
 from agent.core.ids import NodeId
@@ -216,7 +216,7 @@ class FencingDraft:
 
 
 def read_fencing(
-    document: Table, nodes: Collection[NodeId], running: Collection[NodeId], problems: Problems
+    document: Table, nodes: Collection[NodeId], runners: Collection[NodeId], problems: Problems
 ) -> FencingDraft:
     """Read the [fencing] table and its levels.
 
@@ -226,8 +226,8 @@ def read_fencing(
     table = subtable(document, "fencing", (), problems=problems)
     if "fencing" not in document or table is None:
         return FencingDraft()
-    where: Where = ("fencing",)
-    refuse_unknown(table, [*parameters_of(FencingTable), "level"], where, problems)
+    where: KeyPath = ("fencing",)
+    reject_unknown(table, [*parameters_of(FencingTable), "level"], where, problems)
     settings = read_known(FencingTable, table, lambda key: (*where, key), problems)
     tables = subtables(table, "level", "NAME", where=where, problems=problems)
     if "level" not in table:
@@ -235,7 +235,7 @@ def read_fencing(
             where, "no fencing level is defined. Add a [fencing.level.NAME] table for each fencing method."
         )
     parsed = [
-        _read_level(name, level, (*where, "level", name), nodes=nodes, running=running, problems=problems)
+        _read_level(name, level, (*where, "level", name), nodes=nodes, runners=runners, problems=problems)
         for name, level in tables.items()
     ]
     levels = sorted(
@@ -249,10 +249,10 @@ def read_fencing(
 def _read_level(
     name: str,
     table: Table,
-    where: Where,
+    where: KeyPath,
     *,
     nodes: Collection[NodeId],
-    running: Collection[NodeId],
+    runners: Collection[NodeId],
     problems: Problems,
 ) -> FencingLevel | None:
     convert(Name, name, where, problems)
@@ -261,9 +261,9 @@ def _read_level(
         return None
     target, level = _KINDS[settings.kind]
     common = [*parameters_of(LevelTable), "node"]
-    refuse_unknown(table, [*common, *parameters_of(target)], where, problems)
-    overrides = read_overrides(table, where, nodes, whose="this cluster", problems=problems)
-    target_nodes = [node for node in nodes if node in running or node in overrides]
+    reject_unknown(table, [*common, *parameters_of(target)], where, problems)
+    overrides = read_overrides(table, where, nodes, scope="this cluster", problems=problems)
+    target_nodes = [node for node in nodes if node in runners or node in overrides]
     per_node_keys = ("instance",) if settings.kind == "ec2" else ()
     targets = read_for_nodes(
         target,
@@ -273,13 +273,13 @@ def _read_level(
         nodes=target_nodes,
         problems=problems,
         common=common,
-        own=per_node_keys,
+        per_node=per_node_keys,
     )
-    _check_victims(targets, where, problems)
+    _check_unique_targets(targets, where, problems)
     return level(name=name, priority=settings.priority, tries=settings.tries, targets=targets)
 
 
-def _check_victims(targets: Mapping[NodeId, Any], where: Where, problems: Problems) -> None:
+def _check_unique_targets(targets: Mapping[NodeId, Any], where: KeyPath, problems: Problems) -> None:
     """Report nodes that share a fencing target, with which fencing could power off the wrong node."""
     taken: dict[object, NodeId] = {}
     for node, target in targets.items():

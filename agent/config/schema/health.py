@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.tables import DAY_MS, Name
-from agent.config.toml.reader import Table, read, read_one, subtables
+from agent.config.toml.reader import Table, read, read_key, subtables
 from agent.config.toml.time_window import Hours, parse_hours
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import HierarchyId
@@ -150,7 +150,7 @@ def read_health(
         where = ("health", name)
         convert(Name, name, where, problems)
         settings = read(HealthTable, table, where, problems)
-        targets = read_one(HealthTable, "of", table, where=where, problems=problems) or ()
+        targets = read_key(HealthTable, "of", table, where=where, problems=problems) or ()
         for position, target in enumerate(targets):
             if target not in known:
                 hint = (
@@ -169,18 +169,18 @@ def read_health(
     return tuple(policies)
 
 
-def _setup(name: str, given: HealthTable) -> HealthSetup:
+def _setup(name: str, settings: HealthTable) -> HealthSetup:
     policy = Policy(
         name=name,
-        of=tuple(map(HierarchyId, given.of)),
-        older_than_ms=given.older_than_ms,
-        requests_above=given.requests_above,
-        memory_above=given.memory_above,
-        slower_than_ms=given.slower_than_ms,
-        lasting_ms=given.lasting_ms,
-        mode=given.mode,
-        reaction=given.reaction,
-        restarts_most=given.restarts_most,
-        restart_every_ms=given.restart_every_ms,
+        of=tuple(map(HierarchyId, settings.of)),
+        older_than_ms=settings.older_than_ms,
+        requests_above=settings.requests_above,
+        memory_above=settings.memory_above,
+        slower_than_ms=settings.slower_than_ms,
+        lasting_ms=settings.lasting_ms,
+        mode=settings.mode,
+        reaction=settings.reaction,
+        restarts_most=settings.restarts_most,
+        restart_every_ms=settings.restart_every_ms,
     )
-    return HealthSetup(policy, tuple(map(parse_hours, given.not_between)))
+    return HealthSetup(policy, tuple(map(parse_hours, settings.not_between)))

@@ -1,4 +1,6 @@
-"""The [notify.NAME] tables, which define notification destinations. docs/notices.md describes each kind."""
+"""The [notify.NAME] tables, which define notification destinations. docs/how-to/notifications.md
+describes each kind.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,12 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.tables import Name, Port, Region
-from agent.config.toml.positions import Where
-from agent.config.toml.reader import Table, parameters_of, read_known, refuse_unknown, subtables
-from agent.config.toml.values import Problems, convert, did_you_mean, either, show
+from agent.config.toml.positions import KeyPath
+from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
+from agent.config.toml.values import Problems, convert, did_you_mean, join_or, show
 from agent.core.effects import Kind, Severity
 
-LONGEST_URL = 2_048  # In characters.
+MAX_URL_LENGTH = 2_048  # In characters.
 _SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}
 
 DestinationKind = Literal["sns", "ses", "smtp", "webhook", "script", "cloudwatch"]
@@ -49,7 +51,7 @@ CaFile = Annotated[
         "this for a private CA."
     ),
 ]
-Limit = Annotated[int, Meta(description="Timeout for one delivery attempt.", ge=100, le=300_000)]
+DeliveryTimeout = Annotated[int, Meta(description="Timeout for one delivery attempt.", ge=100, le=300_000)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +148,7 @@ class SmtpParameters:
         Meta(description="A file whose first line is the SMTP password. It must have mode 0400."),
     ] = None
     ca_file: CaFile = None
-    limit_ms: Limit = 20_000
+    limit_ms: DeliveryTimeout = 20_000
 
     @property
     def port_used(self) -> int:
@@ -183,7 +185,7 @@ class WebhookParameters:
         ),
     ] = None
     ca_file: CaFile = None
-    limit_ms: Limit = 10_000
+    limit_ms: DeliveryTimeout = 10_000
 
     @property
     def parts(self) -> SplitResult:
@@ -196,7 +198,7 @@ class WebhookParameters:
         return f"{self.parts.scheme}://{self.parts.netloc}"
 
     def __post_init__(self) -> None:
-        if reason := _trouble_of_url(self.url):
+        if reason := _url_error(self.url):
             raise BadParameter("url", reason)
 
 
@@ -212,7 +214,7 @@ class ScriptParameters:
             min_length=1,
         ),
     ]
-    limit_ms: Limit = 30_000
+    limit_ms: DeliveryTimeout = 30_000
 
     def __post_init__(self) -> None:
         if not self.command[0].startswith("/"):
@@ -288,35 +290,35 @@ def read_notify(document: Table, hierarchies: Collection[str], problems: Problem
     `hierarchies` lists the hierarchy names that a destination may use as a filter.
     """
     tables = subtables(document, "notify", "NAME", where=(), problems=problems)
-    destinations = [_read_one(name, table, hierarchies, problems) for name, table in tables.items()]
+    destinations = [_read_destination(name, table, hierarchies, problems) for name, table in tables.items()]
     return tuple(destination for destination in destinations if destination is not None)
 
 
-def _read_one(
+def _read_destination(
     name: str, table: Table, hierarchies: Collection[str], problems: Problems
 ) -> NotifySetup | None:
-    where: Where = ("notify", name)
+    where: KeyPath = ("notify", name)
     convert(Name, name, where, problems)
     settings = read_known(NotifyTable, table, lambda key: (*where, key), problems)
     if settings is None:
         return None
     for hierarchy in settings.hierarchies:
         if hierarchy not in hierarchies:
-            hint = did_you_mean(hierarchy, hierarchies) or f"; expected {either(map(show, hierarchies))}"
+            hint = did_you_mean(hierarchy, hierarchies) or f"; expected {join_or(map(show, hierarchies))}"
             problems.add((*where, "hierarchies"), f"unknown hierarchy {show(hierarchy)}{hint}")
     cls: type[Any] = KINDS[settings.kind]
-    refuse_unknown(table, [*parameters_of(NotifyTable), *parameters_of(cls)], where, problems)
+    reject_unknown(table, [*parameters_of(NotifyTable), *parameters_of(cls)], where, problems)
     parameters = read_known(cls, table, lambda key: (*where, key), problems)
     return None if parameters is None else NotifySetup(name=name, table=settings, parameters=parameters)
 
 
-def _trouble_of_url(url: str) -> str:
+def _url_error(url: str) -> str:
     """Return the reason why a webhook URL is invalid, or "" if it is valid.
 
     The message never quotes the URL, because the URL may contain a secret.
     """
-    if len(url) > LONGEST_URL or not url.isascii() or any(not "!" <= char <= "~" for char in url):
-        return f"the URL must consist of at most {LONGEST_URL} printable ASCII characters, without spaces"
+    if len(url) > MAX_URL_LENGTH or not url.isascii() or any(not "!" <= char <= "~" for char in url):
+        return f"the URL must consist of at most {MAX_URL_LENGTH} printable ASCII characters, without spaces"
     try:
         parts = urlsplit(url)
         host, _port = parts.hostname, parts.port

@@ -16,7 +16,7 @@ from agent.config.toml.reader import Table, read_named
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import Problems
 
-_ANSWER = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool [!-~]+")
+_RESPONSE = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool [!-~]+")
 RequestPath = Annotated[str, Meta(title="a URL path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
 HostName = Annotated[
     str, Meta(title="a host name", pattern=r"^[A-Za-z0-9.-]+\Z", examples=["shop.example.com"])
@@ -74,7 +74,7 @@ class RuleTable:
     ] = True
 
     def __post_init__(self) -> None:
-        if not _ANSWER.fullmatch(self.answer):
+        if not _RESPONSE.fullmatch(self.answer):
             choices = '"sorry", "status 403", "redirect https://example.com/" or "pool NAME"'
             raise BadParameter("answer", f'expected {choices}, but got "{self.answer[:60]}"')
         if self.hours is not None:

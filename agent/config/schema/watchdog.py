@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from agent.core.model import Cluster
 
-SHORTEST_MS = 1_000  # Watchdog devices count in whole seconds.
+MIN_TIMEOUT_MS = 1_000  # Watchdog devices count in whole seconds.
 SLACK_MS = 100  # Allowance for the round trip of a lease renewal and for feeding the watchdog.
 
 
@@ -33,7 +33,7 @@ class Timeouts(NamedTuple):
     longest_s: int  # Expires before the self-fence deadline if the lease renewal arrived without delay.
     # Expires before the self-fence deadline after any renewal, even a delayed one. A device that does not
     # support this timeout might never be fed.
-    sure_s: int
+    safe_s: int
 
 
 def timeouts_for(cluster: Cluster) -> Timeouts | None:
@@ -48,11 +48,11 @@ def timeouts_for(cluster: Cluster) -> Timeouts | None:
     heartbeat = cluster.heartbeat
     available_ms = cluster.runs_ms - SLACK_MS
     age_ms = max(heartbeat.interval_ms, heartbeat.dead_after_ms // 3 if cluster.arbiter else 0)
-    safe_s = (available_ms - age_ms) // SHORTEST_MS
-    return Timeouts(available_ms // SHORTEST_MS, safe_s) if safe_s > 0 else None
+    safe_s = (available_ms - age_ms) // MIN_TIMEOUT_MS
+    return Timeouts(available_ms // MIN_TIMEOUT_MS, safe_s) if safe_s > 0 else None
 
 
-def least_dead_after_ms(cluster: Cluster) -> int:
+def min_dead_after_ms(cluster: Cluster) -> int:
     """Return the smallest `dead_after`, in milliseconds, with which the cluster can use a watchdog."""
-    needed_ms = SHORTEST_MS + SLACK_MS - cluster.margin_ms
+    needed_ms = MIN_TIMEOUT_MS + SLACK_MS - cluster.margin_ms
     return needed_ms + max(cluster.heartbeat.interval_ms, needed_ms // 2 if cluster.arbiter else 0)

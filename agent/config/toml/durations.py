@@ -7,7 +7,7 @@ from fractions import Fraction
 
 # Ordered from the largest unit to the smallest.
 _UNIT_MS = {"h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
-_MEANT = {**_UNIT_MS, "m": 60_000}
+_ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000}
 _PART = r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(ms|min|m|s|h)"
 _DURATION = re.compile(rf"{_PART}(?: ?{_PART})*")
 
@@ -19,7 +19,7 @@ def parse_duration(text: str) -> int:
     The result must be a whole number of milliseconds.
     """
     parts = re.findall(_PART, text) if _DURATION.fullmatch(text) else []
-    units = [_MEANT[unit] for _, unit in parts]
+    units = [_ACCEPTED_UNIT_MS[unit] for _, unit in parts]
     exact = sum(Fraction(count) * unit for (count, _), unit in zip(parts, units, strict=True))
     if not parts or units != sorted(set(units), reverse=True) or exact.denominator != 1:
         raise ValueError(

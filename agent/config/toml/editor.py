@@ -14,7 +14,7 @@ from functools import partial, reduce
 from operator import getitem
 from typing import Any
 
-from agent.config.toml.positions import Where, find_lines, quoted, show_key
+from agent.config.toml.positions import KeyPath, find_lines, quoted, show_key
 
 
 class ConfigEditError(Exception):
@@ -34,7 +34,7 @@ class TomlEditor:
         text = _attach_preambles(self._body, self._preambles)
         return text.replace("\n", "\r\n") if self._crlf else text
 
-    def set(self, path: Where, value: str | Sequence[str]) -> None:
+    def set(self, path: KeyPath, value: str | Sequence[str]) -> None:
         """Set the value at the key path `path`, creating any missing parent tables."""
         table, depth = self.values, 0
         for key in map(str, path[:-1]):
@@ -45,7 +45,7 @@ class TomlEditor:
         dotted = [partial(_add_dotted, path=path, depth=level, value=value) for level in range(depth, -1, -1)]
         self._apply(path, [assign, *dotted] if depth == len(path) - 1 else [*dotted, assign])
 
-    def set_list(self, path: Where, items: Sequence[str]) -> None:
+    def set_list(self, path: KeyPath, items: Sequence[str]) -> None:
         """Set a list of strings. If the list exists, its remaining items keep their comments."""
         try:
             current = _lookup(self.values, path)
@@ -55,12 +55,12 @@ class TomlEditor:
         current[:] = items
         self._apply(path, [partial(_update_array, path=path, items=items)])
 
-    def delete(self, path: Where) -> None:
+    def delete(self, path: KeyPath) -> None:
         """Delete an existing key or table."""
         del _lookup(self.values, path[:-1])[path[-1]]
         self._apply(path, [lambda document: _lookup(document, path[:-1]).pop(path[-1])])
 
-    def _apply(self, path: Where, edits: Iterable[Callable[[Any], object]]) -> None:
+    def _apply(self, path: KeyPath, edits: Iterable[Callable[[Any], object]]) -> None:
         """Try equivalent tomlkit edits in order, and use the first whose output parses to `self.values`."""
         import tomlkit  # noqa: PLC0415 (imported lazily because the agent rarely edits the file)
 
@@ -82,11 +82,11 @@ class _NotApplicableError(Exception):
     """Raised if an editing strategy does not apply to the TOML syntax in which the table is written."""
 
 
-def _lookup(root: Any, path: Where) -> Any:
+def _lookup(root: Any, path: KeyPath) -> Any:
     return reduce(getitem, path, root)
 
 
-def _literal(value: str | Sequence[str], inside: Where = ()) -> Any:
+def _literal(value: str | Sequence[str], inside: KeyPath = ()) -> Any:
     """Return a tomlkit value, wrapped in one inline table for each key of `inside`."""
     import tomlkit  # noqa: PLC0415
 
@@ -96,7 +96,7 @@ def _literal(value: str | Sequence[str], inside: Where = ()) -> Any:
     return tomlkit.value(text)
 
 
-def _assign(document: Any, *, path: Where, depth: int, value: str | Sequence[str]) -> None:
+def _assign(document: Any, *, path: KeyPath, depth: int, value: str | Sequence[str]) -> None:
     """Set the value at `path` by assigning to `path[:depth]`, the deepest table that already exists."""
     import tomlkit  # noqa: PLC0415
 
@@ -107,7 +107,7 @@ def _assign(document: Any, *, path: Where, depth: int, value: str | Sequence[str
     table[path[depth]] = _literal(value, path[depth + 1 :])
 
 
-def _add_dotted(document: Any, *, path: Where, depth: int, value: str | Sequence[str]) -> None:
+def _add_dotted(document: Any, *, path: KeyPath, depth: int, value: str | Sequence[str]) -> None:
     """Add the rest of the path as one dotted key to the table `path[:depth]`, which must have a header."""
     import tomlkit  # noqa: PLC0415
 
@@ -117,7 +117,7 @@ def _add_dotted(document: Any, *, path: Where, depth: int, value: str | Sequence
     table.append(tomlkit.key([str(key) for key in path[depth:]]), _literal(value))
 
 
-def _update_array(document: Any, *, path: Where, items: Sequence[str]) -> None:
+def _update_array(document: Any, *, path: KeyPath, items: Sequence[str]) -> None:
     array = _lookup(document, path)
     for index in reversed(range(len(array))):
         if array[index] not in items:
@@ -129,7 +129,7 @@ def _update_array(document: Any, *, path: Where, items: Sequence[str]) -> None:
         del array[len(items)]
 
 
-def _detach_preambles(text: str) -> tuple[str, dict[Where, str]]:
+def _detach_preambles(text: str) -> tuple[str, dict[KeyPath, str]]:
     """Split a TOML text into its body and its preambles, the comments and blank lines before table headers.
 
     The preambles are indexed by the key path of the header. The empty path holds the lines at the end of the
@@ -147,13 +147,13 @@ def _detach_preambles(text: str) -> tuple[str, dict[Where, str]]:
     return body if not body or body.endswith("\n") else f"{body}\n", preambles
 
 
-def _attach_preambles(body: str, preambles: dict[Where, str]) -> str:
+def _attach_preambles(body: str, preambles: dict[KeyPath, str]) -> str:
     """Reinsert the comments and blank lines that `_detach_preambles` removed from before the table headers.
 
     The comments that preceded a deleted table move to the next table.
     """
     sections = _split_at_headers(body)
-    restored, orphaned = dict[Where, str](), ""
+    restored, orphaned = dict[KeyPath, str](), ""
     for path, preamble in preambles.items():
         if path in sections:
             restored[path], orphaned = orphaned + preamble, ""
@@ -168,10 +168,10 @@ def _attach_preambles(body: str, preambles: dict[Where, str]) -> str:
     return text
 
 
-def _split_at_headers(text: str) -> dict[Where, list[str]]:
+def _split_at_headers(text: str) -> dict[KeyPath, list[str]]:
     """Return the text's lines, grouped by the path of the table header that follows them."""
     lines = [f"{line}\n" for line in text.removesuffix("\n").split("\n")]
-    headers = dict[int, Where]()
+    headers = dict[int, KeyPath]()
     for path, number in find_lines(text).items():
         if lines[number - 1].lstrip().startswith("[") and len(path) > len(headers.get(number - 1, ())):
             headers[number - 1] = path

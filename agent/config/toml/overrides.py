@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import TypeVar
 
-from agent.config.toml.positions import Where, show_key
-from agent.config.toml.reader import Table, parameters_of, read_known, refuse_unknown, subtables
+from agent.config.toml.positions import KeyPath, show_key
+from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, did_you_mean, show
 from agent.core.ids import NodeId
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def read_overrides(
-    table: Table, where: Where, nodes: Collection[NodeId], *, whose: str, problems: Problems
+    table: Table, where: KeyPath, nodes: Collection[NodeId], *, scope: str, problems: Problems
 ) -> dict[str, Table]:
     """Return the `node.NODE` subtables of `table`, indexed by node, and report nodes that are not in `nodes`.
 
@@ -24,7 +24,7 @@ def read_overrides(
     for node in overrides:
         if node not in nodes:
             hint = did_you_mean(node, nodes) or f"; its nodes are {', '.join(nodes)}"
-            problems.add((*where, "node", node), f"{show(node)} is not a node of {whose}{hint}")
+            problems.add((*where, "node", node), f"{show(node)} is not a node of {scope}{hint}")
     return overrides
 
 
@@ -33,11 +33,11 @@ def read_for_nodes(
     table: Table,
     overrides: dict[str, Table],
     *,
-    where: Where,
+    where: KeyPath,
     nodes: Iterable[NodeId],
     problems: Problems,
     common: Collection[str],
-    own: Collection[str] = (),
+    per_node: Collection[str] = (),
 ) -> dict[NodeId, T]:
     """Build an instance of `cls` for each of `nodes` from `table` and the overrides of that node.
 
@@ -47,7 +47,7 @@ def read_for_nodes(
     """
     for node, override in overrides.items():
         override_path = (*where, "node", node)
-        refuse_unknown(
+        reject_unknown(
             [key for key in override if key not in common], parameters_of(cls), override_path, problems
         )
         for key in override.keys() & set(common):
@@ -55,12 +55,12 @@ def read_for_nodes(
                 (*override_path, key),
                 f"this key cannot be overridden for a single node. Set it in [{show_key(where)}].",
             )
-    varying_keys = {*own, *(key for override in overrides.values() for key in override)}
+    varying_keys = {*per_node, *(key for override in overrides.values() for key in override)}
     by_node = {}
     for node in nodes:
         override = overrides.get(node, {})
 
-        def locate(key: str, node: NodeId = node, override: Table = override) -> Where:
+        def locate(key: str, node: NodeId = node, override: Table = override) -> KeyPath:
             in_node_table = key in override or (key in varying_keys and key not in table)
             return (*where, "node", node, key) if in_node_table else (*where, key)
 

@@ -11,7 +11,7 @@ import re
 import tomllib
 
 # The location of a value. ("hierarchy", "app", "nodes", 1) is the second item of hierarchy.app.nodes.
-Where = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 
 _GAP = re.compile(r"(?:[ \t\n]|#[^\n]*)*")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
@@ -23,16 +23,16 @@ _LONG_LITERAL = r"'''(?:(?!''')[\s\S])*'{3,5}"
 _SCALAR = re.compile(rf"{_LONG_BASIC}|{_LONG_LITERAL}|{_SHORT_STRING}|[^,\]}}#\n]+")
 
 
-def find_lines(text: str) -> dict[Where, int]:
+def find_lines(text: str) -> dict[KeyPath, int]:
     """Return the 1-based line number of every key, table and array item in a valid TOML text.
 
     A table without its own header gets the line of its first key. Like tomllib, this function raises
     RecursionError if arrays are nested too deeply.
     """
-    return _Finder(text.replace("\r\n", "\n")).run()
+    return _LineScanner(text.replace("\r\n", "\n")).run()
 
 
-def show_key(where: Where) -> str:
+def show_key(where: KeyPath) -> str:
     """Format a key path as a dotted TOML key, omitting array indexes, which the line number identifies."""
     keys = [part for part in where if isinstance(part, str)]
     return ".".join(key if _BARE_KEY.fullmatch(key) else quoted(key) for key in keys)
@@ -41,110 +41,110 @@ def show_key(where: Where) -> str:
 def quoted(text: str) -> str:
     """Return `text` as a quoted, single-line TOML string, with special characters escaped."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return '"' + "".join(char if char.isprintable() else _code(char) for char in escaped) + '"'
+    return '"' + "".join(char if char.isprintable() else _unicode_escape(char) for char in escaped) + '"'
 
 
-def _code(char: str) -> str:
+def _unicode_escape(char: str) -> str:
     return f"\\u{ord(char):04x}" if ord(char) < 1 << 16 else f"\\U{ord(char):08x}"
 
 
-class _Finder:
+class _LineScanner:
     """Recursive-descent scanner that records the line number of each key path in a valid TOML text."""
 
     def __init__(self, text: str) -> None:
-        self._text, self._at = text, 0
-        self._line, self._line_at = 1, 0  # `_line` is the line number at the offset `_line_offset`.
-        self._found: dict[Where, int] = {}
+        self._text, self._offset = text, 0
+        self._line, self._line_offset = 1, 0  # `_line` is the line number at the offset `_line_offset`.
+        self._found: dict[KeyPath, int] = {}
         # Number of [[…]] headers seen so far, for each array of tables.
-        self._tables_in: dict[Where, int] = {}
+        self._array_lengths: dict[KeyPath, int] = {}
 
-    def run(self) -> dict[Where, int]:
-        table: Where = ()
-        while (char := self._next()) != "":
+    def run(self) -> dict[KeyPath, int]:
+        table: KeyPath = ()
+        while (char := self._peek()) != "":
             if char == "[":
                 table = self._header()
             else:
                 self._assignment(table)
         return self._found
 
-    def _header(self) -> Where:
-        brackets = 2 if self._text.startswith("[[", self._at) else 1
-        line = self._here()
-        self._at += brackets
+    def _header(self) -> KeyPath:
+        brackets = 2 if self._text.startswith("[[", self._offset) else 1
+        line = self._current_line()
+        self._offset += brackets
         *parents, last = self._keys()
-        self._next()
-        self._at += brackets
-        table: Where = ()
+        self._peek()
+        self._offset += brackets
+        table: KeyPath = ()
         for key in parents:
-            table = self._newest((*table, key))
+            table = self._last_item((*table, key))
             self._found.setdefault(table, line)
         table = (*table, last)
         if brackets == 2:
-            self._tables_in[table] = self._tables_in.get(table, 0) + 1
+            self._array_lengths[table] = self._array_lengths.get(table, 0) + 1
             self._found.setdefault(table, line)
-            table = self._newest(table)
+            table = self._last_item(table)
         self._found[table] = line
         return table
 
-    def _newest(self, table: Where) -> Where:
+    def _last_item(self, table: KeyPath) -> KeyPath:
         """Return the key path of the last item if `table` is an array of tables, otherwise `table` itself."""
-        count = self._tables_in.get(table)
+        count = self._array_lengths.get(table)
         return table if count is None else (*table, count - 1)
 
-    def _assignment(self, table: Where) -> None:
-        line = self._here()
+    def _assignment(self, table: KeyPath) -> None:
+        line = self._current_line()
         *parents, last = self._keys()
         for key in parents:
             table = (*table, key)
             self._found.setdefault(table, line)
-        self._next()
-        self._at += 1  # Skip the "=".
+        self._peek()
+        self._offset += 1  # Skip the "=".
         self._found[(*table, last)] = line
         self._value((*table, last))
 
-    def _value(self, where: Where) -> None:
-        opening = self._next()
+    def _value(self, where: KeyPath) -> None:
+        opening = self._peek()
         if opening not in ("[", "{"):
-            scalar = _SCALAR.match(self._text, self._at)
+            scalar = _SCALAR.match(self._text, self._offset)
             assert scalar is not None, where
-            self._at = scalar.end()
+            self._offset = scalar.end()
             return
         closing = "]" if opening == "[" else "}"
-        self._at += 1
+        self._offset += 1
         for position in itertools.count():
-            if self._next() == closing:
+            if self._peek() == closing:
                 break
             if opening == "[":
-                self._found[(*where, position)] = self._here()
+                self._found[(*where, position)] = self._current_line()
                 self._value((*where, position))
             else:
                 self._assignment(where)
-            if self._next() == ",":
-                self._at += 1
-        self._at += 1
+            if self._peek() == ",":
+                self._offset += 1
+        self._offset += 1
 
     def _keys(self) -> list[str]:
         keys = [self._key()]
-        while self._next() == ".":
-            self._at += 1
+        while self._peek() == ".":
+            self._offset += 1
             keys.append(self._key())
         return keys
 
     def _key(self) -> str:
-        quoted = self._next() in ('"', "'")
-        match = (_QUOTED_KEY if quoted else _BARE_KEY).match(self._text, self._at)
-        assert match is not None, self._at
-        self._at = match.end()
+        quoted = self._peek() in ('"', "'")
+        match = (_QUOTED_KEY if quoted else _BARE_KEY).match(self._text, self._offset)
+        assert match is not None, self._offset
+        self._offset = match.end()
         return str(tomllib.loads(f"key = {match[0]}")["key"]) if quoted else match[0]
 
-    def _next(self) -> str:
+    def _peek(self) -> str:
         """Skip whitespace and comments, and peek at the next character ("" at the end of the text)."""
-        gap = _GAP.match(self._text, self._at)
+        gap = _GAP.match(self._text, self._offset)
         assert gap is not None
-        self._at = gap.end()
-        return self._text[self._at : self._at + 1]
+        self._offset = gap.end()
+        return self._text[self._offset : self._offset + 1]
 
-    def _here(self) -> int:
-        self._line += self._text.count("\n", self._line_at, self._at)
-        self._line_at = self._at
+    def _current_line(self) -> int:
+        self._line += self._text.count("\n", self._line_offset, self._offset)
+        self._line_offset = self._offset
         return self._line

@@ -32,7 +32,7 @@ from typing import Any, TypeVar, get_type_hints
 
 from agent.config.errors import BadParameter
 from agent.config.tables import Name
-from agent.config.toml.positions import Where, show_key
+from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.values import (
     Duration,
     Problems,
@@ -92,17 +92,17 @@ def toml_key(name: str) -> str:
     return name.removesuffix("_ms")
 
 
-def read(cls: type[T], table: Table, where: Where, problems: Problems) -> T | None:
+def read(cls: type[T], table: Table, where: KeyPath, problems: Problems) -> T | None:
     """Convert a TOML table to an instance of `cls`, and report keys that `cls` does not declare.
 
     Errors are added to `problems`. Return None if a declared key is invalid, or is required and missing.
     """
     parameters = parameters_of(cls)
-    refuse_unknown(table, parameters, where, problems)
+    reject_unknown(table, parameters, where, problems)
     return read_known(cls, table, lambda key: (*where, key), problems)
 
 
-def read_known(cls: type[T], table: Table, locate: Callable[[str], Where], problems: Problems) -> T | None:
+def read_known(cls: type[T], table: Table, locate: Callable[[str], KeyPath], problems: Problems) -> T | None:
     """Convert the keys of a TOML table that `cls` declares to an instance of `cls`, ignoring other keys.
 
     `locate` maps a key to its key path in the file. Errors are added to `problems`. Return None if a key is
@@ -128,7 +128,7 @@ def read_known(cls: type[T], table: Table, locate: Callable[[str], Where], probl
         return None
 
 
-def refuse_unknown(keys: Iterable[str], known: Iterable[str], where: Where, problems: Problems) -> None:
+def reject_unknown(keys: Iterable[str], known: Iterable[str], where: KeyPath, problems: Problems) -> None:
     """Report each of `keys` that is not in `known`, with a suggested spelling or the list of valid keys."""
     known = list(known)
     for key in keys:
@@ -139,7 +139,7 @@ def refuse_unknown(keys: Iterable[str], known: Iterable[str], where: Where, prob
         problems.add((*where, key), f"unknown key{hint}")
 
 
-def read_one(cls: type[Any], key: str, table: Table, *, where: Where, problems: Problems) -> Any:
+def read_key(cls: type[Any], key: str, table: Table, *, where: KeyPath, problems: Problems) -> Any:
     """Convert a single key of a TOML table. Return None if the key is missing or invalid.
 
     This lets checks across tables use the key even if other keys of its table are invalid.
@@ -149,7 +149,7 @@ def read_one(cls: type[Any], key: str, table: Table, *, where: Where, problems: 
     )
 
 
-def subtable(table: Table, key: str, where: Where, *, problems: Problems, below: str = "") -> Table | None:
+def subtable(table: Table, key: str, where: KeyPath, *, problems: Problems, below: str = "") -> Table | None:
     """Return the nested table at `key`, or an empty table if the key is missing.
 
     If the value is not a table, report an error and return None. `below` is appended to the table header that
@@ -166,7 +166,7 @@ def subtable(table: Table, key: str, where: Where, *, problems: Problems, below:
 
 
 def subtables(
-    table: Table, key: str, placeholder: str, *, where: Where, problems: Problems
+    table: Table, key: str, placeholder: str, *, where: KeyPath, problems: Problems
 ) -> dict[str, Table]:
     """Return the named tables under `key`, such as every [comm_path.NAME], indexed by name.
 
@@ -191,7 +191,7 @@ def inner_table(hint: Any) -> type[Any] | None:
     return inner if isinstance(inner, type) and dataclasses.is_dataclass(inner) else None
 
 
-def _read_value(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
+def _read_value(hint: Any, value: Any, where: KeyPath, problems: Problems) -> Any:
     if (inner := inner_table(hint)) is not None:
         # A reference to a pool by name has already been resolved (resolve/pool_references.py).
         if value is None or isinstance(value, inner):

@@ -30,11 +30,11 @@ from msgspec import Meta
 from agent.config.errors import Problem
 from agent.config.toml.durations import format_duration, parse_duration
 from agent.config.toml.host_port import HostPort, parse_host_port
-from agent.config.toml.positions import Where, show_key
+from agent.config.toml.positions import KeyPath, show_key
 
 Duration = NewType("Duration", int)  # Milliseconds.
 
-_NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, for messages.
+_TYPE_NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, for messages.
     str: ("a string", ""),
     int: ("an integer", ""),
     float: ("a number", ""),
@@ -50,35 +50,35 @@ _NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, for mes
     IPv6Network: ("an IPv6 network", '"fd00::/64"'),
 }
 _IP_TYPES = (IPv4Address, IPv6Address, IPv4Interface, IPv6Interface, IPv4Network, IPv6Network)
-MANY = 50  # After this many errors, the search for similar resource tags is skipped.
+MANY_PROBLEMS = 50  # After this many errors, the search for similar resource tags is skipped.
 
 
 @dataclass
 class Problems:
     """Collector of validation errors, which drops duplicates. `lines` maps key paths to line numbers."""
 
-    lines: dict[Where, int]
+    lines: dict[KeyPath, int]
     # The spelling to show for the last key of a path, where it differs. See `agent.config.aliases`.
-    spellings: dict[Where, str] = field(default_factory=dict)
+    spellings: dict[KeyPath, str] = field(default_factory=dict)
     _found: dict[Problem, None] = field(default_factory=dict)
 
-    def add(self, where: Where, message: str) -> None:
+    def add(self, where: KeyPath, message: str) -> None:
         """Record a validation error at the key path `where`."""
         self._found[Problem(self.line_of(where), show_key(self.spelled(where)), message)] = None
 
-    def spelled(self, where: Where) -> Where:
+    def spelled(self, where: KeyPath) -> KeyPath:
         """Return a key path in the spelling that the file uses, or should use."""
         return tuple(self.spellings.get(where[: depth + 1], key) for depth, key in enumerate(where))
 
     @property
-    def are_many(self) -> bool:
+    def has_many(self) -> bool:
         """Return whether there are so many errors that callers should skip "did you mean" suggestions.
 
         Fuzzy matching of a thousand wrong names against a thousand valid names would take seconds.
         """
-        return len(self._found) >= MANY
+        return len(self._found) >= MANY_PROBLEMS
 
-    def line_of(self, where: Where) -> int:
+    def line_of(self, where: KeyPath) -> int:
         """Return the line of a key path, falling back to its nearest enclosing table, and then to 0."""
         where = self.spelled(where)
         while where and where not in self.lines:
@@ -90,7 +90,7 @@ class Problems:
         return sorted(self._found)
 
 
-def convert(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
+def convert(hint: Any, value: Any, where: KeyPath, problems: Problems) -> Any:
     """Convert a TOML value to the type `hint`, or add an error to `problems` and return None."""
     alternatives, metas = unwrap(hint)
     if get_origin(alternatives[0]) is tuple:
@@ -105,10 +105,10 @@ def convert(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
         if alternatives == (HostPort,):
             return parse_host_port(_string(value))
         if alternatives[0] in _IP_TYPES:
-            return _ip(alternatives, _string(value))
+            return _parse_ip(alternatives, _string(value))
         return _check(Union[alternatives], metas, value)  # noqa: UP007 (the union is built from a tuple)
     except ValueError:  # This includes msgspec.ValidationError and the errors of ipaddress.
-        problems.add(where, _remedy(hint, value))
+        problems.add(where, _mismatch_message(hint, value))
         return None
 
 
@@ -140,27 +140,27 @@ def expected(hint: Any) -> str:
     Examples: `an integer from 1 to 65535`, `an absolute path such as "/mnt/data"`.
     """
     alternatives, metas = unwrap(hint)
-    first, title = alternatives[0], _said(metas, "title")
+    first, title = alternatives[0], _meta_value(metas, "title")
     if get_origin(first) is tuple:
-        return f"a list{_size(metas, 'item')}, where each item is {expected(get_args(first)[0])}"
+        return f"a list{_describe_size(metas, 'item')}, where each item is {expected(get_args(first)[0])}"
     if get_origin(first) is Mapping:
         return f"a table of the form {{ KEY = value, … }}, where each value is {expected(get_args(first)[1])}"
     if get_origin(first) is Literal:
-        return either(show(choice) for choice in get_args(first))
+        return join_or(show(choice) for choice in get_args(first))
     if isinstance(first, EnumMeta):
         members: list[Enum] = list(first)
-        return either(show(member) for member in members)
-    text = title or either(_NAMES[alternative][0] for alternative in alternatives)
+        return join_or(show(member) for member in members)
+    text = title or join_or(_TYPE_NAMES[alternative][0] for alternative in alternatives)
     if title is None and len(alternatives) > 1 and first in _IP_TYPES:
-        text = _NAMES[first][0].replace("IPv4", "IP")
+        text = _TYPE_NAMES[first][0].replace("IPv4", "IP")
     if str in alternatives:
-        text += _size(metas, "character")
-    text += _bounds(metas, format_duration if first is Duration else str)
-    examples = _said(metas, "examples")
+        text += _describe_size(metas, "character")
+    text += _describe_bounds(metas, format_duration if first is Duration else str)
+    examples = _meta_value(metas, "examples")
     example_text = (
-        either(map(show, examples))
+        join_or(map(show, examples))
         if examples
-        else either(filter(None, (_NAMES[alternative][1] for alternative in alternatives)))
+        else join_or(filter(None, (_TYPE_NAMES[alternative][1] for alternative in alternatives)))
     )
     return f"{text} such as {example_text}" if example_text else text
 
@@ -182,7 +182,7 @@ def show(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}…"
 
 
-def either(choices: Iterable[str]) -> str:
+def join_or(choices: Iterable[str]) -> str:
     """Join choices into a phrase of the form `a`, `a or b`, or `a, b or c`."""
     *others, last = list(choices) or [""]
     return f"{', '.join(others)} or {last}" if others else last
@@ -194,7 +194,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {show(close[0])}?" if close else ""
 
 
-def _convert_list(hint: Any, value: Any, where: Where, problems: Problems) -> tuple[Any, ...] | None:
+def _convert_list(hint: Any, value: Any, where: KeyPath, problems: Problems) -> tuple[Any, ...] | None:
     (first, *_), metas = unwrap(hint)
     item_hint = get_args(first)[0]
     if not isinstance(value, list):
@@ -204,12 +204,12 @@ def _convert_list(hint: Any, value: Any, where: Where, problems: Problems) -> tu
     try:
         _check(tuple[Any, ...], metas, items)
     except ValueError:
-        problems.add(where, _remedy(hint, value))
+        problems.add(where, _mismatch_message(hint, value))
         return None
     return None if None in items else tuple(items)
 
 
-def _convert_table(hint: Any, value: Any, where: Where, problems: Problems) -> Mapping[str, Any] | None:
+def _convert_table(hint: Any, value: Any, where: KeyPath, problems: Problems) -> Mapping[str, Any] | None:
     if not isinstance(value, dict):
         problems.add(where, f"expected {expected(hint)}, but got {show(value)}")
         return None
@@ -236,7 +236,7 @@ def _absolute(text: str) -> Path:
     return Path(text)
 
 
-def _ip(types: tuple[Any, ...], text: str) -> Any:
+def _parse_ip(types: tuple[Any, ...], text: str) -> Any:
     for ip_type in types:
         try:
             parsed = ip_type(text)
@@ -248,7 +248,7 @@ def _ip(types: tuple[Any, ...], text: str) -> Any:
     raise ValueError(text)
 
 
-def _remedy(hint: Any, value: Any) -> str:
+def _mismatch_message(hint: Any, value: Any) -> str:
     """Return the error message for a value that does not match its type hint."""
     (first, *_), _ = unwrap(hint)
     if first is Duration and type(value) is int and value >= 0:
@@ -266,23 +266,25 @@ def _remedy(hint: Any, value: Any) -> str:
     return f"expected {expected(hint)}, but got {show(value)}"
 
 
-def _bounds(metas: tuple[Meta, ...], text: Any) -> str:
-    low, high = _said(metas, "ge"), _said(metas, "le")
+def _describe_bounds(metas: tuple[Meta, ...], format_bound: Any) -> str:
+    low, high = _meta_value(metas, "ge"), _meta_value(metas, "le")
     if low is not None and high is not None:
-        return f" from {text(low)} to {text(high)}"
+        return f" from {format_bound(low)} to {format_bound(high)}"
     phrases = (("ge", "of at least"), ("gt", "above"), ("le", "of at most"), ("lt", "below"))
     return "".join(
-        f" {phrase} {text(bound)}" for name, phrase in phrases if (bound := _said(metas, name)) is not None
+        f" {phrase} {format_bound(bound)}"
+        for name, phrase in phrases
+        if (bound := _meta_value(metas, name)) is not None
     )
 
 
-def _size(metas: tuple[Meta, ...], unit: str) -> str:
-    low, high = _said(metas, "min_length"), _said(metas, "max_length")
+def _describe_size(metas: tuple[Meta, ...], unit: str) -> str:
+    low, high = _meta_value(metas, "min_length"), _meta_value(metas, "max_length")
     bounds = (low and f"at least {low}", high and f"at most {high}")
     text = " and ".join(bound for bound in bounds if bound)
     return f" of {text} {unit}{'' if (high or low) == 1 else 's'}" if text else ""
 
 
-def _said(metas: tuple[Meta, ...], name: str) -> Any:
+def _meta_value(metas: tuple[Meta, ...], name: str) -> Any:
     """Return the first value of the attribute `name` that is set in any of `metas`, or None."""
     return next((value for meta in metas if (value := getattr(meta, name)) is not None), None)

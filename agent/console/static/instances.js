@@ -38,7 +38,7 @@ function Instance({ model, pool, instance }) {
   const { node, belongs, state } = instance;
   const nodeProps = { model, pool, values: { node }, target: node };
   const isUnassigned = !belongs && state === "down";
-  return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "held" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
+  return html`<tr><th scope="row">${noBreak(node)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(isUnassigned ? (instance.stopped ? "instance-stopped-by-operator" : "instance-none") : `instance-${state}`)}${instance.why && html`<br /><span lang="en">${instance.why}</span>`}</td>
     <td>${percent(instance.cpu)}</td><td>${instance.memory_free_mib === null ? "–" : `${instance.memory_free_mib} MiB`}</td>
     ${model.canOperate && html`<td><div class="row"><${Button} ...${nodeProps} textId="start-there" command=${`start ${pool.name} --node ${node}`} body=${{ do: "start", node }} disabled=${belongs} />
       <${Button} ...${nodeProps} textId="stop-there" command=${`stop ${pool.name} --node ${node}`} body=${{ do: "stop", node }} disabled=${isUnassigned} /></div></td>`}</tr>`;

@@ -11,197 +11,207 @@ Invariants:
 from __future__ import annotations
 
 from agent.core.authority.election import ARBITER, Election
-from agent.core.authority.registers import taken
-from agent.core.authority.state import Claim, LeaseLife, Stage
+from agent.core.authority.registers import after_takeover
+from agent.core.authority.state import Claim, LeaseState, Stage
 from agent.core.blocker import Blocker
 from agent.core.effects import Effect, Kind, Send, Severity
 from agent.core.enums import Fencing, Reason, Trust
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register, VoteReply, VoteRequest
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 
-MOST_DENIALS = 4  # The backoff doubles with each lost campaign, up to this many times.
+MAX_DENIALS = 4  # The backoff doubles with each lost campaign, up to this many times.
 # After this many doublings, the backoffs of two nodes differ by more than a slow disk write.
-MOST_REFUSALS = 5
+MAX_REFUSALS = 5
 
 
-def why_not(seat: Election, at: Instant) -> Blocker | None:
+def campaign_blocker(election: Election, at: Instant) -> Blocker | None:
     """Return the blocker that prevents this node from starting a campaign, or None.
 
     A campaign is blocked by an existing claim, a failed store, an unfinished rejoin, too few reachable
     voters, an unavailable arbiter vote, the backoff after a lost campaign, or a promise to another node.
     """
-    shared = seat.table
-    if seat.life.claim is not None:
+    shared = election.shared
+    if election.state.claim is not None:
         return Blocker(Reason.CAMPAIGNING)
-    if shared.ledger.failed or shared.life.learning is not None:
+    if shared.store.error or shared.quorum.learning is not None:
         return Blocker(Reason.NOT_FIT)
-    if (missing_votes := shared.votes_lacking()) > 1 or (missing_votes > 0 and not _knows_arbiter(seat, at)):
+    if (missing_votes := shared.missing_votes()) > 1 or (
+        missing_votes > 0 and not _has_fresh_arbiter_record(election, at)
+    ):
         return Blocker(Reason.UNREACHED)
-    if missing_votes > 0 and seat.arbiter is not None and seat.arbiter.is_ahead:
+    if missing_votes > 0 and election.arbiter is not None and election.arbiter.has_newer_voter_list:
         return Blocker(Reason.VOTES)
-    if missing_votes > 0 and seat.arbiter is not None and not _arbiter_is_free(seat, at):
-        return Blocker(Reason.ARBITER_BOUND, until=seat.arbiter.free_at())
-    if not shared.deadlines.passed(seat.life.retry_at, at):  # The backoff after a lost campaign.
-        return Blocker(Reason.VOTES, until=seat.life.retry_at)
-    if not seat.voter.may_vote(shared.me, _next_term(seat), at):
-        return Blocker(Reason.PROMISED, until=seat.voter.free_at())
+    if missing_votes > 0 and election.arbiter is not None and not _arbiter_is_free(election, at):
+        return Blocker(Reason.ARBITER_BOUND, until=election.arbiter.free_at())
+    if not shared.deadlines.passed(election.state.retry_at, at):  # The backoff after a lost campaign.
+        return Blocker(Reason.VOTES, until=election.state.retry_at)
+    if not election.voter.may_vote(shared.me, _next_term(election), at):
+        return Blocker(Reason.PROMISED, until=election.voter.free_at())
     return None
 
 
-def begin(seat: Election, at: Instant, trust: Trust) -> list[Effect]:
+def start_campaign(election: Election, at: Instant, trust: Trust) -> list[Effect]:
     """Start a campaign by voting for this node in a new term, unless the campaign is blocked.
 
     If it is blocked by missing votes, refresh the arbiter's record instead.
     """
-    if (blocker := why_not(seat, at)) is not None:
-        return _look_at_arbiter(seat, at) if blocker.is_for_votes else []
-    register, term = seat.register, _next_term(seat)
-    seat.life.claim = Claim(
-        LeaseLife(term),
+    if (blocker := campaign_blocker(election, at)) is not None:
+        return _refresh_arbiter_record(election, at) if blocker.lacks_votes else []
+    register, term = election.register, _next_term(election)
+    election.state.claim = Claim(
+        LeaseState(term),
         Stage.RECORDING,
         since=at,
         despite_hold=register.held,
         despite_owner=register.owner if register.unattended else None,
         trust=trust,
     )
-    return [seat.cast(seat.table.me, term, at)]
+    return [election.cast_vote(election.shared.me, term, at)]
 
 
-def _next_term(seat: Election) -> int:
+def _next_term(election: Election) -> int:
     """Return the term for a new campaign, which is above every competing term that this node knows."""
-    arbiter_term = seat.arbiter.highest_term() if seat.arbiter is not None else 0
-    return max(seat.voter.vote.term, seat.register.term, seat.life.ended, arbiter_term) + 1
+    arbiter_term = election.arbiter.competing_term() if election.arbiter is not None else 0
+    return max(election.voter.vote.term, election.register.term, election.state.ended, arbiter_term) + 1
 
 
-def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
+def advance(election: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Advance a campaign: take ownership on a majority, abandon it on timeout, or request more votes."""
     if claim.stage is Stage.RECORDING:
-        if seat.told_vote is None:
-            return _lose(seat, at, say("vote-not-on-disk")) if _is_over(seat, claim, 1, at) else []
+        if election.reported_vote is None:
+            return (
+                _lose(election, at, message("vote-not-on-disk"))
+                if _has_timed_out(election, claim, 1, at)
+                else []
+            )
         claim.stage, claim.since = Stage.ASKING, at
-    if seat.lease(claim).holds(at):
-        return _win(seat, claim, at)
-    if _is_over(seat, claim, 2, at):
-        return _lose(seat, at, say("no-majority"))
-    return [*_ask_peers(seat, claim, at), *_ask_arbiter(seat, claim, at)]
+    if election.lease(claim).is_valid(at):
+        return _win(election, claim, at)
+    if _has_timed_out(election, claim, 2, at):
+        return _lose(election, at, message("no-majority"))
+    return [*_request_peer_votes(election, claim, at), *_request_arbiter_vote(election, claim, at)]
 
 
-def answered(seat: Election, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
+def handle_vote_reply(election: Election, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
     """Count a granted vote, or withdraw and back off if the voter has rejected this term.
 
     The caller has already merged the register in the reply.
     """
-    claim = seat.life.claim
+    claim = election.state.claim
     if claim is None or claim.stage is not Stage.ASKING:
         return []
     if message.granted and message.term == claim.lease.term:
-        seat.lease(claim).granted(peer, claim.since)
+        election.lease(claim).add_grant(peer, claim.since)
     elif not message.granted and message.term >= claim.lease.term:
-        seat.withdraw(at, until_term=message.term)  # The next campaign uses a higher term.
+        election.withdraw(at, until_term=message.term)  # The next campaign uses a higher term.
         # Exponential backoff separates candidates that compete for the same term.
-        seat.pause(at, seat.table.ask_every_ms << seat.life.refusals)
-        seat.life.refusals = min(seat.life.refusals + 1, MOST_REFUSALS)
+        election.back_off(at, election.shared.vote_retry_ms << election.state.refusals)
+        election.state.refusals = min(election.state.refusals + 1, MAX_REFUSALS)
     return []
 
 
-def step_back(seat: Election, at: Instant) -> None:
+def step_down(election: Election, at: Instant) -> None:
     """Withdraw in favor of another candidate or owner, and back off so as not to outbid it immediately."""
-    seat.withdraw(at)
-    seat.pause(at, seat.table.grant_ms // 4)
+    election.withdraw(at)
+    election.back_off(at, election.shared.grant_ms // 4)
 
 
-def _knows_arbiter(seat: Election, at: Instant) -> bool:
+def _has_fresh_arbiter_record(election: Election, at: Instant) -> bool:
     """Return whether the cached arbiter record is recent enough to campaign on.
 
     An owner that can reach the arbiter may have renewed its vote since an older read.
     """
-    return seat.arbiter is not None and seat.arbiter.knows(at, seat.table.grant_ms // 4)
+    return election.arbiter is not None and election.arbiter.is_fresh(at, election.shared.grant_ms // 4)
 
 
-def _arbiter_is_free(seat: Election, at: Instant) -> bool:
+def _arbiter_is_free(election: Election, at: Instant) -> bool:
     """Return whether this node may take the arbiter's vote now."""
-    arbiter = seat.arbiter
-    assert arbiter is not None, seat.name
-    return seat.table.deadlines.passed(arbiter.free_at(), at) or seat.arbiters_vote_is_over
+    arbiter = election.arbiter
+    assert arbiter is not None, election.name
+    return election.shared.deadlines.passed(arbiter.free_at(), at) or election.arbiter_vote_is_superseded
 
 
-def _look_at_arbiter(seat: Election, at: Instant) -> list[Effect]:
+def _refresh_arbiter_record(election: Election, at: Instant) -> list[Effect]:
     """Keep the cached arbiter record fresh while a majority needs the arbiter's vote.
 
     The campaign can then start as soon as this node's own promise expires.
     """
-    arbiter, grant_ms = seat.arbiter, seat.table.grant_ms
-    if seat.table.votes_lacking() <= 0 or arbiter is None or arbiter.knows(at, grant_ms // 8):
+    arbiter, grant_ms = election.arbiter, election.shared.grant_ms
+    if election.shared.missing_votes() <= 0 or arbiter is None or arbiter.is_fresh(at, grant_ms // 8):
         return []
     return [*arbiter.read(at)]
 
 
-def _is_over(seat: Election, claim: Claim, share: int, at: Instant) -> bool:
+def _has_timed_out(election: Election, claim: Claim, divisor: int, at: Instant) -> bool:
     """Return whether the claim has been in its current stage for the lease duration divided by `divisor`."""
-    return seat.table.deadlines.passed(later(claim.since, seat.table.grant_ms // share), at)
+    return election.shared.deadlines.passed(later(claim.since, election.shared.grant_ms // divisor), at)
 
 
-def _ask_peers(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    deadlines, retry_ms = seat.table.deadlines, seat.table.ask_every_ms
+def _request_peer_votes(election: Election, claim: Claim, at: Instant) -> list[Effect]:
+    deadlines, retry_ms = election.shared.deadlines, election.shared.vote_retry_ms
     if not deadlines.passed(later(claim.asked_at, retry_ms), at):
         return []
     claim.asked_at = at
     deadlines.passed(later(at, retry_ms), at)  # Schedule a step for the next retransmission.
-    request = VoteRequest(hierarchy=seat.name, term=claim.lease.term, register=seat.told_register)
-    lease = seat.lease(claim)
-    return [Send(peer, request) for peer in seat.table.alive() if deadlines.passed(lease.until(peer), at)]
+    request = VoteRequest(hierarchy=election.name, term=claim.lease.term, register=election.reported_register)
+    lease = election.lease(claim)
+    return [
+        Send(peer, request)
+        for peer in election.shared.live_peers()
+        if deadlines.passed(lease.grant_expiry(peer), at)
+    ]
 
 
-def _ask_arbiter(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
+def _request_arbiter_vote(election: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Request the arbiter's vote if the live peers cannot form a majority or are slow to reply."""
-    shared, arbiter = seat.table, seat.arbiter
-    if arbiter is None or not shared.deadlines.passed(seat.lease(claim).until(ARBITER), at):
+    shared, arbiter = election.shared, election.arbiter
+    if arbiter is None or not shared.deadlines.passed(election.lease(claim).grant_expiry(ARBITER), at):
         return []
     peers_deadline = later(claim.since, shared.grant_ms // 8)
-    if shared.votes_lacking() <= 0 and not shared.deadlines.passed(peers_deadline, at):
+    if shared.missing_votes() <= 0 and not shared.deadlines.passed(peers_deadline, at):
         return []
-    if arbiter.highest_term() >= claim.lease.term:
-        seat.withdraw(at)
-        seat.pause(at, shared.ask_every_ms)
+    if arbiter.competing_term() >= claim.lease.term:
+        election.withdraw(at)
+        election.back_off(at, shared.vote_retry_ms)
         return []
     # Otherwise this node would overwrite the register that it has just read with its older durable one.
-    if not seat.register_is_durable:
+    if not election.register_is_durable:
         return []
-    return seat.want_arbiter(claim.lease.term, at, shared.grant_ms)
+    return election.request_arbiter_vote(claim.lease.term, at, shared.grant_ms)
 
 
-def _win(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
+def _win(election: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Take ownership after a majority has voted, unless the newest register forbids it.
 
     The votes carried every register that an earlier majority had committed.
     """
-    if reason := _forbidden(seat.register, claim, seat.table.me):
-        return _lose(seat, at, reason)
+    if reason := _ownership_rejection(election.register, claim, election.shared.me):
+        return _lose(election, at, reason)
     term = claim.lease.term
-    suspect = seat.table.cluster.fencing is not Fencing.NONE
-    register = taken(seat.register, seat.table.me, term, suspect=suspect, trust=claim.trust)
-    persist = seat.change(register)
+    suspect = election.shared.cluster.fencing is not Fencing.NONE
+    register = after_takeover(election.register, election.shared.me, term, suspect=suspect, trust=claim.trust)
+    persist = election.set_register(register)
     claim.stage, claim.since, claim.serial = Stage.OWNING, at, persist.serial
-    seat.life.denials = seat.life.refusals = 0
-    return [persist, seat.tell(Kind.OWNERSHIP_TAKEN, at, say("term-granted", term=term))]
+    election.state.denials = election.state.refusals = 0
+    return [persist, election.notice(Kind.OWNERSHIP_TAKEN, at, message("term-granted", term=term))]
 
 
-def _forbidden(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
+def _ownership_rejection(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
     """Return the reason why the election winner may not own the hierarchy, or None if it may."""
     if newest.in_sync and me not in newest.in_sync and claim.trust is not Trust.FORCED:
-        return say("copy-not-in-sync")
+        return message("copy-not-in-sync")
     if newest.held and not claim.despite_hold:
-        return say("held")
+        return message("held")
     if newest.unattended and newest.owner not in {me, claim.despite_owner}:
-        return say("owner-left", owner=str(newest.owner))
+        return message("owner-left", owner=str(newest.owner))
     return None
 
 
-def _lose(seat: Election, at: Instant, why: Phrase) -> list[Effect]:
+def _lose(election: Election, at: Instant, reason: Phrase) -> list[Effect]:
     """Abandon the campaign and back off exponentially. Emit a warning for the first of consecutive losses."""
-    seat.withdraw(at)
-    denials = seat.life.denials
-    seat.life.denials = min(denials + 1, MOST_DENIALS)
-    seat.pause(at, (seat.table.grant_ms // 4) << denials)
-    return [] if denials else [seat.tell(Kind.OWNERSHIP_DENIED, at, why, Severity.WARNING)]
+    election.withdraw(at)
+    denials = election.state.denials
+    election.state.denials = min(denials + 1, MAX_DENIALS)
+    election.back_off(at, (election.shared.grant_ms // 4) << denials)
+    return [] if denials else [election.notice(Kind.OWNERSHIP_DENIED, at, reason, Severity.WARNING)]

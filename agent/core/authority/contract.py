@@ -10,18 +10,18 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from enum import Enum
 
-from agent.core.authority.persistence import Ledger
+from agent.core.authority.persistence import StoreTracker
 from agent.core.blocker import Blocker
 from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId
-from agent.core.messages import Register, Stance
+from agent.core.messages import Register, VoteState
 from agent.core.model import Cluster
-from agent.core.state import OwnershipLife
+from agent.core.state import OwnershipState
 
 
-class Standing(Enum):
+class AuthorityStatus(Enum):
     """The status of this node's authority to run one hierarchy."""
 
     NONE = "none"
@@ -33,8 +33,8 @@ class Standing(Enum):
 class AuthorityMode(ABC):
     """Base class of the two quorum modes. The default implementations suit the mode without voting."""
 
-    def __init__(self, owned: OwnershipLife, ledger: Ledger) -> None:
-        self._owned, self._ledger = owned, ledger
+    def __init__(self, ownership: OwnershipState, store: StoreTracker) -> None:
+        self._ownership, self._store = ownership, store
 
     # Events
 
@@ -43,21 +43,21 @@ class AuthorityMode(ABC):
         """Handle an event that concerns authority, and ignore any other event."""
 
     @abstractmethod
-    def pass_time(self, at: Instant) -> list[Effect]:
+    def tick(self, at: Instant) -> list[Effect]:
         """Run the time-driven work that is due, such as timeouts, retries and lease renewals."""
 
     @abstractmethod
-    def hear(self, register: Register, at: Instant) -> list[Effect]:
+    def merge_register(self, register: Register, at: Instant) -> list[Effect]:
         """Adopt an ownership register from a peer or the arbiter, if it is newer than the local one."""
 
     # Requests from the rest of the core
 
-    def why_not(self, hierarchy: HierarchyId, at: Instant) -> Blocker | None:  # noqa: ARG002
+    def campaign_blocker(self, hierarchy: HierarchyId, at: Instant) -> Blocker | None:  # noqa: ARG002
         """Return the blocker that prevents `acquire` from starting a campaign now, or None."""
         return None
 
     @abstractmethod
-    def seek(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
+    def acquire(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
         """Try to become the owner of the hierarchy. `trust` is the basis for using this node's replica."""
 
     @abstractmethod
@@ -71,41 +71,41 @@ class AuthorityMode(ABC):
         """
 
     @abstractmethod
-    def amend(self, register: Register) -> list[Effect]:
+    def update_register(self, register: Register) -> list[Effect]:
         """Change the register as its owner, within the current term.
 
         Callers may rely on the change once `is_committed` returns true.
         """
 
-    def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:  # noqa: B027 (no voter is bound)
+    def confirm_stopped(self, hierarchy: HierarchyId, at: Instant) -> None:  # noqa: B027 (no voter is bound)
         """Record that no resource of the hierarchy runs on this node any more, under any term."""
 
     def confirm_off(self, voter: NodeId) -> None:  # noqa: B027 (no voter is awaited)
         """Record an operator's confirmation that an owner, or one of `awaited_voters`, is powered off."""
 
-    def record(self) -> Persist:
+    def persist(self) -> Persist:
         """Return an effect that writes a snapshot of the node's durable state to disk."""
-        return self._ledger.record()
+        return self._store.persist()
 
     # Queries
 
     @abstractmethod
-    def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:
+    def status(self, hierarchy: HierarchyId, at: Instant) -> AuthorityStatus:
         """Return this node's authority status for the hierarchy. Only HELD permits starting resources."""
 
     def register(self, hierarchy: HierarchyId) -> Register:
         """Return the newest ownership register that this node knows for the hierarchy."""
-        return self._owned.registers[hierarchy]
+        return self._ownership.registers[hierarchy]
 
     def reported_register(self, hierarchy: HierarchyId) -> Register:
         """Return the version of the hierarchy's register that may be sent to peers."""
         return self.register(hierarchy)
 
     @abstractmethod
-    def agreed(self, hierarchy: HierarchyId) -> bool:
+    def is_committed(self, hierarchy: HierarchyId) -> bool:
         """Return whether the current register is committed, so that any later owner will know of it."""
 
-    def stance(self, hierarchy: HierarchyId) -> Stance | None:  # noqa: ARG002
+    def vote_state(self, hierarchy: HierarchyId) -> VoteState | None:  # noqa: ARG002
         """Return the vote state that heartbeats carry for the hierarchy, or None in a mode without voting."""
         return None
 
@@ -117,19 +117,17 @@ class AuthorityMode(ABC):
         """
         return FOREVER
 
-    def why_unable(self) -> str:
+    def ineligibility_reason(self) -> str:
         """Return the reason why this node cannot take over any hierarchy, or "" if none is known."""
-        return (
-            f"the node cannot write its state to disk: {self._ledger.failed}" if self._ledger.failed else ""
-        )
+        return f"the node cannot write its state to disk: {self._store.error}" if self._store.error else ""
 
-    def why_no_change(self, after: Cluster, at: Instant) -> str:  # noqa: ARG002
+    def membership_change_rejection(self, after: Cluster, at: Instant) -> str:  # noqa: ARG002
         """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
 
         With `at=FOREVER`, report only reasons that waiting alone does not resolve.
         """
         return ""
 
-    def unheard_voters(self) -> tuple[NodeId, ...]:
+    def awaited_voters(self) -> tuple[NodeId, ...]:
         """Return the voters that must report before this node, which is new or lost its state, may vote."""
         return ()

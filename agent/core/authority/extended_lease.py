@@ -14,7 +14,7 @@ Invariants:
   normal duration. The node that is the owner at that point rewrites the record as soon as it may take the
   vote, because the record may belong to an owner that handed over while the arbiter was unavailable.
 - The self-fence deadline remains at most one normal lease duration plus the margin after the agent's last
-  step (`NodeContext.harmless_by`). Neither the guardian nor a restarted agent needs to know about the
+  step (`NodeContext.self_fence_deadline`). Neither the guardian nor a restarted agent needs to know about the
   extension.
 """
 
@@ -23,27 +23,34 @@ from __future__ import annotations
 from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.state import Claim
 from agent.core.ids import Instant, later
-from agent.core.protocol_version import LONG_VOTES
+from agent.core.protocol_version import EXTENDED_LEASE_VERSION
 
 
-def settle_for(seat: Election, claim: Claim, at: Instant) -> int:
+def adjust_duration(election: Election, claim: Claim, at: Instant) -> int:
     """Return the duration in ms for which the owner should request the arbiter's vote from now on.
 
     If the extended lease is not needed, also shorten the arbiter's current grant to the normal duration.
     """
-    lease, grant_ms = seat.lease(claim), seat.table.grant_ms
-    needs_arbiter = lease.holds(at) and not lease.holds(at, without=ARBITER)
-    is_isolated = seat.table.votes_lacking() > 0 or (seat.arbiter is not None and seat.arbiter.held_long)
-    if needs_arbiter and is_isolated and seat.table.vocabulary() >= LONG_VOTES:
-        return max(seat.table.cluster.alone_ms, grant_ms)
+    lease, grant_ms = election.lease(claim), election.shared.grant_ms
+    needs_arbiter = lease.is_valid(at) and not lease.is_valid(at, without=ARBITER)
+    is_isolated = election.shared.missing_votes() > 0 or (
+        election.arbiter is not None and election.arbiter.is_extended_by_me
+    )
+    if needs_arbiter and is_isolated and election.shared.protocol_version() >= EXTENDED_LEASE_VERSION:
+        return max(election.shared.cluster.alone_ms, grant_ms)
     lease.shorten(ARBITER, later(at, grant_ms))
     return grant_ms
 
 
-def is_over(seat: Election, for_ms: int, at: Instant) -> bool:
+def should_reset_record(election: Election, duration_ms: int, at: Instant) -> bool:
     """Return whether to rewrite an arbiter record that states an extended lease that is no longer needed.
 
     Such a record would make the next candidate wait for the whole extended duration.
     """
-    arbiter = seat.arbiter
-    return arbiter is not None and arbiter.is_long and for_ms == seat.table.grant_ms and arbiter.may_tell(at)
+    arbiter = election.arbiter
+    return (
+        arbiter is not None
+        and arbiter.is_extended
+        and duration_ms == election.shared.grant_ms
+        and arbiter.may_publish(at)
+    )

@@ -18,30 +18,32 @@ from dataclasses import replace
 from agent.core.ids import NodeId
 from agent.core.messages import ArbiterRecord
 
-Held = tuple[ArbiterRecord | None, str | None]  # A record and its version; None if no record exists yet.
+VersionedRecord = tuple[
+    ArbiterRecord | None, str | None
+]  # A record and its version; None if no record exists yet.
 
-_BETWEEN = "\n"  # DynamoDB and S3 versions never contain this character.
+_VERSION_SEPARATOR = "\n"  # DynamoDB and S3 versions never contain this character.
 
 
-def joined(held: Sequence[Held], me: NodeId) -> Held:
+def merge_records(stored: Sequence[VersionedRecord], me: NodeId) -> VersionedRecord:
     """Merge the records and versions of all arbiters into the record and version of one logical arbiter.
 
     If the records differ or one is missing, the merged record has `is_whole=False`.
     """
-    if len(held) == 1:
-        return held[0]
-    records = [record for record, _ in held if record is not None]
+    if len(stored) == 1:
+        return stored[0]
+    records = [record for record, _ in stored if record is not None]
     if not records:
         return None, None
-    version = _BETWEEN.join(version or "" for _, version in held)
+    version = _VERSION_SEPARATOR.join(version or "" for _, version in stored)
     first = records[0]
-    if len(records) == len(held) and all(record == first for record in records):
+    if len(records) == len(stored) and all(record == first for record in records):
         return first, version
     newest = max(records, key=lambda record: (record.register.term, record.register.revision))
     merged = replace(
         newest,
         term=max(record.term for record in records),
-        candidate=_holder(records, me),
+        candidate=_merged_candidate(records, me),
         runs_ms=max(record.runs_ms for record in records),
         long=any(record.long for record in records),
         voter_list=max((record.voter_list for record in records), key=lambda voters: voters.number),
@@ -50,7 +52,7 @@ def joined(held: Sequence[Held], me: NodeId) -> Held:
     return merged, version
 
 
-def _holder(records: Sequence[ArbiterRecord], me: NodeId) -> NodeId | None:
+def _merged_candidate(records: Sequence[ArbiterRecord], me: NodeId) -> NodeId | None:
     """Return the candidate of the merged record, preferring another node that holds either arbiter's vote.
 
     Such a node prevents `me` from having both votes. If there is none, use the candidate of the newest
@@ -60,8 +62,8 @@ def _holder(records: Sequence[ArbiterRecord], me: NodeId) -> NodeId | None:
     return max(others or records, key=lambda record: (record.term, record.candidate is None)).candidate
 
 
-def parted(version: str | None, count: int) -> list[str | None]:
+def split_version(version: str | None, count: int) -> list[str | None]:
     """Split a version that `merge_records` returned into the versions of the `count` individual arbiters."""
     if version is None or count == 1:
         return [version] * count
-    return [part or None for part in version.split(_BETWEEN)]
+    return [part or None for part in version.split(_VERSION_SEPARATOR)]

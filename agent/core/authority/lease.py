@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from agent.core.authority.state import LeaseLife
+from agent.core.authority.state import LeaseState
 from agent.core.deadlines import Deadlines
 from agent.core.ids import FOREVER, NEVER, Instant, NodeId, later
 
@@ -18,41 +18,43 @@ from agent.core.ids import FOREVER, NEVER, Instant, NodeId, later
 class Lease:
     """Tracks the grants of one term and computes when they no longer form a majority."""
 
-    def __init__(self, life: LeaseLife, voters: int, grant_ms: int, deadlines: Deadlines) -> None:
-        self.life, self._grant_ms, self._deadlines = life, grant_ms, deadlines
+    def __init__(self, state: LeaseState, voters: int, grant_ms: int, deadlines: Deadlines) -> None:
+        self.state, self._grant_ms, self._deadlines = state, grant_ms, deadlines
         self._others_needed = voters // 2  # Together with this node's own vote, this is a majority.
 
-    def granted(self, voter: NodeId, sent_at: Instant, for_ms: int = 0) -> None:
+    def add_grant(self, voter: NodeId, sent_at: Instant, duration_ms: int = 0) -> None:
         """Record a voter's grant in response to a message that this node sent at `sent_at`.
 
         The grant lasts for the lease duration, or for `duration_ms` if that is longer.
         """
-        self.life.until[voter] = max(self.until(voter), later(sent_at, max(for_ms, self._grant_ms)))
+        self.state.until[voter] = max(
+            self.grant_expiry(voter), later(sent_at, max(duration_ms, self._grant_ms))
+        )
 
     def shorten(self, voter: NodeId, until: Instant) -> None:
         """Make the voter's grant expire no later than `until`."""
-        if self.until(voter) > until:
-            self.life.until[voter] = until
+        if self.grant_expiry(voter) > until:
+            self.state.until[voter] = until
 
-    def refused(self, voter: NodeId) -> None:
+    def drop_grant(self, voter: NodeId) -> None:
         """Discard the grant of a voter that no longer votes for this node's claim."""
-        self.life.until.pop(voter, None)
+        self.state.until.pop(voter, None)
 
     def expires_at(self, without: NodeId | None = None) -> Instant:
         """Return when the unexpired grants stop forming a majority, ignoring the voter `without`."""
         needed = self._others_needed
         if needed == 0:
             return FOREVER
-        times = [at for voter, at in self.life.until.items() if voter != without]
+        times = [at for voter, at in self.state.until.items() if voter != without]
         return sorted(times)[-needed] if len(times) >= needed else NEVER
 
-    def until(self, voter: NodeId) -> Instant:
+    def grant_expiry(self, voter: NodeId) -> Instant:
         """Return the time at which the voter's grant expires, or NEVER if there is no grant."""
-        return self.life.until.get(voter, NEVER)
+        return self.state.until.get(voter, NEVER)
 
-    def holds(self, at: Instant, without: NodeId | None = None) -> bool:
+    def is_valid(self, at: Instant, without: NodeId | None = None) -> bool:
         """Return whether a majority of voters has unexpired grants at `at`, ignoring the voter `without`."""
         if not self._deadlines.passed(self.expires_at(without), at):
             return True
-        self._deadlines.hope()
+        self._deadlines.reevaluate_on_heartbeat()
         return False

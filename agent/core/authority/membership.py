@@ -12,17 +12,17 @@ from __future__ import annotations
 from agent.core.model import VoterList
 
 
-def begun(known: VoterList, mark: str) -> VoterList:
+def voter_list_at_start(stored: VoterList, fingerprint: str) -> VoterList:
     """Return the voter list for an agent start, incrementing the stored number if the voters have changed."""
-    changed = known.mark not in {"", mark}
-    return VoterList(number=known.number + changed, mark=mark)
+    changed = stored.mark not in {"", fingerprint}
+    return VoterList(number=stored.number + changed, mark=fingerprint)
 
 
-def adopted(mine: VoterList, other: VoterList | None) -> VoterList:
+def merge_voter_lists(local: VoterList, other: VoterList | None) -> VoterList:
     """Return `other` if it is the same voter list as `local` with a higher number, and otherwise `local`."""
-    return other if other is not None and other.mark == mine.mark and other.number > mine.number else mine
+    return other if other is not None and other.mark == local.mark and other.number > local.number else local
 
 
-def is_outdated(mine: VoterList, other: VoterList) -> bool:
+def is_outdated(local: VoterList, other: VoterList) -> bool:
     """Return whether `other` is a different voter list whose number is at least that of `local`."""
-    return other.mark not in {"", mine.mark} and other.number >= mine.number
+    return other.mark not in {"", local.mark} and other.number >= local.number

@@ -31,7 +31,8 @@ already formed stays valid for one more promise duration. Every majority that ne
 waits that long: one that includes a replacement host, and one under the list after next.
 
 This argument requires that the remaining nodes keep their stored state, and receive the new list before they
-are removed themselves. The consequences if they do not are in docs/safety.md, under "What isn't promised".
+are removed themselves. The consequences if they do not are in docs/explanation/safety.md, under
+"What is not guaranteed".
 """
 
 from __future__ import annotations
@@ -43,40 +44,48 @@ from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
-from agent.core.phrases import say
-from agent.core.protocol_version import VOTER_LISTS
+from agent.core.phrases import message
+from agent.core.protocol_version import VOTER_LIST_VERSION
 
 
-def why_not(table: ElectionContext, seats: Collection[Election], after: Cluster, at: Instant) -> str:
+def change_rejection(
+    shared: ElectionContext, elections: Collection[Election], after: Cluster, at: Instant
+) -> str:
     """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
 
     With `at=FOREVER`, report only reasons that waiting alone does not resolve.
     """
-    before = table.cluster
+    before = shared.cluster
     if before.voters_mark == after.voters_mark:
         return ""
-    if table.life.learning is not None and any(_has(table, name, after) for name in table.alive()):
+    if shared.quorum.learning is not None and any(
+        _uses_new_list(shared, name, after) for name in shared.live_peers()
+    ):
         return ""
-    departing = _gone(before, after)
-    if reason := _too_much(before, after, departing):
+    departing = _departing_nodes(before, after)
+    if reason := _step_rejection(before, after, departing):
         return reason
-    if table.life.learning is not None or table.ledger.failed:
-        return f"{table.me} cannot vote at the moment. Run kage status to see the reason"
-    if not table.ledger.is_idle:
-        return f"{table.me} is writing its state to disk. Try again in a moment"
+    if shared.quorum.learning is not None or shared.store.error:
+        return f"{shared.me} cannot vote at the moment. Run kage status to see the reason"
+    if not shared.store.is_idle:
+        return f"{shared.me} is writing its state to disk. Try again in a moment"
     reasons = [
-        _why_not_without(table, name) if name in departing else _why_not_with(table, name, after)
-        for name in table.peers
+        _departing_peer_rejection(shared, name)
+        if name in departing
+        else _remaining_peer_rejection(shared, name, after)
+        for name in shared.peers
     ]
-    not_switched = [name for name in table.peers if not _has(table, name, after)]
-    is_first_to_drop_arbiter = _parts_arbiters(before, after) and not any(
-        _has(table, name, after) and _list_of(table, name).number for name in table.peers
+    not_switched = [name for name in shared.peers if not _uses_new_list(shared, name, after)]
+    is_first_to_drop_arbiter = _drops_arbiter(before, after) and not any(
+        _uses_new_list(shared, name, after) and _peer_voter_list(shared, name).number for name in shared.peers
     )
-    for election in seats:
-        reasons += [_why_not_yet(election, name) for name in not_switched if name not in departing]
-        reasons += [_why_named(election, name) for name in sorted(departing)]
-        if election.arbiter is not None and after.arbiter and election.arbiter.trouble:
-            reasons.append(f"the arbiter must be available to change the voters: {election.arbiter.trouble}")
+    for election in elections:
+        reasons += [
+            _non_voting_peer_rejection(election, name) for name in not_switched if name not in departing
+        ]
+        reasons += [_register_rejection(election, name) for name in sorted(departing)]
+        if election.arbiter is not None and after.arbiter and election.arbiter.error:
+            reasons.append(f"the arbiter must be available to change the voters: {election.arbiter.error}")
         elif (
             is_first_to_drop_arbiter
             and election.arbiter is not None
@@ -84,34 +93,36 @@ def why_not(table: ElectionContext, seats: Collection[Election], after: Cluster,
         ):
             reasons.append(f"not all arbiters have recorded the previous change yet ({election.name})")
     reasons += [
-        _why_bound(seats, name, at) if name in departing else _why_too_soon(table, name, at)
-        for name in table.peers
+        _promise_rejection(elections, name, at)
+        if name in departing
+        else _recent_restart_rejection(shared, name, at)
+        for name in shared.peers
         if name in departing or name in not_switched
     ]
     return next(filter(None, reasons), "")
 
 
-def tell_outdated(seat: Election, at: Instant) -> list[Effect]:
+def alarm_outdated_list(election: Election, at: Instant) -> list[Effect]:
     """Raise an alarm because the arbiter's record has a newer voter list than this node.
 
     Raise none if a live peer uses that list, because this node is then about to restart with it.
     """
-    assert seat.arbiter is not None, seat.name
-    assert seat.arbiter.record is not None, seat.name
-    newer = seat.arbiter.record.voter_list.mark
-    if any(_list_of(seat.table, name).mark == newer for name in seat.table.alive()):
+    assert election.arbiter is not None, election.name
+    assert election.arbiter.record is not None, election.name
+    newer = election.arbiter.record.voter_list.mark
+    if any(_peer_voter_list(election.shared, name).mark == newer for name in election.shared.live_peers()):
         return []
-    return [seat.tell(Kind.ARBITER_TROUBLE, at, say("voters-outdated"), Severity.ALARM)]
+    return [election.notice(Kind.ARBITER_TROUBLE, at, message("voters-outdated"), Severity.ALARM)]
 
 
-def _has(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
+def _uses_new_list(shared: ElectionContext, peer: NodeId, after: Cluster) -> bool:
     """Return whether the peer already uses the voter list of `after`."""
-    return _list_of(table, peer).mark == after.voters_mark
+    return _peer_voter_list(shared, peer).mark == after.voters_mark
 
 
-def _why_not_without(table: ElectionContext, peer: NodeId) -> str:
+def _departing_peer_rejection(shared: ElectionContext, peer: NodeId) -> str:
     """Return a rejection if the agent of a departing peer is still running, and otherwise ""."""
-    is_alive = table.peers[peer].standing is PeerStanding.ALIVE
+    is_alive = shared.peers[peer].standing is PeerStanding.ALIVE
     return (
         f"the agent on {peer} is still running. Stop it there first: systemctl disable --now kagemusha"
         if is_alive
@@ -119,23 +130,27 @@ def _why_not_without(table: ElectionContext, peer: NodeId) -> str:
     )
 
 
-def _why_not_with(table: ElectionContext, name: NodeId, after: Cluster) -> str:
+def _remaining_peer_rejection(shared: ElectionContext, name: NodeId, after: Cluster) -> str:
     """Return a rejection if a remaining peer is unreachable, too old or on another voter list, or ""."""
-    peer = table.peers[name]
+    peer = shared.peers[name]
     if peer.standing is not PeerStanding.ALIVE:
         return f"{name} is unreachable, and every node that stays in the cluster must be reachable"
-    if peer.vocabulary < VOTER_LISTS:
+    if peer.vocabulary < VOTER_LIST_VERSION:
         return f"{name} runs an older version that cannot change voters while services run. Upgrade it first"
-    return "" if _is_near(table, name, after) else f"{name} has not applied the previous change yet"
+    return (
+        ""
+        if _uses_current_or_new_list(shared, name, after)
+        else f"{name} has not applied the previous change yet"
+    )
 
 
-def _why_not_yet(seat: Election, peer: NodeId) -> str:
+def _non_voting_peer_rejection(election: Election, peer: NodeId) -> str:
     """Return a rejection if a remaining peer does not vote yet, and otherwise "".
 
     A rejoining peer that still awaits a report from a departing voter would wait forever. The caller skips
     peers that already use the new list, because those are waiting for this node to switch.
     """
-    reported = seat.said(peer)
+    reported = election.peer_state(peer)
     return (
         ""
         if reported is not None and reported[1].vote is not None
@@ -143,48 +158,48 @@ def _why_not_yet(seat: Election, peer: NodeId) -> str:
     )
 
 
-def _why_named(seat: Election, node: NodeId) -> str:
+def _register_rejection(election: Election, node: NodeId) -> str:
     """Return a rejection if a departing node is the owner or has yet to be fenced, and otherwise "".
 
     A host that receives the node's name would be mistaken for the owner, or be fenced in the old host's
     place. An operator's confirmation that the node is off lifts the rejection, except on the owner, which
     keeps fencing until it has a confirmation for this specific hierarchy.
     """
-    if node in seat.table.life.confirmed_off and seat.register.owner != seat.table.me:
+    if node in election.shared.quorum.confirmed_off and election.register.owner != election.shared.me:
         return ""
-    if node == seat.register.owner:
-        reason = f"{seat.name} is owned by {node}, so another node must take it over first. If none does"
-    elif node in seat.register.suspects:
-        reason = f"{seat.name} was taken over from {node}, which must be fenced first. If fencing fails"
+    if node == election.register.owner:
+        reason = f"{election.name} is owned by {node}, so another node must take it over first. If none does"
+    elif node in election.register.suspects:
+        reason = f"{election.name} was taken over from {node}, which must be fenced first. If fencing fails"
     else:
         return ""
-    command = f"kage in-service {seat.name} --owner-is-off {node}"
-    return f"{reason} and you are certain that {node} is powered off, run on {seat.table.me}: {command}"
+    command = f"kage in-service {election.name} --owner-is-off {node}"
+    return f"{reason} and you are certain that {node} is powered off, run on {election.shared.me}: {command}"
 
 
-def _why_bound(seats: Collection[Election], peer: NodeId, at: Instant) -> str:
+def _promise_rejection(elections: Collection[Election], peer: NodeId, at: Instant) -> str:
     """Return a rejection if this node has an unexpired promise to a departing peer, and otherwise "".
 
     The peer may have won a term with this node's vote, and been partitioned before it could announce that.
     """
-    for election in seats:
+    for election in elections:
         if election.voter.vote.candidate == peer and at < election.voter.free_at():
             return f"{peer} may still be running {election.name}. Stop its agent or power off that host"
     return ""
 
 
-def _why_too_soon(table: ElectionContext, peer: NodeId, at: Instant) -> str:
+def _recent_restart_rejection(shared: ElectionContext, peer: NodeId, at: Instant) -> str:
     """Return a rejection if the peer's agent has been known for less than one promise duration, or "".
 
     The peer's previous incarnation may have had a majority under the previous list, and that lease may still
     be valid. The caller skips peers that already use the new list, because those have waited that long
     themselves.
     """
-    is_long_known = at >= later(table.peers[peer].met_at, table.binds_ms(peer))
+    is_long_known = at >= later(shared.peers[peer].met_at, shared.promise_ms(peer))
     return "" if is_long_known else f"the agent on {peer} became reachable too recently. Try again shortly"
 
 
-def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
+def _departing_nodes(before: Cluster, after: Cluster) -> set[NodeId]:
     """Return the nodes that the change removes or whose hosts it replaces."""
     return {
         node
@@ -193,21 +208,21 @@ def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
     }
 
 
-def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
+def _step_rejection(before: Cluster, after: Cluster, departing: set[NodeId]) -> str:
     """Return the reason why the membership change is invalid or unsafe as a single step, or ""."""
-    if unlisted := _forgotten(before, after):
+    if unlisted := _missing_from_replaced(before, after):
         return (
             f"add {', '.join(unlisted)} to cluster.replaced and keep the existing entries. This revokes the "
             "old host's vote in case that host comes back"
         )
-    if unexpected := _more_often(after.replaced, before.replaced).difference(before.nodes, after.nodes):
+    if unexpected := _excess_nodes(after.replaced, before.replaced).difference(before.nodes, after.nodes):
         return (
             f"cluster.replaced lists {', '.join(sorted(unexpected))}, "
             "but this change does not remove or replace a host of that name. Correct the list"
         )
-    added, removed = set(after.nodes).difference(before.nodes), gone.difference(after.nodes)
+    added, removed = set(after.nodes).difference(before.nodes), departing.difference(after.nodes)
     arbiter_changes = before.arbiter != after.arbiter or set(before.arbiters) != set(after.arbiters)
-    if len(added) + len(removed) + (len(gone) > len(removed)) + arbiter_changes > 1:
+    if len(added) + len(removed) + (len(departing) > len(removed)) + arbiter_changes > 1:
         return (
             "the change adds or removes more than one voter. Change one voter at a time, "
             "and wait until all nodes have applied each change"
@@ -218,9 +233,9 @@ def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
             "Use kage config apply"
         )
     # With shorter timeouts, the replacement host would not wait long enough for the old host's promises.
-    if len(gone) > len(removed) and after.runs_ms < before.runs_ms:
+    if len(departing) > len(removed) and after.runs_ms < before.runs_ms:
         return "the change replaces a host and also shortens a cluster timeout. Apply the two separately"
-    if not _overlap(before, after, staying_nodes=len(before.nodes) - len(gone)):
+    if not _majorities_overlap(before, after, staying_nodes=len(before.nodes) - len(departing)):
         return "too few voters remain: the removed or new voters could form a majority without them"
     return ""
 
@@ -230,23 +245,23 @@ def _shares_arbiter(before: Cluster, after: Cluster) -> bool:
     return not set(before.arbiters).isdisjoint(after.arbiters)
 
 
-def _parts_arbiters(before: Cluster, after: Cluster) -> bool:
+def _drops_arbiter(before: Cluster, after: Cluster) -> bool:
     """Return whether the change drops a current arbiter while the cluster keeps an arbiter vote."""
     return after.arbiter and not set(before.arbiters) <= set(after.arbiters)
 
 
-def _forgotten(before: Cluster, after: Cluster) -> list[NodeId]:
+def _missing_from_replaced(before: Cluster, after: Cluster) -> list[NodeId]:
     """Return the removed or previously replaced nodes that are missing from `after.replaced`."""
     removed = tuple(node for node in before.nodes if node not in after.nodes)
-    return sorted(_more_often(before.replaced + removed, after.replaced))
+    return sorted(_excess_nodes(before.replaced + removed, after.replaced))
 
 
-def _more_often(these: tuple[NodeId, ...], those: tuple[NodeId, ...]) -> set[NodeId]:
+def _excess_nodes(first: tuple[NodeId, ...], second: tuple[NodeId, ...]) -> set[NodeId]:
     """Return the nodes that occur more often in `first` than in `second`."""
-    return {node for node in these if these.count(node) > those.count(node)}
+    return {node for node in first if first.count(node) > second.count(node)}
 
 
-def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
+def _majorities_overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
     """Return whether any majority of the old voters and any of the new voters share a remaining voter.
 
     The remaining voters must also suffice for a majority under the new list. A new node does not vote yet,
@@ -258,15 +273,15 @@ def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
     return by_new <= staying < by_old + by_new
 
 
-def _is_near(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
+def _uses_current_or_new_list(shared: ElectionContext, peer: NodeId, after: Cluster) -> bool:
     """Return whether the peer uses either this node's current voter list or the list of `after`."""
-    peer_list, local_list = _list_of(table, peer), table.life.voter_list
-    return _has(table, peer, after) or (
+    peer_list, local_list = _peer_voter_list(shared, peer), shared.quorum.voter_list
+    return _uses_new_list(shared, peer, after) or (
         peer_list == local_list if peer_list.number else local_list.number == 0
     )
 
 
-def _list_of(table: ElectionContext, peer: NodeId) -> VoterList:
+def _peer_voter_list(shared: ElectionContext, peer: NodeId) -> VoterList:
     """Return the voter list that the peer last reported, by default the cluster's initial list."""
-    report = table.peers[peer].report
+    report = shared.peers[peer].report
     return (report.voter_list if report is not None else None) or FIRST_VOTERS

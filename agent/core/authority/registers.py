@@ -17,18 +17,18 @@ from agent.core.messages import Register
 from agent.core.model import Hierarchy
 
 
-def is_newer(one: Register, other: Register, hierarchy: Hierarchy) -> bool:
+def is_newer(register: Register, other: Register, hierarchy: Hierarchy) -> bool:
     """Return whether `register` supersedes `other`."""
-    return _weight(one, hierarchy) > _weight(other, hierarchy)
+    return _sort_key(register, hierarchy) > _sort_key(other, hierarchy)
 
 
-def _weight(register: Register, hierarchy: Hierarchy) -> tuple[int, int, bool, int, str]:
+def _sort_key(register: Register, hierarchy: Hierarchy) -> tuple[int, int, bool, int, str]:
     last = len(hierarchy.nodes)
     rank = hierarchy.rank(register.owner) if register.owner in hierarchy.nodes else last
     return (register.term, register.revision, register.held, last - rank, register.owner or "")
 
 
-def taken(
+def after_takeover(
     register: Register,
     me: NodeId,
     term: int,
@@ -59,7 +59,7 @@ def taken(
     )
 
 
-def released(register: Register, *, successor: NodeId | None, held: bool) -> Register:
+def after_release(register: Register, *, successor: NodeId | None, held: bool) -> Register:
     """Return the register after its owner releases the hierarchy, or after a hold on an ownerless hierarchy.
 
     The term is incremented only in the ownerless case.
@@ -77,12 +77,12 @@ def released(register: Register, *, successor: NodeId | None, held: bool) -> Reg
     )
 
 
-def cleared(register: Register, harmless: NodeId) -> Register:
+def without_suspect(register: Register, node: NodeId) -> Register:
     """Return the register without `node` among its suspects, once that node is known to run nothing."""
-    return replace(register, suspects=tuple(suspect for suspect in register.suspects if suspect != harmless))
+    return replace(register, suspects=tuple(suspect for suspect in register.suspects if suspect != node))
 
 
-def held_back(register: Register) -> Register:
+def after_hold(register: Register) -> Register:
     """Return an ownerless register with an operator's out-of-service hold set.
 
     The term stays the same, because no election took place.
@@ -94,4 +94,4 @@ def after_reboot(register: Register, me: NodeId) -> Register:
     """Return the stored register after node `me` has rebooted, released if `me` was the owner."""
     if register.owner != me:
         return register
-    return released(register, successor=None, held=register.held)
+    return after_release(register, successor=None, held=register.held)

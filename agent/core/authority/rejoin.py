@@ -20,84 +20,88 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.core.authority.election import ARBITER, Election, ElectionContext
-from agent.core.authority.state import Learning
+from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import VoteRecord
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 
 
-def missing(table: ElectionContext, seats: Iterable[Election]) -> tuple[NodeId, ...]:
+def awaited_voters(shared: ElectionContext, elections: Iterable[Election]) -> tuple[NodeId, ...]:
     """Return the voters whose reports the rejoining node still awaits, or () if the node is not rejoining."""
-    progress = table.life.learning
+    progress = shared.quorum.learning
     if progress is None:
         return ()
-    peers = tuple(peer for peer in table.peers if peer not in progress.heard)
+    peers = tuple(peer for peer in shared.peers if peer not in progress.heard)
     arbiter_is_current = all(
-        election.arbiter is None or election.arbiter.shares_voter_list for election in seats
+        election.arbiter is None or election.arbiter.shares_voter_list for election in elections
     )
     return peers if arbiter_is_current or ARBITER in progress.heard else (*peers, ARBITER)
 
 
-def why_unable(table: ElectionContext, seats: Iterable[Election]) -> str:
+def ineligibility_reason(shared: ElectionContext, elections: Iterable[Election]) -> str:
     """Return the reason why a rejoining node cannot take over a hierarchy, or "".
 
     The result is also "" if the node only waits for the short promise period that follows every agent start.
     """
-    if table.life.learning is None:
+    if shared.quorum.learning is None:
         return ""
-    if names := ", ".join("the arbiter" if voter == ARBITER else voter for voter in missing(table, seats)):
+    if names := ", ".join(
+        "the arbiter" if voter == ARBITER else voter for voter in awaited_voters(shared, elections)
+    ):
         return f"the node's stored state is new or was lost, so it must first hear from {names}"
     return (
-        "the node is waiting for the votes of the host that it replaces to expire" if _is_heir(table) else ""
+        "the node is waiting for the votes of the host that it replaces to expire"
+        if _is_replacement(shared)
+        else ""
     )
 
 
-def go_on(table: ElectionContext, seats: Iterable[Election], at: Instant) -> list[Effect]:
+def advance(shared: ElectionContext, elections: Iterable[Election], at: Instant) -> list[Effect]:
     """Resume voting once the rejoin is complete, and raise an alarm if voters are missing for too long."""
-    progress, seats = table.life.learning, tuple(seats)
+    progress, elections = shared.quorum.learning, tuple(elections)
     assert progress is not None, "the node is not rejoining"
-    deadlines = table.deadlines
-    deadlines.unsettle()
-    for election in seats:
+    deadlines = shared.deadlines
+    deadlines.mark_dirty()
+    for election in elections:
         # This node counts no grants for these terms, so peers that voted for a previous run can be freed.
-        if election.life.claim is None:
-            election.life.ended = max(election.life.ended, _highest_term(election))
-    if awaited := missing(table, seats):
+        if election.state.claim is None:
+            election.state.ended = max(election.state.ended, _highest_term(election))
+    if awaited := awaited_voters(shared, elections):
         if progress.told or not deadlines.passed(progress.tell_at, at):
             return []
         progress.told = True
-        return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _what_to_do(table.me, awaited))]
+        return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _alarm_text(shared.me, awaited))]
     if not progress.has_heard_all:
         progress.has_heard_all = True
-        _inherit_promises(table, progress, at)
+        _inherit_promises(shared, progress, at)
     is_bound = not deadlines.passed(progress.bound_until, at)
-    if is_bound or not table.ledger.is_idle:  # The registers learned from the peers must be on disk too.
+    if is_bound or not shared.store.is_idle:  # The registers learned from the peers must be on disk too.
         return []
-    for election in seats:
-        election.life.voter.vote = VoteRecord(hierarchy=election.name, term=_highest_term(election))
-        election.life.voter.vote_serial = table.ledger.next_serial
-    table.life.learning = None
-    notice = notify(at, Kind.STORE_MENDED, Severity.INFO, say("votes-again"))
-    return [table.ledger.record(), *([notice] if progress.told else [])]
+    for election in elections:
+        election.state.voter.vote = VoteRecord(hierarchy=election.name, term=_highest_term(election))
+        election.state.voter.vote_serial = shared.store.next_serial
+    shared.quorum.learning = None
+    notice = notify(at, Kind.STORE_MENDED, Severity.INFO, message("votes-again"))
+    return [shared.store.persist(), *([notice] if progress.told else [])]
 
 
-def _is_heir(table: ElectionContext) -> bool:
+def _is_replacement(shared: ElectionContext) -> bool:
     """Return whether this host replaces another host that had the same node name."""
-    return table.me in table.cluster.replaced
+    return shared.me in shared.cluster.replaced
 
 
-def _inherit_promises(table: ElectionContext, learning: Learning, at: Instant) -> None:
+def _inherit_promises(shared: ElectionContext, progress: RejoinState, at: Instant) -> None:
     """Make a replacement host wait one more promise duration, because the old host may have just voted."""
-    for peer in table.peers if _is_heir(table) else ():
-        learning.bound_until = max(learning.bound_until, later(at, table.binds_ms(peer)))
+    for peer in shared.peers if _is_replacement(shared) else ():
+        progress.bound_until = max(progress.bound_until, later(at, shared.promise_ms(peer)))
 
 
-def _highest_term(seat: Election) -> int:
+def _highest_term(election: Election) -> int:
     """Return the highest term that any voter has voted in, owned or given up, which bounds any lost vote."""
-    terms = [seat.register.term, seat.arbiter.highest_term() if seat.arbiter is not None else 0]
-    for peer in seat.table.peers:
-        if (reported := seat.said(peer)) is not None:
+    terms = [election.register.term, election.arbiter.competing_term() if election.arbiter is not None else 0]
+    for peer in election.shared.peers:
+        if (reported := election.peer_state(peer)) is not None:
             vote = reported[1].vote
             terms += [
                 reported[0].term,
@@ -108,10 +112,10 @@ def _highest_term(seat: Election) -> int:
     return max(terms)
 
 
-def _what_to_do(me: NodeId, waits_for: tuple[NodeId, ...]) -> Phrase:
+def _alarm_text(me: NodeId, awaited: tuple[NodeId, ...]) -> Phrase:
     """Build the alarm text that lists the awaited voters and explains how to confirm that one is off."""
-    text = say(
-        "votes-forgotten", voters=[say("the-arbiter") if voter == ARBITER else voter for voter in waits_for]
+    text = message(
+        "votes-forgotten", voters=[message("the-arbiter") if voter == ARBITER else voter for voter in awaited]
     )
-    first_node = next((voter for voter in waits_for if voter != ARBITER), None)
-    return text if first_node is None else say("if-voter-is-off", first=text, voter=first_node, node=me)
+    first_node = next((voter for voter in awaited if voter != ARBITER), None)
+    return text if first_node is None else message("if-voter-is-off", first=text, voter=first_node, node=me)

@@ -15,7 +15,7 @@ from agent.core.model import FIRST_VOTERS, VoterList
 
 
 @dataclass
-class VoterLife:
+class VoterState:
     """This node's latest vote for one hierarchy, and the expiry of the promise that comes with the vote."""
 
     vote: VoteRecord
@@ -25,7 +25,7 @@ class VoterLife:
 
 
 @dataclass
-class LeaseLife:
+class LeaseState:
     """The grants that this node has received for a term that it campaigns for or owns."""
 
     term: int
@@ -33,7 +33,7 @@ class LeaseLife:
 
 
 @dataclass
-class ArbitrationLife:
+class ArbiterState:
     """This node's cached copy of the arbiter's record for one hierarchy, and its pending request."""
 
     # Whether the arbiter has ever responded. If so, `record` None means that no record exists.
@@ -62,7 +62,7 @@ class Stage(Enum):
 class Claim:
     """An election term that this node campaigns for or has won, with its lease and progress."""
 
-    lease: LeaseLife
+    lease: LeaseState
     stage: Stage
     since: Instant  # When the current stage started.
     despite_hold: bool = False  # An operator requested the hierarchy although it was held out of service.
@@ -77,7 +77,7 @@ class Claim:
 
 
 @dataclass(frozen=True)
-class Echo:
+class PendingEcho:
     """A peer's heartbeat whose grants cannot be counted until the peer's matching report arrives.
 
     `incarnation` and `revision` identify that report. `answers` is the time at which this node sent the
@@ -90,7 +90,7 @@ class Echo:
 
 
 @dataclass(frozen=True)
-class Owed:
+class PendingVoteReply:
     """A reply to a vote request, held back until the disk write `serial` has made the vote durable."""
 
     serial: int
@@ -99,24 +99,24 @@ class Owed:
 
 
 @dataclass
-class SeatLife:
+class ElectionState:
     """This node's election state for one hierarchy: its vote, its claim and its view of the arbiter."""
 
-    voter: VoterLife
+    voter: VoterState
     kept: Register  # The newest register that is on this node's disk.
-    arbiter: ArbitrationLife = field(default_factory=ArbitrationLife)
+    arbiter: ArbiterState = field(default_factory=ArbiterState)
     claim: Claim | None = None
     ended: int = 0  # This incarnation never again counts a grant for a term up to this number.
     gave_up: int = 0  # Like `ended`, but nothing runs under those terms any more, so their voters are free.
     outbid: int = 0  # The highest term seen in a register that conflicted with this node's valid lease.
-    owed: Owed | None = None
+    owed: PendingVoteReply | None = None
     denials: int = 0  # Consecutive campaigns that timed out or were abandoned after winning, for backoff.
     refusals: int = 0  # Consecutive campaigns that a voter rejected, for backoff.
     retry_at: Instant = NEVER  # The earliest time for the next campaign.
 
 
 @dataclass
-class Learning:
+class RejoinState:
     """Progress of a voter that is new or has lost its stored state, and may not vote yet; see `rejoin`."""
 
     bound_until: Instant  # A promise that the node has forgotten may be valid until this time.
@@ -128,13 +128,13 @@ class Learning:
 
 
 @dataclass
-class QuorumLife:
+class QuorumState:
     """This node's election state for all hierarchies, used with `quorum = "majority"`."""
 
-    seats: dict[HierarchyId, SeatLife] = field(default_factory=dict)
-    echoes: dict[NodeId, Echo] = field(default_factory=dict)
+    seats: dict[HierarchyId, ElectionState] = field(default_factory=dict)
+    echoes: dict[NodeId, PendingEcho] = field(default_factory=dict)
     request: int = 0  # The id of the latest request to the arbiter.
-    learning: Learning | None = None  # None unless the node is rejoining without its stored votes.
+    learning: RejoinState | None = None  # None unless the node is rejoining without its stored votes.
     voter_list: VoterList = FIRST_VOTERS
     # Nodes that an operator confirmed are off, until they are seen again.
     confirmed_off: tuple[NodeId, ...] = ()

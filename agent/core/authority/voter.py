@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.core.authority.state import VoterLife
+from agent.core.authority.state import VoterState
 from agent.core.deadlines import Deadlines
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import VoteRecord
@@ -28,65 +28,65 @@ DRIFT_PERCENT = 1  # The maximum difference between the clock rates of two nodes
 class Voter:
     """Casts this node's vote for one hierarchy and tracks the promise that comes with the vote."""
 
-    def __init__(self, life: VoterLife, binds_ms: Callable[[NodeId], int], deadlines: Deadlines) -> None:
+    def __init__(self, state: VoterState, promise_ms: Callable[[NodeId], int], deadlines: Deadlines) -> None:
         """Wrap the stored vote. `promise_ms` returns the duration of a promise to a given candidate."""
-        self._life, self._binds_ms, self._deadlines = life, binds_ms, deadlines
+        self._state, self._promise_ms, self._deadlines = state, promise_ms, deadlines
 
     @property
     def vote(self) -> VoteRecord:
         """Return the term and the candidate of this node's latest vote."""
-        return self._life.vote
+        return self._state.vote
 
-    def heard(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
+    def handle_heartbeat(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
         """Extend the promise if the heartbeat comes from the candidate that this node voted for.
 
         This node may echo the heartbeat, which renews the sender's lease. The promise is not extended if the
         sending incarnation has given up the term of the vote; `gave_up` is the highest term that it has given
         up.
         """
-        if candidate == self._life.vote.candidate and gave_up < self._life.vote.term:
-            self._bind(candidate, at)
+        if candidate == self._state.vote.candidate and gave_up < self._state.vote.term:
+            self._extend_promise(candidate, at)
 
-    def candidate_gave_up(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
+    def release_promise(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
         """End the promise to `candidate` if it has given up the term in which this node voted for it."""
-        if candidate == self._life.vote.candidate and gave_up >= self._life.vote.term:
-            self._life.bound_until = min(self._life.bound_until, at)
+        if candidate == self._state.vote.candidate and gave_up >= self._state.vote.term:
+            self._state.bound_until = min(self._state.bound_until, at)
 
     def may_vote(self, candidate: NodeId, term: int, at: Instant) -> bool:
         """Return whether a vote for `candidate` in `term` respects one vote per term and the promise."""
-        vote = self._life.vote
+        vote = self._state.vote
         if (term, candidate) == (vote.term, vote.candidate):
             return True  # Repeating the same vote is always safe.
         if term <= vote.term:
             return False
-        return candidate == vote.candidate or self._deadlines.passed(self._life.bound_until, at)
+        return candidate == vote.candidate or self._deadlines.passed(self._state.bound_until, at)
 
     def free_at(self) -> Instant:
         """Return the time from which this node may vote for a different candidate."""
-        return self._life.bound_until
+        return self._state.bound_until
 
     def cast(self, candidate: NodeId, term: int, serial: int, at: Instant) -> None:
         """Vote for `candidate` in `term` and extend the promise. Disk write `serial` persists the vote."""
-        assert self.may_vote(candidate, term, at), (candidate, term, self._life)
-        state = self._life
+        assert self.may_vote(candidate, term, at), (candidate, term, self._state)
+        state = self._state
         if (term, candidate) != (state.vote.term, state.vote.candidate):
             state.vote = replace(state.vote, term=term, candidate=candidate)
             state.vote_serial = serial
-        self._bind(candidate, at)
+        self._extend_promise(candidate, at)
 
-    def _bind(self, candidate: NodeId, at: Instant) -> None:
-        self._life.bound_until = max(self._life.bound_until, later(at, self._binds_ms(candidate)))
+    def _extend_promise(self, candidate: NodeId, at: Instant) -> None:
+        self._state.bound_until = max(self._state.bound_until, later(at, self._promise_ms(candidate)))
 
 
-def binds_ms(owners_ms: int) -> int:
+def promise_duration_ms(owner_run_ms: int) -> int:
     """Return how long a grant binds the voter if the owner may run resources on it for `owner_run_ms`.
 
     The result is measured on the voter's clock and includes the clock drift allowance.
     """
     # The extra 2 ms cover the rounding of this division and the rounding of the clock.
-    return owners_ms + owners_ms * DRIFT_PERCENT // 100 + 2
+    return owner_run_ms + owner_run_ms * DRIFT_PERCENT // 100 + 2
 
 
-def fresh(vote: VoteRecord, started_at: Instant, binds: int) -> VoterLife:
+def initial_voter_state(vote: VoteRecord, started_at: Instant, promise_ms: int) -> VoterState:
     """Return the voter state at agent start, assuming that a promise of the previous run still binds."""
-    return VoterLife(vote=vote, bound_until=later(started_at, binds))
+    return VoterState(vote=vote, bound_until=later(started_at, promise_ms))

@@ -11,134 +11,147 @@ from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.policy import maintenance, reachability
-from agent.core.policy.placement import Candidate, why_not_on
-from agent.core.policy.replica_rules import GONE, WHAT
+from agent.core.policy.placement import Candidate, reported_ineligibility
+from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
 
 
-def why_not_fit(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
+def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -> str:
     """Return the reason why this node cannot take over the hierarchy now, or "" if it is eligible."""
-    machine = parts.machines[name]
-    if reason := _why_nothing(parts, name):
+    machine = context.machines[name]
+    if reason := _node_ineligibility_reason(context, name):
         return reason
-    if parts.state.me not in machine.spec.nodes:
+    if context.state.me not in machine.spec.nodes:
         return "the node is not in the hierarchy's list of nodes"
     if not machine.probed:
         return "the node's agent is still checking which resources are running"
-    if machine.life.stuck:
+    if machine.state.stuck:
         return "a resource cannot be removed on the node"
-    if reason := maintenance.why_not(parts, name):
+    if reason := maintenance.ineligibility_reason(context, name):
         return reason
-    if reason := identity_conflicts.why_not(parts.state, machine.spec, machine.life.candidacy.vouched_off):
+    if reason := identity_conflicts.conflict_reason(
+        context.state, machine.spec, machine.state.candidacy.vouched_off
+    ):
         return reason
-    if trust(parts, name, at) is Trust.IN_SYNC and (reason := why_not_in_sync(parts, name)):
+    if replica_trust(context, name, at) is Trust.IN_SYNC and (reason := out_of_sync_reason(context, name)):
         return reason
-    if (failed := failure(parts, name, at)) is not None and _is_not_alone(parts, name):
+    if (failed := active_failure(context, name, at)) is not None and _has_live_peer(context, name):
         return f"{failed.tag} failed on the node: {failed.why}"
-    return _why_not_again(parts, name, at)
+    return _self_fence_reason(context, name, at)
 
 
-def why_not_in_sync(parts: NodeContext, name: HierarchyId) -> str:
+def out_of_sync_reason(context: NodeContext, name: HierarchyId) -> str:
     """Return the reason why this node's replica cannot be used, or "" if it can or there is no mirror."""
-    in_sync = parts.authority.register(name).in_sync
-    if parts.state.me in in_sync:
-        reports = parts.machines[name].life.copies.values()
+    in_sync = context.authority.register(name).in_sync
+    if context.state.me in in_sync:
+        reports = context.machines[name].state.copies.values()
         return next(
             (
-                f"the node's replica of {report.tag} {WHAT[report.holds]}"
+                f"the node's replica of {report.tag} {REPLICA_DEFECTS[report.holds]}"
                 for report in reports
-                if report.holds in GONE
+                if report.holds in REPLACED_DISK
             ),
             "",
         )
     if in_sync:
         return f"the node's replica is stale: {', '.join(in_sync)} may have newer writes"
-    replicated = parts.machines[name].spec.replicated
+    replicated = context.machines[name].spec.replicated
     return f"no replica of {', '.join(replicated)} is in sync yet" if replicated else ""
 
 
-def trust(parts: NodeContext, name: HierarchyId, at: Instant) -> Trust:
+def replica_trust(context: NodeContext, name: HierarchyId, at: Instant) -> Trust:
     """Return the basis for using this node's replica: an unexpired operator override, or the in-sync set."""
-    override = parts.machines[name].life.candidacy.trusting
+    override = context.machines[name].state.candidacy.trusting
     return (
         override.trust
-        if override is not None and not parts.deadlines.passed(override.until, at)
+        if override is not None and not context.deadlines.passed(override.until, at)
         else Trust.IN_SYNC
     )
 
 
-def failure(parts: NodeContext, name: HierarchyId, at: Instant) -> Failure | None:
+def active_failure(context: NodeContext, name: HierarchyId, at: Instant) -> Failure | None:
     """Return this node's unexpired failure record for the hierarchy, ignoring voluntary handovers."""
-    for record in parts.state.failures:
-        if record.hierarchy == name and not record.yielded and not parts.deadlines.passed(record.until, at):
+    for record in context.state.failures:
+        if record.hierarchy == name and not record.yielded and not context.deadlines.passed(record.until, at):
             return record
     return None
 
 
-def candidates(parts: NodeContext, name: HierarchyId, at: Instant) -> tuple[Candidate, ...]:
+def candidates(context: NodeContext, name: HierarchyId, at: Instant) -> tuple[Candidate, ...]:
     """Return the eligibility of every node that is configured to run the hierarchy, in priority order."""
-    return tuple(_candidate(parts, node, name, at) for node in parts.machines[name].spec.nodes)
+    return tuple(_candidate(context, node, name, at) for node in context.machines[name].spec.nodes)
 
 
-def next_node(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
+def best_successor(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """Return the best peer to take over from this node, or None if no peer is eligible.
 
     The peer that reaches the most targets wins, and priority breaks ties.
     """
-    return max(others(parts, name, at), key=lambda node: reachability.lead(parts, name, node), default=None)
+    return max(
+        eligible_peers(context, name, at),
+        key=lambda node: reachability.lead(context, name, node),
+        default=None,
+    )
 
 
-def others(parts: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:
+def eligible_peers(context: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:
     """Return the live peers that are eligible to take over the hierarchy, in priority order."""
     return [
         candidate.node
-        for candidate in candidates(parts, name, at)
-        if candidate.node != parts.state.me and candidate.can_take
+        for candidate in candidates(context, name, at)
+        if candidate.node != context.state.me and candidate.can_take_over
     ]
 
 
-def _candidate(parts: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
-    if node == parts.state.me:
-        reason, runs_some = why_not_fit(parts, name, at), parts.machines[name].some_active
-        return Candidate(node=node, standing=None, why_not=reason, runs_some=runs_some)
-    report, peer_status = parts.reported(node, name), parts.standing_of(node)
+def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
+    if node == context.state.me:
+        reason, runs_some = ineligibility_reason(context, name, at), context.machines[name].some_active
+        return Candidate(
+            node=node, peer_status=None, ineligibility_reason=reason, has_active_resources=runs_some
+        )
+    report, peer_status = context.peer_report(node, name), context.peer_status(node)
     runs_some = report is not None and any(resource.state in RUNS for resource in report.resources)
-    return Candidate(node=node, standing=peer_status, why_not=why_not_on(report), runs_some=runs_some)
+    return Candidate(
+        node=node,
+        peer_status=peer_status,
+        ineligibility_reason=reported_ineligibility(report),
+        has_active_resources=runs_some,
+    )
 
 
-def _why_nothing(parts: NodeContext, name: HierarchyId) -> str:
+def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     """Return the reason why this node cannot take over any hierarchy at all, or ""."""
-    if parts.state.stopping:
+    if context.state.stopping:
         return "the node's agent is stopping"
-    if parts.state.departing:
+    if context.state.departing:
         return "the host is shutting down. If it stays up, run on that host: systemctl restart kagemusha"
-    if not parts.state.addressed:
+    if not context.state.addressed:
         return "the host has none of the node's comm path addresses. Check whether it is a clone of the node"
     reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.
-    missing = parts.authority.unheard_voters()
-    unreachable = next((voter for voter in missing if parts.standing_of(voter) not in reachable), None)
+    missing = context.authority.awaited_voters()
+    unreachable = next((voter for voter in missing if context.peer_status(voter) not in reachable), None)
     if unreachable is None:
-        return parts.authority.why_unable()
-    advice = f"run on {parts.state.me}: kage in-service {name} --owner-is-off {unreachable}"
-    return f"{parts.authority.why_unable()}. If {unreachable} is permanently off, {advice}"
+        return context.authority.ineligibility_reason()
+    advice = f"run on {context.state.me}: kage in-service {name} --owner-is-off {unreachable}"
+    return f"{context.authority.ineligibility_reason()}. If {unreachable} is permanently off, {advice}"
 
 
-def _is_not_alone(parts: NodeContext, name: HierarchyId) -> bool:
+def _has_live_peer(context: NodeContext, name: HierarchyId) -> bool:
     """Return whether another node of the hierarchy is alive. The last live node retries despite failures."""
-    peers = (node for node in parts.machines[name].spec.nodes if node != parts.state.me)
-    return any(parts.standing_of(node) is PeerStanding.ALIVE for node in peers)
+    peers = (node for node in context.machines[name].spec.nodes if node != context.state.me)
+    return any(context.peer_status(node) is PeerStanding.ALIVE for node in peers)
 
 
-def _why_not_again(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
+def _self_fence_reason(context: NodeContext, name: HierarchyId, at: Instant) -> str:
     """Return a reason if this node recently self-fenced over the hierarchy and its owner is alive, or "".
 
     Such a node does not take the hierarchy from a live owner, but may try to start it when no node runs it.
     """
-    owner = parts.authority.register(name).owner
-    if not parts.state.remedies or owner is None or parts.standing_of(owner) is not PeerStanding.ALIVE:
+    owner = context.authority.register(name).owner
+    if not context.state.remedies or owner is None or context.peer_status(owner) is not PeerStanding.ALIVE:
         return ""
-    for record in parts.state.remedies:
+    for record in context.state.remedies:
         applies = record.remedy.hierarchy == name and not record.forgiven
-        if applies and not parts.deadlines.passed(record.until, at):
+        if applies and not context.deadlines.passed(record.until, at):
             tag = record.remedy.tag
             return (
                 f"the node self-fenced because {tag} could not be removed. Fix the cause, then run: "

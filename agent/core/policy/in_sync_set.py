@@ -17,120 +17,124 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import Holds, PeerStanding
 from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
-from agent.core.messages import CopyReport
-from agent.core.phrases import say
-from agent.core.policy.replica_rules import Copies, Copy
+from agent.core.messages import ReplicaReport
+from agent.core.phrases import message
+from agent.core.policy.replica_rules import Replica, ReplicaSet
 from agent.core.state import Goal
 
-BACK_WITHIN_MS = 60_000
+RESYNC_GRACE_MS = 60_000
 
 
-def changed(parts: NodeContext, event: ReplicasChanged) -> list[Effect]:
+def handle_replicas_changed(context: NodeContext, event: ReplicasChanged) -> list[Effect]:
     """Update the register's in-sync set from a local kit's report of which replicas are in sync.
 
     The report is ignored unless this node has authority. Kits repeat the report until the change is
     committed.
     """
     name, at = event.hierarchy, event.at
-    if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
+    if name not in context.machines or context.authority.status(name, at) is not AuthorityStatus.HELD:
         return []
-    spec, hierarchy = parts.machines[name].spec, parts.machines[name].life
-    before = parts.authority.register(name).in_sync
+    spec, hierarchy = context.machines[name].spec, context.machines[name].state
+    before = context.authority.register(name).in_sync
     # The initial resync, in term 1, has no time limit.
-    if not hierarchy.replicas and parts.authority.register(name).term > 1:
+    if not hierarchy.replicas and context.authority.register(name).term > 1:
         # A previous owner, or a previous run of this agent, may have been waiting for these replicas.
-        hierarchy.awaited = {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node not in before}
+        hierarchy.awaited = {node: later(at, RESYNC_GRACE_MS) for node in spec.nodes if node not in before}
     hierarchy.replicas[event.tag] = event.in_sync
     # For a resource whose kit has not reported yet, the register is the best information available.
     per_resource = [set(hierarchy.replicas.get(tag, before)) for tag in spec.replicated]
     after = tuple(node for node in spec.nodes if all(node in nodes for nodes in per_resource))
     if not after or after == before:
         return []
-    effects = parts.authority.amend(replace(parts.authority.register(name), in_sync=after))
+    effects = context.authority.update_register(replace(context.authority.register(name), in_sync=after))
     dropped, added = set(before).intersection(spec.nodes) - set(after), set(after) - set(before)
     is_starting = hierarchy.goal is Goal.UP and not hierarchy.arrived
-    awaited = {node for node in dropped if is_starting and parts.standing_of(node) is PeerStanding.ALIVE}
-    hierarchy.awaited |= {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node in awaited}
+    awaited = {node for node in dropped if is_starting and context.peer_status(node) is PeerStanding.ALIVE}
+    hierarchy.awaited |= {node: later(at, RESYNC_GRACE_MS) for node in spec.nodes if node in awaited}
     for node in added:
         hierarchy.awaited.pop(node, None)
-    changes = [say("in-sync", node=node) for node in spec.nodes if node in added]
+    changes = [message("in-sync", node=node) for node in spec.nodes if node in added]
     changes += [
-        say("awaited" if node in awaited else "dropped", node=node) for node in spec.nodes if node in dropped
+        message("awaited" if node in awaited else "dropped", node=node)
+        for node in spec.nodes
+        if node in dropped
     ]
-    changes += [say("no-copy", node=node) for node in before if node not in spec.nodes]
-    if not hierarchy.arrived and any(parts.standing_of(node) is PeerStanding.LOST for node in dropped):
+    changes += [message("no-copy", node=node) for node in before if node not in spec.nodes]
+    if not hierarchy.arrived and any(context.peer_status(node) is PeerStanding.LOST for node in dropped):
         changes += [
-            say("about", what=resource.tag, why=resource.may_lose)
+            message("about", what=resource.tag, why=resource.may_lose)
             for resource in spec.resources
             if resource.may_lose
         ]
     severity = Severity.ALARM if dropped - awaited else Severity.INFO
-    text = say("clauses", clauses=changes)
+    text = message("clauses", clauses=changes)
     return [*effects, notify(at, Kind.REPLICAS_CHANGED, severity, text, hierarchy=name)]
 
 
-def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
+def tick(context: NodeContext, at: Instant) -> list[Effect]:
     """Raise an alarm on the owner for each replica that is not back in sync after its grace period."""
     effects = list[Effect]()
-    for name, machine in parts.machines.items():
-        awaited = machine.life.awaited
-        for node in [peer for peer, until in awaited.items() if parts.deadlines.passed(until, at)]:
+    for name, machine in context.machines.items():
+        awaited = machine.state.awaited
+        for node in [peer for peer, until in awaited.items() if context.deadlines.passed(until, at)]:
             del awaited[node]
-            is_stale = node in machine.spec.nodes and node not in parts.authority.register(name).in_sync
-            if is_stale and parts.authority.standing(name, at) is Standing.HELD:
-                text = say("dropped", node=node)
+            is_stale = node in machine.spec.nodes and node not in context.authority.register(name).in_sync
+            if is_stale and context.authority.status(name, at) is AuthorityStatus.HELD:
+                text = message("dropped", node=node)
                 effects.append(notify(at, Kind.REPLICAS_CHANGED, Severity.ALARM, text, hierarchy=name))
     return effects
 
 
-def found(parts: NodeContext, event: CopyFound) -> list[Effect]:
+def handle_replica_report(context: NodeContext, event: CopyFound) -> list[Effect]:
     """Store a local kit's report of this node's replica, for heartbeats and for validating commands."""
-    machine = parts.machines.get(event.hierarchy)
+    machine = context.machines.get(event.hierarchy)
     if machine is not None and event.copy.tag in machine.spec.replicated:
-        machine.life.copies[event.copy.tag] = event.copy
+        machine.state.copies[event.copy.tag] = event.copy
     return []
 
 
-def copies(parts: NodeContext, name: HierarchyId, tag: Tag) -> Copies:
+def replica_set(context: NodeContext, name: HierarchyId, tag: Tag) -> ReplicaSet:
     """Return the state of every node's replica of one resource, as far as this node knows it."""
-    machine, register = parts.machines[name], parts.authority.register(name)
-    reachable = {node for node in machine.spec.nodes if parts.standing_of(node) in {None, PeerStanding.ALIVE}}
+    machine, register = context.machines[name], context.authority.register(name)
+    reachable = {
+        node for node in machine.spec.nodes if context.peer_status(node) in {None, PeerStanding.ALIVE}
+    }
 
-    def replica_on(node: NodeId) -> Copy:
-        if node == parts.state.me:
-            reports: Iterable[CopyReport] = machine.life.copies.values()
+    def replica_on(node: NodeId) -> Replica:
+        if node == context.state.me:
+            reports: Iterable[ReplicaReport] = machine.state.copies.values()
         else:
-            report = parts.reported(node, name) if node in reachable else None
+            report = context.peer_report(node, name) if node in reachable else None
             reports = report.copies if report is not None else ()
         latest = next(
-            (entry for entry in reports if entry.tag == tag), CopyReport(tag=tag, holds=Holds.UNKNOWN)
+            (entry for entry in reports if entry.tag == tag), ReplicaReport(tag=tag, holds=Holds.UNKNOWN)
         )
-        return Copy(
+        return Replica(
             node=node,
-            counts=node in register.in_sync,
+            in_sync=node in register.in_sync,
             holds=latest.holds,
-            present=node in reachable,
+            reachable=node in reachable,
             as_of_s=latest.as_of_s,
         )
 
     owner = register.owner if register.owner in reachable else None
-    return Copies(
-        hierarchy=name, tag=tag, owner=owner, each=tuple(replica_on(node) for node in machine.spec.nodes)
+    return ReplicaSet(
+        hierarchy=name, tag=tag, owner=owner, replicas=tuple(replica_on(node) for node in machine.spec.nodes)
     )
 
 
-def agreed(parts: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> bool:
+def is_committed(context: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> bool:
     """Return whether the in-sync set is a subset of `nodes` and committed, so that later owners know it.
 
     Return False unless this node has authority over the hierarchy.
     """
-    if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
+    if name not in context.machines or context.authority.status(name, at) is not AuthorityStatus.HELD:
         return False
-    in_sync = parts.authority.register(name).in_sync
-    return bool(in_sync) and set(in_sync) <= set(nodes) and parts.authority.agreed(name)
+    in_sync = context.authority.register(name).in_sync
+    return bool(in_sync) and set(in_sync) <= set(nodes) and context.authority.is_committed(name)

@@ -13,21 +13,23 @@ from agent.core.enums import PeerStanding, Reason
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import FIRST_VOTERS
 from agent.core.policy import preconditions
-from agent.core.policy.placement import no_answer
+from agent.core.policy.placement import describe_unreachable
 
 
-def why_needed(parts: NodeContext, name: HierarchyId) -> str:
+def confirmation_request(context: NodeContext, name: HierarchyId) -> str:
     """Return a message asking the operator to confirm that the unreachable owner is off, or "" if not needed.
 
     No confirmation is needed if the owner is considered lost, or is already confirmed off.
     """
-    if (owner := preconditions.may_still_run(parts, name)) is None:
+    if (owner := preconditions.possibly_running_owner(context, name)) is None:
         return ""
-    me, unattended = parts.state.me, parts.authority.register(name).unattended
-    if owner not in parts.state.peers:
+    me, unattended = context.state.me, context.authority.register(name).unattended
+    if owner not in context.state.peers:
         cause, advice = f"{owner} was removed from the cluster", "If"
     else:
-        cause = "its agent was stopped" if unattended else no_answer(owner, parts.standing_of(owner))
+        cause = (
+            "its agent was stopped" if unattended else describe_unreachable(owner, context.peer_status(owner))
+        )
         advice = f"Start the agent on {owner}. Alternatively, if"
     return (
         f"{owner} owns {name} and may still be running it, but {cause}. {advice} you are certain that "
@@ -35,56 +37,56 @@ def why_needed(parts: NodeContext, name: HierarchyId) -> str:
     )
 
 
-def why_not(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> str:
+def confirmation_rejection(context: NodeContext, name: HierarchyId, node: NodeId) -> str:
     """Return the reason for rejecting an operator's confirmation that `node` is off, or "" to accept it."""
-    register = parts.authority.register(name)
-    waits_for = parts.machines[name].life.candidacy.waits_for
+    register = context.authority.register(name)
+    waits_for = context.machines[name].state.candidacy.waits_for
     ownerless_awaits_fencing = register.owner is None and waits_for is Reason.FENCING
-    awaited = {register.owner, *register.suspects, *parts.authority.unheard_voters()}
-    if identity_conflicts.is_new(parts.state, name):
-        awaited |= parts.state.peers.keys()
-    if said_off not in awaited and not ownerless_awaits_fencing:
-        return f"{said_off} does not own {name} (current owner: {register.owner or 'none'})"
-    if said_off == parts.state.me or parts.standing_of(said_off) is PeerStanding.ALIVE:
-        return f"{said_off} is not off: its agent is responding"
+    awaited = {register.owner, *register.suspects, *context.authority.awaited_voters()}
+    if identity_conflicts.is_new(context.state, name):
+        awaited |= context.state.peers.keys()
+    if node not in awaited and not ownerless_awaits_fencing:
+        return f"{node} does not own {name} (current owner: {register.owner or 'none'})"
+    if node == context.state.me or context.peer_status(node) is PeerStanding.ALIVE:
+        return f"{node} is not off: its agent is responding"
     return ""
 
 
-def take(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> None:
+def accept_confirmation(context: NodeContext, name: HierarchyId, node: NodeId) -> None:
     """Record an operator's confirmation that `node` is off, until the node is seen again (see `expire`)."""
-    candidacy = parts.machines[name].life.candidacy
-    candidacy.vouched_off = (*candidacy.vouched_off, said_off)
-    candidacy.vouched_term = parts.authority.register(name).term
-    parts.authority.confirm_off(said_off)
+    candidacy = context.machines[name].state.candidacy
+    candidacy.vouched_off = (*candidacy.vouched_off, node)
+    candidacy.vouched_term = context.authority.register(name).term
+    context.authority.confirm_off(node)
 
 
-def expire(parts: NodeContext, name: HierarchyId) -> None:
+def expire(context: NodeContext, name: HierarchyId) -> None:
     """Discard the confirmation for a node that has since won a later term.
 
     That node may have been running after the confirmation, although only other nodes could reach it.
     """
-    candidacy = parts.machines[name].life.candidacy
+    candidacy = context.machines[name].state.candidacy
     for node in candidacy.vouched_off:
-        register = parts.authority.register(name)
+        register = context.authority.register(name)
         if register.owner == node and register.term > candidacy.vouched_term:
-            preconditions.heard(parts, node)
+            preconditions.handle_peer_alive(context, node)
 
 
-def needed_elsewhere(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> list[NodeId]:
+def peers_needing_confirmation(context: NodeContext, name: HierarchyId, node: NodeId) -> list[NodeId]:
     """Return the peers on which the operator must confirm that the replaced host of the owner `node` is off.
 
     These peers still use an older voter list, while this node already reaches the replacement host.
     """
-    is_alive = parts.standing_of(said_off) is PeerStanding.ALIVE
-    if said_off != parts.authority.register(name).owner or not is_alive:
+    is_alive = context.peer_status(node) is PeerStanding.ALIVE
+    if node != context.authority.register(name).owner or not is_alive:
         return []
-    report, local_list = parts.reported(said_off, name), parts.state.quorum.voter_list
+    report, local_list = context.peer_report(node, name), context.state.quorum.voter_list
     if report is None or report.stance is None or report.stance.vote is not None:
         return []
     return [
         peer_name
-        for peer_name, peer in parts.state.peers.items()
-        if peer_name != said_off
+        for peer_name, peer in context.state.peers.items()
+        if peer_name != node
         and peer.report
         and (peer.report.voter_list or FIRST_VOTERS).number < local_list.number
     ]

@@ -24,7 +24,7 @@ from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Hierarchy
 
-WHY_AWAY: dict[PeerStanding | None, str] = {
+UNREACHABLE_REASONS: dict[PeerStanding | None, str] = {
     PeerStanding.NEVER_HEARD: "no heartbeat has been received from the node",
     PeerStanding.LOST: "the node is lost (its heartbeats stopped)",
     PeerStanding.LEFT: "the node's agent was stopped",
@@ -37,19 +37,21 @@ class Candidate:
     """A node that is configured to run the hierarchy, with its last known liveness and eligibility."""
 
     node: NodeId
-    standing: PeerStanding | None  # None for this node itself.
-    why_not: str  # Why the node cannot take over; empty if it is eligible.
-    runs_some: bool = False  # Whether some of the hierarchy's resources are in service on the node.
+    peer_status: PeerStanding | None  # None for this node itself.
+    ineligibility_reason: str  # Why the node cannot take over; empty if it is eligible.
+    has_active_resources: bool = (
+        False  # Whether some of the hierarchy's resources are in service on the node.
+    )
 
     @property
-    def fit(self) -> bool:
+    def is_eligible(self) -> bool:
         """Return whether the node considers itself eligible to take over the hierarchy."""
-        return not self.why_not
+        return not self.ineligibility_reason
 
     @property
-    def can_take(self) -> bool:
+    def can_take_over(self) -> bool:
         """Return whether the node is eligible and, as far as this node knows, alive."""
-        return self.fit and self.standing in (None, PeerStanding.ALIVE)
+        return self.is_eligible and self.peer_status in (None, PeerStanding.ALIVE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,14 +63,14 @@ class PlacementView:
     hierarchy: Hierarchy
     register: Register
     candidates: tuple[Candidate, ...]  # In priority order.
-    owner_standing: PeerStanding | None  # None if there is no owner, or this node is the owner.
+    owner_status: PeerStanding | None  # None if there is no owner, or this node is the owner.
     grace_until: Instant | None  # End of the startup wait for the peers' reports; None once the wait is over.
     free_since: Instant  # Since when this node has been waiting only for its turn.
     votes_free_at: Instant  # Until this time, agents that have just started vote for no new candidate.
-    patience_ms: int  # The wait for each node that is ranked before this node.
+    turn_delay_ms: int  # The wait for each node that is ranked before this node.
 
 
-def why_not_ours(view: PlacementView) -> Blocker | None:
+def placement_blocker(view: PlacementView) -> Blocker | None:
     """Return the placement rule that keeps this node from taking over the hierarchy now, or None."""
     register = view.register
     if register.held:
@@ -76,22 +78,22 @@ def why_not_ours(view: PlacementView) -> Blocker | None:
     if register.owner == view.me:  # The register names this node, whose authority is still changing.
         return Blocker(Reason.OWNER_RUNS_IT)
     if register.owner is not None:
-        blocker = why_it_stands(register, view.owner_standing, view.grace_until)
+        blocker = owner_blocker(register, view.owner_status, view.grace_until)
         if blocker is not None:
             return blocker
-    if view.me not in [candidate.node for candidate in view.candidates if candidate.fit]:
+    if view.me not in [candidate.node for candidate in view.candidates if candidate.is_eligible]:
         return Blocker(Reason.NOT_FIT)
     if view.grace_until is not None and register.successor != view.me:
         return Blocker(Reason.WAITING, until=view.grace_until)
     # Before the first start, also give all nodes the time to report that they are eligible.
     if register.term == 0 and view.at < view.votes_free_at:
         return Blocker(Reason.WAITING, until=view.votes_free_at)
-    position = [candidate.node for candidate in ranked(view)].index(view.me)
-    turn_at = later(max(view.free_since, view.votes_free_at), position * view.patience_ms)
+    position = [candidate.node for candidate in rank_candidates(view)].index(view.me)
+    turn_at = later(max(view.free_since, view.votes_free_at), position * view.turn_delay_ms)
     return Blocker(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
 
 
-def why(view: PlacementView) -> Reason:
+def takeover_reason(view: PlacementView) -> Reason:
     """Return the reason for which this node takes over the hierarchy, such as a lost owner or a handover."""
     if view.register.owner is not None:
         return Reason.OWNER_LOST
@@ -102,7 +104,7 @@ def why(view: PlacementView) -> Reason:
     return Reason.LAST_OWNER if view.register.previous == view.me else Reason.RELEASED
 
 
-def ranked(view: PlacementView) -> list[Candidate]:
+def rank_candidates(view: PlacementView) -> list[Candidate]:
     """Return the live, eligible candidates, starting with the node that should run the hierarchy."""
     register, order = view.register, view.hierarchy.nodes
 
@@ -110,15 +112,15 @@ def ranked(view: PlacementView) -> list[Candidate]:
         return (
             candidate.node != register.successor,
             register.successor is not None or candidate.node != register.previous,
-            not candidate.runs_some,
+            not candidate.has_active_resources,
             order.index(candidate.node),
         )
 
-    return sorted((candidate for candidate in view.candidates if candidate.can_take), key=key)
+    return sorted((candidate for candidate in view.candidates if candidate.can_take_over), key=key)
 
 
-def why_it_stands(
-    register: Register, owner: PeerStanding | None, grace_until: Instant | None
+def owner_blocker(
+    register: Register, owner_status: PeerStanding | None, grace_until: Instant | None
 ) -> Blocker | None:
     """Return the reason to leave the hierarchy with its current owner, or None if a takeover may proceed.
 
@@ -127,7 +129,7 @@ def why_it_stands(
     """
     if register.unattended:
         return Blocker(Reason.OWNER_LEFT)
-    match owner:
+    match owner_status:
         case PeerStanding.LOST:
             return None
         case PeerStanding.LEFT:
@@ -138,20 +140,23 @@ def why_it_stands(
             return Blocker(Reason.OWNER_RUNS_IT)
 
 
-def why_not_on(report: HierarchyReport | None) -> str:
+def reported_ineligibility(report: HierarchyReport | None) -> str:
     """Return the reason why a peer cannot take over according to its own report, or "" if it is eligible."""
     if report is None:
         return UNREPORTED
     return "" if report.eligible else report.why_not or "the node is not eligible"
 
 
-def no_answer(node: NodeId, standing: PeerStanding | None) -> str:
+def describe_unreachable(node: NodeId, peer_status: PeerStanding | None) -> str:
     """Return a message that says why a peer that is not alive cannot be reached."""
-    return f"{node} is unreachable: {WHY_AWAY[standing]}"
+    return f"{node} is unreachable: {UNREACHABLE_REASONS[peer_status]}"
 
 
-def why_nobody(candidates: Iterable[Candidate]) -> str:
+def describe_no_successor(candidates: Iterable[Candidate]) -> str:
     """Return a message for the operator that lists why each other node cannot take over the hierarchy."""
-    others = [candidate for candidate in candidates if candidate.standing is not None]
-    reasons = ", ".join(f"{peer.node}: {WHY_AWAY.get(peer.standing, peer.why_not)}" for peer in others)
+    others = [candidate for candidate in candidates if candidate.peer_status is not None]
+    reasons = ", ".join(
+        f"{peer.node}: {UNREACHABLE_REASONS.get(peer.peer_status, peer.ineligibility_reason)}"
+        for peer in others
+    )
     return f"no other node can take over ({reasons})" if others else "the hierarchy has no other node"

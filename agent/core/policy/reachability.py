@@ -21,91 +21,94 @@ from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId, later
-from agent.core.messages import Reach
+from agent.core.messages import ReachabilityReport
 
-CALM_MS = 5_000
+STABLE_LEAD_MS = 5_000
 
 
-def found(parts: NodeContext, event: ReachFound) -> None:
+def handle_probe_result(context: NodeContext, event: ReachFound) -> None:
     """Store the number of reachable targets that the local kits have counted for a hierarchy."""
-    if event.hierarchy in parts.machines:
-        parts.machines[event.hierarchy].life.reach = event.reach
+    if event.hierarchy in context.machines:
+        context.machines[event.hierarchy].state.reach = event.reach
 
 
-def compare(parts: NodeContext, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
+def track_leads(context: NodeContext, name: HierarchyId, eligible: Collection[NodeId], at: Instant) -> None:
     """Track since when each of the `eligible` peers has reached more targets than this node.
 
     Call this function in every step, because otherwise an interruption of a lead goes unnoticed.
     """
-    hierarchy = parts.machines[name].life
-    ahead = [node for node in fit if lead(parts, name, node) > 0 and not has_yielded(parts, name, node)]
+    hierarchy = context.machines[name].state
+    ahead = [
+        node for node in eligible if lead(context, name, node) > 0 and not has_yielded(context, name, node)
+    ]
     hierarchy.outreached = {node: hierarchy.outreached.get(node, at) for node in ahead}
 
 
-def slept(parts: NodeContext) -> None:
+def reset_leads(context: NodeContext) -> None:
     """Reset the timers of peers that reach more targets, because a pause of this agent may hide a gap."""
-    for machine in parts.machines.values():
-        machine.life.outreached.clear()
+    for machine in context.machines.values():
+        machine.state.outreached.clear()
 
 
-def better(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
+def handover_target(context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """Return the peer to which this owner should hand over now because it reaches more targets, or None.
 
     If several peers qualify, return the one that reaches the most targets.
     """
-    since = parts.machines[name].life.outreached
-    if not since or any(failure.hierarchy == name for failure in parts.state.failures):
+    since = context.machines[name].state.outreached
+    if not since or any(failure.hierarchy == name for failure in context.state.failures):
         return None
-    ready = [node for node in since if parts.deadlines.passed(later(since[node], CALM_MS), at)]
-    return max(ready, key=lambda node: lead(parts, name, node), default=None)
+    ready = [node for node in since if context.deadlines.passed(later(since[node], STABLE_LEAD_MS), at)]
+    return max(ready, key=lambda node: lead(context, name, node), default=None)
 
 
-def lead(parts: NodeContext, name: HierarchyId, node: NodeId) -> int:
+def lead(context: NodeContext, name: HierarchyId, node: NodeId) -> int:
     """Return how many more targets a peer reaches than this node, or 0 if the counts are not comparable."""
-    local, remote = parts.machines[name].life.reach, _of(parts, name, node)
+    local, remote = context.machines[name].state.reach, _reported_reach(context, name, node)
     return remote.reached - local.reached if local and remote and local.mark == remote.mark else 0
 
 
-def may_return(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
+def allows_switchback(context: NodeContext, name: HierarchyId, node: NodeId) -> bool:
     """Return whether `node` reaches no fewer targets than this node and has not recently handed over."""
-    return lead(parts, name, node) >= 0 and not has_yielded(parts, name, node)
+    return lead(context, name, node) >= 0 and not has_yielded(context, name, node)
 
 
-def has_yielded(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
+def has_yielded(context: NodeContext, name: HierarchyId, node: NodeId) -> bool:
     """Return whether `node` recently handed the hierarchy over although it was able to run it."""
-    if node == parts.state.me:
-        return any(failure.hierarchy == name and failure.yielded for failure in parts.state.failures)
-    report = parts.reported(node, name)
+    if node == context.state.me:
+        return any(failure.hierarchy == name and failure.yielded for failure in context.state.failures)
+    report = context.peer_report(node, name)
     return report is not None and report.yielded
 
 
-def yielding(parts: NodeContext, name: HierarchyId, why: str, at: Instant) -> Failure:
+def yield_record(context: NodeContext, name: HierarchyId, reason: str, at: Instant) -> Failure:
     """Build the record of a voluntary handover, which this node stores for `failure_timeout`."""
-    spec = parts.machines[name].spec
+    spec = context.machines[name].spec
     until = later(at, spec.failure_timeout_ms)
-    return Failure(hierarchy=name, tag=spec.resources[0].tag, until=until, why=why, yielded=True)
+    return Failure(hierarchy=name, tag=spec.resources[0].tag, until=until, why=reason, yielded=True)
 
 
-def difference(parts: NodeContext, name: HierarchyId, node: NodeId) -> str:
+def describe_difference(context: NodeContext, name: HierarchyId, node: NodeId) -> str:
     """Describe how many targets a peer and this node reach, or return "" if no difference is known."""
-    local, remote = parts.machines[name].life.reach, _of(parts, name, node)
-    if local is None or remote is None or not lead(parts, name, node):
+    local, remote = context.machines[name].state.reach, _reported_reach(context, name, node)
+    if local is None or remote is None or not lead(context, name, node):
         return ""
-    return f"{node} reaches {remote.reached} of {remote.asked} targets and this node reaches {local.reached}"
+    me = context.state.me
+    return f"{node} reaches {remote.reached} of {remote.asked} targets and {me} reaches {local.reached}"
 
 
-def outlook(parts: NodeContext, name: HierarchyId) -> str:
+def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
     """Describe, on the owner, whether the hierarchy will move to a peer that reaches more targets.
 
     Return "" if no peer reaches more targets.
     """
-    hierarchy, spec = parts.machines[name].life, parts.machines[name].spec
-    peers = [node for node in spec.nodes if node != parts.state.me]
-    ahead = max(peers, key=lambda node: lead(parts, name, node), default=None)
-    if ahead is None or lead(parts, name, ahead) <= 0:
+    hierarchy, spec = context.machines[name].state, context.machines[name].spec
+    peers = [node for node in spec.nodes if node != context.state.me]
+    ahead = max(peers, key=lambda node: lead(context, name, node), default=None)
+    if ahead is None or lead(context, name, ahead) <= 0:
         return ""
-    moved = has_yielded(parts, name, ahead) or any(
-        failure.hierarchy == name for failure in parts.state.failures
+    moved = has_yielded(context, name, ahead) or any(
+        failure.hierarchy == name for failure in context.state.failures
     )
     if hierarchy.hands_off:
         outcome = "the hierarchy does not move while it is in maintenance"
@@ -115,12 +118,12 @@ def outlook(parts: NodeContext, name: HierarchyId) -> str:
             f"To move it, run: kage in-service {name} --node {ahead}"
         )
     elif ahead in hierarchy.outreached:
-        outcome = f"the hierarchy moves to {ahead} if this persists for {CALM_MS // 1_000} s"
+        outcome = f"the hierarchy moves to {ahead} if this persists for {STABLE_LEAD_MS // 1_000} s"
     else:
         outcome = f"{ahead} is not eligible to take over"
-    return f"{difference(parts, name, ahead)}: {outcome}"
+    return f"{describe_difference(context, name, ahead)}: {outcome}"
 
 
-def _of(parts: NodeContext, name: HierarchyId, node: NodeId) -> Reach | None:
-    report = parts.reported(node, name) if node in parts.state.peers else None
+def _reported_reach(context: NodeContext, name: HierarchyId, node: NodeId) -> ReachabilityReport | None:
+    report = context.peer_report(node, name) if node in context.state.peers else None
     return report.reach if report is not None else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Failure, FenceMyself, Kind, Severity, notify
 from agent.core.enums import (
@@ -24,7 +24,7 @@ from agent.core.enums import (
     Reason,
 )
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
-from agent.core.phrases import Phrase, Words, say
+from agent.core.phrases import Phrase, Text, message
 from agent.core.policy import (
     adoption,
     maintenance,
@@ -35,111 +35,129 @@ from agent.core.policy import (
     switchback,
     takeover,
 )
-from agent.core.policy.eligibility import candidates, next_node, others, why_not_in_sync
-from agent.core.policy.placement import why_nobody
-from agent.core.resources.action_results import why_it_stays
+from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, out_of_sync_reason
+from agent.core.policy.placement import describe_no_successor
+from agent.core.resources.action_results import no_failover_reason
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import Activity, Candidacy, Goal, Leaving, Trouble
+from agent.core.state import Activity, Candidacy, Goal, PendingRelease, UnrecoveredFailure
 
 # Backoff bounds for local retries while a failover is not possible.
-TRY_AGAIN_FIRST_MS, TRY_AGAIN_MOST_MS = 30_000, 600_000
-CALM_MS = 3_600_000  # The backoff is reset after this time without a failure.
+INITIAL_RETRY_MS, MAX_RETRY_MS = 30_000, 600_000
+BACKOFF_RESET_MS = 3_600_000  # The backoff is reset after this time without a failure.
 
 
-def reconcile(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
+def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Return the next actions for one hierarchy, based on this node's authority and the resource states."""
-    machine, status = parts.machines[name], parts.authority.standing(name, at)
-    probing = machine.life.goal is Goal.PROBE and not machine.probed
-    compares_reach = machine.life.reach is not None and parts.authority.register(name).owner == parts.state.me
-    reachability.compare(parts, name, others(parts, name, at) if compares_reach else (), at)
-    if machine.life.ending:
+    machine, status = context.machines[name], context.authority.status(name, at)
+    probing = machine.state.goal is Goal.PROBE and not machine.probed
+    compares_reach = (
+        machine.state.reach is not None and context.authority.register(name).owner == context.state.me
+    )
+    reachability.track_leads(context, name, eligible_peers(context, name, at) if compares_reach else (), at)
+    if machine.state.ending:
         return machine.advance(at) if probing else []  # The node is already self-fencing.
-    if _must_end(parts, name, at):
-        return _be_harmless(parts, machine, at)
-    if machine.life.stuck:
-        return stop_failure.go_on(parts, machine, at)
+    if _has_lost_authority(context, name, at):
+        return _stop_or_self_fence(context, machine, at)
+    if machine.state.stuck:
+        return stop_failure.handle_stop_failure(context, machine, at)
     if probing:
         return machine.advance(at)
     match status:
-        case Standing.SEEKING | Standing.EXPIRED:
-            return _clear_away(parts, machine, at)
-        case Standing.HELD:
-            return [] if parts.is_late_to_begin(name, at) else _as_owner(parts, machine, at)
+        case AuthorityStatus.SEEKING | AuthorityStatus.EXPIRED:
+            return _remove_leftovers(context, machine, at)
+        case AuthorityStatus.HELD:
+            return [] if context.is_lease_too_short(name, at) else _reconcile_as_owner(context, machine, at)
         # The previous run left the hierarchy running, so reacquire it without touching its resources.
-        case Standing.NONE if parts.was_left_running(name):
-            return parts.authority.seek(name, at)
-        case Standing.NONE:
-            return _without_authority(parts, machine, at)
+        case AuthorityStatus.NONE if context.was_left_running(name):
+            return context.authority.acquire(name, at)
+        case AuthorityStatus.NONE:
+            return _reconcile_without_authority(context, machine, at)
 
 
-def end(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
+def reconcile_stopping(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Reconcile one hierarchy while the agent is stopping.
 
     Release the hierarchy if it is stopped. If it runs without authority, stop it or self-fence.
     """
-    machine = parts.machines[name]
+    machine = context.machines[name]
     if machine.is_down:
-        return shutdown.give_up(parts, name, at)
-    return _be_harmless(parts, machine, at) if _must_end(parts, name, at) and not machine.life.ending else []
-
-
-def fail_over(parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, at: Instant) -> list[Effect]:
-    """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
-    name = machine.spec.name
-    successor = next_node(parts, name, at)
-    obstacle = why_it_stays(machine, trouble)
-    if not obstacle and successor is None:
-        obstacle = why_nobody(candidates(parts, name, at))
-    if obstacle:
-        return _stay(parts, machine, trouble, at=at, because=obstacle)
-    until = later(at, machine.spec.failure_timeout_ms)
-    failure = Failure(hierarchy=name, tag=trouble.tag, until=until, why=trouble.why)
-    return _give(
-        parts, machine, failure, at, to=successor, why=say("about", what=trouble.tag, why=trouble.why)
+        return shutdown.release_if_stopped(context, name, at)
+    return (
+        _stop_or_self_fence(context, machine, at)
+        if _has_lost_authority(context, name, at) and not machine.state.ending
+        else []
     )
 
 
-def _give(
-    parts: NodeContext,
+def fail_over(
+    context: NodeContext, machine: HierarchyMachine, fault: UnrecoveredFailure, at: Instant
+) -> list[Effect]:
+    """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
+    name = machine.spec.name
+    successor = best_successor(context, name, at)
+    obstacle = no_failover_reason(machine, fault)
+    if not obstacle and successor is None:
+        obstacle = describe_no_successor(candidates(context, name, at))
+    if obstacle:
+        return _retry_locally(context, machine, fault, at=at, reason=obstacle)
+    until = later(at, machine.spec.failure_timeout_ms)
+    failure = Failure(hierarchy=name, tag=fault.tag, until=until, why=fault.why)
+    return _hand_over(
+        context, machine, failure, at, to=successor, reason=message("about", what=fault.tag, why=fault.why)
+    )
+
+
+def _hand_over(
+    context: NodeContext,
     machine: HierarchyMachine,
     failure: Failure,
     at: Instant,
     *,
     to: NodeId | None,
-    why: Words,
+    reason: Text,
 ) -> list[Effect]:
     """Record `failure` against this node, raise a failover alarm, and stop the hierarchy to hand it over."""
     name = machine.spec.name
-    remember(parts, failure)
-    machine.life.leaving = Leaving(successor=to)
-    text = say("failing-over", to=str(to), why=why)
+    record_failure(context, failure)
+    machine.state.leaving = PendingRelease(successor=to)
+    text = message("failing-over", to=str(to), why=reason)
     notice = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
-    return [parts.authority.record(), notice, *machine.begin(Goal.DOWN, at)]
+    return [context.authority.persist(), notice, *machine.set_goal(Goal.DOWN, at)]
 
 
-def begin_move(
-    parts: NodeContext, name: HierarchyId, at: Instant, why: Words, *, to: NodeId | None, held: bool = False
+def start_move(
+    context: NodeContext,
+    name: HierarchyId,
+    at: Instant,
+    reason: Text,
+    *,
+    to: NodeId | None,
+    held: bool = False,
 ) -> list[Effect]:
     """Start a clean stop of the hierarchy, after which it is released to the node `to`.
 
     If `to` is None, any eligible node may take over, unless `held` keeps the hierarchy out of service. If
     `to` is this node, the hierarchy is restarted in place.
     """
-    machine = parts.machines[name]
-    machine.life.leaving = Leaving(successor=to, held=held)
-    is_stopped = held or (to is None and machine.life.hands_off)
-    text = say("move-out", why=why) if is_stopped else say("move", to=to or say("any-node"), why=why)
-    text = say("move-restart", why=why) if to == parts.state.me else text
+    machine = context.machines[name]
+    machine.state.leaving = PendingRelease(successor=to, held=held)
+    is_stopped = held or (to is None and machine.state.hands_off)
+    text = (
+        message("move-out", why=reason)
+        if is_stopped
+        else message("move", to=to or message("any-node"), why=reason)
+    )
+    text = message("move-restart", why=reason) if to == context.state.me else text
     notice = notify(at, Kind.MOVE_BEGUN, Severity.INFO, text, hierarchy=name)
-    return [notice, *machine.begin(Goal.DOWN, at)]
+    return [notice, *machine.set_goal(Goal.DOWN, at)]
 
 
-def why_no_restart(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
+def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> str:
     """Return the reason why the hierarchy cannot be restarted in place on this node now, or "" if it can."""
-    machine = parts.machines.get(name)
+    machine = context.machines.get(name)
     if machine is None:
         return "the hierarchy is no longer configured"
-    hierarchy = machine.life
+    hierarchy = machine.state
     if hierarchy.hands_off:
         return "the hierarchy is in maintenance"
     if stopped := [tag for tag, resource in hierarchy.resources.items() if resource.stopped]:
@@ -151,285 +169,302 @@ def why_no_restart(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
         or hierarchy.leaving is not None
     ):
         return "the hierarchy is not in service on this node, or is about to stop"
-    if preconditions.keeps_running(parts, name):
+    if preconditions.runs_without_fencing(context, name):
         return "the hierarchy could not be started again until its former owner is fenced"
     return (
         ""
-        if parts.authority.standing(name, at) is Standing.HELD
+        if context.authority.status(name, at) is AuthorityStatus.HELD
         else "this node may be about to lose ownership of the hierarchy"
     )
 
 
-def begin_anew(parts: NodeContext, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
+def restart_in_place(context: NodeContext, name: HierarchyId, at: Instant, reason: str) -> list[Effect]:
     """Stop and start the hierarchy on this node without releasing ownership, if that is possible now."""
-    return [] if why_no_restart(parts, name, at) else begin_move(parts, name, at, why, to=parts.state.me)
+    return (
+        []
+        if restart_rejection(context, name, at)
+        else start_move(context, name, at, reason, to=context.state.me)
+    )
 
 
-def remember(parts: NodeContext, failure: Failure) -> None:
+def record_failure(context: NodeContext, failure: Failure) -> None:
     """Record this node's latest failure to run a hierarchy, which counts until it expires or is cleared."""
-    unrelated = [record for record in parts.state.failures if record.hierarchy != failure.hierarchy]
-    parts.state.failures[:] = [*unrelated, failure]
+    unrelated = [record for record in context.state.failures if record.hierarchy != failure.hierarchy]
+    context.state.failures[:] = [*unrelated, failure]
 
 
-def forget_failures(parts: NodeContext, name: HierarchyId, at: Instant, why: Phrase) -> list[Effect]:
+def clear_failures(context: NodeContext, name: HierarchyId, at: Instant, reason: Phrase) -> list[Effect]:
     """Clear this node's failure records for the hierarchy, and lift the restriction after a self-fence."""
-    for self_fence in parts.state.remedies:
+    for self_fence in context.state.remedies:
         self_fence.forgiven = self_fence.forgiven or self_fence.remedy.hierarchy == name
-    if all(failure.hierarchy != name for failure in parts.state.failures):
+    if all(failure.hierarchy != name for failure in context.state.failures):
         return []
-    parts.state.failures[:] = [failure for failure in parts.state.failures if failure.hierarchy != name]
-    if parts.machines[name].life.goal is Goal.DOWN:
-        for _, resource in parts.machines[name].each():
+    context.state.failures[:] = [failure for failure in context.state.failures if failure.hierarchy != name]
+    if context.machines[name].state.goal is Goal.DOWN:
+        for _, resource in context.machines[name].resources():
             resource.failed_why = ""
-    notice = notify(at, Kind.FAILURES_CLEARED, Severity.INFO, why, hierarchy=name)
-    return [parts.authority.record(), notice]
+    notice = notify(at, Kind.FAILURES_CLEARED, Severity.INFO, reason, hierarchy=name)
+    return [context.authority.persist(), notice]
 
 
-def try_again(machine: HierarchyMachine) -> None:
+def retry_failed_resources(machine: HierarchyMachine) -> None:
     """Reset the recovery counts of the failed resources, so that each is recovered or restored again."""
-    machine.life.trouble = None
-    for spec, resource in machine.each():
+    machine.state.trouble = None
+    for spec, resource in machine.resources():
         if resource.failed_why:
             resource.recoveries.clear()
-            if machine.life.arrived and spec.local_recovery and resource.started is not False:
+            if machine.state.arrived and spec.local_recovery and resource.started is not False:
                 resource.needs_recovery = True
             else:
                 resource.failed_why = ""  # The resource is restored instead of recovered.
 
 
-def ask_anew(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> list[Effect]:
+def recheck_changed_resources(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> list[Effect]:
     """Discard the check results of resources whose parameters or timeouts have changed, and check them again.
 
     Failed resources are retried at once, because the configuration change may have fixed the cause.
     """
-    resources = {tag: resource for tag, resource in machine.life.resources.items() if tag in tags}
-    if resources and machine.life.trouble is not None:
-        try_again(machine)
+    resources = {tag: resource for tag, resource in machine.state.resources.items() if tag in tags}
+    if resources and machine.state.trouble is not None:
+        retry_failed_resources(machine)
     for tag, resource in resources.items():
         resource.recoveries.clear()
-        machine.look_again(tag, at)
+        machine.recheck(tag, at)
         if resource.running is not None:
             resource.running.outdated = True
     running = [resource.running for resource in resources.values() if resource.running is not None]
     return [CancelAction(action.id) for action in running if action.action is Action.CHECK]
 
 
-def _as_owner(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    hierarchy, name = machine.life, machine.spec.name
+def _reconcile_as_owner(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    hierarchy, name = machine.state, machine.spec.name
     # The register of this term supersedes the candidacy. Only an operator's confirmations that former owners
     # are off remain valid, until those nodes are seen again.
     hierarchy.harmless_by, hierarchy.candidacy = None, Candidacy(vouched_off=hierarchy.candidacy.vouched_off)
-    if parts.was_left_running(name):
-        return parts.authority.amend(replace(parts.authority.register(name), unattended=False))
-    return preconditions.clear_suspects(parts, name, at) + _run(parts, machine, at)
+    if context.was_left_running(name):
+        return context.authority.update_register(replace(context.authority.register(name), unattended=False))
+    return preconditions.clear_suspects(context, name, at) + _next_owner_actions(context, machine, at)
 
 
-def _run(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Return the owner's next actions: continue a move, start, fail over, switch back or monitor."""
-    hierarchy, name = machine.life, machine.spec.name
+    hierarchy, name = machine.state, machine.spec.name
     if hierarchy.leaving is not None:
-        return _leave(parts, machine, hierarchy.leaving, at)
-    if parts.state.departing:
-        return _depart(parts, machine, at)
-    if (effects := _empty(parts, machine, at)) is not None:
+        return _continue_move(context, machine, hierarchy.leaving, at)
+    if context.state.departing:
+        return _apply_on_shutdown(context, machine, at)
+    if (effects := _apply_maintenance(context, machine, at)) is not None:
         return effects
     if hierarchy.goal is not Goal.UP:
-        return _begin_here(parts, machine, at)
+        return _start_when_ready(context, machine, at)
     if hierarchy.hands_off:
         return machine.advance(at)
     if hierarchy.trouble is not None:
-        return fail_over(parts, machine, hierarchy.trouble, at)
-    if preconditions.keeps_running(parts, name):
+        return fail_over(context, machine, hierarchy.trouble, at)
+    if preconditions.runs_without_fencing(context, name):
         return machine.advance(at)
-    if hierarchy.arrived and (target := reachability.better(parts, name, at)) is not None:
-        reason = reachability.difference(parts, name, target)
-        return _give(
-            parts, machine, reachability.yielding(parts, name, reason, at), at, to=target, why=reason
+    if hierarchy.arrived and (target := reachability.handover_target(context, name, at)) is not None:
+        reason = reachability.describe_difference(context, name, target)
+        return _hand_over(
+            context,
+            machine,
+            reachability.yield_record(context, name, reason, at),
+            at,
+            to=target,
+            reason=reason,
         )
-    if (target := switchback.due_to(parts, machine, at)) is not None:
-        return begin_move(parts, name, at, say("switchback", node=target), to=target)
+    if (target := switchback.due_target(context, machine, at)) is not None:
+        return start_move(context, name, at, message("switchback", node=target), to=target)
     return machine.advance(at)
 
 
-def _begin_here(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _start_when_ready(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Start or adopt a hierarchy that this node owns, unless a restarted agent or a cloned host must wait."""
-    hierarchy = machine.life
+    hierarchy = machine.state
     if hierarchy.goal is Goal.PROBE and not machine.all_active and not hierarchy.settled:
         return []  # A restarted agent waits for its peers' reports, because one of them may have taken over.
-    if not parts.state.addressed and not machine.some_active:
+    if not context.state.addressed and not machine.some_active:
         return []  # A clone of the owner's host has the same register, but must not start the hierarchy.
-    return _take_up(parts, machine, at)
+    return _bring_in_service(context, machine, at)
 
 
-def _empty(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
     """Stop or move the hierarchy if maintenance requires it. Return None if not, or if it cannot be moved."""
-    name, state = machine.spec.name, parts.state
-    if maintenance.stops(state, name):
-        return begin_move(parts, name, at, say("stopped-for-maintenance"), to=None)
-    if not maintenance.moves_away(state, name) or preconditions.keeps_running(parts, name):
+    name, state = machine.spec.name, context.state
+    if maintenance.keeps_stopped(state, name):
+        return start_move(context, name, at, message("stopped-for-maintenance"), to=None)
+    if not maintenance.must_move_away(state, name) or preconditions.runs_without_fencing(context, name):
         return None
-    if (to := next_node(parts, name, at)) is None:
+    if (to := best_successor(context, name, at)) is None:
         return None
-    return begin_move(parts, name, at, say("in-maintenance", node=state.me), to=to)
+    return start_move(context, name, at, message("in-maintenance", node=state.me), to=to)
 
 
-def _take_up(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Bring the hierarchy in service, adopting the resources that already run.
 
     This is the normal path to the goal UP, and it enforces the fencing and in-sync preconditions. Local
     recovery of a running hierarchy does not pass through this function.
     """
     name, effects = machine.spec.name, list[Effect]()
-    if preconditions.lacks_evidence(parts, name) and not adoption.needs_no_start(machine):
-        machine.life.candidacy.waits_for = Reason.FENCING
-        return adoption.probe_again(parts, machine, at)
-    if machine.life.goal is Goal.PROBE and machine.acting:
-        return adoption.end_probes(machine)
+    if preconditions.awaits_fencing(context, name) and not adoption.needs_no_start(machine):
+        machine.state.candidacy.waits_for = Reason.FENCING
+        return adoption.probe_again(context, machine, at)
+    if machine.state.goal is Goal.PROBE and machine.running_actions:
+        return adoption.cancel_probes(machine)
     # The hierarchy may have kept running after this node's own replica left the in-sync set.
-    if machine.is_down and why_not_in_sync(parts, name):
-        return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
+    if machine.is_down and out_of_sync_reason(context, name):
+        return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
     if machine.all_active:
-        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, say("adopted"), hierarchy=name))
-    elif machine.life.goal is Goal.PROBE and machine.life.hands_off:
+        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, message("adopted"), hierarchy=name))
+    elif machine.state.goal is Goal.PROBE and machine.state.hands_off:
         maintenance.adopt(machine, at)
         return machine.advance(at)
-    for spec, resource in machine.each():
+    for spec, resource in machine.resources():
         resource.failed_why = ""
         resource.check_at = later(at, spec.check_interval_ms)
-        if adoption.is_taken_to_run(machine, spec):
+        if adoption.is_assumed_running(machine, spec):
             resource.activity = Activity.ACTIVE
-    return effects + machine.begin(Goal.UP, at)
+    return effects + machine.set_goal(Goal.UP, at)
 
 
-def _leave(parts: NodeContext, machine: HierarchyMachine, leaving: Leaving, at: Instant) -> list[Effect]:
+def _continue_move(
+    context: NodeContext, machine: HierarchyMachine, leaving: PendingRelease, at: Instant
+) -> list[Effect]:
     """Continue stopping the hierarchy, then release it, or restart it if no other node can take over."""
-    effects = machine.begin(Goal.DOWN, at)
+    effects = machine.set_goal(Goal.DOWN, at)
     if not machine.is_down:
         return effects
-    machine.life.leaving = None
+    machine.state.leaving = None
     name, successor = machine.spec.name, leaving.successor
-    eligible = {candidate.node for candidate in candidates(parts, name, at) if candidate.can_take}
-    stays = parts.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
-    if successor == parts.state.me and successor in eligible:
-        return effects + _take_up(parts, machine, at)  # This is a restart in place.
+    eligible = {candidate.node for candidate in candidates(context, name, at) if candidate.can_take_over}
+    stays = context.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
+    if successor == context.state.me and successor in eligible:
+        return effects + _bring_in_service(context, machine, at)  # This is a restart in place.
     if successor not in eligible:
-        successor = None if leaving.held or stays else _heir(parts, machine, at)
-    if parts.state.departing and successor is None and not leaving.held:
-        return effects + _depart(parts, machine, at)
-    if successor is None and not leaving.held and not maintenance.stops(parts.state, name):
+        successor = None if leaving.held or stays else _automatic_successor(context, machine, at)
+    if context.state.departing and successor is None and not leaving.held:
+        return effects + _apply_on_shutdown(context, machine, at)
+    if successor is None and not leaving.held and not maintenance.keeps_stopped(context.state, name):
         yielded = [
-            failure for failure in parts.state.failures if failure.hierarchy == name and failure.yielded
+            failure for failure in context.state.failures if failure.hierarchy == name and failure.yielded
         ]
-        effects += forget_failures(parts, name, at, say("trying-here-again"))
+        effects += clear_failures(context, name, at, message("trying-here-again"))
         # Keep these records, or the hierarchy would be handed over again as soon as a peer is eligible.
-        parts.state.failures += yielded
-        return effects + _take_up(parts, machine, at)
-    return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
+        context.state.failures += yielded
+        return effects + _bring_in_service(context, machine, at)
+    return effects + context.authority.release(name, at, successor=successor, held=leaving.held)
 
 
-def _depart(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _apply_on_shutdown(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Apply `on_shutdown` during a host shutdown: hand the hierarchy over, or stop it until the next boot."""
     name, stays = machine.spec.name, machine.spec.on_shutdown is OnShutdown.STOP
     if not machine.is_down:
-        to = None if stays else _heir(parts, machine, at)
-        return begin_move(
-            parts, name, at, say("machine-stops-and-returns" if stays else "machine-stops"), to=to
+        to = None if stays else _automatic_successor(context, machine, at)
+        return start_move(
+            context, name, at, message("machine-stops-and-returns" if stays else "machine-stops"), to=to
         )
     if stays:
         return []
-    return parts.authority.release(name, at, successor=_heir(parts, machine, at), held=False)
+    return context.authority.release(
+        name, at, successor=_automatic_successor(context, machine, at), held=False
+    )
 
 
-def _heir(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
+def _automatic_successor(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """Return the successor for an automatic handover, or None if there is none or maintenance is active."""
-    return None if machine.life.hands_off else next_node(parts, machine.spec.name, at)
+    return None if machine.state.hands_off else best_successor(context, machine.spec.name, at)
 
 
-def _without_authority(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _reconcile_without_authority(
+    context: NodeContext, machine: HierarchyMachine, at: Instant
+) -> list[Effect]:
     """Stop a hierarchy for which this node has no authority, and then consider taking it over."""
-    hierarchy, name, effects = machine.life, machine.spec.name, list[Effect]()
-    register = parts.authority.register(name)
+    hierarchy, name, effects = machine.state, machine.spec.name, list[Effect]()
+    register = context.authority.register(name)
     hierarchy.leaving, hierarchy.trouble, hierarchy.harmless_by = None, None, None
     hierarchy.replicas.clear()
     if machine.is_down:
-        parts.authority.nothing_runs(name, at)
+        context.authority.confirm_stopped(name, at)
     is_new = hierarchy.goal is Goal.PROBE and machine.spec.on_demand and register.term == 0
     if is_new and machine.application_may_run:
         # The application already ran before an operator could request it.
-        return parts.authority.seek(name, at)
+        return context.authority.acquire(name, at)
     is_owned_or_held = register.owner is not None or register.held
-    names_this_node = register.owner == parts.state.me and parts.state.cluster.quorum is Quorum.MAJORITY
-    if names_this_node and machine.is_down and not parts.authority.unheard_voters():
-        return parts.authority.release(name, at, successor=None, held=False)
+    names_this_node = register.owner == context.state.me and context.state.cluster.quorum is Quorum.MAJORITY
+    if names_this_node and machine.is_down and not context.authority.awaited_voters():
+        return context.authority.release(name, at, successor=None, held=False)
     if hierarchy.goal is Goal.DOWN:
         effects += machine.advance(at)
     elif hierarchy.goal is Goal.UP or is_owned_or_held or not machine.some_active:
         # Resources in an unknown state are removed too, which makes it certain that they are stopped.
-        effects += machine.begin(Goal.DOWN, at)
+        effects += machine.set_goal(Goal.DOWN, at)
     if machine.phase not in (Phase.STOPPED, Phase.PROBING):
         return effects
-    return effects + takeover.go_on(parts, machine, at)
+    return effects + takeover.advance(context, machine, at)
 
 
-def _clear_away(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _remove_leftovers(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """While waiting for votes, remove resources that a previous run started and that no check finds.
 
     Once the resources are known to be stopped, the node has no self-fence deadline for them and can wait for
     votes indefinitely. A hierarchy in maintenance is touched only if such a deadline applies.
     """
-    hierarchy, name = machine.life, machine.spec.name
-    grant_wait_ms = parts.state.cluster.heartbeat.interval_ms * 3 // 2  # A peer's grant arrives by then.
-    if not hierarchy.past.in_part or not parts.deadlines.passed(later(hierarchy.begun, grant_wait_ms), at):
+    hierarchy, name = machine.state, machine.spec.name
+    grant_wait_ms = context.state.cluster.heartbeat.interval_ms * 3 // 2  # A peer's grant arrives by then.
+    if not hierarchy.past.in_part or not context.deadlines.passed(later(hierarchy.begun, grant_wait_ms), at):
         return []
-    if hierarchy.goal is Goal.PROBE and machine.finds_nothing:
-        return [] if hierarchy.hands_off and parts.is_left_alone(name) else machine.begin(Goal.DOWN, at)
+    if hierarchy.goal is Goal.PROBE and machine.probes_found_nothing:
+        return (
+            [] if hierarchy.hands_off and context.is_lease_exempt(name) else machine.set_goal(Goal.DOWN, at)
+        )
     return machine.advance(at) if hierarchy.goal is Goal.DOWN else []
 
 
-def _must_end(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
+def _has_lost_authority(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
     """Return whether the hierarchy may still be running on this node after its authority has ended.
 
     Other nodes wait only a limited time before they start it. A hierarchy that was left running unattended at
     a clean agent stop is exempt.
     """
-    authority_lost = parts.authority.standing(name, at) is Standing.NONE and parts.runs_on_authority(name)
-    return authority_lost and not parts.was_left_running(name)
+    authority_lost = context.authority.status(name, at) is AuthorityStatus.NONE and context.needs_lease(name)
+    return authority_lost and not context.was_left_running(name)
 
 
-def _be_harmless(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _stop_or_self_fence(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Self-fence after a loss of authority, because another node may start the hierarchy after the margin.
 
     With `on_authority_lost = "stop"`, first try to stop the resources within `stop_timeout`.
     """
-    hierarchy, cluster = machine.life, parts.state.cluster
+    hierarchy, cluster = machine.state, context.state.cluster
     if cluster.on_authority_lost is OnAuthorityLost.STOP:
         if hierarchy.harmless_by is None:
             hierarchy.harmless_by, hierarchy.leaving = later(at, cluster.stop_within_ms), None
-        if not parts.deadlines.passed(hierarchy.harmless_by, at):
-            return machine.begin(Goal.DOWN, at)
+        if not context.deadlines.passed(hierarchy.harmless_by, at):
+            return machine.set_goal(Goal.DOWN, at)
     hierarchy.ending = True
     name = machine.spec.name
     notice = notify(
-        at, Kind.FENCING_MYSELF, Severity.ALARM, say("may-not-run", hierarchy=name), hierarchy=name
+        at, Kind.FENCING_MYSELF, Severity.ALARM, message("may-not-run", hierarchy=name), hierarchy=name
     )
     return [notice, FenceMyself(f"this node has lost its authority to run {name}")]
 
 
-def _stay(
-    parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, *, at: Instant, because: str
+def _retry_locally(
+    context: NodeContext, machine: HierarchyMachine, fault: UnrecoveredFailure, *, at: Instant, reason: str
 ) -> list[Effect]:
     """Retry a failed hierarchy locally with exponential backoff, with one alarm for each failed attempt."""
-    if trouble.told and not parts.deadlines.passed(trouble.retry_at, at):
+    if fault.told and not context.deadlines.passed(fault.retry_at, at):
         return machine.advance(at)
-    if trouble.told:
-        try_again(machine)
+    if fault.told:
+        retry_failed_resources(machine)
         return machine.advance(at)
-    if at - machine.life.tried_at > CALM_MS:
-        machine.life.tries = 0
-    machine.life.tried_at = at
-    wait_ms = min(TRY_AGAIN_FIRST_MS << min(machine.life.tries, 10), TRY_AGAIN_MOST_MS)
-    machine.life.tries += 1
-    machine.life.trouble = replace(trouble, told=True, retry_at=later(at, wait_ms))
-    text = say("stays-here", why=trouble.why, because=because, seconds=wait_ms // 1000)
-    notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=trouble.tag)
+    if at - machine.state.tried_at > BACKOFF_RESET_MS:
+        machine.state.tries = 0
+    machine.state.tried_at = at
+    wait_ms = min(INITIAL_RETRY_MS << min(machine.state.tries, 10), MAX_RETRY_MS)
+    machine.state.tries += 1
+    machine.state.trouble = replace(fault, told=True, retry_at=later(at, wait_ms))
+    text = message("stays-here", why=fault.why, because=reason, seconds=wait_ms // 1000)
+    notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=fault.tag)
     return [notice, *machine.advance(at)]

@@ -11,7 +11,7 @@ Invariants:
 The command handlers, the API, the status output and the CLI all use these rules. The node that executes a
 command validates it again, because the command may come from another version, or from any holder of the
 cluster key. `Register.in_sync` lists the in-sync replicas, and each node's kit reports what its own disk
-holds (`CopyReport`).
+holds (`ReplicaReport`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from dataclasses import dataclass
 from agent.core.enums import Holds
 
 # Subcommands that remove a replica from the in-sync set.
-STOPS_COUNTING = frozenset({"pause", "resync", "full-resync"})
+DESYNC_SUBCOMMANDS = frozenset({"pause", "resync", "full-resync"})
 # The disk was replaced, whatever the in-sync set says about the replica.
-GONE = frozenset({Holds.BLANK, Holds.FOREIGN})
-_USELESS = GONE | {Holds.PARTIAL}
-WHAT = {  # Each text completes the sentence "the replica on NODE ...".
+REPLACED_DISK = frozenset({Holds.BLANK, Holds.FOREIGN})
+_INVALID = REPLACED_DISK | {Holds.PARTIAL}
+REPLICA_DEFECTS = {  # Each text completes the sentence "the replica on NODE ...".
     Holds.PARTIAL: "is incomplete and cannot be used",
     Holds.BLANK: "is blank",
     Holds.FOREIGN: "does not exist (the disk holds other data)",
@@ -35,216 +35,234 @@ WHAT = {  # Each text completes the sentence "the replica on NODE ...".
 
 
 @dataclass(frozen=True, kw_only=True)
-class Copy:
+class Replica:
     """The state of one node's replica of a mirror."""
 
     node: str
-    counts: bool  # Whether the in-sync set lists the replica as holding every acknowledged write.
+    in_sync: bool  # Whether the in-sync set lists the replica as holding every acknowledged write.
     holds: Holds = Holds.UNKNOWN
-    present: bool = True  # Whether the node's agent responds.
+    reachable: bool = True  # Whether the node's agent responds.
     as_of_s: int = 0  # Unix time up to which the replica received every write; 0 if unknown.
 
     @property
-    def useless(self) -> bool:
+    def is_invalid(self) -> bool:
         """Return whether the disk is known to be blank, foreign or incomplete, even if listed as in sync."""
-        return self.present and self.holds in _USELESS
+        return self.reachable and self.holds in _INVALID
 
     @property
-    def good(self) -> bool:
+    def is_current(self) -> bool:
         """Return whether the replica is usable now and holds every acknowledged write."""
-        return self.counts and self.usable
+        return self.in_sync and self.is_usable
 
     @property
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Return whether the node is reachable and its replica is complete, as far as is known."""
-        return self.present and self.holds in {Holds.WHOLE, Holds.UNKNOWN}
+        return self.reachable and self.holds in {Holds.WHOLE, Holds.UNKNOWN}
 
     @property
-    def hidden(self) -> bool:
+    def is_unverifiable(self) -> bool:
         """Return whether the replica cannot be inspected: its node is unreachable or its disk unreadable.
 
         Such a replica may be complete.
         """
-        return not self.present or self.holds is Holds.UNREADABLE
+        return not self.reachable or self.holds is Holds.UNREADABLE
 
     @property
     def state(self) -> str:
         """Return a one-word state: "current", "older", "away", or otherwise the `Holds` value of the disk."""
-        if not self.present:
+        if not self.reachable:
             return "away"
-        if self.good:
+        if self.is_current:
             return "current"
         return "older" if self.holds is Holds.WHOLE else self.holds.value
 
 
 @dataclass(frozen=True, kw_only=True)
-class Way:
+class RecoveryPlan:
     """The steps that return a mirror to service when no in-sync replica is usable."""
 
-    mend: tuple[str, ...] = ()  # Nodes to start or repair first, because they may have newer data.
+    repair_first: tuple[str, ...] = ()  # Nodes to start or repair first, because they may have newer data.
     # The command to run if that data is permanently lost; empty if no node can execute one.
     command: str = ""
-    copy: Copy | None = None  # The replica that the command uses or creates.
+    replica: Replica | None = None  # The replica that the command uses or creates.
 
 
 @dataclass(frozen=True, kw_only=True)
-class Copies:
+class ReplicaSet:
     """All replicas of one mirror, with the rules that decide which operator commands are safe."""
 
     hierarchy: str
     tag: str
     owner: str | None  # The hierarchy's owner, if its agent responds.
-    each: tuple[Copy, ...]  # In priority order.
+    replicas: tuple[Replica, ...]  # In priority order.
     filesystem_on: tuple[str, ...] = ()  # Nodes whose disks are known to hold a plain ext4 or XFS filesystem.
 
-    def of(self, node: str) -> Copy:
+    def replica_on(self, node: str) -> Replica:
         """Return the replica on `node`."""
-        return next(replica for replica in self.each if replica.node == node)
+        return next(replica for replica in self.replicas if replica.node == node)
 
     @property
-    def counting(self) -> tuple[Copy, ...]:
+    def in_sync(self) -> tuple[Replica, ...]:
         """Return the replicas in the in-sync set, except those whose disks are known not to hold the data."""
-        return tuple(replica for replica in self.each if replica.counts and not replica.useless)
+        return tuple(replica for replica in self.replicas if replica.in_sync and not replica.is_invalid)
 
     @property
-    def may_have_more(self) -> tuple[Copy, ...]:
+    def possibly_newer(self) -> tuple[Replica, ...]:
         """Return the replicas that may hold newer writes than any replica that is usable now.
 
         If no replica is known to be in sync, return the replicas that cannot be inspected.
         """
-        return self._known_to_have_more or tuple(replica for replica in self.each if replica.hidden)
-
-    def at_stake(self, node: str) -> tuple[str, ...]:
-        """Return the nodes whose writes may be lost if the replica on `node` is made authoritative."""
-        in_sync_nodes = tuple(replica.node for replica in self._known_to_have_more if replica.node != node)
-        return in_sync_nodes if self._known_to_have_more else self._perhaps_whole(node)
-
-    def way_back(self) -> Way | None:
-        """Return the steps that bring the mirror back in service, or None if an in-sync replica is usable."""
-        if any(replica.good for replica in self.each):
-            return None
-        reachable = [replica for replica in self.each if replica.present]
-        usable = [replica for replica in reachable if not self._why_not_force(replica)]
-        repair_first = tuple(replica.node for replica in self.may_have_more)
-        if usable:
-            best = max(usable, key=lambda replica: (replica.holds is Holds.WHOLE, replica.as_of_s))
-            return Way(mend=repair_first, command=self._stopped(f"force {self.tag} {best.node}"), copy=best)
-        readable = [replica for replica in reachable if replica.holds is not Holds.UNREADABLE]
-        if not readable:
-            return Way(mend=repair_first or tuple(replica.node for replica in reachable))
-        # Prefer a node in the in-sync set, where the hierarchy's other mirrors may hold every write.
-        first = max(readable, key=lambda replica: (replica.counts, replica.node == self.owner))
-        overwrite_option = "" if first.holds in {Holds.BLANK, Holds.UNKNOWN} else " --overwrite"
-        names = ",".join(self._perhaps_whole(first.node))
-        lose_option = f" --lose-writes-of {names}" if names else ""
-        return Way(
-            mend=repair_first,
-            command=self._stopped(f"create {self.tag} {first.node}{overwrite_option}{lose_option}"),
-            copy=first,
+        return self._possibly_intact_in_sync or tuple(
+            replica for replica in self.replicas if replica.is_unverifiable
         )
 
-    def why_not(self, verb: str, node: str, *, lose: Collection[str] | None = ()) -> str:
+    def nodes_at_risk(self, node: str) -> tuple[str, ...]:
+        """Return the nodes whose writes may be lost if the replica on `node` is made authoritative."""
+        in_sync_nodes = tuple(
+            replica.node for replica in self._possibly_intact_in_sync if replica.node != node
+        )
+        return in_sync_nodes if self._possibly_intact_in_sync else self._possibly_complete(node)
+
+    def recovery_plan(self) -> RecoveryPlan | None:
+        """Return the steps that bring the mirror back in service, or None if an in-sync replica is usable."""
+        if any(replica.is_current for replica in self.replicas):
+            return None
+        reachable = [replica for replica in self.replicas if replica.reachable]
+        usable = [replica for replica in reachable if not self._force_rejection(replica)]
+        repair_first = tuple(replica.node for replica in self.possibly_newer)
+        if usable:
+            best = max(usable, key=lambda replica: (replica.holds is Holds.WHOLE, replica.as_of_s))
+            return RecoveryPlan(
+                repair_first=repair_first,
+                command=self._mirror_command(f"force {self.tag} {best.node}"),
+                replica=best,
+            )
+        readable = [replica for replica in reachable if replica.holds is not Holds.UNREADABLE]
+        if not readable:
+            return RecoveryPlan(repair_first=repair_first or tuple(replica.node for replica in reachable))
+        # Prefer a node in the in-sync set, where the hierarchy's other mirrors may hold every write.
+        first = max(readable, key=lambda replica: (replica.in_sync, replica.node == self.owner))
+        overwrite_option = "" if first.holds in {Holds.BLANK, Holds.UNKNOWN} else " --overwrite"
+        names = ",".join(self._possibly_complete(first.node))
+        lose_option = f" --lose-writes-of {names}" if names else ""
+        return RecoveryPlan(
+            repair_first=repair_first,
+            command=self._mirror_command(f"create {self.tag} {first.node}{overwrite_option}{lose_option}"),
+            replica=first,
+        )
+
+    def rejection(self, subcommand: str, node: str, *, lose: Collection[str] | None = ()) -> str:
         """Return the reason for rejecting a subcommand on the replica of `node`, or "" to allow it.
 
         `lose` lists the nodes whose writes the operator has agreed to lose. None means that an older agent
         obtained the confirmation but does not forward the list. The confirmation then covers only the
         replicas that are not usable, such as those on unreachable nodes.
         """
-        replica = self.of(node)
-        match verb:
+        replica = self.replica_on(node)
+        match subcommand:
             case "force":
-                return self._why_not_force(replica) or self.unnamed(verb, node, lose)
+                return self._force_rejection(replica) or self.unconfirmed_loss(subcommand, node, lose)
             case "begin":
-                return self._why_not_begin(replica) or self.unnamed(verb, node, lose)
+                return self._begin_rejection(replica) or self.unconfirmed_loss(subcommand, node, lose)
             case "unconvert":
-                return self._why_not_unconvert(replica, lose or ())
+                return self._unconvert_rejection(replica, lose or ())
             case "create" | "convert":
-                return self._why_not_create(replica, lose or ())
+                return self._create_rejection(replica, lose or ())
             case "wipe":
-                return self._why_not_wipe(replica)
-            case _ if verb in STOPS_COUNTING and replica.counts:
-                has_other_in_sync = any(other.node != node for other in self.counting)
+                return self._wipe_rejection(replica)
+            case _ if subcommand in DESYNC_SUBCOMMANDS and replica.in_sync:
+                has_other_in_sync = any(other.node != node for other in self.in_sync)
                 return "" if has_other_in_sync else f"the replica on {node} is the only one that is in sync"
         return ""
 
-    def costs(self, verb: str, node: str) -> str:
+    def describe_loss(self, subcommand: str, node: str) -> str:
         """Describe the data that `force`, `create` or `wipe` on `node` would lose, or return "" if none."""
-        if verb != "wipe" and (others := self.at_stake(node)):
+        if subcommand != "wipe" and (others := self.nodes_at_risk(node)):
             return f"the data that exists only on {' and '.join(others)}"
-        return "" if verb == "force" or self.of(node).holds is Holds.BLANK else "the contents of its disk"
+        return (
+            ""
+            if subcommand == "force" or self.replica_on(node).holds is Holds.BLANK
+            else "the contents of its disk"
+        )
 
-    def unnamed(self, verb: str, node: str, lose: Collection[str] | None) -> str:
+    def unconfirmed_loss(self, subcommand: str, node: str, lose: Collection[str] | None) -> str:
         """Return a rejection if `force` or `begin` may lose writes of a node not listed in `lose`, or ""."""
-        names = self.at_stake(node)
-        unconfirmed = [name for name in names if (self.of(name).usable if lose is None else name not in lose)]
+        names = self.nodes_at_risk(node)
+        unconfirmed = [
+            name for name in names if (self.replica_on(name).is_usable if lose is None else name not in lose)
+        ]
         if not unconfirmed:
             return ""
-        command = f"kage mirror {'create' if verb == 'begin' else verb} {self.tag} {node}"
+        command = f"kage mirror {'create' if subcommand == 'begin' else subcommand} {self.tag} {node}"
         return (
             f"{' and '.join(unconfirmed)} may have writes that {node} lacks. To accept their loss, run on "
             f"{node}: {command} --lose-writes-of {','.join(names)}"
         )
 
-    def _why_not_force(self, copy: Copy) -> str:
-        node = copy.node
-        if copy.good:
+    def _force_rejection(self, replica: Replica) -> str:
+        node = replica.node
+        if replica.is_current:
             return f"the replica on {node} is in sync. To use it, run: kage in-service {self.hierarchy}"
-        if copy.holds in WHAT:
-            return f"the replica on {node} {WHAT[copy.holds]}"
-        if not any(other.counts for other in self.each) and copy.holds is not Holds.WHOLE:
+        if replica.holds in REPLICA_DEFECTS:
+            return f"the replica on {node} {REPLICA_DEFECTS[replica.holds]}"
+        if not any(other.in_sync for other in self.replicas) and replica.holds is not Holds.WHOLE:
             return f"no replica is in sync yet. First run: kage mirror create {self.tag} {node}"
         return ""
 
-    def _why_not_begin(self, copy: Copy) -> str:
-        if self.counting:
-            return f"the replica on {_names(self.counting)} is already in sync"
-        if copy.holds not in WHAT:
+    def _begin_rejection(self, replica: Replica) -> str:
+        if self.in_sync:
+            return f"the replica on {_node_names(self.in_sync)} is already in sync"
+        if replica.holds not in REPLICA_DEFECTS:
             return ""
-        create = f"kage mirror create {self.tag} {copy.node}"
-        return f"the replica of {self.tag} on {copy.node} {WHAT[copy.holds]}. First run: {create}"
+        create = f"kage mirror create {self.tag} {replica.node}"
+        return (
+            f"the replica of {self.tag} on {replica.node} "
+            f"{REPLICA_DEFECTS[replica.holds]}. First run: {create}"
+        )
 
-    def _why_not_create(self, copy: Copy, lose: Collection[str]) -> str:
-        if current := [other for other in self.each if other.good]:
+    def _create_rejection(self, replica: Replica, lose: Collection[str]) -> str:
+        if current := [other for other in self.replicas if other.is_current]:
             return (
-                f"the replica on {_names(current)} is already in sync, and the other nodes' replicas are "
+                f"the replica on {_node_names(current)} is already in sync, "
+                "and the other nodes' replicas are "
                 "resynced from it"
             )
-        complete = [other for other in self.each if other.present and other.holds is Holds.WHOLE]
+        complete = [other for other in self.replicas if other.reachable and other.holds is Holds.WHOLE]
         # With an empty in-sync set, the mirror has no data yet as far as the voters know.
-        if not (initialized := any(other.counts for other in self.each)):
-            complete = [other for other in complete if other.node not in {copy.node, *lose}]
-        possibly_complete = self._perhaps_whole(copy.node)
+        if not (initialized := any(other.in_sync for other in self.replicas)):
+            complete = [other for other in complete if other.node not in {replica.node, *lose}]
+        possibly_complete = self._possibly_complete(replica.node)
         option = f"--lose-writes-of {','.join(possibly_complete)}"
         if complete:
             newest = max(complete, key=lambda other: other.as_of_s)
             reason = (
-                f"the replica on {_names(complete)} is complete. "
+                f"the replica on {_node_names(complete)} is complete. "
                 f"To use it, run: kage mirror force {self.tag} {newest.node}"
             )
             return reason if initialized else f"{reason}; if you do not need its data, add {option}"
         if missing := [name for name in possibly_complete if name not in lose]:
             reason = f"the replica on {' and '.join(missing)} may be complete. Check that node first"
             return f"{reason}. If its data is lost, add {option}"
-        if initialized and self.owner not in {None, copy.node}:
+        if initialized and self.owner not in {None, replica.node}:
             stop = f"kage out-of-service {self.hierarchy}"
             return f"{self.owner} is running or trying to start {self.hierarchy}. First run: {stop}"
         return ""
 
-    def _why_not_unconvert(self, copy: Copy, lose: Collection[str]) -> str:
+    def _unconvert_rejection(self, replica: Replica, lose: Collection[str]) -> str:
         """Return a rejection if the mirror is in service or the replica to unconvert may be stale, or "".
 
         An unreachable node may have a newer register than this node.
         """
-        node = copy.node
+        node = replica.node
         if self.owner is not None:
             return (
                 f"{self.hierarchy} is in service on {self.owner}. "
                 f"First run: kage out-of-service {self.hierarchy}"
             )
-        if self.counting and not copy.counts:
+        if self.in_sync and not replica.in_sync:
             return f"the replica on {node} is stale. Bring the mirror in service until {node} is in sync"
-        absent = tuple(other.node for other in self.each if other.node != node and not other.present)
-        newer = absent if copy.counts else self._perhaps_whole(node)
+        absent = tuple(other.node for other in self.replicas if other.node != node and not other.reachable)
+        newer = absent if replica.in_sync else self._possibly_complete(node)
         if missing := [name for name in newer if name not in lose]:
             return (
                 f"{' and '.join(missing)} may have writes that {node} lacks. Start every node and wait until "
@@ -255,53 +273,55 @@ class Copies:
     @property
     def _is_unconverted(self) -> bool:
         """Return whether the mirror is stopped everywhere and an in-sync replica is a plain filesystem."""
-        stopped = self.owner is None and all(replica.present for replica in self.each)
+        stopped = self.owner is None and all(replica.reachable for replica in self.replicas)
         return stopped and any(
-            replica.counts and replica.holds is Holds.FOREIGN and replica.node in self.filesystem_on
-            for replica in self.each
+            replica.in_sync and replica.holds is Holds.FOREIGN and replica.node in self.filesystem_on
+            for replica in self.replicas
         )
 
-    def _why_not_wipe(self, copy: Copy) -> str:
-        node, others = copy.node, [other for other in self.each if other.node != copy.node]
-        if copy.useless or (copy.counts and self._is_unconverted):
+    def _wipe_rejection(self, replica: Replica) -> str:
+        node, others = replica.node, [other for other in self.replicas if other.node != replica.node]
+        if replica.is_invalid or (replica.in_sync and self._is_unconverted):
             return ""
-        if copy.counts:
+        if replica.in_sync:
             pause = f"kage mirror pause {self.tag} {node}"
             return f"the replica on {node} is in sync. If another replica is in sync too, first run: {pause}"
         has_other_complete = any(
-            other.good or (other.present and other.holds is Holds.WHOLE) for other in others
+            other.is_current or (other.reachable and other.holds is Holds.WHOLE) for other in others
         )
-        if copy.holds is Holds.WHOLE and not has_other_complete:
+        if replica.holds is Holds.WHOLE and not has_other_complete:
             return f"the replica on {node} is the last one that is known to be complete"
-        if copy.holds is Holds.UNREADABLE and not has_other_complete:
+        if replica.holds is Holds.UNREADABLE and not has_other_complete:
             return f"the replica on {node} cannot be read, and may be the last complete one"
         return ""
 
     @property
-    def _known_to_have_more(self) -> tuple[Copy, ...]:
+    def _possibly_intact_in_sync(self) -> tuple[Replica, ...]:
         """Return the replicas in the in-sync set whose data may still exist.
 
         This includes a node whose disk holds foreign data, because the configuration may name the wrong disk.
         """
         wrong = (
             replica
-            for replica in self.each
-            if replica.counts and replica.present and replica.holds is Holds.FOREIGN
+            for replica in self.replicas
+            if replica.in_sync and replica.reachable and replica.holds is Holds.FOREIGN
         )
-        return (*self.counting, *wrong)
+        return (*self.in_sync, *wrong)
 
-    def _perhaps_whole(self, node: str) -> tuple[str, ...]:
-        others = (replica for replica in self.each if replica.node != node)
-        return tuple(replica.node for replica in others if replica.hidden or replica.holds is Holds.WHOLE)
+    def _possibly_complete(self, node: str) -> tuple[str, ...]:
+        others = (replica for replica in self.replicas if replica.node != node)
+        return tuple(
+            replica.node for replica in others if replica.is_unverifiable or replica.holds is Holds.WHOLE
+        )
 
-    def _stopped(self, verb: str) -> str:
+    def _mirror_command(self, arguments: str) -> str:
         """Return the `kage mirror` command, preceded by `kage out-of-service` if the hierarchy has an owner.
 
         While a node owns the hierarchy, even one that fails to start it, no other replica may be put to use.
         """
         stop = f"kage out-of-service {self.hierarchy} && " if self.owner is not None else ""
-        return f"{stop}kage mirror {verb}"
+        return f"{stop}kage mirror {arguments}"
 
 
-def _names(copies: Collection[Copy]) -> str:
-    return " and ".join(replica.node for replica in copies)
+def _node_names(replicas: Collection[Replica]) -> str:
+    return " and ".join(replica.node for replica in replicas)

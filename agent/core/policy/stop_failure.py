@@ -16,70 +16,72 @@ Invariants:
 
 from __future__ import annotations
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
-from agent.core.effects import Effect, FenceMyself, Kind, Remedy, Severity, notify
+from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
-from agent.core.phrases import Phrase, say
-from agent.core.policy.eligibility import failure
+from agent.core.phrases import Phrase, message
+from agent.core.policy.eligibility import active_failure
 from agent.core.resources.machine import HierarchyMachine
-from agent.core.state import RemedyLife, Unremoved
+from agent.core.state import RecentSelfFence, RemoveFailure
 
-RECORD_LIMIT_MS = 1_000  # The node self-fences after this time even if the self-fence record is not on disk.
+PERSIST_TIMEOUT_MS = (
+    1_000  # The node self-fences after this time even if the self-fence record is not on disk.
+)
 
 
-def go_on(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def handle_stop_failure(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Handle a resource that even a forced remove could not stop.
 
     Either persist a self-fence record and then self-fence, or leave the resource to the operator.
     """
-    name, unremoved = machine.spec.name, machine.life.unremoved
-    if unremoved is None or machine.life.ending:
+    name, unremoved = machine.spec.name, machine.state.unremoved
+    if unremoved is None or machine.state.ending:
         return []
-    must_fence = machine.life.past.was_up and parts.authority.standing(name, at) is Standing.NONE
+    must_fence = machine.state.past.was_up and context.authority.status(name, at) is AuthorityStatus.NONE
     if unremoved.stays and not must_fence:
         return []
     if unremoved.serial is None:
-        if not machine.life.past.was_up and not machine.life.past.unknown:
-            return _leave_it(machine, unremoved, at, say("no-reset-not-started"))
-        if not must_fence and _never_worked(parts, machine, unremoved.tag, at):
-            return _leave_it(machine, unremoved, at, say("no-reset-never-worked"))
-        if not must_fence and _remembered(parts, name, unremoved.tag, at):
-            return _leave_it(machine, unremoved, at, say("no-reset-again"))
-        return _remember(parts, machine, unremoved, at)
-    if parts.state.ownership.durable_serial < unremoved.serial and not parts.deadlines.passed(
-        later(unremoved.since, RECORD_LIMIT_MS), at
+        if not machine.state.past.was_up and not machine.state.past.unknown:
+            return _leave_to_operator(machine, unremoved, at, message("no-reset-not-started"))
+        if not must_fence and _never_worked(context, machine, unremoved.tag, at):
+            return _leave_to_operator(machine, unremoved, at, message("no-reset-never-worked"))
+        if not must_fence and _recently_self_fenced(context, name, unremoved.tag, at):
+            return _leave_to_operator(machine, unremoved, at, message("no-reset-again"))
+        return _record_self_fence(context, machine, unremoved, at)
+    if context.state.ownership.durable_serial < unremoved.serial and not context.deadlines.passed(
+        later(unremoved.since, PERSIST_TIMEOUT_MS), at
     ):
         return []
-    machine.life.ending = True
+    machine.state.ending = True
     return [FenceMyself(f"{unremoved.tag} cannot be removed: {unremoved.why}")]
 
 
-def try_again(machine: HierarchyMachine) -> bool:
+def retry_removal(machine: HierarchyMachine) -> bool:
     """Retry the removal of a resource that was left to the operator. Return whether there was one."""
-    hierarchy = machine.life
+    hierarchy = machine.state
     if hierarchy.unremoved is None or not hierarchy.unremoved.stays or hierarchy.ending:
         return False
     hierarchy.unremoved = None
     return True
 
 
-def tell_after_reboot(parts: NodeContext, at: Instant) -> list[Effect]:
+def report_past_self_fences(context: NodeContext, at: Instant) -> list[Effect]:
     """Report each self-fence once after the reboot, because its original alarm could not be read in time."""
     effects = list[Effect]()
-    for entry in parts.state.remedies:
-        if entry.told or entry.remedy.hierarchy not in parts.machines:
+    for entry in context.state.remedies:
+        if entry.told or entry.remedy.hierarchy not in context.machines:
             continue
         entry.told, record = True, entry.remedy
-        text = say("was-reset", tag=record.tag, why=record.why, hierarchy=record.hierarchy)
+        text = message("was-reset", tag=record.tag, why=record.why, hierarchy=record.hierarchy)
         effects.append(notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, hierarchy=record.hierarchy))
     return effects
 
 
-def why_stuck(machine: HierarchyMachine, me: NodeId) -> str:
+def stuck_rejection(machine: HierarchyMachine, me: NodeId) -> str:
     """Return the rejection for an operator command while a resource cannot be removed on this node, or ""."""
-    unremoved = machine.life.unremoved
-    if not machine.life.stuck:
+    unremoved = machine.state.unremoved
+    if not machine.state.stuck:
         return ""
     if unremoved is None or not unremoved.stays:
         return f"a resource cannot be removed on {me}, so that node is self-fencing"
@@ -89,42 +91,50 @@ def why_stuck(machine: HierarchyMachine, me: NodeId) -> str:
     )
 
 
-def _never_worked(parts: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
+def _never_worked(context: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
     """Return whether the unremovable resource has never worked, so that no service waits for it to stop.
 
     The stop was then caused only by an operator's command or by the failure of a newly added resource. Return
     False while the host is shutting down.
     """
-    failed, resources = failure(parts, machine.spec.name, at), machine.life.resources
+    failed, resources = active_failure(context, machine.spec.name, at), machine.state.resources
     to_blame = failed.tag if failed is not None and failed.tag in resources else tag
     # A term above 1 proves that there was an earlier owner, even to a node that has lost its own state.
-    untried = machine.life.past.untried and parts.authority.register(machine.spec.name).term <= 1
+    untried = machine.state.past.untried and context.authority.register(machine.spec.name).term <= 1
     added = resources[tag].added and resources[to_blame].added
-    return (untried or added) and not parts.state.departing
+    return (untried or added) and not context.state.departing
 
 
-def _remembered(parts: NodeContext, name: HierarchyId, tag: Tag, at: Instant) -> bool:
+def _recently_self_fenced(context: NodeContext, name: HierarchyId, tag: Tag, at: Instant) -> bool:
     entries = [
-        entry for entry in parts.state.remedies if (entry.remedy.hierarchy, entry.remedy.tag) == (name, tag)
+        entry for entry in context.state.remedies if (entry.remedy.hierarchy, entry.remedy.tag) == (name, tag)
     ]
-    return any(not parts.deadlines.passed(entry.until, at) for entry in entries)
+    return any(not context.deadlines.passed(entry.until, at) for entry in entries)
 
 
-def _remember(parts: NodeContext, machine: HierarchyMachine, left: Unremoved, at: Instant) -> list[Effect]:
+def _record_self_fence(
+    context: NodeContext, machine: HierarchyMachine, unremoved: RemoveFailure, at: Instant
+) -> list[Effect]:
     """Persist a self-fence record for the resource, and raise the alarm that announces the self-fence."""
     name = machine.spec.name
-    self_fence = Remedy(hierarchy=name, tag=left.tag, why=left.why)
-    others = [entry for entry in parts.state.remedies if at < entry.until and entry.remedy.tag != left.tag]
+    self_fence = SelfFenceRecord(hierarchy=name, tag=unremoved.tag, why=unremoved.why)
+    others = [
+        entry for entry in context.state.remedies if at < entry.until and entry.remedy.tag != unremoved.tag
+    ]
     until = later(at, 2 * machine.spec.failure_timeout_ms)
-    parts.state.remedies[:] = [*others, RemedyLife(self_fence, until, told=True)]
-    persist = parts.authority.record()
-    left.serial = persist.serial
-    text = say("unremoved", tag=left.tag, why=left.why)
-    return [persist, machine.notify(at, Kind.FENCING_MYSELF, Severity.ALARM, text, tag=left.tag)]
+    context.state.remedies[:] = [*others, RecentSelfFence(self_fence, until, told=True)]
+    persist = context.authority.persist()
+    unremoved.serial = persist.serial
+    text = message("unremoved", tag=unremoved.tag, why=unremoved.why)
+    return [persist, machine.notify(at, Kind.FENCING_MYSELF, Severity.ALARM, text, tag=unremoved.tag)]
 
 
-def _leave_it(machine: HierarchyMachine, left: Unremoved, at: Instant, why: Phrase) -> list[Effect]:
+def _leave_to_operator(
+    machine: HierarchyMachine, unremoved: RemoveFailure, at: Instant, reason: Phrase
+) -> list[Effect]:
     """Leave an unremovable resource to the operator instead of self-fencing, and raise an alarm."""
-    left.stays = True
-    text = say("unremoved-stays", tag=left.tag, why=left.why, no_reset=why, hierarchy=machine.spec.name)
-    return [machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=left.tag)]
+    unremoved.stays = True
+    text = message(
+        "unremoved-stays", tag=unremoved.tag, why=unremoved.why, no_reset=reason, hierarchy=machine.spec.name
+    )
+    return [machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)]

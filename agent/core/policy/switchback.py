@@ -11,36 +11,36 @@ from agent.core.policy.eligibility import candidates
 from agent.core.resources.machine import HierarchyMachine
 
 
-def preferred(parts: NodeContext, spec: Hierarchy, at: Instant) -> NodeId | None:
+def preferred_node(context: NodeContext, spec: Hierarchy, at: Instant) -> NodeId | None:
     """Return the highest-priority eligible node that outranks this node, or None if no switchback applies.
 
     `spec` may come from a configuration that is not active yet.
     """
-    if spec.switchback is not Switchback.AUTOMATIC or parts.state.me not in spec.nodes:
+    if spec.switchback is not Switchback.AUTOMATIC or context.state.me not in spec.nodes:
         return None
-    higher_priority = spec.nodes[: spec.rank(parts.state.me)]
-    eligible = [candidate.node for candidate in candidates(parts, spec.name, at) if candidate.can_take]
+    higher_priority = spec.nodes[: spec.rank(context.state.me)]
+    eligible = [candidate.node for candidate in candidates(context, spec.name, at) if candidate.can_take_over]
     return next(
         (
             node
             for node in higher_priority
-            if node in eligible and reachability.may_return(parts, spec.name, node)
+            if node in eligible and reachability.allows_switchback(context, spec.name, node)
         ),
         None,
     )
 
 
-def due_to(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
+def due_target(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """Return the switchback target once a higher-priority node has been eligible for long enough, or None.
 
     As a side effect, start or reset the timer for that delay.
     """
-    hierarchy = machine.life
-    target = preferred(parts, machine.spec, at) if hierarchy.arrived else None
+    hierarchy = machine.state
+    target = preferred_node(context, machine.spec, at) if hierarchy.arrived else None
     if target is None:
         hierarchy.better_since = None
         return None
     if hierarchy.better_since is None:
         hierarchy.better_since = at
-    is_due = parts.deadlines.passed(later(hierarchy.better_since, machine.spec.switchback_after_ms), at)
+    is_due = context.deadlines.passed(later(hierarchy.better_since, machine.spec.switchback_after_ms), at)
     return target if is_due else None

@@ -22,16 +22,16 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy import maintenance, preconditions
-from agent.core.policy.eligibility import candidates, trust, why_not_fit
-from agent.core.policy.placement import PlacementView, why, why_not_ours
+from agent.core.policy.eligibility import candidates, ineligibility_reason, replica_trust
+from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Candidacy
 
 # The blockers that are reported to operators and peers. Any other reason means that this node is not
 # supposed to run the hierarchy, so it is not waiting for anything.
-WAITS = (
+REPORTED_BLOCKERS = (
     *(Reason.MAINTENANCE, Reason.ISOLATED, Reason.CONFIRMING, Reason.FENCING),
     *(Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND, Reason.PROMISED),
 )
@@ -42,97 +42,101 @@ class TakeoverDecision:
     """The result of evaluating whether this node should take over a hierarchy."""
 
     reason: Reason  # Why this node would take over, or the blocker's reason if placement rules the node out.
-    wait: Blocker | None  # None if the takeover can start now.
+    blocker: Blocker | None  # None if the takeover can start now.
     # Since when this node has been waiting only for its turn; None if it is not in line.
     free_since: Instant | None
 
 
-def look(parts: NodeContext, name: HierarchyId, at: Instant) -> TakeoverDecision:
+def evaluate(context: NodeContext, name: HierarchyId, at: Instant) -> TakeoverDecision:
     """Evaluate the takeover conditions for a hierarchy, without changing the node's state."""
-    view, is_requested = _view(parts, name, at), _is_wanted(parts, name, at)
-    blocker = why_not_ours(view)
+    view, is_requested = _placement_view(context, name, at), _is_requested(context, name, at)
+    blocker = placement_blocker(view)
     if blocker is not None:
-        parts.deadlines.passed(blocker.until, at)  # Schedule a step for when the blocker expires.
+        context.deadlines.passed(blocker.until, at)  # Schedule a step for when the blocker expires.
     is_in_line = blocker is None or blocker.reason is Reason.NOT_FIRST
     # All nodes learn at the same time that maintenance has ended, so their turns start counting only then.
-    is_in_line = is_in_line and not parts.machines[name].life.hands_off
+    is_in_line = is_in_line and not context.machines[name].state.hands_off
     free_since = view.free_since if is_in_line else None
     if blocker is not None and not is_requested:
         return TakeoverDecision(blocker.reason, blocker, free_since)
-    reason = Reason.ASKED if is_requested else why(view)
-    blocker = preconditions.why_not(parts, name, reason, at) or parts.authority.why_not(name, at)
+    reason = Reason.ASKED if is_requested else takeover_reason(view)
+    blocker = preconditions.takeover_blocker(context, name, reason, at) or context.authority.campaign_blocker(
+        name, at
+    )
     return TakeoverDecision(reason, blocker, free_since)
 
 
-def go_on(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def advance(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Start a takeover if nothing blocks it, and otherwise start the action that can clear the blocker."""
-    name, owner = machine.spec.name, parts.authority.register(machine.spec.name).owner
-    if owner is not None and parts.standing_of(owner) is PeerStanding.ALIVE:
-        machine.life.candidacy = Candidacy()
+    name, owner = machine.spec.name, context.authority.register(machine.spec.name).owner
+    if owner is not None and context.peer_status(owner) is PeerStanding.ALIVE:
+        machine.state.candidacy = Candidacy()
         return []  # This is a fast path for the common case; `evaluate` would reach the same result.
-    effects = preconditions.answer_in_time(parts, name, at)
-    decision, candidacy = look(parts, name, at), machine.life.candidacy
-    reason, blocker, candidacy.free_since = decision.reason, decision.wait, decision.free_since
-    waits_for = blocker.reason if blocker is not None and blocker.reason in WAITS else None
+    effects = preconditions.apply_confirmation_timeout(context, name, at)
+    decision, candidacy = evaluate(context, name, at), machine.state.candidacy
+    reason, blocker, candidacy.free_since = decision.reason, decision.blocker, decision.free_since
+    waits_for = blocker.reason if blocker is not None and blocker.reason in REPORTED_BLOCKERS else None
     newly_blocked = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
-    if newly_blocked and not maintenance.stops(parts.state, name):
-        effects.append(maintenance.leaves(name, owner, at))
+    if newly_blocked and not maintenance.keeps_stopped(context.state, name):
+        effects.append(maintenance.takeover_suppressed_alarm(name, owner, at))
     candidacy.waits_for = waits_for
-    if blocker is not None and not blocker.is_for_votes:
-        return effects + preconditions.work_on(parts, name, blocker.reason, at)
+    if blocker is not None and not blocker.lacks_votes:
+        return effects + preconditions.resolve_blocker(context, name, blocker.reason, at)
     # If votes are missing, this call refreshes the arbiter's record instead of starting a campaign.
-    effects += parts.authority.seek(name, at, trust(parts, name, at))
+    effects += context.authority.acquire(name, at, replica_trust(context, name, at))
     if blocker is not None:
         return effects
-    text = say("taking", why=say(f"reason-{reason.word}"))
+    text = message("taking", why=message(f"reason-{reason.word}"))
     notice = notify(at, Kind.OWNERSHIP_SOUGHT, Severity.INFO, text, hierarchy=name, peer=owner, reason=reason)
     return [*effects, notice]
 
 
-def _is_wanted(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
+def _is_requested(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
     """Return whether an operator's request to run the hierarchy on this node is pending and permitted."""
-    until = parts.machines[name].life.candidacy.wanted_until
+    until = context.machines[name].state.candidacy.wanted_until
     if (
         until is None
-        or parts.deadlines.passed(until, at)
-        or preconditions.may_still_run(parts, name) is not None
+        or context.deadlines.passed(until, at)
+        or preconditions.possibly_running_owner(context, name) is not None
     ):
         return False
-    return not why_not_fit(parts, name, at)
+    return not ineligibility_reason(context, name, at)
 
 
-def _view(parts: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
+def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
     """Collect the inputs of the placement decision for a hierarchy."""
-    register, hierarchy = parts.authority.register(name), parts.machines[name].life
+    register, hierarchy = context.authority.register(name), context.machines[name].state
     owner, free_since = register.owner, hierarchy.candidacy.free_since
     cluster, settled_at = (
-        parts.state.cluster,
+        context.state.cluster,
         hierarchy.settled_at if hierarchy.settled_at is not None else at,
     )
     # Use the longest value, so that nodes with different configurations count their turns from the same time.
-    runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in parts.state.peers.values()]])
+    runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in context.state.peers.values()]])
     return PlacementView(
-        me=parts.state.me,
+        me=context.state.me,
         at=at,
-        hierarchy=parts.machines[name].spec,
+        hierarchy=context.machines[name].spec,
         register=register,
-        candidates=candidates(parts, name, at),
-        owner_standing=_owner_standing(parts, owner, hierarchy.told_at, at) if owner is not None else None,
-        grace_until=parts.grace_until(name),
+        candidates=candidates(context, name, at),
+        owner_status=_owner_status(context, owner, hierarchy.told_at, at) if owner is not None else None,
+        grace_until=context.grace_until(name),
         free_since=free_since if free_since is not None else at,
         votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
-        patience_ms=cluster.heartbeat.dead_after_ms,
+        turn_delay_ms=cluster.heartbeat.dead_after_ms,
     )
 
 
-def _owner_standing(parts: NodeContext, owner: NodeId, told_at: Instant, at: Instant) -> PeerStanding | None:
+def _owner_status(
+    context: NodeContext, owner: NodeId, register_received_at: Instant, at: Instant
+) -> PeerStanding | None:
     """Return the owner's liveness. A lost owner counts as alive if peers have since sent a newer register.
 
     Such a register suggests that the owner is still active, so it gets another `dead_after` to reach this
     node.
     """
-    peer = parts.state.peers.get(owner)
-    if peer is None or peer.standing is not PeerStanding.LOST or told_at <= peer.since:
-        return parts.standing_of(owner)
-    until = Instant(told_at + parts.state.cluster.heartbeat.dead_after_ms)
-    return PeerStanding.LOST if parts.deadlines.passed(until, at) else PeerStanding.ALIVE
+    peer = context.state.peers.get(owner)
+    if peer is None or peer.standing is not PeerStanding.LOST or register_received_at <= peer.since:
+        return context.peer_status(owner)
+    until = Instant(register_received_at + context.state.cluster.heartbeat.dead_after_ms)
+    return PeerStanding.LOST if context.deadlines.passed(until, at) else PeerStanding.ALIVE

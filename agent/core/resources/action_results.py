@@ -20,325 +20,348 @@ from agent.core.enums import REMOVALS, Action, Fault, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
-from agent.core.state import Activity, Goal, ResourceLife, RunningAction, Trouble, Unremoved
+from agent.core.state import Activity, Goal, RemoveFailure, ResourceRecord, RunningAction, UnrecoveredFailure
 
 # Backoff between retries of an action with an unknown result. A service may be waiting only for an API, so
 # the retry must come within five seconds of the API's return. An attempt makes only a few calls, which even a
 # throttled API tolerates.
-RETRY_FIRST_MS, RETRY_MOST_MS = 1_000, 4_000
+INITIAL_RETRY_MS, MAX_RETRY_MS = 1_000, 4_000
 
 
-def finish(machine: HierarchyMachine, tag: Tag, end: ActionFinished) -> list[Effect]:
+def apply_result(machine: HierarchyMachine, tag: Tag, result: ActionFinished) -> list[Effect]:
     """Apply the result of a resource's action and return the immediate effects.
 
     `HierarchyMachine.advance` starts the follow-up actions.
     """
-    spec, record = machine.spec_of(tag), machine.life.resources[tag]
+    spec, record = machine.spec_of(tag), machine.state.resources[tag]
     finished = record.running
     assert finished is not None, tag
     record.running = None
-    del machine.acting[finished.id]
-    if end.fault is Fault.MISSING:
+    del machine.running_actions[finished.id]
+    if result.fault is Fault.MISSING:
         # This attempt started nothing, but a previous agent may have started the resource.
         record.started = finished.started_before
-    effects = _tell_end(machine, tag, finished, end)
-    if machine.life.goal is Goal.DOWN:
-        return effects + _towards_down(machine, spec, finished.action, end)
-    if _counts_no_more(record, finished, end):
+    effects = _result_notices(machine, tag, finished, result)
+    if machine.state.goal is Goal.DOWN:
+        return effects + _apply_while_stopping(machine, spec, finished.action, result)
+    if _is_obsolete(record, finished, result):
         record.activity = Activity.UNKNOWN if finished.action is Action.RESTORE else record.activity
-        machine.look_again(tag, end.at)
+        machine.recheck(tag, result.at)
         return effects
     match finished.action:
-        case Action.CHECK if not record.probed or machine.life.goal is Goal.PROBE:
-            _probed(record, end)
+        case Action.CHECK if not record.probed or machine.state.goal is Goal.PROBE:
+            _apply_probe(record, result)
             return effects
         case Action.CHECK | Action.REASSERT:
-            has_result = end.outcome is not Outcome.TIMED_OUT
+            has_result = result.outcome is not Outcome.TIMED_OUT
             if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
                 record.doubted_at = None
-            return effects + _checked(machine, spec, record, end)
+            return effects + _apply_check(machine, spec, record, result)
         case Action.RESTORE:
-            return effects + _restored(machine, spec, record, end)
+            return effects + _apply_restore(machine, spec, record, result)
         case Action.RECOVER:
-            return effects + _recovered(machine, spec, record, end)
+            return effects + _apply_recover(machine, spec, record, result)
         # The goal changed to UP in the meantime, or only this resource is being stopped.
         case Action.REMOVE | Action.FORCE_REMOVE:
-            _retired(machine, record, end)
+            _apply_single_remove(machine, record, result)
             return effects
 
 
-def why_it_stays(machine: HierarchyMachine, trouble: Trouble) -> str:
+def no_failover_reason(machine: HierarchyMachine, failure: UnrecoveredFailure) -> str:
     """Return why a failure must not cause a failover even if a standby is ready, or "" if it may."""
-    if not machine.spec_of(trouble.tag).failover:
+    if not machine.spec_of(failure.tag).failover:
         return "failover is disabled for this resource"
-    if trouble.fault is Fault.EVERYWHERE:
+    if failure.fault is Fault.EVERYWHERE:
         return "the resource would fail on every node"
-    resources, works = machine.life.resources, machine.life.arrived or machine.life.past.in_part
-    if trouble.fault is Fault.MISSING and works:
+    resources, works = machine.state.resources, machine.state.arrived or machine.state.past.in_part
+    if failure.fault is Fault.MISSING and works:
         # The resource is new or its program was deleted, which indicates a configuration mistake.
         return "the other resources of the hierarchy work on this node"
-    if works and resources[trouble.tag].added and not all(record.added for record in resources.values()):
+    if works and resources[failure.tag].added and not all(record.added for record in resources.values()):
         return (
             "the resource has never worked with this configuration, and the other resources work on this node"
         )
     return ""
 
 
-def _tell_end(machine: HierarchyMachine, tag: Tag, ended: RunningAction, end: ActionFinished) -> list[Effect]:
+def _result_notices(
+    machine: HierarchyMachine, tag: Tag, finished: RunningAction, result: ActionFinished
+) -> list[Effect]:
     """Return a notice for a finished action, except for checks and reasserts, which are routine."""
-    if ended.action in {Action.CHECK, Action.REASSERT}:
+    if finished.action in {Action.CHECK, Action.REASSERT}:
         return []
-    summary = say("action-ended", action=ended.action.value, outcome=say(f"outcome-{end.outcome.value}"))
-    text = say("about", what=summary, why=end.detail) if end.detail else summary
-    severity = Severity.INFO if end.outcome in {Outcome.OK, Outcome.CANCELLED} else Severity.WARNING
+    summary = message(
+        "action-ended", action=finished.action.value, outcome=message(f"outcome-{result.outcome.value}")
+    )
+    text = message("about", what=summary, why=result.detail) if result.detail else summary
+    severity = Severity.INFO if result.outcome in {Outcome.OK, Outcome.CANCELLED} else Severity.WARNING
     return [
         machine.notify(
-            end.at,
+            result.at,
             Kind.ACTION_FINISHED,
             severity,
             text,
             tag=tag,
-            action=ended.action,
-            took_ms=end.at - ended.since,
-            outcome=end.outcome,
+            action=finished.action,
+            took_ms=result.at - finished.since,
+            outcome=result.outcome,
         )
     ]
 
 
-def _probed(life: ResourceLife, end: ActionFinished) -> None:
+def _apply_probe(record: ResourceRecord, result: ActionFinished) -> None:
     """Record the result of the initial check that determines whether a resource is already running."""
-    match end.outcome:
+    match result.outcome:
         case Outcome.OK:
-            life.activity, life.probed, life.started = Activity.ACTIVE, True, True
-            life.stopped = False  # The resource has been started again, or it never stopped.
+            record.activity, record.probed, record.started = Activity.ACTIVE, True, True
+            record.stopped = False  # The resource has been started again, or it never stopped.
         case Outcome.FAILED:
             # A failed check does not prove that nothing remains of what a previous agent started.
-            life.activity = Activity.INACTIVE if life.started is False else Activity.UNKNOWN
-            life.probed = True
+            record.activity = Activity.INACTIVE if record.started is False else Activity.UNKNOWN
+            record.probed = True
         case Outcome.UNKNOWN | Outcome.TIMED_OUT:
-            life.activity, life.probed = Activity.UNKNOWN, True
-            life.unknown_why = end.detail or "check timed out"
+            record.activity, record.probed = Activity.UNKNOWN, True
+            record.unknown_why = result.detail or "check timed out"
         case Outcome.CANCELLED:
             pass
 
 
-def _checked(
-    machine: HierarchyMachine, spec: Resource, life: ResourceLife, end: ActionFinished
+def _apply_check(
+    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, result: ActionFinished
 ) -> list[Effect]:
     """Apply the result of a periodic check or a reassert, and schedule the next check."""
-    life.check_at = machine.next_check(spec, end.at)
-    match end.outcome:
-        case Outcome.OK if end.fault is Fault.IN_PART:
-            return _doubted(machine, spec, end.detail, end.at)
+    record.check_at = machine.next_check(spec, result.at)
+    match result.outcome:
+        case Outcome.OK if result.fault is Fault.IN_PART:
+            return _mark_unknown(machine, spec, result.detail, result.at)
         case Outcome.OK:
-            life.added = False
-            return _fine(machine, spec, life, end.at)
+            record.added = False
+            return _mark_healthy(machine, spec, record, result.at)
         case Outcome.CANCELLED:
             return []
         case Outcome.UNKNOWN:
             # The API accepted the change, but the change is not visible yet.
-            if end.fault is Fault.IN_PART and spec.reasserts:
-                life.reassert_at = (end.at, *life.reassert_at)
-            return _doubted(machine, spec, end.detail or "no response", end.at)
-        case Outcome.FAILED if end.fault is Fault.EVERYWHERE:
-            return _doubted(machine, spec, f"{end.detail} (this affects every node)", end.at)
+            if result.fault is Fault.IN_PART and spec.reasserts:
+                record.reassert_at = (result.at, *record.reassert_at)
+            return _mark_unknown(machine, spec, result.detail or "no response", result.at)
+        case Outcome.FAILED if result.fault is Fault.EVERYWHERE:
+            return _mark_unknown(machine, spec, f"{result.detail} (this affects every node)", result.at)
         case Outcome.TIMED_OUT:
-            life.timeouts += 1
-            if life.timeouts < spec.check_failures:
-                life.check_at = end.at
+            record.timeouts += 1
+            if record.timeouts < spec.check_failures:
+                record.check_at = result.at
                 return []
-            reason = f"quick-check timed out {life.timeouts} times (timeout {spec.limits.check_ms} ms)"
-            return _broken(machine, spec, reason, end.at)
+            reason = f"quick-check timed out {record.timeouts} times (timeout {spec.limits.check_ms} ms)"
+            return _mark_failed(machine, spec, reason, result.at)
         case Outcome.FAILED:
-            return _broken(machine, spec, end.detail or "quick-check failed", end.at)
+            return _mark_failed(machine, spec, result.detail or "quick-check failed", result.at)
 
 
-def _doubted(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
+def _mark_unknown(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
     """Mark a resource's health as unknown, and raise an alarm unless it was already unknown."""
-    record = machine.life.resources[spec.tag]
+    record = machine.state.resources[spec.tag]
     record.timeouts = 0
-    was_unknown, record.unknown_why = bool(record.unknown_why), why
+    was_unknown, record.unknown_why = bool(record.unknown_why), reason
     if was_unknown:
         return []
-    text = say("state-unknown", why=why)
+    text = message("state-unknown", why=reason)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
-def _fine(machine: HierarchyMachine, spec: Resource, life: ResourceLife, at: Instant) -> list[Effect]:
+def _mark_healthy(
+    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, at: Instant
+) -> list[Effect]:
     """Mark a resource as healthy, and emit a notice if it had failed or its health was unknown."""
-    previous_problem = life.failed_why or life.unknown_why
-    life.activity, life.timeouts = Activity.ACTIVE, 0
-    life.failed_why, life.unknown_why, life.needs_recovery = "", "", False
-    failure = machine.life.trouble
+    previous_problem = record.failed_why or record.unknown_why
+    record.activity, record.timeouts = Activity.ACTIVE, 0
+    record.failed_why, record.unknown_why, record.needs_recovery = "", "", False
+    failure = machine.state.trouble
     if failure is not None and failure.tag == spec.tag:
-        machine.life.trouble = None
+        machine.state.trouble = None
     if not previous_problem:
         return []
-    text = say("works-again", why=previous_problem)
+    text = message("works-again", why=previous_problem)
     return [machine.notify(at, Kind.RESOURCE_RECOVERED, Severity.INFO, text, tag=spec.tag)]
 
 
-def _broken(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
+def _mark_failed(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
     """Handle a failed check: schedule a local recovery if the policy allows it, or escalate the failure."""
-    record = machine.life.resources[spec.tag]
-    if machine.life.hands_off:
-        return _shown(machine, spec, why, at)
-    record.failed_why, record.unknown_why, record.timeouts, record.activity = why, "", 0, Activity.UNKNOWN
+    record = machine.state.resources[spec.tag]
+    if machine.state.hands_off:
+        return _mark_failed_in_maintenance(machine, spec, reason, at)
+    record.failed_why, record.unknown_why, record.timeouts, record.activity = reason, "", 0, Activity.UNKNOWN
     record.doubted_at = None
-    effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, why, tag=spec.tag)]
+    effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag)]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
     if not spec.local_recovery:
-        _troubled(machine, spec, why)
+        _escalate(machine, spec, reason)
     elif len(record.recoveries) >= spec.max_recoveries:
         exhausted = (
-            f"{why}; the limit of local recoveries is reached "
+            f"{reason}; the limit of local recoveries is reached "
             f"({len(record.recoveries)} within {spec.recovery_window_ms // 1000} s)"
         )
-        _troubled(machine, spec, exhausted)
+        _escalate(machine, spec, exhausted)
     else:
         record.needs_recovery = True
         record.recoveries.append(at)
-        for tag in machine.below(spec.tag):
+        for tag in machine.dependencies(spec.tag):
             if machine.spec_of(tag).check_interval_ms:
-                machine.life.resources[tag].doubted_at = at
+                machine.state.resources[tag].doubted_at = at
     return effects
 
 
-def _shown(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
+def _mark_failed_in_maintenance(
+    machine: HierarchyMachine, spec: Resource, reason: str, at: Instant
+) -> list[Effect]:
     """Record a failed check during maintenance, when the resource may have been stopped on purpose.
 
     Emit one notice, attempt no recovery, and keep checking.
     """
-    record = machine.life.resources[spec.tag]
-    had_failed, record.failed_why, record.unknown_why, record.timeouts = bool(record.failed_why), why, "", 0
-    text = say("failed-in-maintenance", why=why, hierarchy=machine.spec.name)
+    record = machine.state.resources[spec.tag]
+    had_failed, record.failed_why, record.unknown_why, record.timeouts = (
+        bool(record.failed_why),
+        reason,
+        "",
+        0,
+    )
+    text = message("failed-in-maintenance", why=reason, hierarchy=machine.spec.name)
     return [] if had_failed else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
 
 
-def _recovered(
-    machine: HierarchyMachine, spec: Resource, life: ResourceLife, end: ActionFinished
+def _apply_recover(
+    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, result: ActionFinished
 ) -> list[Effect]:
-    match end.outcome:
+    match result.outcome:
         case Outcome.OK:
-            effects = _fine(machine, spec, life, end.at)
-            life.retries = 0
+            effects = _mark_healthy(machine, spec, record, result.at)
+            record.retries = 0
             # Dependent resources may have been affected, so check them too.
-            for tag in [spec.tag, *machine.above(spec.tag)]:
-                machine.life.resources[tag].check_at = end.at
-            if end.fault is Fault.IN_PART:
-                effects += _doubted(machine, spec, end.detail, end.at)
+            for tag in [spec.tag, *machine.dependents(spec.tag)]:
+                machine.state.resources[tag].check_at = result.at
+            if result.fault is Fault.IN_PART:
+                effects += _mark_unknown(machine, spec, result.detail, result.at)
             return effects
         case Outcome.UNKNOWN:
-            return _retry_later(machine, spec, end.detail, end.at)
+            return _retry_later(machine, spec, result.detail, result.at)
         case Outcome.CANCELLED:
             return []
         case Outcome.FAILED | Outcome.TIMED_OUT:
-            life.needs_recovery = False
-            _troubled(
-                machine, spec, f"{life.failed_why}; recover: {end.detail or end.outcome.value}", end.fault
+            record.needs_recovery = False
+            _escalate(
+                machine,
+                spec,
+                f"{record.failed_why}; recover: {result.detail or result.outcome.value}",
+                result.fault,
             )
             return []
 
 
-def _restored(
-    machine: HierarchyMachine, spec: Resource, life: ResourceLife, end: ActionFinished
+def _apply_restore(
+    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, result: ActionFinished
 ) -> list[Effect]:
-    match end.outcome:
+    match result.outcome:
         case Outcome.OK:
-            life.retries, life.check_at = 0, machine.next_check(spec, end.at)
+            record.retries, record.check_at = 0, machine.next_check(spec, result.at)
             # Without checks, a successful restore is the only evidence that it works.
-            life.added = life.added and spec.check_interval_ms > 0
+            record.added = record.added and spec.check_interval_ms > 0
             if spec.reasserts:
-                life.reassert_at = tuple(later(end.at, delay_ms) for delay_ms in REASSERT_AFTER_MS)
-            effects = _fine(machine, spec, life, end.at)
-            if end.fault is not Fault.IN_PART:
+                record.reassert_at = tuple(later(result.at, delay_ms) for delay_ms in REASSERT_AFTER_MS)
+            effects = _mark_healthy(machine, spec, record, result.at)
+            if result.fault is not Fault.IN_PART:
                 return effects
-            return effects + _doubted(machine, spec, end.detail, end.at)
+            return effects + _mark_unknown(machine, spec, result.detail, result.at)
         case Outcome.UNKNOWN:
-            life.activity = Activity.UNKNOWN
-            return _retry_later(machine, spec, end.detail, end.at)
+            record.activity = Activity.UNKNOWN
+            return _retry_later(machine, spec, result.detail, result.at)
         case Outcome.CANCELLED:
-            life.activity = Activity.UNKNOWN
+            record.activity = Activity.UNKNOWN
             return []
         case Outcome.FAILED | Outcome.TIMED_OUT:
-            life.activity = Activity.INACTIVE if life.started is False else Activity.UNKNOWN
-            life.failed_why = f"restore: {end.detail or end.outcome.value}"
-            _troubled(machine, spec, life.failed_why, end.fault)
-            text = life.failed_why
-            return [machine.notify(end.at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag)]
+            record.activity = Activity.INACTIVE if record.started is False else Activity.UNKNOWN
+            record.failed_why = f"restore: {result.detail or result.outcome.value}"
+            _escalate(machine, spec, record.failed_why, result.fault)
+            text = record.failed_why
+            return [machine.notify(result.at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag)]
 
 
-def _troubled(machine: HierarchyMachine, spec: Resource, why: str, fault: Fault = Fault.HERE) -> None:
+def _escalate(machine: HierarchyMachine, spec: Resource, reason: str, fault: Fault = Fault.HERE) -> None:
     """Record a failure that cannot be repaired locally as the hierarchy's failure.
 
     The first failure is retained, unless it cannot cause a failover and the new one can.
     """
-    failure, existing = Trouble(tag=spec.tag, why=why, fault=fault), machine.life.trouble
-    if existing is None or (why_it_stays(machine, existing) and not why_it_stays(machine, failure)):
-        machine.life.trouble = failure
+    failure, existing = UnrecoveredFailure(tag=spec.tag, why=reason, fault=fault), machine.state.trouble
+    if existing is None or (
+        no_failover_reason(machine, existing) and not no_failover_reason(machine, failure)
+    ):
+        machine.state.trouble = failure
 
 
 def _retry_later(machine: HierarchyMachine, spec: Resource, detail: str, at: Instant) -> list[Effect]:
     """Schedule a retry with exponential backoff after an unknown result, which never causes a failover."""
-    record = machine.life.resources[spec.tag]
-    wait_ms = min(RETRY_FIRST_MS << min(record.retries, 10), RETRY_MOST_MS)
+    record = machine.state.resources[spec.tag]
+    wait_ms = min(INITIAL_RETRY_MS << min(record.retries, 10), MAX_RETRY_MS)
     record.retries, record.retry_at = record.retries + 1, later(at, wait_ms)
     record.unknown_why = detail or "no response"
     if record.retries > 1:
         return []
-    text = say("no-answer", why=record.unknown_why)
+    text = message("no-answer", why=record.unknown_why)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
-def _counts_no_more(life: ResourceLife, ended: RunningAction, end: ActionFinished) -> bool:
+def _is_obsolete(record: ResourceRecord, finished: RunningAction, result: ActionFinished) -> bool:
     """Return whether a result is obsolete because of a reload or because an operator stopped the resource.
 
     A removal, and any successful action other than a check, is never obsolete, because it has taken effect.
     """
-    if ended.action in REMOVALS or not (ended.outdated or (life.stopped and life.probed)):
+    if finished.action in REMOVALS or not (finished.outdated or (record.stopped and record.probed)):
         return False
-    return ended.action is Action.CHECK or end.outcome is not Outcome.OK
+    return finished.action is Action.CHECK or result.outcome is not Outcome.OK
 
 
-def _retired(machine: HierarchyMachine, life: ResourceLife, end: ActionFinished) -> None:
+def _apply_single_remove(machine: HierarchyMachine, record: ResourceRecord, result: ActionFinished) -> None:
     """Apply the result of a removal while the hierarchy's goal is not DOWN."""
-    _removed(life, end)
-    if life.activity is Activity.INACTIVE:
+    _apply_remove(record, result)
+    if record.activity is Activity.INACTIVE:
         return
-    life.stopped = False
-    if life.retiring:
+    record.stopped = False
+    if record.retiring:
         # The resource cannot be stopped, so cancel the change and restart the other resources.
         machine.retire(())
 
 
-def _towards_down(
-    machine: HierarchyMachine, spec: Resource, action: Action, end: ActionFinished
+def _apply_while_stopping(
+    machine: HierarchyMachine, spec: Resource, action: Action, result: ActionFinished
 ) -> list[Effect]:
     """Apply an action's result while the hierarchy is stopping, and escalate a failed remove."""
-    record = machine.life.resources[spec.tag]
+    record = machine.state.resources[spec.tag]
     if action is Action.CHECK and not record.probed:
-        _probed(record, end)
+        _apply_probe(record, result)
         return []
     if action not in {Action.REMOVE, Action.FORCE_REMOVE}:
         # An interrupted restore, recovery or check may have left something running, so a remove must follow.
         if record.activity is not Activity.INACTIVE or action in {Action.RESTORE, Action.RECOVER}:
             record.activity = Activity.UNKNOWN
         return []
-    _removed(record, end)
+    _apply_remove(record, result)
     if record.activity is Activity.INACTIVE:
         return []
     if action is Action.REMOVE:
-        return [machine.start(spec, Action.FORCE_REMOVE, end.at)]
-    machine.life.unremoved = Unremoved(spec.tag, end.detail or end.outcome.value, since=end.at)
+        return [machine.start_action(spec, Action.FORCE_REMOVE, result.at)]
+    machine.state.unremoved = RemoveFailure(spec.tag, result.detail or result.outcome.value, since=result.at)
     return []
 
 
-def _removed(life: ResourceLife, end: ActionFinished) -> None:
+def _apply_remove(record: ResourceRecord, result: ActionFinished) -> None:
     """Mark a resource as stopped if the remove succeeded or it never started, and otherwise as unknown."""
-    if end.outcome is Outcome.OK or life.started is False:
-        life.activity, life.probed, life.unknown_why, life.started = Activity.INACTIVE, True, "", False
+    if result.outcome is Outcome.OK or record.started is False:
+        record.activity, record.probed, record.unknown_why, record.started = (
+            Activity.INACTIVE,
+            True,
+            "",
+            False,
+        )
     else:
-        life.activity = Activity.UNKNOWN
+        record.activity = Activity.UNKNOWN

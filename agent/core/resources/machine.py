@@ -24,14 +24,14 @@ from agent.core.enums import REMOVALS, Action, Outcome, Phase
 from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
 from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
-from agent.core.phrases import Words, say
+from agent.core.phrases import Text, message
 from agent.core.resources.reports import ResourceReports
-from agent.core.state import Activity, Goal, HierarchyLife, ResourceLife, RunningAction
+from agent.core.state import Activity, Goal, HierarchyState, ResourceRecord, RunningAction
 
-TURNS = 32  # the number of slots in a check interval; each resource is checked in one of them
+CHECK_SLOTS = 32  # the number of slots in a check interval; each resource is checked in one of them
 REASSERT_AFTER_MS = (1_000, 5_000, 30_000)  # a former owner's last API call may take effect this late
 
-_Each = tuple[Resource, ResourceLife]
+_ResourceEntry = tuple[Resource, ResourceRecord]
 
 
 class HierarchyMachine:
@@ -40,27 +40,29 @@ class HierarchyMachine:
     def __init__(
         self,
         spec: Hierarchy,
-        life: HierarchyLife,
+        state: HierarchyState,
         *,
         new_action: Callable[[], ActionId],
         deadlines: Deadlines,
     ) -> None:
-        self.spec, self.life, self._new_action, self._deadlines = spec, life, new_action, deadlines
+        self.spec, self.state, self._new_action, self._deadlines = spec, state, new_action, deadlines
         self._specs = {resource.tag: resource for resource in spec.resources}
-        self._each = tuple((resource, life.resources[resource.tag]) for resource in spec.resources)
+        self._entries = tuple((resource, state.resources[resource.tag]) for resource in spec.resources)
         self._probed = False
         # Maps the id of each action in progress to the tag of its resource.
-        self.acting = {
-            record.running.id: resource.tag for resource, record in self._each if record.running is not None
+        self.running_actions = {
+            record.running.id: resource.tag
+            for resource, record in self._entries
+            if record.running is not None
         }
-        self._reports = ResourceReports(self._each)
+        self._reports = ResourceReports(self._entries)
         self._parents: dict[Tag, list[Tag]] = {resource.tag: [] for resource in spec.resources}
-        self._below: dict[Tag, frozenset[Tag]] = {}
+        self._dependencies: dict[Tag, frozenset[Tag]] = {}
         for resource in spec.resources:  # Dependencies come first.
             for child in resource.depends_on:
                 self._parents[child].append(resource.tag)
-            indirect = (self._below[child] for child in resource.depends_on)
-            self._below[resource.tag] = frozenset(resource.depends_on).union(*indirect)
+            indirect = (self._dependencies[child] for child in resource.depends_on)
+            self._dependencies[resource.tag] = frozenset(resource.depends_on).union(*indirect)
 
     # Current state
 
@@ -68,20 +70,20 @@ class HierarchyMachine:
     def probed(self) -> bool:
         """Return whether the initial check of every resource has finished, conclusively or not."""
         # Once true, the value stays true.
-        self._probed = self._probed or all(record.probed for _, record in self._each)
+        self._probed = self._probed or all(record.probed for _, record in self._entries)
         return self._probed
 
     @property
     def all_active(self) -> bool:
         """Return whether every resource is running on this node, except those that an operator stopped."""
         return all(
-            record.activity is Activity.ACTIVE or record.stopped for record in self.life.resources.values()
+            record.activity is Activity.ACTIVE or record.stopped for record in self.state.resources.values()
         )
 
     @property
     def some_active(self) -> bool:
         """Return whether at least one resource is known to be running on this node."""
-        return any(record.activity is Activity.ACTIVE for record in self.life.resources.values())
+        return any(record.activity is Activity.ACTIVE for record in self.state.resources.values())
 
     @property
     def application_may_run(self) -> bool:
@@ -89,26 +91,26 @@ class HierarchyMachine:
 
         A mount or an address alone does not count if the hierarchy lists its `applications`.
         """
-        records = self.life.resources
+        records = self.state.resources
         return self.some_active and any(
             records[tag].activity is not Activity.INACTIVE for tag in self.spec.applications or records
         )
 
     @property
-    def finds_nothing(self) -> bool:
+    def probes_found_nothing(self) -> bool:
         """Return whether every initial check was conclusive and none found a running resource.
 
         Remnants of a resource, such as processes, may still exist.
         """
-        records = self.life.resources.values()
+        records = self.state.resources.values()
         return self.probed and all(
             record.activity is not Activity.ACTIVE and not record.unknown_why for record in records
         )
 
     @property
-    def clears_away(self) -> bool:
+    def is_cleaning_up(self) -> bool:
         """Return whether resources that a previous agent started are still being removed."""
-        hierarchy = self.life
+        hierarchy = self.state
         return (
             hierarchy.goal is Goal.DOWN
             and not hierarchy.arrived
@@ -120,7 +122,7 @@ class HierarchyMachine:
     def is_down(self) -> bool:
         """Return whether every resource is known to be stopped and no action is in progress."""
         # A plain loop is faster than `all`, and this runs several times per step.
-        for record in self.life.resources.values():
+        for record in self.state.resources.values():
             if record.activity is not Activity.INACTIVE or record.running is not None:
                 return False
         return True
@@ -128,25 +130,27 @@ class HierarchyMachine:
     @property
     def phase(self) -> Phase:
         """Return the hierarchy's lifecycle phase on this node."""
-        if self.life.stuck:
+        if self.state.stuck:
             return Phase.STUCK
-        match self.life.goal:
+        match self.state.goal:
             case Goal.PROBE:
                 return Phase.PROBING
             case Goal.UP:
-                return Phase.RUNNING if self.life.arrived else Phase.STARTING
+                return Phase.RUNNING if self.state.arrived else Phase.STARTING
             case Goal.DOWN:
                 return Phase.STOPPED if self.is_down else Phase.STOPPING
 
     def reports(self) -> tuple[ResourceReport, ...]:
         """Return the state of each resource as it is reported to peers and operators."""
-        return self._reports.of(self.life.goal)
+        return self._reports.build(self.state.goal)
 
-    def expects_good(self, action: ActionId) -> bool:
+    def is_routine_check(self, action: ActionId) -> bool:
         """Return whether `action` is a periodic check of a healthy resource in a running hierarchy."""
-        if self.life.goal is not Goal.UP or not self.life.arrived or self.life.trouble is not None:
+        if self.state.goal is not Goal.UP or not self.state.arrived or self.state.trouble is not None:
             return False
-        checked = self.life.resources[self.acting[action]] if action in self.acting else None
+        checked = (
+            self.state.resources[self.running_actions[action]] if action in self.running_actions else None
+        )
         return (
             checked is not None
             and checked.running is not None
@@ -155,57 +159,57 @@ class HierarchyMachine:
             and checked.activity is Activity.ACTIVE
             and checked.probed
             and checked.doubted_at is None
-            and not (checked.failed_why or checked.unknown_why or checked.added or checked.is_out)
+            and not (checked.failed_why or checked.unknown_why or checked.added or checked.is_excluded)
             and not (checked.needs_recovery or checked.reassert_at)
         )
 
     # Changing the goal
 
-    def begin(self, goal: Goal, at: Instant) -> list[Effect]:
+    def set_goal(self, goal: Goal, at: Instant) -> list[Effect]:
         """Set the hierarchy's goal and start the first actions toward it."""
-        if goal is not self.life.goal:
-            self.life.goal, self.life.goal_since, self.life.arrived = goal, at, False
-            self.life.past.was_up = self.life.past.was_up or goal is Goal.UP
-            for spec, record in self._each:
+        if goal is not self.state.goal:
+            self.state.goal, self.state.goal_since, self.state.arrived = goal, at, False
+            self.state.past.was_up = self.state.past.was_up or goal is Goal.UP
+            for spec, record in self._entries:
                 record.check_at = self.next_check(spec, at)
             if goal is Goal.DOWN:
-                self._forget_repairs()
-                self.life.arrived = self.is_down  # A hierarchy that is already stopped needs no notice.
+                self._reset_recovery_state()
+                self.state.arrived = self.is_down  # A hierarchy that is already stopped needs no notice.
         return self.advance(at)
 
     def advance(self, at: Instant) -> list[Effect]:
         """Start every action toward the goal that can start now, without deferring any to a later step."""
-        match self.life.goal:
+        match self.state.goal:
             case Goal.PROBE:
                 return self._probe(at)
             case Goal.UP:
-                due = self._due(at)
+                due = self._due_resources(at)
                 return [
-                    *self._up(due, at),
+                    *self._advance_up(due, at),
                     *self._reassert_due(due, at),
                     *self._check_due(due, at),
-                    *self._arrive(at),
+                    *self._mark_in_service(at),
                 ]
             case Goal.DOWN:
-                return self._down(at)
+                return self._advance_down(at)
 
     def retire(self, tags: Collection[Tag]) -> None:
         """Keep exactly the resources in `tags` stopped for a pending configuration change.
 
         Each call replaces the previous set. See `events.Retiring`.
         """
-        for tag, record in self.life.resources.items():
+        for tag, record in self.state.resources.items():
             record.retiring = tag in tags
 
     def restore_again(self, tags: Collection[Tag], at: Instant) -> None:
         """Schedule an immediate repeat of the restore for each resource in `tags` that is running."""
         for tag in tags:
-            if (record := self.life.resources.get(tag)) is not None and record.activity is Activity.ACTIVE:
+            if (record := self.state.resources.get(tag)) is not None and record.activity is Activity.ACTIVE:
                 record.reassert_at = (at, *record.reassert_at)
 
-    def look_again(self, tag: Tag, at: Instant) -> None:
+    def recheck(self, tag: Tag, at: Instant) -> None:
         """Schedule an immediate check of a resource, ahead of any recovery and of starting its dependents."""
-        record = self.life.resources[tag]
+        record = self.state.resources[tag]
         record.retry_at, record.timeouts = at, 0
         if self.spec_of(tag).check_interval_ms:
             if record.needs_recovery:
@@ -221,7 +225,7 @@ class HierarchyMachine:
         latest = later(at, interval_ms)
         if interval_ms == 0 or latest >= FOREVER:
             return latest
-        offset_ms = zlib.crc32(spec.tag.encode()) % TURNS * interval_ms // TURNS
+        offset_ms = zlib.crc32(spec.tag.encode()) % CHECK_SLOTS * interval_ms // CHECK_SLOTS
         due = max(Instant(latest - (latest - offset_ms) % interval_ms), later(at, interval_ms // 2))
         # Register the deadline now, because a passed routine check does not trigger a full step.
         self._deadlines.passed(due, at)
@@ -231,129 +235,131 @@ class HierarchyMachine:
 
     def _probe(self, at: Instant) -> list[Effect]:
         return [
-            self.start(spec, Action.CHECK, at)
-            for spec, record in self.each()
+            self.start_action(spec, Action.CHECK, at)
+            for spec, record in self.resources()
             if not record.probed and record.running is None
         ]
 
-    def _due(self, at: Instant) -> list[_Each]:
+    def _due_resources(self, at: Instant) -> list[_ResourceEntry]:
         """Return the resources that may need an action, skipping healthy ones whose check is not due."""
         upcoming = [
-            record.check_at for _, record in self._each if record.check_at > at and record.running is None
+            record.check_at for _, record in self._entries if record.check_at > at and record.running is None
         ]
         # One call registers the earliest of all check deadlines.
         self._deadlines.passed(min(upcoming, default=FOREVER), at)
         return [
             entry
-            for entry in self._each
+            for entry in self._entries
             if (record := entry[1]).running is None
             and (
                 record.check_at <= at
                 or record.activity is not Activity.ACTIVE
                 or record.needs_recovery
-                or record.is_out
+                or record.is_excluded
                 or record.doubted_at is not None
                 or record.reassert_at
                 or not record.probed
             )
         ]
 
-    def _up(self, due: list[_Each], at: Instant) -> list[Effect]:
+    def _advance_up(self, due: list[_ResourceEntry], at: Instant) -> list[Effect]:
         """Start the removals, recoveries, initial checks and restores that are possible under the goal UP."""
         effects = list[Effect]()
         for spec, record in due:
             if record.running is not None or not self._deadlines.passed(record.retry_at, at):
                 continue
-            if record.is_out:
+            if record.is_excluded:
                 if record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
-                    effects.append(self.start(spec, Action.REMOVE, at))
+                    effects.append(self.start_action(spec, Action.REMOVE, at))
             elif record.needs_recovery:
-                if not any(self._may_be_broken(tag) for tag in self.below(spec.tag)):
-                    effects.append(self.start(spec, Action.RECOVER, at))
+                if not any(self._may_be_broken(tag) for tag in self.dependencies(spec.tag)):
+                    effects.append(self.start_action(spec, Action.RECOVER, at))
             elif not record.probed:
                 # A reload added the resource, and it may already be running.
-                effects.append(self.start(spec, Action.CHECK, at))
+                effects.append(self.start_action(spec, Action.CHECK, at))
             elif not record.failed_why and record.activity is not Activity.ACTIVE and self._children_up(spec):
-                effects.append(self.start(spec, Action.RESTORE, at))
+                effects.append(self.start_action(spec, Action.RESTORE, at))
         return effects
 
-    def _check_due(self, due: list[_Each], at: Instant) -> list[Effect]:
+    def _check_due(self, due: list[_ResourceEntry], at: Instant) -> list[Effect]:
         return [
-            self.start(spec, Action.CHECK, at)
+            self.start_action(spec, Action.CHECK, at)
             for spec, record in due
             if record.running is None
             and record.activity is Activity.ACTIVE
-            and not record.is_out
+            and not record.is_excluded
             and spec.check_interval_ms
             and (record.doubted_at is not None or self._deadlines.passed(record.check_at, at))
         ]
 
-    def _reassert_due(self, due: list[_Each], at: Instant) -> list[Effect]:
+    def _reassert_due(self, due: list[_ResourceEntry], at: Instant) -> list[Effect]:
         effects = list[Effect]()
         for spec, record in due:
-            idle = record.running is None and record.activity is Activity.ACTIVE and not record.is_out
+            idle = record.running is None and record.activity is Activity.ACTIVE and not record.is_excluded
             if idle and record.reassert_at and self._deadlines.passed(record.reassert_at[0], at):
                 record.reassert_at = tuple(due_at for due_at in record.reassert_at if due_at > at)
-                effects.append(self.start(spec, Action.REASSERT, at))
+                effects.append(self.start_action(spec, Action.REASSERT, at))
         return effects
 
-    def _arrive(self, at: Instant) -> list[Effect]:
+    def _mark_in_service(self, at: Instant) -> list[Effect]:
         """Mark the hierarchy as in service and emit a notice when all its resources are first running."""
-        if self.life.arrived or not self.all_active:
+        if self.state.arrived or not self.all_active:
             return []
-        self.life.arrived, self.life.tries, self.life.trouble = True, 0, None
-        took_ms = at - self.life.goal_since
-        return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, say("in-service"), took_ms=took_ms)]
+        self.state.arrived, self.state.tries, self.state.trouble = True, 0, None
+        took_ms = at - self.state.goal_since
+        return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, message("in-service"), took_ms=took_ms)]
 
-    def _down(self, at: Instant) -> list[Effect]:
+    def _advance_down(self, at: Instant) -> list[Effect]:
         """Cancel unneeded actions and remove resources in reverse dependency order."""
         effects = list[Effect]()
-        for spec, record in self.each():
-            needs_probe = not record.probed and record.started is False and self.life.harmless_by is None
+        for spec, record in self.resources():
+            needs_probe = not record.probed and record.started is False and self.state.harmless_by is None
             if record.running is not None:
                 needed_actions = (*REMOVALS, Action.CHECK) if needs_probe else REMOVALS
                 if record.running.action not in needed_actions and not record.running.cancelled:
                     record.running.cancelled = True
                     effects.append(CancelAction(record.running.id))
             elif record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
-                effects.append(self.start(spec, Action.CHECK if needs_probe else Action.REMOVE, at))
-        if self.is_down and not self.life.arrived and not effects:
-            self.life.arrived, self.life.past.in_part = True, False
-            took_ms = at - self.life.goal_since
+                effects.append(self.start_action(spec, Action.CHECK if needs_probe else Action.REMOVE, at))
+        if self.is_down and not self.state.arrived and not effects:
+            self.state.arrived, self.state.past.in_part = True, False
+            took_ms = at - self.state.goal_since
             effects.append(
-                self.notify(at, Kind.OUT_OF_SERVICE, Severity.INFO, say("out-of-service"), took_ms=took_ms)
+                self.notify(
+                    at, Kind.OUT_OF_SERVICE, Severity.INFO, message("out-of-service"), took_ms=took_ms
+                )
             )
         return effects
 
     # Shared with agent.core.resources.action_results
 
-    def each(self) -> Iterator[_Each]:
+    def resources(self) -> Iterator[_ResourceEntry]:
         """Iterate over the configuration and runtime state of each resource, dependencies first."""
-        return iter(self._each)
+        return iter(self._entries)
 
     def spec_of(self, tag: Tag) -> Resource:
         """Return the configuration of the resource with this tag."""
         return self._specs[tag]
 
-    def below(self, tag: Tag) -> frozenset[Tag]:
+    def dependencies(self, tag: Tag) -> frozenset[Tag]:
         """Return the direct and indirect dependencies of a resource, in no particular order."""
-        return self._below[tag]
+        return self._dependencies[tag]
 
-    def above(self, tag: Tag) -> list[Tag]:
+    def dependents(self, tag: Tag) -> list[Tag]:
         """Return the resources that depend on a resource, directly or indirectly."""
-        return [resource.tag for resource in self.spec.resources if tag in self.below(resource.tag)]
+        return [resource.tag for resource in self.spec.resources if tag in self.dependencies(resource.tag)]
 
-    def start(self, spec: Resource, action: Action, at: Instant) -> StartAction:
+    def start_action(self, spec: Resource, action: Action, at: Instant) -> StartAction:
         """Record an action as running and return its effect. The resource must have no action in progress."""
-        record = self.life.resources[spec.tag]
+        record = self.state.resources[spec.tag]
         assert record.running is None, (spec.tag, record.running)
         record.running = RunningAction(self._new_action(), action, since=at, started_before=record.started)
-        self.acting[record.running.id] = spec.tag
+        self.running_actions[record.running.id] = spec.tag
         record.started = record.started if action in {Action.CHECK, *REMOVALS} else True
         if action in REMOVALS:
             # No resource may rely on it from now on, even if the goal changes.
             record.activity = Activity.UNKNOWN
-        timeout, max_total = limit_ms(spec.limits, action), most_ms(spec.limits, action)
+        timeout, max_total = action_timeout_ms(spec.limits, action), max_total_ms(spec.limits, action)
         return StartAction(
             record.running.id, self.spec.name, spec.tag, action, limit_ms=timeout, most_ms=max_total
         )
@@ -363,7 +369,7 @@ class HierarchyMachine:
         at: Instant,
         kind: Kind,
         severity: Severity,
-        says: Words,
+        text: Text,
         *,
         tag: Tag | None = None,
         action: Action | None = None,
@@ -375,7 +381,7 @@ class HierarchyMachine:
             at,
             kind,
             severity,
-            says,
+            text,
             hierarchy=self.spec.name,
             tag=tag,
             action=action,
@@ -390,7 +396,9 @@ class HierarchyMachine:
         not.
         """
         # Test the direct dependencies first. They usually fail the test, which skips the many indirect ones.
-        dependencies = (self.life.resources[tag] for tag in chain(spec.depends_on, self.below(spec.tag)))
+        dependencies = (
+            self.state.resources[tag] for tag in chain(spec.depends_on, self.dependencies(spec.tag))
+        )
         return all(
             record.activity is Activity.ACTIVE and not record.failed_why and record.doubted_at is None
             for record in dependencies
@@ -398,24 +406,24 @@ class HierarchyMachine:
 
     def _may_be_broken(self, tag: Tag) -> bool:
         """Return whether a resource must be recovered or checked before its dependents are recovered."""
-        record = self.life.resources[tag]
-        is_monitored = record.activity is Activity.ACTIVE and not record.is_out
+        record = self.state.resources[tag]
+        is_monitored = record.activity is Activity.ACTIVE and not record.is_excluded
         return record.needs_recovery or (is_monitored and record.doubted_at is not None)
 
     def _parents_down(self, tag: Tag) -> bool:
-        parents = [self.life.resources[parent] for parent in self._parents[tag]]
+        parents = [self.state.resources[parent] for parent in self._parents[tag]]
         return all(record.activity is Activity.INACTIVE and record.running is None for record in parents)
 
-    def _forget_repairs(self) -> None:
-        self.life.trouble = None
-        for record in self.life.resources.values():
+    def _reset_recovery_state(self) -> None:
+        self.state.trouble = None
+        for record in self.state.resources.values():
             record.needs_recovery, record.timeouts, record.retries = False, 0, 0
             record.retiring = record.stopped = False  # The next start includes every resource.
             record.reassert_at, record.doubted_at = (), None
-            record.retry_at = self.life.goal_since
+            record.retry_at = self.state.goal_since
 
 
-def limit_ms(limits: Limits, action: Action) -> int:
+def action_timeout_ms(limits: Limits, action: Action) -> int:
     """Return the timeout of an action in milliseconds."""
     match action:
         case Action.RESTORE:
@@ -430,7 +438,7 @@ def limit_ms(limits: Limits, action: Action) -> int:
             return limits.restore_ms
 
 
-def most_ms(limits: Limits, action: Action) -> int:
+def max_total_ms(limits: Limits, action: Action) -> int:
     """Return the maximum total time of an action that reports progress, or 0 if progress does not count.
 
     Restores and recoveries get extra time because a database's crash recovery starts over if it is killed.

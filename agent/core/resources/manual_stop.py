@@ -20,10 +20,10 @@ def stop(machine: HierarchyMachine, tag: Tag, *, above: bool) -> str:
 
     With `above`, also stop the resources that depend on it.
     """
-    name, resources = machine.spec.name, machine.life.resources
-    if machine.life.goal is not Goal.UP or not machine.life.arrived:
+    name, resources = machine.spec.name, machine.state.resources
+    if machine.state.goal is not Goal.UP or not machine.state.arrived:
         return f"{name} is starting or stopping. Retry when it is in service"
-    parents = [parent for parent in machine.above(tag) if not resources[parent].stopped]
+    parents = [parent for parent in machine.dependents(tag) if not resources[parent].stopped]
     if parents and not above:
         return f"{tag} is needed by {', '.join(parents)}. To stop them all, run: kage stop {tag} --above"
     to_stop = {tag, *parents}
@@ -32,16 +32,16 @@ def stop(machine: HierarchyMachine, tag: Tag, *, above: bool) -> str:
     for other in to_stop:
         record = resources[other]
         record.stopped, record.failed_why, record.unknown_why, record.needs_recovery = True, "", "", False
-    if machine.life.trouble is not None and machine.life.trouble.tag in to_stop:
-        machine.life.trouble = None
+    if machine.state.trouble is not None and machine.state.trouble.tag in to_stop:
+        machine.state.trouble = None
     return ""
 
 
 def start(machine: HierarchyMachine, tag: Tag) -> str:
     """Mark a resource and its dependencies to be started and return "", or return why that is impossible."""
-    name, resources = machine.spec.name, machine.life.resources
-    if machine.life.goal is not Goal.UP:
+    name, resources = machine.spec.name, machine.state.resources
+    if machine.state.goal is not Goal.UP:
         return f"{name} is not in service on the target node. To start it, run: kage in-service {name}"
-    for needed in (tag, *machine.below(tag)):
+    for needed in (tag, *machine.dependencies(tag)):
         resources[needed].stopped = False
     return ""

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from agent.core.enums import REMOVALS, Action, ResourceState
 from agent.core.ids import Tag
-from agent.core.messages import ResourceReport, brief
+from agent.core.messages import ResourceReport, shorten_reason
 from agent.core.model import Resource
-from agent.core.state import Activity, Goal, ResourceLife, RunningAction
+from agent.core.state import Activity, Goal, ResourceRecord, RunningAction
 
-STOPPED = "stopped individually by an operator"
+STOPPED_BY_OPERATOR = "stopped individually by an operator"
 
 
 class ResourceReports:
@@ -20,13 +20,13 @@ class ResourceReports:
     rebuilt.
     """
 
-    def __init__(self, resources: Sequence[tuple[Resource, ResourceLife]]) -> None:
+    def __init__(self, resources: Sequence[tuple[Resource, ResourceRecord]]) -> None:
         self._resources = resources
         # The inputs from which each cached report was built.
-        self._facts: list[tuple[object, ...]] = [()] * len(resources)
+        self._inputs: list[tuple[object, ...]] = [()] * len(resources)
         self._reports: tuple[ResourceReport, ...] = ()
 
-    def of(self, goal: Goal) -> tuple[ResourceReport, ...]:
+    def build(self, goal: Goal) -> tuple[ResourceReport, ...]:
         """Return the current report on each resource, given the hierarchy's `goal`."""
         inputs: list[tuple[object, ...]] = [
             (
@@ -35,38 +35,40 @@ class ResourceReports:
                 record.failed_why,
                 record.unknown_why,
                 record.stopped,
-                _shown(record.running),
+                _displayed_action(record.running),
             )
             for _, record in self._resources
         ]
-        if inputs != self._facts:
+        if inputs != self._inputs:
             cached = self._reports or (None,) * len(inputs)
             self._reports = tuple(
-                _report(spec.tag, record, goal) if report is None or current != previous else report
+                _build_report(spec.tag, record, goal) if report is None or current != previous else report
                 for (spec, record), current, previous, report in zip(
-                    self._resources, inputs, self._facts, cached, strict=True
+                    self._resources, inputs, self._inputs, cached, strict=True
                 )
             )
-            self._facts = inputs
+            self._inputs = inputs
         return self._reports
 
 
-def _report(tag: Tag, life: ResourceLife, goal: Goal) -> ResourceReport:
-    if life.failed_why:
-        state, reason = ResourceState.OSF, life.failed_why
-    elif life.activity is Activity.ACTIVE:
-        is_monitored = goal is Goal.UP and not life.unknown_why
-        state, reason = ResourceState.ISP if is_monitored else ResourceState.ISU, life.unknown_why
-    elif life.running is not None and life.running.action in REMOVALS:
-        state, reason = ResourceState.ISU, life.unknown_why
-    elif life.activity is Activity.INACTIVE:
-        state, reason = ResourceState.OSU, STOPPED if life.stopped else ""
+def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceReport:
+    if record.failed_why:
+        state, reason = ResourceState.OSF, record.failed_why
+    elif record.activity is Activity.ACTIVE:
+        is_monitored = goal is Goal.UP and not record.unknown_why
+        state, reason = ResourceState.ISP if is_monitored else ResourceState.ISU, record.unknown_why
+    elif record.running is not None and record.running.action in REMOVALS:
+        state, reason = ResourceState.ISU, record.unknown_why
+    elif record.activity is Activity.INACTIVE:
+        state, reason = ResourceState.OSU, STOPPED_BY_OPERATOR if record.stopped else ""
     else:
-        state, reason = ResourceState.UNKNOWN, life.unknown_why
-    return ResourceReport(tag=tag, state=state, action=_shown(life.running), why=brief(reason))
+        state, reason = ResourceState.UNKNOWN, record.unknown_why
+    return ResourceReport(
+        tag=tag, state=state, action=_displayed_action(record.running), why=shorten_reason(reason)
+    )
 
 
-def _shown(running: RunningAction | None) -> Action | None:
+def _displayed_action(running: RunningAction | None) -> Action | None:
     """Return the running action to display, or None for checks and reasserts, which are routine."""
     if running is None or running.action in (Action.CHECK, Action.REASSERT):
         return None

@@ -30,18 +30,18 @@ from agent.core.admin.routing import PLACED
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
-from agent.pools.health import Figures
+from agent.pools.health import HealthMetrics
 from agent.pools.model import InstanceState, Worker
 from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
-from agent.services.pools.request_stats import Counts
+from agent.services.pools.request_stats import RequestStats
 
-LEAVES_WITHIN_S = 60.0  # The maximum time for which a stopping instance waits for its requests.
-NEW_FOR_S = 10.0  # How long the statistics from a load balancer remain valid.
-CHECKED_S = 10.0  # The time that a load balancer needs to health-check a new instance.
-HOLDS_FOR_S = 120.0  # How long a placement remains in effect if no planner renews it.
-CALM_S = 4.0  # The interval between updates while nothing changes.
+DRAIN_TIMEOUT_S = 60.0  # The maximum time for which a stopping instance waits for its requests.
+STATUS_TTL_S = 10.0  # How long the statistics from a load balancer remain valid.
+HEALTH_CHECK_DELAY_S = 10.0  # The time that a load balancer needs to health-check a new instance.
+PLACEMENT_TTL_S = 120.0  # How long a placement remains in effect if no planner renews it.
+IDLE_INTERVAL_S = 4.0  # The interval between updates while nothing changes.
 
 _WITHOUT_CLIENTS = ("down", "closing", "draining", "drained")
 
@@ -73,10 +73,10 @@ class _Details(msgspec.Struct):
 
 
 @dataclass
-class _Seen:
+class _PoolStatus:
     """The most recent status of a pool, as reported by the load balancer that is in service for it."""
 
-    begun_at: float  # The start time of the poll, which sends the placement before it reads the status.
+    polled_at: float  # The start time of the poll, which sends the placement before it reads the status.
     members: Mapping[str, _Member]
     waiting: int
     is_late: bool  # Whether a request class is missing its response time goal.
@@ -87,74 +87,82 @@ class Balancers:
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._seen: dict[tuple[HierarchyId, Tag], _Seen] = {}
-        self._looked = set[HierarchyId]()  # The pools whose load balancers have been polled at least once.
-        self._leaving: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance began to drain.
-        self._up: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance was first seen up.
-        self._counts = defaultdict[PolicySubject, Counts](Counts)
-        self._last: tuple[object, float] = None, float("-inf")  # The last placement sent, and when.
-        self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = context.config, {}
+        self._statuses: dict[tuple[HierarchyId, Tag], _PoolStatus] = {}
+        self._polled = set[HierarchyId]()  # The pools whose load balancers have been polled at least once.
+        self._draining_since: dict[
+            tuple[HierarchyId, NodeId], float
+        ] = {}  # When each instance began to drain.
+        self._up_since: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance was first seen up.
+        self._request_stats = defaultdict[PolicySubject, RequestStats](RequestStats)
+        self._last_update: tuple[object, float] = None, float("-inf")  # The last placement sent, and when.
+        self._name_cache: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = context.config, {}
 
-    async def look(self, pages: Mapping[HierarchyId, PoolState], workers: Mapping[NodeId, Worker]) -> None:
+    async def update(
+        self, pool_states: Mapping[HierarchyId, PoolState], workers: Mapping[NodeId, Worker]
+    ) -> None:
         """Send the list of ready instances to the load balancers, and fetch the status of their backends.
 
         Skip the update if nothing has changed and the previous update is recent.
         """
-        served = [(HierarchyId(pool.name), balancers) for pool, balancers in self._balanced()]
+        served = [(HierarchyId(pool.name), balancers) for pool, balancers in self._served_pools()]
         nodes = {spec.name: spec.nodes for spec in self._context.config.pools}
         up = {
             name: [
                 node
                 for node in nodes[name]
-                if self._is_ready(name, node, pages.get(name, PoolState()), workers.get(node))
+                if self._is_ready(name, node, pool_states.get(name, PoolState()), workers.get(node))
             ]
             for name, _ in served
         }
         phases = {balancer: self._phase(balancer) for _, balancers in served for balancer in balancers}
-        if (up, phases) == self._last[0] and self._is_calm(pages, up):
+        if (up, phases) == self._last_update[0] and self._can_skip_update(pool_states, up):
             return
-        self._last = (up, phases), self._context.clock.monotonic()
+        self._last_update = (up, phases), self._context.clock.monotonic()
         await asyncio.gather(
             *(
-                self._look(name, balancers, up[name], pages.get(name, PoolState()))
+                self._update_pool(name, balancers, up[name], pool_states.get(name, PoolState()))
                 for name, balancers in served
             )
         )
 
-    def _is_calm(
-        self, pages: Mapping[HierarchyId, PoolState], up: Mapping[HierarchyId, list[NodeId]]
+    def _can_skip_update(
+        self, pool_states: Mapping[HierarchyId, PoolState], up: Mapping[HierarchyId, list[NodeId]]
     ) -> bool:
         """Return whether the last update is recent and no drain, start or rolling change needs another."""
-        if self._leaving or self._context.clock.monotonic() - self._last[1] > CALM_S:
+        if self._draining_since or self._context.clock.monotonic() - self._last_update[1] > IDLE_INTERVAL_S:
             return False
         return not any(
             pool_state.is_rolling
             or not set(pool_state.runs).issubset(up[name])
-            or any(self._is_kept_from_clients(name, node) for node in pool_state.runs)
-            for name, pool_state in pages.items()
+            or any(self._is_out_of_rotation(name, node) for node in pool_state.runs)
+            for name, pool_state in pool_states.items()
             if name in up
         )
 
-    def _is_ready(self, name: HierarchyId, node: NodeId, page: PoolState, worker: Worker | None) -> bool:
+    def _is_ready(
+        self, name: HierarchyId, node: NodeId, pool_state: PoolState, worker: Worker | None
+    ) -> bool:
         """Return whether the load balancers should send clients to a pool's instance on `node`.
 
         A new instance stays drained for `HEALTH_CHECK_DELAY_S`. Otherwise, a load balancer that has not
         checked it yet would report the backend as down.
         """
         key, now = (name, node), self._context.clock.monotonic()
-        states = {member.state for status in self._seen_of(name) for member in self._members_on(*key, status)}
+        states = {
+            member.state for status in self._statuses_of(name) for member in self._members_on(*key, status)
+        }
         state = worker.instances.get(name, InstanceState.UNKNOWN) if worker is not None else None
         is_probing = worker is not None and worker.heard and state is InstanceState.UNKNOWN
         # The instance may already be serving clients, so keep its state.
-        if node not in page.met or is_probing:
+        if node not in pool_state.met or is_probing:
             return states.isdisjoint({"draining", "drained"})
-        if node not in page.runs or worker is None:
+        if node not in pool_state.runs or worker is None:
             return False
         if worker.heard and state is not InstanceState.UP:
-            self._up.pop(key, None)
+            self._up_since.pop(key, None)
             return False
-        since = self._up.setdefault(key, now)
-        return "drained" not in states or now - since > CHECKED_S
+        since = self._up_since.setdefault(key, now)
+        return "drained" not in states or now - since > HEALTH_CHECK_DELAY_S
 
     def load(self, name: HierarchyId, instances: int) -> float | None:
         """Return a pool's active and queued requests as a fraction of the capacity of `instances` instances.
@@ -162,9 +170,9 @@ class Balancers:
         Return None if there are no recent statistics, no instances, or no numeric `max_concurrent_requests`.
         """
         now = self._context.clock.monotonic()
-        statuses = [status for status in self._seen_of(name) if now - status.begun_at < NEW_FOR_S]
+        statuses = [status for status in self._statuses_of(name) if now - status.polled_at < STATUS_TTL_S]
         max_concurrent = next(
-            (pool.settings.requests_at_once for pool, _ in self._balanced() if pool.name == name), None
+            (pool.settings.requests_at_once for pool, _ in self._served_pools() if pool.name == name), None
         )
         if not statuses or not isinstance(max_concurrent, int) or not instances:
             return None
@@ -174,20 +182,26 @@ class Balancers:
     def is_late(self, name: HierarchyId) -> bool:
         """Return whether a load balancer recently reported that a request class misses its latency goal."""
         now = self._context.clock.monotonic()
-        return any(status.is_late for status in self._seen_of(name) if now - status.begun_at < NEW_FOR_S)
+        return any(
+            status.is_late for status in self._statuses_of(name) if now - status.polled_at < STATUS_TTL_S
+        )
 
-    def counted(self, figures: Mapping[PolicySubject, Figures]) -> dict[PolicySubject, Figures]:
+    def with_request_stats(
+        self, metrics: Mapping[PolicySubject, HealthMetrics]
+    ) -> dict[PolicySubject, HealthMetrics]:
         """Return `metrics` with the request counts and response times that load balancers measured."""
         served, now, merged = (
-            {pool.name for pool, _ in self._balanced()},
+            {pool.name for pool, _ in self._served_pools()},
             self._context.clock.monotonic(),
-            dict(figures),
+            dict(metrics),
         )
-        for subject, values in figures.items():
+        for subject, values in metrics.items():
             if subject.name in served:
-                stats = self._counts[subject]
-                stats.aged(values.age_ms or 0)
-                merged[subject] = replace(values, requests=stats.requests, answer_ms=stats.answer_ms(now))
+                stats = self._request_stats[subject]
+                stats.set_age(values.age_ms or 0)
+                merged[subject] = replace(
+                    values, requests=stats.requests, response_ms=stats.response_time_ms(now)
+                )
         return merged
 
     def still_serves(self, name: HierarchyId, node: NodeId) -> bool:
@@ -196,15 +210,15 @@ class Balancers:
         The first call starts the drain timer. After `DRAIN_TIMEOUT_S`, the result is always False.
         """
         now = self._context.clock.monotonic()
-        since = self._leaving.setdefault((name, node), now)
-        if now - since > LEAVES_WITHIN_S:
+        since = self._draining_since.setdefault((name, node), now)
+        if now - since > DRAIN_TIMEOUT_S:
             return False
-        if name not in self._looked:
-            return any(pool.name == name for pool, _ in self._balanced())
+        if name not in self._polled:
+            return any(pool.name == name for pool, _ in self._served_pools())
         return any(
-            status.begun_at < since
+            status.polled_at < since
             or any(member.under_way for member in self._members_on(name, node, status))
-            for status in self._seen_of(name)
+            for status in self._statuses_of(name)
         )
 
     def as_served(self, worker: Worker) -> Worker:
@@ -212,17 +226,17 @@ class Balancers:
         starting = {
             name: InstanceState.STARTING
             for name, state in worker.instances.items()
-            if state is InstanceState.UP and self._is_kept_from_clients(name, worker.node)
+            if state is InstanceState.UP and self._is_out_of_rotation(name, worker.node)
         }
         return replace(worker, instances={**worker.instances, **starting}) if starting else worker
 
-    def down(self, name: HierarchyId, nodes: Iterable[NodeId]) -> list[NodeId]:
+    def unhealthy_nodes(self, name: HierarchyId, nodes: Iterable[NodeId]) -> list[NodeId]:
         """Return those of `nodes` whose backend fails the health check of every load balancer of the pool.
 
         Return an empty list if the status from any load balancer is stale.
         """
-        now, statuses = self._context.clock.monotonic(), self._seen_of(name)
-        if any(now - status.begun_at >= NEW_FOR_S for status in statuses):
+        now, statuses = self._context.clock.monotonic(), self._statuses_of(name)
+        if any(now - status.polled_at >= STATUS_TTL_S for status in statuses):
             return []
         return [
             node
@@ -231,27 +245,27 @@ class Balancers:
             == {"down"}
         ]
 
-    def _is_kept_from_clients(self, name: HierarchyId, node: NodeId) -> bool:
+    def _is_out_of_rotation(self, name: HierarchyId, node: NodeId) -> bool:
         """Return whether an instance's backend is down or drained, other than by a configured drain schedule.
 
         An instance in a scheduled drain is healthy, so it does not count as starting.
         """
         return any(
-            member.state in _WITHOUT_CLIENTS and member.name not in self._resting(name)
-            for status in self._seen_of(name)
+            member.state in _WITHOUT_CLIENTS and member.name not in self._scheduled_drains(name)
+            for status in self._statuses_of(name)
             for member in self._members_on(name, node, status)
         )
 
-    def _resting(self, name: HierarchyId) -> set[str]:
+    def _scheduled_drains(self, name: HierarchyId) -> set[str]:
         now = datetime.fromtimestamp(self._context.clock.time(), UTC)
-        pools = [pool for pool, _ in self._balanced() if pool.name == name]
+        pools = [pool for pool, _ in self._served_pools() if pool.name == name]
         return {member for pool in pools for member in pool.settings.drained_at(now)}
 
-    def stays(self, name: HierarchyId, node: NodeId) -> None:
+    def reset_drain(self, name: HierarchyId, node: NodeId) -> None:
         """Reset the drain timer of an instance, because it should keep running or has already stopped."""
-        self._leaving.pop((name, node), None)
+        self._draining_since.pop((name, node), None)
 
-    def _balanced(self) -> Iterator[tuple[Pool, list[_Balancer]]]:
+    def _served_pools(self) -> Iterator[tuple[Pool, list[_Balancer]]]:
         """Yield each managed pool that a load balancer serves, with that load balancer on each node."""
         managed = {pool_spec.name for pool_spec in self._context.config.pools}
         for spec in self._context.config.cluster.hierarchies:
@@ -264,85 +278,96 @@ class Balancers:
                     if served.name in managed:
                         yield served, [_Balancer(spec.name, resource.tag, node) for node in spec.nodes]
 
-    def name_of(self, name: HierarchyId, node: NodeId) -> str:
+    def backend_name(self, name: HierarchyId, node: NodeId) -> str:
         """Return the load balancer backend name of a pool's instance on `node`, or "" if it has none."""
-        return min(self._names(name, node), default="")
+        return min(self._backend_names(name, node), default="")
 
-    def _seen_of(self, name: HierarchyId) -> list[_Seen]:
-        return [status for (pool, _), status in self._seen.items() if pool == name]
+    def _statuses_of(self, name: HierarchyId) -> list[_PoolStatus]:
+        return [status for (pool, _), status in self._statuses.items() if pool == name]
 
-    def _members_on(self, name: HierarchyId, node: NodeId, seen: _Seen) -> list[_Member]:
-        return [seen.members[backend] for backend in self._names(name, node) if backend in seen.members]
+    def _members_on(self, name: HierarchyId, node: NodeId, status: _PoolStatus) -> list[_Member]:
+        return [
+            status.members[backend]
+            for backend in self._backend_names(name, node)
+            if backend in status.members
+        ]
 
-    def _names(self, name: HierarchyId, node: NodeId) -> set[str]:
+    def _backend_names(self, name: HierarchyId, node: NodeId) -> set[str]:
         """Return the backend names of a pool's instance on `node`. The result is cached per configuration."""
-        if self._named[0] is not self._context.config:
-            self._named = self._context.config, {}
-        cache = self._named[1]
+        if self._name_cache[0] is not self._context.config:
+            self._name_cache = self._context.config, {}
+        cache = self._name_cache[1]
         if (name, node) not in cache:
-            cache[name, node] = self._find_names(name, node)
+            cache[name, node] = self._find_backend_names(name, node)
         return cache[name, node]
 
-    def _find_names(self, name: HierarchyId, node: NodeId) -> set[str]:
+    def _find_backend_names(self, name: HierarchyId, node: NodeId) -> set[str]:
         addresses = {str(address) for address in self._context.config.guests.get(node, {}).values()}
         members = {
             member.name: member.at
-            for pool, _ in self._balanced()
+            for pool, _ in self._served_pools()
             if pool.name == name
             for member in pool.settings.each_member()
         }
         return {member for member, endpoint in members.items() if endpoint.host in addresses}
 
-    async def _look(
-        self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: PoolState
+    async def _update_pool(
+        self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], pool_state: PoolState
     ) -> None:
         """Send a pool's placement to each reachable load balancer, and cache the active one's status."""
         polled_at = self._context.clock.monotonic()
-        members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])
+        members = (
+            self._join_backend_names(name, up),
+            self._join_backend_names(name, [node for node in up if node not in pool_state.met]),
+        )
         phases = {balancer: phase for balancer in balancers if (phase := self._phase(balancer)) is not None}
-        responses = await asyncio.gather(*(self._tell(balancer, name, *members) for balancer in phases))
+        responses = await asyncio.gather(
+            *(self._send_placement(balancer, name, *members) for balancer in phases)
+        )
         details_by_balancer = {
             balancer: details
             for balancer, details in zip(phases, responses, strict=True)
             if details is not None
         }
-        self._count(name, up, details_by_balancer)
+        self._update_request_stats(name, up, details_by_balancer)
         key = name, balancers[0].tag
         serving = next((balancer for balancer, phase in phases.items() if phase is Phase.RUNNING), None)
         if serving is None:
-            self._seen.pop(key, None)
+            self._statuses.pop(key, None)
         elif serving in details_by_balancer:
             active_details = details_by_balancer[serving]
             is_late = any(request_class.is_late for request_class in active_details.classes)
             members_by_name = {member.name: member for member in active_details.members}
-            self._seen[key] = _Seen(polled_at, members_by_name, active_details.waiting, is_late)
+            self._statuses[key] = _PoolStatus(polled_at, members_by_name, active_details.waiting, is_late)
         else:
-            self._seen.setdefault(key, _Seen(float("-inf"), {}, 0, is_late=False))
-        self._looked.add(name)
+            self._statuses.setdefault(key, _PoolStatus(float("-inf"), {}, 0, is_late=False))
+        self._polled.add(name)
 
-    def _listed(self, name: HierarchyId, nodes: Iterable[NodeId]) -> str:
-        return " ".join(sorted(member for node in nodes for member in self._names(name, node)))
+    def _join_backend_names(self, name: HierarchyId, nodes: Iterable[NodeId]) -> str:
+        return " ".join(sorted(member for node in nodes for member in self._backend_names(name, node)))
 
     def _phase(self, balancer: _Balancer) -> Phase | None:
         """Return the phase of a load balancer's hierarchy, or None if its node is unreachable."""
         return self._context.cluster.phase_on(balancer.node, balancer.hierarchy)
 
-    def _count(self, name: HierarchyId, up: Iterable[NodeId], read: Mapping[_Balancer, _Details]) -> None:
+    def _update_request_stats(
+        self, name: HierarchyId, up: Iterable[NodeId], details_by_balancer: Mapping[_Balancer, _Details]
+    ) -> None:
         now = self._context.clock.monotonic()
         for node in up:
-            names, stats = self._names(name, node), self._counts[PolicySubject(name, node)]
-            for balancer, details in read.items():
+            names, stats = self._backend_names(name, node), self._request_stats[PolicySubject(name, node)]
+            for balancer, details in details_by_balancer.items():
                 for member in details.members:
                     if member.name in names:
-                        stats.take(balancer, member.total, member.begins_ms, now)
+                        stats.update(balancer, member.total, member.begins_ms, now)
 
-    async def _tell(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
+    async def _send_placement(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
         """Send a pool's placement to one load balancer, and return its status, or None if the request fails.
 
         `up` lists the backends that should receive clients, and `unknown` those whose worker has not reported
         yet. Both are separated by spaces.
         """
-        arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
+        arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(PLACEMENT_TTL_S))
         response = await self._context.submit(
             AskKit(
                 hierarchy=balancer.hierarchy,

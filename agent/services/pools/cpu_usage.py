@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import psutil
 
-OVER_S = 60.0
-EVERY_S = 5.0
+WINDOW_S = 60.0
+SAMPLE_INTERVAL_S = 5.0
 
 
 class _Sample(NamedTuple):
@@ -23,25 +23,25 @@ class _Sample(NamedTuple):
     used_s: Mapping[str, float]  # Cumulative CPU time, by pool.
 
 
-class Usage:
+class CpuSampler:
     """Computes CPU utilization over a sliding window. The caller must call `sample` periodically."""
 
     def __init__(self) -> None:
         self._samples = deque[_Sample]()
 
-    def take(self, used_s: Mapping[str, float]) -> None:
+    def sample(self, used_s: Mapping[str, float]) -> None:
         """Record a CPU sample, unless the previous one is less than `SAMPLE_INTERVAL_S` old.
 
         `used_s` is the cumulative CPU time of each pool in seconds.
         """
         now = time.monotonic()
-        if self._samples and now - self._samples[-1].at_s < EVERY_S:
+        if self._samples and now - self._samples[-1].at_s < SAMPLE_INTERVAL_S:
             return
         times = psutil.cpu_times()
         idle_s = times.idle + getattr(times, "iowait", 0.0)
         # The guest fields after the first eight are already included in the user times.
         self._samples.append(_Sample(now, sum(times[:8]) - idle_s, used_s))
-        while now - self._samples[0].at_s > OVER_S:
+        while now - self._samples[0].at_s > WINDOW_S:
             self._samples.popleft()
 
     @property
@@ -50,7 +50,7 @@ class Usage:
         if len(self._samples) < 2:
             return None
         first, last = self._samples[0], self._samples[-1]
-        return min(1.0, max(0.0, (last.busy_s - first.busy_s) / _cores_s(first, last)))
+        return min(1.0, max(0.0, (last.busy_s - first.busy_s) / _capacity_s(first, last)))
 
     @property
     def shares(self) -> dict[str, float]:
@@ -60,9 +60,9 @@ class Usage:
         first, last = self._samples[0], self._samples[-1]
         both = first.used_s.keys() & last.used_s.keys()
         return {
-            name: max(0.0, last.used_s[name] - first.used_s[name]) / _cores_s(first, last) for name in both
+            name: max(0.0, last.used_s[name] - first.used_s[name]) / _capacity_s(first, last) for name in both
         }
 
 
-def _cores_s(first: _Sample, last: _Sample) -> float:
+def _capacity_s(first: _Sample, last: _Sample) -> float:
     return (last.at_s - first.at_s) * (os.cpu_count() or 1)

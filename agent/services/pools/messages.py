@@ -17,7 +17,7 @@ from agent.pools.state import PoolState
 from agent.runtime.result import RESULT
 
 
-class Errand(msgspec.Struct, frozen=True, kw_only=True):
+class UpdateHook(msgspec.Struct, frozen=True, kw_only=True):
     """An update program that a worker runs once in a rolling change, while its pool instance is stopped."""
 
     pool: str
@@ -25,7 +25,7 @@ class Errand(msgspec.Struct, frozen=True, kw_only=True):
     program: str
 
 
-class Ran(msgspec.Struct, frozen=True, kw_only=True):
+class HookResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the update program that a worker ran for a rolling change."""
 
     roll: int
@@ -51,9 +51,9 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     memory: dict[str, float] = {}  # pool -> memory use as a percentage of its limit
     answers_ms: dict[str, int] = {}  # pool -> the duration of its slowest quick check
     starts_ms: dict[str, int] = {}  # pool -> the duration of its instance's most recent start
-    ran: dict[str, Ran] = {}  # pool -> the result of its most recent update program
+    ran: dict[str, HookResult] = {}  # pool -> the result of its most recent update program
 
-    def worker(self) -> Worker:
+    def to_worker(self) -> Worker:
         """Convert the report to the planner's `Worker` model.
 
         An instance whose state only a later agent version knows is omitted, as if it were not running.
@@ -82,7 +82,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[str] | None = (
         None  # The pools to run an instance of, or None if the responder is not planning.
     )
-    errands: list[Errand] = []  # The update programs to run.
+    errands: list[UpdateHook] = []  # The update programs to run.
     config: str | None = None  # The text of a configuration that the worker should activate now.
     digest: str = ""  # The digest of `config`.
 
@@ -97,13 +97,13 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     out: dict[HierarchyId, int] = {}
     lost: tuple[str, ...] = ()  # The workers that were reported as lost and not yet as back.
 
-    def is_newer(self, than: DesiredState) -> bool:
+    def is_newer(self, other: DesiredState) -> bool:
         """Return whether this state supersedes `other`, comparing the version and then the writer's name."""
-        return (self.number, self.by) > (than.number, than.by)
+        return (self.number, self.by) > (other.number, other.by)
 
-    def after(
+    def next_version(
         self,
-        pages: Mapping[HierarchyId, PoolState],
+        pool_states: Mapping[HierarchyId, PoolState],
         by: NodeId,
         above: int = 0,
         *,
@@ -116,10 +116,12 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
         """
         lost = self.lost if lost is None else lost
         out = self.out if out is None else dict(out)
-        return DesiredState(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out, lost=lost)
+        return DesiredState(
+            number=max(self.number, above) + 1, by=by, pools=dict(pool_states), out=out, lost=lost
+        )
 
 
-class Agreed(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicationResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A voting node's response to a peer that replicates the pools' desired state to it."""
 
     book: DesiredState  # The newest desired state that the responder has.
@@ -130,7 +132,7 @@ class Agreed(msgspec.Struct, frozen=True, kw_only=True):
     places: dict[str, list[str]] | None = None  # The nodes of each configured pool, or None if unknown.
 
 
-AGREE = Method("pool-agree", json_of(DesiredState), json_of(Agreed), 2.0)
+AGREE = Method("pool-agree", json_of(DesiredState), json_of(ReplicationResponse), 2.0)
 ORDER = Method("pool-order", json_of(Order), RESULT, 4.0)
 SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
 # One topic serves two methods: voters register REPORT, and workers register POLL.

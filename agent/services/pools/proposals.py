@@ -10,14 +10,14 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.pools.model import PoolSpec
-from agent.pools.planner import Change, View, denied, free_nodes
+from agent.pools.planner import Change, PlannerInput, free_nodes, reject_change
 from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
-from agent.services.approvals import Task, number_of
-from agent.services.pools.commands import told
+from agent.services.approvals import Task, task_number
+from agent.services.pools.commands import describe_change
 
 
 class Proposals:
@@ -25,15 +25,15 @@ class Proposals:
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._open: dict[int, tuple[Change, int]] = {}  # Each change and its deadline, by task number.
+        self._pending: dict[int, tuple[Change, int]] = {}  # Each change and its deadline, by task number.
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard all pending proposals, because another node has become the planner."""
-        self._open.clear()
+        self._pending.clear()
 
-    def take(self, number: int) -> Change | None:
+    def pop(self, number: int) -> Change | None:
         """Remove the proposal with this task number and return its change, or None if it is not pending."""
-        change, _ = self._open.pop(number, (None, 0))
+        change, _ = self._pending.pop(number, (None, 0))
         return change
 
     def tasks(self) -> list[Task]:
@@ -46,48 +46,50 @@ class Proposals:
                 default=False,
                 default_time=until_ms / 1_000,
             )
-            for number, (change, until_ms) in self._open.items()
+            for number, (change, until_ms) in self._pending.items()
         ]
 
-    def ask(
+    def update(
         self,
         wanted: Iterable[Change],
         specs: Mapping[HierarchyId, PoolSpec],
-        pages: Mapping[HierarchyId, PoolState],
-        view: View,
+        pool_states: Mapping[HierarchyId, PoolState],
+        view: PlannerInput,
     ) -> dict[HierarchyId, PoolState]:
         """Replace the pending proposals with `wanted`, and raise an alarm for each new one.
 
         Return the updated states of the pools whose proposal has timed out and therefore counts as denied.
         """
         pending = dict[int, tuple[Change, int]]()
-        for change in self._as_asked(wanted, specs, pages, view):
-            number = number_of("pool", change.pool, change.start, change.stop)
+        for change in self._prefer_pending(wanted, specs, pool_states, view):
+            number = task_number("pool", change.pool, change.start, change.stop)
             until_ms = view.at_ms + specs[change.pool].answer_within_ms
-            if number not in self._open:
-                text = say("how-to-answer", question=_question(change), number=number)
+            if number not in self._pending:
+                text = message("how-to-answer", question=_question(change), number=number)
                 self._context.emit(Kind.POOL_CHANGED, Severity.ALARM, text)
-            pending[number] = self._open.get(number, (change, until_ms))
-        self._open = pending
+            pending[number] = self._pending.get(number, (change, until_ms))
+        self._pending = pending
         return {
-            change.pool: denied(
-                pages.get(change.pool, PoolState()), change, view.at_ms + specs[change.pool].answer_within_ms
+            change.pool: reject_change(
+                pool_states.get(change.pool, PoolState()),
+                change,
+                view.at_ms + specs[change.pool].answer_within_ms,
             )
             for change, until_ms in pending.values()
             if view.at_ms >= until_ms
         }
 
-    def _as_asked(
+    def _prefer_pending(
         self,
         wanted: Iterable[Change],
         specs: Mapping[HierarchyId, PoolSpec],
-        pages: Mapping[HierarchyId, PoolState],
-        view: View,
+        pool_states: Mapping[HierarchyId, PoolState],
+        view: PlannerInput,
     ) -> Iterator[Change]:
         """Yield each wanted change, or an equivalent pending proposal if its target node is still free."""
-        pending = [change for change, _ in self._open.values()]
+        pending = [change for change, _ in self._pending.values()]
         for change in wanted:
-            free = (None, *free_nodes(specs[change.pool], pages.get(change.pool, PoolState()), view))
+            free = (None, *free_nodes(specs[change.pool], pool_states.get(change.pool, PoolState()), view))
             key = (change.pool, change.why, change.stop)
             matches = [
                 proposal
@@ -100,4 +102,4 @@ class Proposals:
 
 
 def _question(change: Change) -> Phrase:
-    return say("proposal", change=told(change))
+    return message("proposal", change=describe_change(change))

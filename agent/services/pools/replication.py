@@ -16,17 +16,17 @@ import msgspec
 from agent.comm.rpc import DECODE_ERRORS, PeerUnavailableError
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result
-from agent.services.pools.messages import AGREE, Agreed, DesiredState
+from agent.services.pools.messages import AGREE, DesiredState, ReplicationResponse
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 
 FILE = "pools.json"  # Relative to the state directory.
-DISK_S = 2.0
-FOLLOWS_FOR_S = 6.0  # How long a peer's statement of which node is the planner remains valid.
+DISK_TIMEOUT_S = 2.0
+PLANNER_HINT_TTL_S = 6.0  # How long a peer's statement of which node is the planner remains valid.
 
 _log = logging.getLogger(__name__)
 
@@ -35,19 +35,19 @@ class StateReplicator:
     """Holds this node's copy of the pools' desired state, persists it, and synchronizes it with the peers."""
 
     def __init__(self, context: ServiceContext) -> None:
-        self.book = DesiredState()
-        self._context, self._disk, self._path = context, Disk(DISK_S), context.state_dir / FILE
+        self.state = DesiredState()
+        self._context, self._disk, self._path = context, DiskRunner(DISK_TIMEOUT_S), context.state_dir / FILE
         self._unsaved = False  # Whether the last attempt to write the state to disk failed.
         # The time and content of each peer's last response.
-        self._told: dict[NodeId, tuple[float, Agreed]] = {}
-        context.rpc.register(AGREE, self._hear)
+        self._responses: dict[NodeId, tuple[float, ReplicationResponse]] = {}
+        context.rpc.register(AGREE, self._handle_state)
 
     async def load(self) -> None:
         """Load the desired state from disk. If the file is unreadable, the peers supply it later."""
         try:
-            stored = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=DesiredState)
-            if stored.is_newer(self.book):  # After a restart of the coordinator task, memory may be newer.
-                self.book = stored
+            stored = msgspec.json.decode(await self._disk.run(self._path.read_bytes), type=DesiredState)
+            if stored.is_newer(self.state):  # After a restart of the coordinator task, memory may be newer.
+                self.state = stored
         except FileNotFoundError:
             pass
         except (OSError, *DECODE_ERRORS) as error:
@@ -70,7 +70,9 @@ class StateReplicator:
             return None
         now = self._context.clock.monotonic()
         peer_planners = [
-            response.follows for since, response in self._told.values() if now - since < FOLLOWS_FOR_S
+            response.follows
+            for since, response in self._responses.values()
+            if now - since < PLANNER_HINT_TTL_S
         ]
         earlier = [node for node in nodes[: nodes.index(me)] if node in peer_planners]
         return earlier[0] if earlier else me
@@ -81,34 +83,36 @@ class StateReplicator:
         A difference means that one configuration is stale or was edited on one node only, which must not
         cause any instance to stop.
         """
-        return all(response.places in (None, self._places()) for response in self._others())
+        return all(response.places in (None, self._pool_nodes()) for response in self._live_responses())
 
-    def has_same_file(self) -> bool:
+    def has_same_config(self) -> bool:
         """Return whether all live peers have this node's configuration, so that workers may receive it."""
-        return all(response.digest in {"", self._context.config.digest} for response in self._others())
+        return all(
+            response.digest in {"", self._context.config.digest} for response in self._live_responses()
+        )
 
-    def _others(self) -> Iterator[Agreed]:
+    def _live_responses(self) -> Iterator[ReplicationResponse]:
         """Yield the most recent replication response of each peer that is alive."""
-        for peer, (_, response) in self._told.items():
+        for peer, (_, response) in self._responses.items():
             if self._context.cluster.peer_status(peer) is PeerStanding.ALIVE:
                 yield response
 
-    def _places(self) -> dict[str, list[str]]:
+    def _pool_nodes(self) -> dict[str, list[str]]:
         return {str(spec.name): sorted(spec.nodes) for spec in self._context.config.pools}
 
-    def unsaved(self) -> list[NodeId]:
+    def unsaved_nodes(self) -> list[NodeId]:
         """Return the nodes that failed to write the desired state to disk and so hold it only in memory."""
-        others = [NodeId(response.node) for response in self._others() if response.unsaved]
+        others = [NodeId(response.node) for response in self._live_responses() if response.unsaved]
         return [*([self._context.me] if self._unsaved else []), *others]
 
-    async def learn(self) -> None:
+    async def synchronize(self) -> None:
         """Exchange the desired state with the peers and adopt the newest. Retry a failed disk write."""
-        await self._keep(self.book)
-        await self._spread(self.book)
+        await self._adopt(self.state)
+        await self._replicate(self.state)
 
     async def propose(
         self,
-        pages: Mapping[HierarchyId, PoolState],
+        pool_states: Mapping[HierarchyId, PoolState],
         above: int = 0,
         *,
         out: Mapping[HierarchyId, int] | None = None,
@@ -120,13 +124,13 @@ class StateReplicator:
         that the voting nodes may have lost. `out` and `lost` set the `DesiredState` fields of the same names,
         and None leaves them unchanged.
         """
-        state = self.book.after(pages, self._context.me, above, out=out, lost=lost)
-        if rejection := await self._spread(state):
+        state = self.state.next_version(pool_states, self._context.me, above, out=out, lost=lost)
+        if rejection := await self._replicate(state):
             return Result.rejected(rejection)
-        await self._keep(state)
+        await self._adopt(state)
         return Result.done()
 
-    async def _spread(self, book: DesiredState) -> Rejection | None:
+    async def _replicate(self, state: DesiredState) -> Rejection | None:
         """Send `state` to all peers. Return a rejection if a peer has a newer one or too few respond.
 
         A majority must acknowledge the state, unless all other peers are known to be unavailable and this
@@ -134,56 +138,56 @@ class StateReplicator:
         """
         peers = self._context.peers
         responses = dict(
-            zip(peers, await asyncio.gather(*(self._tell(peer, book) for peer in peers)), strict=True)
+            zip(peers, await asyncio.gather(*(self._send_state(peer, state) for peer in peers)), strict=True)
         )
         peer_states = [peer_state for peer_state in responses.values() if peer_state is not None]
-        newest = max(peer_states, key=lambda peer_state: (peer_state.number, peer_state.by), default=book)
-        if newest.is_newer(book):
-            await self._keep(newest)
-            return Rejection(say("pools-changed-meanwhile"))
+        newest = max(peer_states, key=lambda peer_state: (peer_state.number, peer_state.by), default=state)
+        if newest.is_newer(state):
+            await self._adopt(newest)
+            return Rejection(message("pools-changed-meanwhile"))
         if len(peer_states) + 1 > len(peers) - len(peer_states):
             return None
         others_unavailable = all(
-            self._context.rpc.why_silent(peer) for peer in peers if responses[peer] is None
+            self._context.rpc.unavailable_reason(peer) for peer in peers if responses[peer] is None
         )
         if others_unavailable and self.planner() == self._context.me:
             return None
-        return Rejection(say("pools-unconfirmed"))
+        return Rejection(message("pools-unconfirmed"))
 
-    async def _tell(self, peer: NodeId, book: DesiredState) -> DesiredState | None:
+    async def _send_state(self, peer: NodeId, state: DesiredState) -> DesiredState | None:
         """Send `state` to a peer. Return the peer's resulting state, or None if it is unavailable."""
-        if self._context.rpc.why_silent(peer):
+        if self._context.rpc.unavailable_reason(peer):
             return None
         try:
-            response = await self._context.rpc.call(peer, AGREE, book)
+            response = await self._context.rpc.call(peer, AGREE, state)
         except PeerUnavailableError:
             return None
-        self._told[peer] = self._context.clock.monotonic(), response
+        self._responses[peer] = self._context.clock.monotonic(), response
         return response.book
 
-    async def _hear(self, book: DesiredState) -> Agreed:
+    async def _handle_state(self, state: DesiredState) -> ReplicationResponse:
         """Adopt the desired state that a peer sent if it is newer, and respond with this node's state."""
-        await self._keep(book)
-        return Agreed(
+        await self._adopt(state)
+        return ReplicationResponse(
             node=self._context.me,
-            book=self.book,
+            book=self.state,
             unsaved=self._unsaved,
             follows=self.planner() or "",
             digest=self._context.config.digest,
-            places=self._places(),
+            places=self._pool_nodes(),
         )
 
-    async def _keep(self, book: DesiredState) -> None:
+    async def _adopt(self, state: DesiredState) -> None:
         """Adopt `state` if it is newer than the current one, and write the result to disk.
 
         The state takes effect even if the write fails. The next call retries the write.
         """
-        is_newer = book.is_newer(self.book)
+        is_newer = state.is_newer(self.state)
         if not is_newer and not self._unsaved:
             return
-        book = self.book = book if is_newer else self.book
+        state = self.state = state if is_newer else self.state
         try:
-            await self._disk.do(lambda: replace_file(self._path, msgspec.json.encode(book)))
+            await self._disk.run(lambda: replace_file(self._path, msgspec.json.encode(state)))
             self._unsaved = False
         except OSError as error:
             if not self._unsaved:

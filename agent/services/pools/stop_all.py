@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from agent.core.ids import HierarchyId
-from agent.core.phrases import say
-from agent.pools.start_order import Together, in_order
+from agent.core.phrases import message
+from agent.pools.start_order import Together, ordering_constraints
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.services.pools.replication import StateReplicator
@@ -20,31 +20,31 @@ from agent.services.pools.replication import StateReplicator
 HIERARCHY_OUT = "hierarchy-out"
 
 
-class Everything:
+class StopAllTracker:
     """Records which hierarchies `kage out-of-service --all` stops, and computes the start and stop order."""
 
-    def __init__(self, context: ServiceContext, agreement: StateReplicator) -> None:
-        self._context, self._agreement = context, agreement
+    def __init__(self, context: ServiceContext, replicator: StateReplicator) -> None:
+        self._context, self._replicator = context, replicator
 
-    async def note(self, name: HierarchyId, term: int) -> Result:
+    async def record_stop(self, name: HierarchyId, term: int) -> Result:
         """Record in the replicated state that `kage out-of-service --all` is about to stop a hierarchy."""
         known = {spec.name for spec in self._context.config.cluster.hierarchies}
-        state = self._agreement.book
+        state = self._replicator.state
         out = {other: other_term for other, other_term in state.out.items() if other in known} | {name: term}
-        result = await self._agreement.propose(state.pools, out=out)
-        return Result.done(say("stops-with-all", name=name)) if result.accepted else result
+        result = await self._replicator.propose(state.pools, out=out)
+        return Result.done(message("stops-with-all", name=name)) if result.accepted else result
 
-    async def show(self, balancers: Collection[str]) -> list[Together]:
+    async def start_order(self, balancers: Collection[str]) -> list[Together]:
         """Return every hierarchy and pool with its start and stop dependencies.
 
         `balancers` names the load balancer kits. Their hierarchies stop last, so that clients still get a
         response.
         """
-        await self._agreement.learn()
+        await self._replicator.synchronize()
         config = self._context.config
         pools = {str(spec.name): spec.after for spec in config.pools}
         hierarchies = {str(spec.name): config.after.get(spec.name, ()) for spec in config.cluster.hierarchies}
-        return in_order(
+        return ordering_constraints(
             {**hierarchies, **pools},
             pools=pools,
             balancers=[
@@ -57,7 +57,7 @@ class Everything:
 
     def _stopped(self) -> Iterator[str]:
         """Yield the pools and hierarchies that are still stopped by `kage out-of-service --all`."""
-        state = self._agreement.book
+        state = self._replicator.state
         for name, pool_state in state.pools.items():
             if pool_state.stopped and pool_state.resumes_on is not None:
                 yield name

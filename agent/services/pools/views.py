@@ -17,26 +17,30 @@ from agent.services.pools.worker_registry import WorkerRegistry
 LOST = "lost"  # The displayed state of an instance whose worker has stopped reporting.
 
 
-class Views:
+class PoolStatusBuilder:
     """Builds pool status reports from the information that this voting node has."""
 
     def __init__(
-        self, context: ServiceContext, agreement: StateReplicator, heard: WorkerRegistry, balancers: Balancers
+        self,
+        context: ServiceContext,
+        replicator: StateReplicator,
+        registry: WorkerRegistry,
+        balancers: Balancers,
     ) -> None:
-        self._context, self._agreement = context, agreement
-        self._heard, self._balancers = heard, balancers
+        self._context, self._replicator = context, replicator
+        self._registry, self._balancers = registry, balancers
 
-    def all(self, loads: Mapping[HierarchyId, float], *, hears_all: bool) -> list[PoolShown]:
+    def build(self, loads: Mapping[HierarchyId, float], *, has_all_reports: bool) -> list[PoolShown]:
         """Return the status of every managed pool.
 
         `loads` has the load of each pool for which it is known. `has_all_reports` means that every live
         worker has had time to report to this node, so a worker without a recent report is shown as lost.
         """
-        pool_states, at_ms = self._agreement.book.pools, self._context.clock.time_ms()
+        pool_states, at_ms = self._replicator.state.pools, self._context.clock.time_ms()
         unreachable = [
-            node for node, worker in self._heard.workers().items() if hears_all and not worker.heard
+            node for node, worker in self._registry.workers().items() if has_all_reports and not worker.heard
         ]
-        planner = self._agreement.planner() if self._agreement.has_same_pools() else None
+        planner = self._replicator.planner() if self._replicator.has_same_pools() else None
         return [
             PoolShown(
                 name=spec.name,
@@ -44,12 +48,13 @@ class Views:
                 least=spec.least,
                 most=spec.most,
                 instances=[
-                    self._instance(spec, pool_state, node, hears_all=hears_all) for node in spec.nodes
+                    self._instance(spec, pool_state, node, has_all_reports=has_all_reports)
+                    for node in spec.nodes
                 ],
                 stopped=pool_state.stopped,
                 load=loads.get(spec.name),
                 rolling=progress(
-                    pool_state, unreachable, self._unready(spec, pool_state) if hears_all else ()
+                    pool_state, unreachable, self._unready(spec, pool_state) if has_all_reports else ()
                 ),
                 left=len(pool_state.roll.left) if pool_state.roll is not None else 0,
                 halted=pool_state.roll is not None and not pool_state.is_rolling,
@@ -58,9 +63,11 @@ class Views:
             for spec in self._context.config.pools
         ]
 
-    def _unready(self, spec: PoolSpec, page: PoolState) -> list[NodeId]:
+    def _unready(self, spec: PoolSpec, pool_state: PoolState) -> list[NodeId]:
         served = (
-            self._balancers.as_served(self._heard.worker(node)) for node in page.runs if node in spec.nodes
+            self._balancers.as_served(self._registry.worker(node))
+            for node in pool_state.runs
+            if node in spec.nodes
         )
         return [
             worker.node
@@ -68,19 +75,21 @@ class Views:
             if not worker.heard or worker.instances.get(spec.name) is not InstanceState.UP
         ]
 
-    def _instance(self, spec: PoolSpec, page: PoolState, node: NodeId, *, hears_all: bool) -> InstanceView:
-        worker, report = self._heard.worker(node), self._heard.report(node)
-        is_current = report is not None and report.number >= self._agreement.book.number
+    def _instance(
+        self, spec: PoolSpec, pool_state: PoolState, node: NodeId, *, has_all_reports: bool
+    ) -> InstanceView:
+        worker, report = self._registry.worker(node), self._registry.report(node)
+        is_current = report is not None and report.number >= self._replicator.state.number
         # A worker with an outdated assignment may have started an instance since its report.
-        known = worker.instances if is_current or not page.stopped else {}
+        known = worker.instances if is_current or not pool_state.stopped else {}
         state = known.get(spec.name, InstanceState.UNKNOWN).value
         return InstanceView(
             node=node,
-            belongs=node in page.runs,
-            state=LOST if hears_all and not worker.heard else state,
-            stopped=node in page.not_on,
+            belongs=node in pool_state.runs,
+            state=LOST if has_all_reports and not worker.heard else state,
+            stopped=node in pool_state.not_on,
             why=report.why.get(spec.name, "") if report is not None else "",
             cpu=worker.cpu,
             memory_free_mib=worker.memory_free_mib,
-            member=self._balancers.name_of(spec.name, node),
+            member=self._balancers.backend_name(spec.name, node),
         )

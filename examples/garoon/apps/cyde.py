@@ -14,9 +14,9 @@ import sys
 
 from background import detach
 
-PING_LIMIT_S = 5.0
-LONGEST_LINE = 4096  # In bytes. A client that sends more without a newline is disconnected.
-MOST_CLIENTS = 1000
+PING_TIMEOUT_S = 5.0
+MAX_LINE_BYTES = 4096  # In bytes. A client that sends more without a newline is disconnected.
+MAX_CLIENTS = 1000
 BACKLOG = 512
 
 
@@ -25,7 +25,7 @@ class Engine:
 
     def __init__(self, data: str, port: int) -> None:
         self._file = os.open(data, os.O_CREAT | os.O_RDWR | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        self._lines = self._keep_whole_lines()
+        self._lines = self._truncate_partial_line()
         self._listener = socket.create_server(("", port), backlog=BACKLOG)
         self._listener.setblocking(False)
         self._selector = selectors.DefaultSelector()
@@ -69,7 +69,7 @@ class Engine:
                 client, _ = self._listener.accept()
             except OSError:
                 return  # No connection is pending, or the client has aborted it.
-            if len(self._partial) >= MOST_CLIENTS:
+            if len(self._partial) >= MAX_CLIENTS:
                 client.close()
                 continue
             client.setblocking(False)
@@ -84,7 +84,7 @@ class Engine:
         except OSError:
             received = b""
         *lines, rest = (self._partial.get(client, b"") + received).split(b"\n")
-        if not received or len(rest) > LONGEST_LINE:
+        if not received or len(rest) > MAX_LINE_BYTES:
             self._drop(client)
         else:
             self._partial[client] = rest
@@ -95,7 +95,7 @@ class Engine:
             self._selector.unregister(client)
             client.close()
 
-    def _keep_whole_lines(self) -> int:
+    def _truncate_partial_line(self) -> int:
         """Truncate a partial, unacknowledged last line left by a crash, and return the number of lines."""
         lines = size = 0
         with os.fdopen(os.dup(self._file), "rb") as file:
@@ -108,7 +108,7 @@ class Engine:
 
 def ping(port: int) -> None:
     """Exit with an error unless the engine on this host responds."""
-    with socket.create_connection(("127.0.0.1", port), PING_LIMIT_S) as engine:
+    with socket.create_connection(("127.0.0.1", port), PING_TIMEOUT_S) as engine:
         engine.sendall(b"\n")
         if not engine.recv(64).startswith(b"ok "):
             sys.exit("cyde: unexpected response to ping")

@@ -10,13 +10,13 @@ import time
 
 from background import detach
 
-EVERY_S = 1.0
-ANSWER_LIMIT_S = 5.0
+TICK_INTERVAL_S = 1.0
+RESPONSE_TIMEOUT_S = 5.0
 
 
 def tick(port: int) -> None:
     """Store one tick. Raise OSError if cyde does not acknowledge it."""
-    with socket.create_connection(("127.0.0.1", port), ANSWER_LIMIT_S) as engine:
+    with socket.create_connection(("127.0.0.1", port), RESPONSE_TIMEOUT_S) as engine:
         engine.sendall(b"cyss tick %.3f\n" % time.time())
         if not engine.recv(64).startswith(b"ok "):
             raise ConnectionError("cyde did not store the tick")
@@ -27,7 +27,7 @@ def main(port: str, lock: str) -> None:
     tick(int(port))
     detach(lock)
     while True:
-        time.sleep(EVERY_S)
+        time.sleep(TICK_INTERVAL_S)
         tick(int(port))
 
 

@@ -20,14 +20,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem
 from recovery_kits.mirror.convert.layout import BLOCK, MIB, MOVED_BYTES, Layout
 from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE, LegMapping
-from recovery_kits.mirror.creation import Occupied
+from recovery_kits.mirror.creation import DiskOccupiedError
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
@@ -35,10 +35,10 @@ from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.spec import MirrorSpec
 
 _TIMEOUT_S = 30.0
-_COPY_INSTEAD = "create a mirror on other disks and copy the files"
+_COPY_FILES_ADVICE = "create a mirror on other disks and copy the files"
 
 
-class ConversionError(Occupied):
+class ConversionError(DiskOccupiedError):
     """The disk cannot be converted into a mirror's leg, or back into a plain filesystem."""
 
 
@@ -78,22 +78,22 @@ class Conversion:
     The methods raise ConversionError, OSError and CommandFailed.
     """
 
-    def __init__(self, place: MirrorSpec, array: Array, mapping: LegMapping, tools: Tools) -> None:
-        self._place, self._array, self._mapping, self._tools = place, array, mapping, tools
-        self._blocking = Blocking(f"the disk of {place.tag}", limit_s=_TIMEOUT_S)
-        self._read = DeviceReader(Path(place.disk), self._blocking)
+    def __init__(self, spec: MirrorSpec, array: Array, mapping: LegMapping, tools: Tools) -> None:
+        self._spec, self._array, self._mapping, self._tools = spec, array, mapping, tools
+        self._blocking = BlockingRunner(f"the disk of {spec.tag}", timeout_s=_TIMEOUT_S)
+        self._read = DeviceReader(Path(spec.disk), self._blocking)
 
     async def plan(self, found: FoundDisk, request: Request) -> Plan | None:
         """Check that the disk with content `found` can be converted, without changing anything.
 
         Return None if the disk is already converted.
         """
-        disk = self._place.disk
-        self._require_first_copy(request.lose_writes_of)
+        disk = self._spec.disk
+        self._require_first_replica(request.lose_writes_of)
         if found.is_converted:
             return None
         self._require_filesystem(found)
-        head = await self._blocking.do(lambda: disk_writes.read_unused_head(disk))
+        head = await self._blocking.run(lambda: disk_writes.read_unused_head(disk))
         filesystem = self._parse(head)
         if request.filesystem not in {None, filesystem.type}:
             raise ConversionError(
@@ -112,19 +112,19 @@ class Conversion:
 
     async def convert(self, plan: Plan, chunk_kib: int | None) -> None:
         """Execute `plan` to make the local disk the mirror's first leg. The array is left stopped."""
-        disk, layout = self._place.disk, plan.layout
-        await self._blocking.do(lambda: disk_writes.clear_header(disk, layout, plan.head))
+        disk, layout = self._spec.disk, plan.layout
+        await self._blocking.run(lambda: disk_writes.clear_header(disk, layout, plan.head))
         try:
             await self._mapping.stage(layout)
             await self._array.create(
-                raid_disks=1 + len(self._place.peers),
+                raid_disks=1 + len(self._spec.peers),
                 chunk_bytes=None if chunk_kib is None else chunk_kib * 1024,
                 data_offset_bytes=layout.header_bytes,
             )
         finally:
             await self._mapping.apply(None)
         await self._verify_header(layout)
-        await self._blocking.do(lambda: disk_writes.commit(disk, layout, plan.head))
+        await self._blocking.run(lambda: disk_writes.commit(disk, layout, plan.head))
         await self._mapping.apply(layout)
 
     async def plan_reversal(self, found: FoundDisk) -> Layout | None:
@@ -132,12 +132,12 @@ class Conversion:
 
         Return None if the disk already holds a plain filesystem.
         """
-        disk, layout, node = self._place.disk, found.layout, self._place.node
+        disk, layout, node = self._spec.disk, found.layout, self._spec.node
         if found.filesystem is not None:
             return None
         if layout is None or found.leg is None:
             raise ConversionError(
-                f"{found.why or f'{disk} does not hold a converted filesystem'}; only the disk on which "
+                f"{found.problem or f'{disk} does not hold a converted filesystem'}; only the disk on which "
                 "`kage mirror convert` ran can be converted back"
             )
         superblock, in_sync = found.leg.superblock, self._tools.replicas.in_sync()
@@ -162,12 +162,12 @@ class Conversion:
     async def revert(self, layout: Layout) -> None:
         """Remove the device-mapper device and turn the converted disk back into a plain filesystem."""
         await self._mapping.apply(None)
-        await self._blocking.do(lambda: disk_writes.revert(self._place.disk, layout))
+        await self._blocking.run(lambda: disk_writes.revert(self._spec.disk, layout))
 
-    def _require_first_copy(self, lose_writes_of: Collection[str]) -> None:
-        if not self._place.peers:
+    def _require_first_replica(self, lose_writes_of: Collection[str]) -> None:
+        if not self._spec.peers:
             raise ConversionError("a mirror needs at least two nodes: list them in the hierarchy's `nodes`")
-        others = [node for node in self._tools.replicas.in_sync() if node != self._place.node]
+        others = [node for node in self._tools.replicas.in_sync() if node != self._spec.node]
         if set(others) - set(lose_writes_of):
             raise ConversionError(
                 f"the mirror already exists, and the replica on {' and '.join(others)} is recorded as in "
@@ -175,26 +175,26 @@ class Conversion:
             )
 
     def _require_filesystem(self, found: FoundDisk) -> None:
-        spec = self._place
-        if found.holds is DiskContent.BLANK:
+        spec = self._spec
+        if found.content is DiskContent.BLANK:
             raise ConversionError(
                 f"{spec.disk} is blank, so there is nothing to convert: run kage mirror create {spec.tag} "
                 f"{spec.node}"
             )
-        if found.holds is DiskContent.LEG:
+        if found.content is DiskContent.LEG:
             raise ConversionError(
                 f"{spec.disk} already holds a replica of this mirror: see kage mirror status"
             )
-        if found.holds is DiskContent.UNREADABLE:
-            raise ConversionError(f"{found.why}; check the disk")
+        if found.content is DiskContent.UNREADABLE:
+            raise ConversionError(f"{found.problem}; check the disk")
         if found.filesystem is None:
             raise ConversionError(
-                f"{found.why}; only a device that holds one self-contained ext4 or xfs filesystem can be "
-                f"converted: name that partition or logical volume as the disk, or {_COPY_INSTEAD}"
+                f"{found.problem}; only a device that holds one self-contained ext4 or xfs filesystem can be "
+                f"converted: name that partition or logical volume as the disk, or {_COPY_FILES_ADVICE}"
             )
 
     def _require_room_on_peers(self, layout: Layout, disk_bytes: Mapping[str, int]) -> None:
-        for node in self._place.peers:
+        for node in self._spec.peers:
             if node in disk_bytes and disk_bytes[node] < layout.min_peer_bytes:
                 raise ConversionError(
                     f"the disk of {node} has {disk_bytes[node] // MIB} MiB, too little for a replica: "
@@ -203,9 +203,9 @@ class Conversion:
 
     def _describe(self, filesystem: Filesystem, request: Request) -> str:
         layout = filesystem.layout
-        unknown = [node for node in self._place.peers if node not in request.peer_disk_bytes]
+        unknown = [node for node in self._spec.peers if node not in request.peer_disk_bytes]
         return (
-            f"the {filesystem.type} filesystem on {self._place.disk} ({layout.filesystem_end // MIB} MiB) "
+            f"the {filesystem.type} filesystem on {self._spec.disk} ({layout.filesystem_end // MIB} MiB) "
             f"can be converted: the {(layout.header_bytes + MOVED_BYTES) // MIB} MiB after its end will be "
             "overwritten with the mirror's header and the filesystem's first MiB. The other nodes need disks "
             f"of at least {layout.min_peer_bytes // MIB} MiB"
@@ -216,7 +216,7 @@ class Conversion:
         try:
             return parse_filesystem(head)
         except UnsupportedFilesystemError as error:
-            raise ConversionError(f"cannot convert the filesystem on {self._place.disk}: {error}") from error
+            raise ConversionError(f"cannot convert the filesystem on {self._spec.disk}: {error}") from error
 
     async def _require_clean(self, filesystem: Filesystem) -> None:
         clean = filesystem.clean
@@ -224,11 +224,11 @@ class Conversion:
             _require_program("xfs_logprint", "xfsprogs")
             # A dirty log can list many transactions. The sed filter avoids reading them into memory.
             script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
-            clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._place.disk)
+            clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._spec.disk)
         if not clean:
             check = "xfs_repair" if filesystem.type == "xfs" else "e2fsck"
             raise ConversionError(
-                f"the filesystem on {self._place.disk} was not unmounted cleanly, or has errors: mount and "
+                f"the filesystem on {self._spec.disk} was not unmounted cleanly, or has errors: mount and "
                 f"unmount it once, and run {check} if this error persists"
             )
 
@@ -245,7 +245,7 @@ class Conversion:
     async def _verify_header(self, layout: Layout) -> None:
         leg = await read_leg(layout.header_reader(self._read))
         if not isinstance(leg, Leg):
-            raise ConversionError(f"mdadm wrote no valid header ({leg.why}); the filesystem is unchanged")
+            raise ConversionError(f"mdadm wrote no valid header ({leg.problem}); the filesystem is unchanged")
         found = (leg.superblock.data_offset_bytes, leg.superblock.size_bytes)
         if found != (expected := (layout.header_bytes, layout.filesystem_end)):
             raise ConversionError(

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from agent.system.atomic_file import replace_file
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Run
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.layout import BLOCK, MOVED_BYTES, Layout, parse_label
@@ -35,10 +35,10 @@ class LegMapping:
     The methods raise OSError and CommandFailed.
     """
 
-    def __init__(self, place: MirrorSpec, array: Array, run: Run) -> None:
-        self._place, self._array, self._run = place, array, run
-        self._name, self._staging_name = place.mapping_name, f"kagemusha-staging-{place.tag}"
-        self._blocking = Blocking(f"the disk of {place.tag}", limit_s=_TIMEOUT_S)
+    def __init__(self, spec: MirrorSpec, array: Array, run: Run) -> None:
+        self._spec, self._array, self._run = spec, array, run
+        self._name, self._staging_name = spec.mapping_name, f"kagemusha-staging-{spec.tag}"
+        self._blocking = BlockingRunner(f"the disk of {spec.tag}", timeout_s=_TIMEOUT_S)
 
     @property
     def is_staged(self) -> bool:
@@ -54,7 +54,7 @@ class LegMapping:
             return False
         if layout is None:
             return mapped_device(self._name) is None
-        return self._place.leg != self._place.disk
+        return self._spec.leg != self._spec.disk
 
     async def apply(self, layout: Layout | None) -> None:
         """Create the device-mapper device for `layout`, or remove the device if `layout` is None.
@@ -68,14 +68,14 @@ class LegMapping:
                 if mapped_device(name) is not None:
                     await self._dmsetup("remove", "--retry", name)
             if layout is not None:
-                await self._blocking.do(lambda: disk_writes.write_guard(self._place.disk, layout))
+                await self._blocking.run(lambda: disk_writes.write_guard(self._spec.disk, layout))
                 await self._run("modprobe", "dm-mod")
                 await self._load("create", self._name, self._table(layout))
-        self._array.disk = self._place.leg
+        self._array.disk = self._spec.leg
 
     async def follow_growth(self) -> None:
         """Extend the device-mapper device to the end of an enlarged disk. This is safe while it is in use."""
-        leg, disk = Path(self._place.leg), Path(self._place.disk)
+        leg, disk = Path(self._spec.leg), Path(self._spec.disk)
         if leg == disk or device_size_bytes(leg) + MOVED_BYTES >= device_size_bytes(disk):
             return
         if (layout := parse_label(await DeviceReader(disk, self._blocking)(0, BLOCK))) is not None:
@@ -97,7 +97,7 @@ class LegMapping:
 
     @property
     def _disk_path(self) -> Path:
-        return Path(self._place.disk).resolve()
+        return Path(self._spec.disk).resolve()
 
     def _table(self, layout: Layout) -> list[str]:
         disk = self._disk_path
@@ -107,8 +107,8 @@ class LegMapping:
         ]
 
     async def _load(self, command: str, name: str, table: Iterable[str]) -> None:
-        file = self._place.runtime / f".{name}.table"  # dmsetup accepts a multi-line table only as a file.
-        await self._blocking.do(lambda: replace_file(file, "".join(f"{line}\n" for line in table).encode()))
+        file = self._spec.runtime / f".{name}.table"  # dmsetup accepts a multi-line table only as a file.
+        await self._blocking.run(lambda: replace_file(file, "".join(f"{line}\n" for line in table).encode()))
         await self._dmsetup(command, name, str(file))
 
     async def _dmsetup(self, *arguments: str) -> None:
@@ -116,6 +116,6 @@ class LegMapping:
             await self._run("dmsetup", *arguments, env=_NO_UDEV)
         except FileNotFoundError as error:
             reason = (
-                f"the converted disk {self._place.disk} needs dmsetup: install the package {DMSETUP_PACKAGE}"
+                f"the converted disk {self._spec.disk} needs dmsetup: install the package {DMSETUP_PACKAGE}"
             )
             raise FileNotFoundError(reason) from error

@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import UUID, uuid5
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.md.bitmap import Bitmap
 from recovery_kits.mirror.md.chunks import Chunks
@@ -40,7 +40,7 @@ from recovery_kits.mirror.md.geometry import (
 )
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.resume import mark_resumable, uncopied_chunks
-from recovery_kits.mirror.md.superblock import SECTOR, Instead, NoLeg
+from recovery_kits.mirror.md.superblock import SECTOR, NoLeg, NoLegKind
 from recovery_kits.mirror.md.sysfs import (
     CHECK,
     FROZEN,
@@ -57,28 +57,35 @@ from recovery_kits.mirror.md.sysfs import (
 
 __all__ = ["Array", "ArrayState", "MemberState", "array_uuid"]
 
-_OURS = UUID("a3b5f0a4-6d0c-5d0e-8c55-6e1d5b9a2f10")
-_MDADM = {"MDADM_NO_UDEV": "1"}
+_UUID_NAMESPACE = UUID("a3b5f0a4-6d0c-5d0e-8c55-6e1d5b9a2f10")
+_MDADM_ENV = {"MDADM_NO_UDEV": "1"}
 _NO_CONFIG = "--config=none"
-_NAME_LIMIT = 32  # md's limit for the name of an array
+_MAX_NAME_BYTES = 32  # md's limit for the name of an array
 _BUSY_TRIES, _BUSY_PAUSE_S = 50, 0.1
 _SETTLE_TRIES, _SETTLE_PAUSE_S = 50, 0.02
-_RENEWALS, _BITMAP_TRIES = 3, 10
+_MAX_BITMAP_RENEWALS, _BITMAP_TRIES = 3, 10
 _MAX_SPEED_KIB = 2**31 - 1  # The largest limit that md can store. Its default, "system", is 200 MB/s.
 _NO_RESYNC = "none"  # the value of `resync_start` when no resync is pending
-_LOOK_S = 10.0  # A sysfs read normally takes milliseconds.
+_SYSFS_TIMEOUT_S = 10.0  # A sysfs read normally takes milliseconds.
 
 
 def array_uuid(cluster: str, tag: str) -> UUID:
     """Derive the UUID of a mirror's array from the cluster name and tag, so that all nodes agree on it."""
-    return uuid5(_OURS, f"{cluster}/{tag}")
+    return uuid5(_UUID_NAMESPACE, f"{cluster}/{tag}")
 
 
 class Array:
     """A handle for one mirror's md RAID 1 array on this node. The array may be running or stopped."""
 
     def __init__(
-        self, device: str, uuid: UUID, disk: str, *, run: Run, blocking: Blocking, sys_block: Path = SYS_BLOCK
+        self,
+        device: str,
+        uuid: UUID,
+        disk: str,
+        *,
+        run: Run,
+        blocking: BlockingRunner,
+        sys_block: Path = SYS_BLOCK,
     ) -> None:
         """Create a handle for the array at `device`, such as "/dev/md/r0", whose local leg is `disk`.
 
@@ -89,11 +96,11 @@ class Array:
         """
         self.device, self.uuid, self.disk = device, uuid, disk
         self._run, self._blocking, self._sys_block = run, blocking, sys_block
-        self._looking = Blocking(f"{device} in sysfs", limit_s=_LOOK_S)
+        self._sysfs_reader = BlockingRunner(f"{device} in sysfs", timeout_s=_SYSFS_TIMEOUT_S)
 
     async def state(self) -> ArrayState | None:
         """Return the array's state from sysfs, or None if the array is not running. Performs no disk I/O."""
-        return await self._looking.do(self._read)
+        return await self._sysfs_reader.run(self._read)
 
     def size_bytes(self) -> int:
         """Return the size of the running array, which is the amount of data that a full resync copies."""
@@ -101,7 +108,7 @@ class Array:
 
     async def sector_bytes(self) -> int:
         """Return the logical sector size of this node's disk."""
-        return await self._looking.do(lambda: device_sector_bytes(Path(self.disk)))
+        return await self._sysfs_reader.run(lambda: device_sector_bytes(Path(self.disk)))
 
     async def read_member(self, device: str) -> Leg:
         """Read the md superblock and the write-intent bitmap of the leg `device`, such as "nbd0"."""
@@ -118,18 +125,18 @@ class Array:
         """
         if await self._is_started():
             return
-        found = await self._look(Path(self.disk))
+        found = await self._read_metadata(Path(self.disk))
         if isinstance(found, Leg) and found.superblock.array_uuid == self.uuid:
             await self.assemble()
             return
-        if not (isinstance(found, NoLeg) and found.what is Instead.BLANK):
+        if not (isinstance(found, NoLeg) and found.kind is NoLegKind.BLANK):
             reason = (
-                found.why
+                found.problem
                 if isinstance(found, NoLeg)
                 else f"it is a leg of array {found.superblock.array_uuid}"
             )
-            raise self._refusal(f"cannot create the array because {self.disk} is not blank: {reason}")
-        name = Path(self.device).name.encode()[:_NAME_LIMIT].decode(errors="ignore")
+            raise self._error(f"cannot create the array because {self.disk} is not blank: {reason}")
+        name = Path(self.device).name.encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
         options = ("--level=1", "--metadata=1.2", f"--raid-devices={raid_disks}", "--assume-clean")
         offset = () if data_offset_bytes is None else (f"--data-offset={data_offset_bytes // 1024}K",)
         disk_bytes = await self._device_bytes(self.disk)
@@ -148,20 +155,20 @@ class Array:
         """
         if not await self._is_started():
             await self.stop()  # Remove a partially assembled array.
-            await self._require_bearing()
+            await self._require_complete_local_leg()
             mode = ("--readonly",) if read_only else ()
             identity = (f"--uuid={self.uuid}", "--run", *mode)
             await self._mdadm("--assemble", self.device, _NO_CONFIG, *identity, self.disk)
         if not read_only:
-            await self.read_write()
+            await self.make_writable()
 
-    async def read_write(self) -> None:
+    async def make_writable(self) -> None:
         """Switch the running array to read-write mode, and clear the write-mostly flag of the local leg."""
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         if state.is_read_only:
             await self.refuse_discards()
             await self._mdadm("--readwrite", f"/dev/{state.name}")
-        await self._write(f"dev-{_name(self.disk)}/state", "-writemostly")
+        await self._write(f"dev-{_kernel_name(self.disk)}/state", "-writemostly")
 
     async def refuse_discards(self) -> None:
         """Disable discard (TRIM) requests on the array.
@@ -197,11 +204,11 @@ class Array:
         if await self._is_member(device):
             return
         leg = await self.read_member(device)
-        await self._end_full_copy_mode()
+        await self._end_full_resync_mode()
         async with self._frozen():
             await self._mark_dirty(chunks | uncopied_chunks(leg))
-            if leg.superblock.is_in_full_copy:
-                await self._blocking.do(lambda: mark_resumable(Path("/dev") / device, leg))
+            if leg.superblock.is_in_full_resync:
+                await self._blocking.run(lambda: mark_resumable(Path("/dev") / device, leg))
             await self._manage("--re-add", "--write-mostly", f"/dev/{device}")
 
     async def add(self, device: str) -> None:
@@ -214,10 +221,10 @@ class Array:
         if await self._is_member(device):
             return
         await self.renew_bitmap()
-        if isinstance(await self._look(Path("/dev") / device), Leg):
+        if isinstance(await self._read_metadata(Path("/dev") / device), Leg):
             await self._mdadm("--zero-superblock", f"/dev/{device}")
         async with self._frozen():
-            state = await self._looking.do(self._running)
+            state = await self._sysfs_reader.run(self._running)
             if state.degraded == 1:
                 await self._mark_dirty(_chunks_from(0, state))
             await self._manage("--add", f"/dev/{device}")
@@ -225,7 +232,7 @@ class Array:
             # adds the leg with --write-mostly.
             await self._write(f"dev-{device}/state", "writemostly")
 
-    async def share_bitmap(self, device: str) -> None:
+    async def ensure_bitmap_written(self, device: str) -> None:
         """Make md write its bitmap to the leg `device`, and verify that the leg has every dirty bit.
 
         Raise OSError if bits are still missing. The bits record which chunks the absent legs need, so the
@@ -234,18 +241,18 @@ class Array:
         When a resync starts, md schedules every bitmap page for writing, but writes the pages only some
         seconds later or when the next bit is set. A short resync can finish before that.
         """
-        state, local = await self._looking.do(self._running), await self._local()
+        state, local = await self._sysfs_reader.run(self._running), await self._read_local_leg()
         if not state.degraded:
             return
         if local.bitmap is None:
-            raise self._refusal(f"{self.disk}: {local.why}")
+            raise self._error(f"{self.disk}: {local.problem}")
         if local.bitmap.dirty:
             await self._write("bitmap_set_bits", str(local.bitmap.dirty.ranges[0][0]))
-        leg = await self._look(Path("/dev") / device)
-        if leg.why or not isinstance(leg, Leg) or leg.bitmap is None:
-            raise self._refusal(f"{device}: {leg.why}")
+        leg = await self._read_metadata(Path("/dev") / device)
+        if leg.problem or not isinstance(leg, Leg) or leg.bitmap is None:
+            raise self._error(f"{device}: {leg.problem}")
         if missing := local.bitmap.dirty - leg.bitmap.dirty:
-            raise self._refusal(
+            raise self._error(
                 f"the bitmap on {device} does not yet record {len(missing)} chunks that another leg needs"
             )
 
@@ -269,7 +276,7 @@ class Array:
                 if error.errno not in {errno.EBUSY, errno.ENOENT, errno.ENODEV}:
                     raise
                 await asyncio.sleep(_BUSY_PAUSE_S)
-        raise self._refusal(f"cannot remove {device} from the array: the device is still busy")
+        raise self._error(f"cannot remove {device} from the array: the device is still busy")
 
     async def freeze(self) -> None:
         """Suspend any running resync, and prevent md from starting another until `thaw` is called."""
@@ -304,13 +311,15 @@ class Array:
 
     async def max_size_bytes(self) -> int:
         """Return the largest size that the array can grow to, which its smallest leg determines."""
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         disks = [await self._device_bytes(f"/dev/{member.name}") for member in state.members]
-        return min(disks) - (await self._local()).superblock.data_offset_bytes
+        return min(disks) - (await self._read_local_leg()).superblock.data_offset_bytes
 
     async def local_capacity_bytes(self) -> int:
         """Return the largest array size that the local disk can hold, regardless of the other legs."""
-        return await self._device_bytes(self.disk) - (await self._local()).superblock.data_offset_bytes
+        return (
+            await self._device_bytes(self.disk) - (await self._read_local_leg()).superblock.data_offset_bytes
+        )
 
     async def grow(self, chunk_bytes: int | None = None) -> None:
         """Grow the array to the capacity of its smallest leg, and start a resync of the new region.
@@ -319,14 +328,14 @@ class Array:
         smallest larger size whose bitmap fits after the growth. Otherwise the kernel might choose a chunk
         size that mdadm rejects.
         """
-        before, size_bytes = await self._looking.do(self._running), await self.max_size_bytes()
+        before, size_bytes = await self._sysfs_reader.run(self._running), await self.max_size_bytes()
         chunk_bytes = await self._fitting_chunk_bytes(chunk_bytes or before.chunk_bytes, size_bytes)
         if chunk_bytes != before.chunk_bytes:
             await self._replace_bitmap(chunk_bytes, size_bytes)
         await self._write("bitmap/space", str(await self._bitmap_space_bytes() // SECTOR))
         await self._write("bitmap/time_base", str(clear_delay_s(size_bytes, chunk_bytes)))
         await self._mdadm("--grow", f"/dev/{before.name}", "--size=max")
-        after = await self._looking.do(self._running)
+        after = await self._sysfs_reader.run(self._running)
         if after.size_bytes > before.size_bytes:
             # The kernel marks the new chunks dirty only in memory, and omits the chunk that contains the
             # former end of the array.
@@ -334,18 +343,18 @@ class Array:
 
     async def resync_from(self, offset_bytes: int) -> None:
         """Start a resync from `offset_bytes` to the end of the array, even to legs that are in sync."""
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         if not state.chunk_bytes:
-            raise self._refusal("the array currently has no write-intent bitmap; repeat the command")
+            raise self._error("the array currently has no write-intent bitmap; repeat the command")
         async with self._frozen():
             await self._mark_dirty(_chunks_from(offset_bytes, state), resync=True)
 
-    async def make_room(self, legs: int) -> None:
+    async def set_raid_disks(self, legs: int) -> None:
         """Set the number of leg slots in the array (md's `raid_disks`).
 
         md rejects the change while the array has more active legs than that, or while a resync is running.
         """
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         if state.raid_disks != legs:
             await self._write("raid_disks", str(legs))
 
@@ -359,14 +368,14 @@ class Array:
         The new chunk size is `chunk_bytes` (by default the current size), or the smallest larger size whose
         bitmap fits on the legs.
         """
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         fitting = await self._fitting_chunk_bytes(chunk_bytes or state.chunk_bytes, state.size_bytes)
         await self._replace_bitmap(fitting, state.size_bytes)
 
     async def _fitting_chunk_bytes(self, wanted_bytes: int, size_bytes: int) -> int:
         smallest = await self.min_chunk_bytes(size_bytes)
         if smallest > MAX_CHUNK_BYTES:
-            raise self._refusal(
+            raise self._error(
                 f"the disks reserve too little space for the bitmap of a {size_bytes // GIB} GiB mirror; "
                 "create a new mirror of that size and copy the data"
             )
@@ -378,9 +387,9 @@ class Array:
         The legs can differ, because mdadm reserves only the space that the bitmap needed when the leg was
         added.
         """
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         others = [member.name for member in state.members if member.in_sync and not member.faulty]
-        legs = [await self._local(), *[await self.read_member(name) for name in others]]
+        legs = [await self._read_local_leg(), *[await self.read_member(name) for name in others]]
         return min(leg.superblock.bitmap_space_bytes for leg in legs)
 
     async def _replace_bitmap(self, chunk_bytes: int, size_bytes: int) -> None:
@@ -390,14 +399,17 @@ class Array:
         later. One event is not enough, because the counters of two legs may differ by one when the array
         becomes idle.
         """
-        state, events = await self._looking.do(self._running), (await self._local()).superblock.events
-        for _ in range(_RENEWALS):
+        state, events = (
+            await self._sysfs_reader.run(self._running),
+            (await self._read_local_leg()).superblock.events,
+        )
+        for _ in range(_MAX_BITMAP_RENEWALS):
             await self._set_bitmap(0, "--bitmap=none")
             await self._set_bitmap(chunk_bytes, *_bitmap_options(size_bytes, chunk_bytes))
             cleared = (await self._written_bitmap()).header.events_cleared
             if state.chunk_bytes not in {0, chunk_bytes} or cleared >= events + 2:
                 return
-        raise self._refusal("cannot create a write-intent bitmap that is distinguishable from the old one")
+        raise self._error("cannot create a write-intent bitmap that is distinguishable from the old one")
 
     async def _set_bitmap(self, chunk_bytes: int, *options: str) -> None:
         """Run `mdadm --grow` with `options`, unless the bitmap's chunk size is already `chunk_bytes`.
@@ -406,7 +418,7 @@ class Array:
         change.
         """
         for retries_left in reversed(range(_BITMAP_TRIES)):
-            state = await self._looking.do(self._running)
+            state = await self._sysfs_reader.run(self._running)
             if state.chunk_bytes == chunk_bytes:
                 return
             try:
@@ -421,10 +433,10 @@ class Array:
     async def _written_bitmap(self) -> Bitmap:
         """Wait until md has written the new bitmap to the local disk in the background, and return it."""
         for _ in range(_BUSY_TRIES):
-            if (bitmap := (await self._local()).bitmap) is not None:
+            if (bitmap := (await self._read_local_leg()).bitmap) is not None:
                 return bitmap
             await asyncio.sleep(_BUSY_PAUSE_S)
-        raise self._refusal(f"md did not write the new bitmap to {self.disk}")
+        raise self._error(f"md did not write the new bitmap to {self.disk}")
 
     async def _mark_dirty(self, chunks: Chunks, *, resync: bool = False) -> None:
         """Mark `chunks` dirty in the bitmap of the frozen array, and verify the bits on the local disk.
@@ -433,13 +445,13 @@ class Array:
         true, that resync is cancelled, because those legs are already identical.
         """
         resync_start = await self._attribute("resync_start")
-        for ranges in chunks.words(WRITE_LIMIT - 1):
+        for ranges in chunks.format_ranges(WRITE_LIMIT - 1):
             await self._write("bitmap_set_bits", ranges)
         if resync_start == _NO_RESYNC and not resync:
             await self._write("resync_start", _NO_RESYNC)
         await self._require_dirty(chunks)
 
-    async def _end_full_copy_mode(self) -> None:
+    async def _end_full_resync_mode(self) -> None:
         """Make md use the bitmap again after an interrupted full resync.
 
         The raid1 driver ignores the bitmap until some pass reaches the end of the array (`fullsync` in
@@ -458,48 +470,48 @@ class Array:
     async def _settled_state(self) -> ArrayState:
         """Wait up to one second for md to become idle, then return the array's state."""
         for _ in range(_SETTLE_TRIES):
-            if (state := await self._looking.do(self._running)).sync_action == IDLE:
+            if (state := await self._sysfs_reader.run(self._running)).sync_action == IDLE:
                 return state
             await asyncio.sleep(_SETTLE_PAUSE_S)
-        return await self._looking.do(self._running)
+        return await self._sysfs_reader.run(self._running)
 
-    async def _require_bearing(self) -> None:
+    async def _require_complete_local_leg(self) -> None:
         """Raise OSError unless the local leg can run alone: it needs a slot and no unfinished resync."""
-        leg = (await self._local()).superblock
+        leg = (await self._read_local_leg()).superblock
         if leg.slot is None:
-            raise self._refusal(f"{self.disk} has no slot in the array: it is a spare or is marked as faulty")
+            raise self._error(f"{self.disk} has no slot in the array: it is a spare or is marked as faulty")
         if leg.is_recovering:
-            raise self._refusal(f"{self.disk} holds inconsistent data: a resync to it was never finished")
+            raise self._error(f"{self.disk} holds inconsistent data: a resync to it was never finished")
 
     async def _require_dirty(self, chunks: Chunks) -> None:
         """Raise OSError unless all `chunks` are dirty in the bitmap on the local disk.
 
         The kernel silently ignores bitmap input that it cannot parse, so only the disk shows the result.
         """
-        leg = await self._local()
+        leg = await self._read_local_leg()
         if leg.bitmap is None:
-            raise self._refusal(f"{self.disk}: {leg.why}")
+            raise self._error(f"{self.disk}: {leg.problem}")
         if missing := chunks - leg.bitmap.dirty:
-            raise self._refusal(f"md did not mark {len(missing)} of {len(chunks)} chunks dirty in the bitmap")
+            raise self._error(f"md did not mark {len(missing)} of {len(chunks)} chunks dirty in the bitmap")
 
-    async def _local(self) -> Leg:
+    async def _read_local_leg(self) -> Leg:
         return await self._require_leg(self.disk)
 
     async def _require_leg(self, path: str) -> Leg:
-        found = await self._look(Path(path))
+        found = await self._read_metadata(Path(path))
         if isinstance(found, NoLeg):
-            raise self._refusal(f"{path}: {found.why}")
+            raise self._error(f"{path}: {found.problem}")
         if found.superblock.array_uuid != self.uuid:
-            raise self._refusal(f"{path} is a leg of another array, {found.superblock.array_uuid}")
+            raise self._error(f"{path} is a leg of another array, {found.superblock.array_uuid}")
         return found
 
     async def _device_bytes(self, path: str) -> int:
-        return await self._looking.do(lambda: device_size_bytes(Path(path)))
+        return await self._sysfs_reader.run(lambda: device_size_bytes(Path(path)))
 
     async def _attribute(self, attribute: str) -> str:
-        return await self._looking.do(lambda: (self._folder() / attribute).read_text().strip())
+        return await self._sysfs_reader.run(lambda: (self._md_directory() / attribute).read_text().strip())
 
-    async def _look(self, device: Path) -> Leg | NoLeg:
+    async def _read_metadata(self, device: Path) -> Leg | NoLeg:
         return await read_leg(DeviceReader(device, self._blocking))
 
     async def _is_started(self) -> bool:
@@ -527,31 +539,31 @@ class Array:
             await self.thaw()
 
     def _read(self) -> ArrayState | None:
-        block = find(self.uuid, _name(self.disk), self._sys_block)
+        block = find(self.uuid, _kernel_name(self.disk), self._sys_block)
         return None if block is None else read_state(block)
 
     def _running(self) -> ArrayState:
         if (state := self._read()) is None:
-            raise self._refusal("the array is not running")
+            raise self._error("the array is not running")
         return state
 
-    def _folder(self) -> Path:
-        if (block := find(self.uuid, _name(self.disk), self._sys_block)) is None:
-            raise self._refusal("the array is not running")
+    def _md_directory(self) -> Path:
+        if (block := find(self.uuid, _kernel_name(self.disk), self._sys_block)) is None:
+            raise self._error("the array is not running")
         return block / "md"
 
-    async def _write(self, attribute: str, words: str) -> None:
-        await self._blocking.do(lambda: _write(self._folder() / attribute, words))
+    async def _write(self, attribute: str, value: str) -> None:
+        await self._blocking.run(lambda: _write(self._md_directory() / attribute, value))
 
     async def _manage(self, *argv: str) -> None:
-        state = await self._looking.do(self._running)
+        state = await self._sysfs_reader.run(self._running)
         await self._mdadm("--manage", f"/dev/{state.name}", *argv)
 
     async def _mdadm(self, *argv: str) -> None:
-        await self._run("mdadm", *argv, env=_MDADM)
+        await self._run("mdadm", *argv, env=_MDADM_ENV)
 
-    def _refusal(self, why: str) -> OSError:
-        return OSError(errno.EIO, f"{self.device}: {why}")
+    def _error(self, reason: str) -> OSError:
+        return OSError(errno.EIO, f"{self.device}: {reason}")
 
 
 def _bitmap_options(size_bytes: int, chunk_bytes: int) -> tuple[str, ...]:
@@ -564,15 +576,15 @@ def _chunks_from(offset_bytes: int, state: ArrayState) -> Chunks:
     return Chunks(((offset_bytes // state.chunk_bytes, (state.size_bytes - 1) // state.chunk_bytes),))
 
 
-def _name(device: str) -> str:
+def _kernel_name(device: str) -> str:
     """Return the kernel name of a block device, such as "nvme1n1", after resolving symbolic links."""
     return Path(os.path.realpath(device)).name
 
 
-def _write(attribute: Path, words: str) -> None:
-    assert len(words) < WRITE_LIMIT
+def _write(attribute: Path, value: str) -> None:
+    assert len(value) < WRITE_LIMIT
     descriptor = os.open(attribute, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        os.write(descriptor, words.encode())
+        os.write(descriptor, value.encode())
     finally:
         os.close(descriptor)

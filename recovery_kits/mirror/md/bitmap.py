@@ -26,7 +26,7 @@ _MAGIC = 0x6D746962  # "bitm"
 _VERSION = 4  # bits in little-endian order, neither clustered nor lockless
 _HEADER = struct.Struct("<II16sQQQIIII")
 _STALE, _WRITE_ERROR = 1 << 1, 1 << 2
-_SMALLEST_CHUNK = 4096
+_MIN_CHUNK_BYTES = 4096
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +71,7 @@ def parse_header(block: bytes, leg: Superblock) -> BitmapHeader | str:
         return f"the bitmap has version {version}, not {_VERSION}"
     if UUID(bytes=uuid) != leg.array_uuid:
         return f"the bitmap belongs to another array, {UUID(bytes=uuid)}"
-    if chunk < _SMALLEST_CHUNK or chunk & (chunk - 1):
+    if chunk < _MIN_CHUNK_BYTES or chunk & (chunk - 1):
         return f"the bitmap has an invalid chunk size of {chunk} bytes"
     if size * SECTOR != leg.size_bytes:
         return f"the bitmap covers {size * SECTOR} bytes, but the leg's data size is {leg.size_bytes} bytes"

@@ -24,7 +24,7 @@ class Chunks:
     ranges: tuple[Range, ...] = ()
 
     @classmethod
-    def of(cls, ranges: Iterable[Range]) -> Chunks:
+    def from_ranges(cls, ranges: Iterable[Range]) -> Chunks:
         """Build a set from inclusive ranges, which may overlap and be in any order."""
         return cls(tuple(_merged(sorted(ranges))))
 
@@ -32,18 +32,20 @@ class Chunks:
     def from_bits(cls, bits: bytes, count: int) -> Chunks:
         """Build a set from the first `count` bits of a bitmap. Bit 0 is the lowest bit of the first byte."""
         used_bytes = bits[: -(-count // 8)]
-        return cls.of((first, min(last, count - 1)) for first, last in _runs(used_bytes) if first < count)
+        return cls.from_ranges(
+            (first, min(last, count - 1)) for first, last in _runs(used_bytes) if first < count
+        )
 
     def __or__(self, other: Chunks) -> Chunks:
-        return Chunks.of(self.ranges + other.ranges)
+        return Chunks.from_ranges(self.ranges + other.ranges)
 
     def __sub__(self, other: Chunks) -> Chunks:
-        return Chunks(tuple(_without(self.ranges, other.ranges)))
+        return Chunks(tuple(_subtract(self.ranges, other.ranges)))
 
     def __len__(self) -> int:
         return sum(last - first + 1 for first, last in self.ranges)
 
-    def words(self, limit: int) -> Iterator[str]:
+    def format_ranges(self, limit: int) -> Iterator[str]:
         """Yield the ranges in md's syntax, such as "3 7-9", in strings of at most `limit` characters."""
         piece = ""
         for first, last in self.ranges:
@@ -81,7 +83,7 @@ def _merged(ascending: Iterable[Range]) -> Iterator[Range]:
         yield current
 
 
-def _without(ranges: Iterable[Range], holes: tuple[Range, ...]) -> Iterator[Range]:
+def _subtract(ranges: Iterable[Range], holes: tuple[Range, ...]) -> Iterator[Range]:
     """Yield the parts of `ranges` that `holes` do not cover. Both must be sorted; one pass is then enough."""
     first_hole = 0
     for first, last in ranges:

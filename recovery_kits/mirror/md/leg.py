@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, parse_header
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.superblock import (
@@ -32,7 +32,7 @@ It returns fewer bytes at the end of the device, and raises OSError on failure.
 """
 
 _BLOCK = 4096
-_PIECE = 1 << 18
+_MAX_READ_BYTES = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Leg:
 
     superblock: Superblock
     bitmap: Bitmap | None
-    why: str = ""  # the reason why `bitmap` is None
+    problem: str = ""  # the reason why `bitmap` is None
 
 
 async def read_leg(read: Read) -> Leg | NoLeg:
@@ -67,7 +67,7 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
         return header
     end, content = HEADER_BYTES + header.bits_bytes, bytearray()
     while len(content) < end:
-        wanted = min(_PIECE, -(-(end - len(content)) // _BLOCK) * _BLOCK)
+        wanted = min(_MAX_READ_BYTES, -(-(end - len(content)) // _BLOCK) * _BLOCK)
         piece = await read(start + len(content), wanted)
         if len(piece) != wanted:
             return "the bitmap extends past the end of the device"
@@ -85,12 +85,12 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
 class DeviceReader:
     """A `Read` function for a local block device, which uses O_DIRECT in a worker thread."""
 
-    def __init__(self, device: Path, blocking: Blocking) -> None:
+    def __init__(self, device: Path, blocking: BlockingRunner) -> None:
         self._device, self._blocking = device, blocking
 
     async def __call__(self, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`. Raises OSError, or its subclass TimeoutError if the disk hangs."""
-        return await self._blocking.do(lambda: read_direct(self._device, offset, length))
+        return await self._blocking.run(lambda: read_direct(self._device, offset, length))
 
 
 def read_direct(device: Path, offset: int, length: int) -> bytes:

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.md.rejoin import FullCopy, union
-from recovery_kits.mirror.md.superblock import Instead, NoLeg
+from recovery_kits.mirror.md.rejoin import FullResync, chunks_to_resync
+from recovery_kits.mirror.md.superblock import NoLeg, NoLegKind
 
 # The tolerated difference between the event counters of two legs. A leg with writes in flight may lag, and
 # may be ahead when the array becomes idle.
-_STEPS = 2
+_MAX_EVENT_SKEW = 2
 
 
-class Refused(Exception):
+class LegRefusedError(Exception):
     """A disk must not be used as a leg of this mirror until an operator intervenes."""
 
 
-def what_to_copy(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | FullCopy:
+def plan_resync(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | FullResync:
     """Return the chunks that the target's disk `found` needs, or FullResync if the bitmaps are insufficient.
 
     `running` is the source's leg. `description` is the NBD export description from the target's disk server.
@@ -29,28 +29,32 @@ def what_to_copy(running: Leg, found: Leg | NoLeg, description: str) -> Chunks |
     Raise LegRefusedError if the disk is neither blank nor a leg of this array.
     """
     if isinstance(found, NoLeg):
-        if found.what is not Instead.BLANK:
-            raise Refused(f"the target's disk is not blank: {found.why}; to erase it, run `kage mirror wipe`")
-        return union(running, found)
+        if found.kind is not NoLegKind.BLANK:
+            raise LegRefusedError(
+                f"the target's disk is not blank: {found.problem}; to erase it, run `kage mirror wipe`"
+            )
+        return chunks_to_resync(running, found)
     if found.superblock.array_uuid != running.superblock.array_uuid:
-        raise Refused(f"the target's disk belongs to another array, {found.superblock.array_uuid}")
+        raise LegRefusedError(f"the target's disk belongs to another array, {found.superblock.array_uuid}")
     undrained = description.partition(" ")[2].strip()
     if undrained == str(found.superblock.device_uuid):
-        return FullCopy(
+        return FullResync(
             "the target was the source earlier and stopped before it had replicated every write; "
             "the unsent writes are lost"
         )
-    return union(running, found)
+    return chunks_to_resync(running, found)
 
 
-def require_room(running: Leg, size_bytes: int) -> None:
+def require_capacity(running: Leg, size_bytes: int) -> None:
     """Raise LegRefusedError if a target's disk of `size_bytes` is smaller than the mirror's data.
 
     This check ignores the space for metadata, so md may still reject a disk that passes.
     """
     if size_bytes < running.superblock.size_bytes:
         needed = running.superblock.size_bytes
-        raise Refused(f"the target's disk is too small: it has {size_bytes} bytes, the mirror has {needed}")
+        raise LegRefusedError(
+            f"the target's disk is too small: it has {size_bytes} bytes, the mirror has {needed}"
+        )
 
 
 def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int | None) -> None:
@@ -61,27 +65,27 @@ def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int | N
     the size.
     """
     if isinstance(found, NoLeg) and peer_bytes not in {None, own_bytes}:
-        raise Refused(
+        raise LegRefusedError(
             f"the target's disk has {peer_bytes}-byte logical sectors and the source's disk has "
             f"{own_bytes}-byte sectors, so the filesystem might not mount after a switchover; replace the "
             f"target's disk with one that has {own_bytes}-byte sectors (blockdev --getss shows the size)"
         )
 
 
-def same_leg(running: Leg, found: Leg | NoLeg, slot: int | None) -> str:
+def leg_mismatch(running: Leg, found: Leg | NoLeg, slot: int | None) -> str:
     """Check that a reconnected target still has the leg in `slot`, unchanged since the connection was lost.
 
     Return "" if it does, and otherwise the reason. A leg that was used without the source, or rolled back to
     an earlier state, lacks writes that were already acknowledged.
     """
     if isinstance(found, NoLeg):
-        return f"the target's disk no longer holds a leg: {found.why}"
+        return f"the target's disk no longer holds a leg: {found.problem}"
     ours, theirs = running.superblock, found.superblock
     if theirs.array_uuid != ours.array_uuid or theirs.slot is None or theirs.slot != slot:
         return "the target now serves a different leg"
-    if theirs.holder_of(ours.slot) is None:
+    if theirs.device_in_slot(ours.slot) is None:
         return "the target's leg was used without the source's leg while it was disconnected"
-    if abs(theirs.events - ours.events) > _STEPS:
+    if abs(theirs.events - ours.events) > _MAX_EVENT_SKEW:
         return (
             f"the target's replica has diverged: its md event counter is {theirs.events}, "
             f"the source's is {ours.events}"

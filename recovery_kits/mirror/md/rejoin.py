@@ -47,40 +47,40 @@ from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.resume import uncopied_chunks
 from recovery_kits.mirror.md.superblock import Feature, NoLeg, Superblock
 
-_UNDERSTOOD = Feature.BITMAP | Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP
+_SUPPORTED_FEATURES = Feature.BITMAP | Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP
 _IDLE_STEP = 1  # the change of the event counter between the active and the idle state
-_PAIR = 2  # With two legs, a leg that is written while the other is absent must have been the source.
+_TWO_LEGS = 2  # With two legs, a leg that is written while the other is absent must have been the source.
 
 
 @dataclass(frozen=True)
-class FullCopy:
+class FullResync:
     """The decision that a leg needs a full resync instead of a bitmap-based one, with the reason."""
 
     reason: str
 
 
-def union(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
+def chunks_to_resync(running: Leg, returning: Leg | NoLeg) -> Chunks | FullResync:
     """Return the chunks to copy to the `returning` leg, or FullResync if the bitmaps cannot be trusted.
 
     `running` is the source's leg in the running array. The chunks are the union of both legs' dirty chunks,
     plus the remainder of an interrupted full resync.
     """
     if isinstance(returning, NoLeg):
-        return FullCopy(returning.why)
-    if reason := _not_of_this_array(running.superblock, returning.superblock):
-        return FullCopy(reason)
-    if reason := _no_place(running.superblock, returning.superblock):
-        return FullCopy(reason)
+        return FullResync(returning.problem)
+    if reason := _array_mismatch(running.superblock, returning.superblock):
+        return FullResync(reason)
+    if reason := _re_add_blocker(running.superblock, returning.superblock):
+        return FullResync(reason)
     if running.bitmap is None:
-        return FullCopy(f"the source has no usable bitmap: {running.why}")
+        return FullResync(f"the source has no usable bitmap: {running.problem}")
     if returning.bitmap is None:
-        return FullCopy(f"the returning leg has no usable bitmap: {returning.why}")
-    if reason := _lost_notes(running, running.bitmap, returning.superblock, returning.bitmap):
-        return FullCopy(reason)
+        return FullResync(f"the returning leg has no usable bitmap: {returning.problem}")
+    if reason := _bitmap_gap(running, running.bitmap, returning.superblock, returning.bitmap):
+        return FullResync(reason)
     return running.bitmap.dirty | returning.bitmap.dirty | uncopied_chunks(returning)
 
 
-def _not_of_this_array(running: Superblock, returning: Superblock) -> str:
+def _array_mismatch(running: Superblock, returning: Superblock) -> str:
     """Return the reason why `returning` is not another leg of the running array, or "" if it is one."""
     if returning.array_uuid != running.array_uuid:
         return f"the returning leg belongs to array {returning.array_uuid}, not {running.array_uuid}"
@@ -98,7 +98,7 @@ def _not_of_this_array(running: Superblock, returning: Superblock) -> str:
     return ""
 
 
-def _no_place(running: Superblock, returning: Superblock) -> str:
+def _re_add_blocker(running: Superblock, returning: Superblock) -> str:
     """Return the reason why the returning leg cannot be re-added to its former slot, or "" if it can.
 
     md re-adds a leg only to the slot that the leg had before.
@@ -111,14 +111,14 @@ def _no_place(running: Superblock, returning: Superblock) -> str:
         )
     if returning.slot == running.slot:
         return f"the returning leg and the source's leg both claim slot {running.slot}"
-    if unsupported := returning.features & ~_UNDERSTOOD:
+    if unsupported := returning.features & ~_SUPPORTED_FEATURES:
         return f"the returning leg has unsupported md feature flags: {unsupported.name or unsupported:}"
-    if returning.is_in_full_copy and Feature.BAD_BLOCKS in running.features:
+    if returning.is_in_full_resync and Feature.BAD_BLOCKS in running.features:
         return "the previous full resync was interrupted, and may have skipped bad blocks of the source's leg"
     return ""
 
 
-def _lost_notes(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> str:
+def _bitmap_gap(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> str:
     """Return the reason why the two bitmaps may not cover every differing chunk, or "" if they do.
 
     The module docstring explains the rules.
@@ -128,10 +128,10 @@ def _lost_notes(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> 
             f"the returning leg's bitmap has chunks of {theirs.header.chunk_bytes} bytes, "
             f"not {ours.header.chunk_bytes}"
         )
-    holder = leg.holder_of(running.superblock.slot)
+    holder = leg.device_in_slot(running.superblock.slot)
     if holder not in (None, running.superblock.number):
         return "a third disk has taken the source's slot in the returning leg's superblock"
-    if running.superblock.holder_of(leg.slot) not in (None, leg.number):
+    if running.superblock.device_in_slot(leg.slot) not in (None, leg.number):
         return "a third disk has taken the returning leg's slot"
     cleared, their_cleared = ours.header.events_cleared, theirs.header.events_cleared
     if cleared > leg.events:
@@ -144,7 +144,7 @@ def _lost_notes(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> 
             f"the returning leg's bitmap was cleared at md event {their_cleared} without the source, whose "
             f"bitmap was last cleared at event {cleared}"
         )
-    if holder is None and leg.write_mostly and leg.raid_disks > _PAIR:
+    if holder is None and leg.write_mostly and leg.raid_disks > _TWO_LEGS:
         return "the returning leg was resynced from another source, and its bitmap may not record all of that"
     if holder is None and cleared > their_cleared + _IDLE_STEP:
         return (

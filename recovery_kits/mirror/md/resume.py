@@ -36,7 +36,7 @@ def uncopied_chunks(leg: Leg) -> Chunks:
     The set is empty if the leg has no such resync or no valid bitmap. md writes the checkpoint to the leg
     only after the leg has acknowledged all data before the checkpoint.
     """
-    if leg.bitmap is None or not leg.superblock.is_in_full_copy:
+    if leg.bitmap is None or not leg.superblock.is_in_full_resync:
         return Chunks()
     header = leg.bitmap.header
     first = min((leg.superblock.recovered_bytes or 0) // header.chunk_bytes, header.chunks - 1)

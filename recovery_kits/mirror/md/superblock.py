@@ -31,7 +31,7 @@ _HEADER = struct.Struct(
 _FEATURES_AT, _CHECKSUM_AT, _ROLE_COUNT_AT = 8, 216, 220
 _BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
-_MOST_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
+_MAX_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
 LAST_SLOT: Final = 0xFEFF  # Higher role values mean "spare", "faulty" or "journal".
 _FAULTY = 0xFFFE
 _UPDATE_SECONDS = (1 << 40) - 1  # mask for the seconds of a timestamp; the higher bits are microseconds
@@ -56,7 +56,7 @@ class Feature(IntFlag):
     RAID0_LAYOUT = 4096
 
 
-class Instead(Enum):
+class NoLegKind(Enum):
     """The kind of content on a device that has no valid md RAID 1 superblock."""
 
     BLANK = "blank"  # zeros at the superblock's offset
@@ -68,8 +68,8 @@ class Instead(Enum):
 class NoLeg:
     """The result of reading a device that has no valid md RAID 1 superblock: its kind of content and why."""
 
-    what: Instead
-    why: str
+    kind: NoLegKind
+    problem: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +97,7 @@ class Superblock:
     # the space between the superblock and the bad block log, which limits the size of a new bitmap
     bitmap_space_bytes: int
 
-    def holder_of(self, slot: int | None) -> int | None:
+    def device_in_slot(self, slot: int | None) -> int | None:
         """Return the number of the device that had `slot` when this superblock was written, or None."""
         return self.roles.index(slot) if slot in self.roles else None
 
@@ -107,7 +107,7 @@ class Superblock:
         return self.recovered_bytes is not None
 
     @property
-    def is_in_full_copy(self) -> bool:
+    def is_in_full_resync(self) -> bool:
         """Return whether this leg has an unfinished full resync, as opposed to a bitmap-based one."""
         return self.is_recovering and Feature.RECOVERY_BITMAP not in self.features
 
@@ -115,14 +115,14 @@ class Superblock:
 def parse_superblock(block: bytes) -> Superblock | NoLeg:
     """Parse the raw md superblock that was read at `SUPERBLOCK_AT`. Return NoLeg if it is invalid."""
     if len(block) != SUPERBLOCK_BYTES:
-        return NoLeg(Instead.DAMAGED, f"the superblock has {len(block)} bytes, not {SUPERBLOCK_BYTES}")
+        return NoLeg(NoLegKind.DAMAGED, f"the superblock has {len(block)} bytes, not {SUPERBLOCK_BYTES}")
     if not any(block):
-        return NoLeg(Instead.BLANK, "there is no md superblock")
+        return NoLeg(NoLegKind.BLANK, "there is no md superblock")
     magic, version = struct.unpack_from("<II", block)
     if magic != _MAGIC:
-        return NoLeg(Instead.FOREIGN, f"there is no md superblock (magic number {block[:4].hex()})")
+        return NoLeg(NoLegKind.FOREIGN, f"there is no md superblock (magic number {block[:4].hex()})")
     if version != 1:
-        return NoLeg(Instead.FOREIGN, f"the md superblock has version {version}, not 1")
+        return NoLeg(NoLegKind.FOREIGN, f"the md superblock has version {version}, not 1")
     return _parse(block)
 
 
@@ -134,19 +134,23 @@ def _parse(block: bytes) -> Superblock | NoLeg:
         log_offset, updated_at, events, _, checksum, count,
     ) = _HEADER.unpack_from(block)
     # fmt: on
-    if count > _MOST_ROLES:
-        return NoLeg(Instead.DAMAGED, f"the md superblock has an invalid role table size of {count} entries")
+    if count > _MAX_ROLES:
+        return NoLeg(
+            NoLegKind.DAMAGED, f"the md superblock has an invalid role table size of {count} entries"
+        )
     if checksum != superblock_checksum(block, count):
-        return NoLeg(Instead.DAMAGED, "the md superblock has a wrong checksum")
+        return NoLeg(NoLegKind.DAMAGED, "the md superblock has a wrong checksum")
     if level != 1:
-        return NoLeg(Instead.FOREIGN, f"the disk belongs to an md array of RAID level {level}, not a mirror")
+        return NoLeg(
+            NoLegKind.FOREIGN, f"the disk belongs to an md array of RAID level {level}, not a mirror"
+        )
     if super_offset * SECTOR != SUPERBLOCK_AT:
         return NoLeg(
-            Instead.FOREIGN, f"the md superblock is not version 1.2: its offset is sector {super_offset}"
+            NoLegKind.FOREIGN, f"the md superblock is not version 1.2: its offset is sector {super_offset}"
         )
     if size > data_size or not size:
         return NoLeg(
-            Instead.DAMAGED, f"the md superblock has an invalid array size: {size} of {data_size} sectors"
+            NoLegKind.DAMAGED, f"the md superblock has an invalid array size: {size} of {data_size} sectors"
         )
     roles = struct.unpack_from(f"<{count}H", block, _ROLES_AT)
     role = roles[number] if number < count else None

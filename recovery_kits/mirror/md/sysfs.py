@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
 
-from recovery_kits.linux.exhaustion import entries, is_shortage
+from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching
 from recovery_kits.mirror.md.superblock import SECTOR
 
 SYS_BLOCK = Path("/sys/block")
@@ -22,8 +22,8 @@ _SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/bloc
 WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
-_LONGEST_BYTES = 65_536  # An attribute is at most one memory page long.
-_NOT_READ = UUID(int=0)
+_MAX_ATTRIBUTE_BYTES = 65_536  # An attribute is at most one memory page long.
+_UNSET_UUID = UUID(int=0)
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class ArrayState:
         return self.state in {"readonly", "read-auto"}
 
     @property
-    def part(self) -> float:
+    def sync_fraction(self) -> float:
         """Return the progress of the running resync or check, from 0 to 1. Return 0 if none is running."""
         return (self.sync_done_bytes or 0) / self.sync_total_bytes if self.sync_total_bytes else 0.0
 
@@ -107,24 +107,24 @@ def read_state(block: Path) -> ArrayState:
 
 def _state(block: Path) -> ArrayState:
     md = block / "md"
-    done, total = _progress(_word(md / "sync_completed", "none"))
-    speed = _word(md / "sync_speed", "none")
+    done, total = _progress(_read_attribute(md / "sync_completed", "none"))
+    speed = _read_attribute(md / "sync_speed", "none")
     return ArrayState(
         name=block.name,
-        uuid=UUID(_word(md / "uuid")),
-        state=_word(md / "array_state"),
+        uuid=UUID(_read_attribute(md / "uuid")),
+        state=_read_attribute(md / "array_state"),
         # The attribute is empty until the array is started.
-        raid_disks=int(_word(md / "raid_disks").partition(" ")[0] or 0),
-        degraded=int(_word(md / "degraded", "0")),
-        sync_action=_word(md / "sync_action", IDLE),
+        raid_disks=int(_read_attribute(md / "raid_disks").partition(" ")[0] or 0),
+        degraded=int(_read_attribute(md / "degraded", "0")),
+        sync_action=_read_attribute(md / "sync_action", IDLE),
         sync_done_bytes=done,
         sync_total_bytes=total,
         sync_bytes_per_s=None if speed == "none" else int(speed) * 1024,
-        mismatch_bytes=int(_word(md / "mismatch_cnt", "0")) * SECTOR,
-        last_sync_action=_word(md / "last_sync_action", "none"),
-        size_bytes=int(_word(block / "size")) * SECTOR,
+        mismatch_bytes=int(_read_attribute(md / "mismatch_cnt", "0")) * SECTOR,
+        last_sync_action=_read_attribute(md / "last_sync_action", "none"),
+        size_bytes=int(_read_attribute(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
-        members=tuple(_member(directory) for directory in entries(md, "dev-*")),
+        members=tuple(_member(directory) for directory in list_matching(md, "dev-*")),
         chunk_bytes=_chunk_bytes(md),
     )
 
@@ -135,27 +135,27 @@ def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
     md reads the UUID only when it starts an array. A partially assembled array is therefore recognised by its
     member `leg`, a kernel device name such as "vda".
     """
-    for block in entries(sys_block, "md*"):
+    for block in list_matching(sys_block, "md*"):
         try:
-            found_uuid = UUID(_word(block / "md/uuid"))
-            if found_uuid == uuid or (found_uuid == _NOT_READ and (block / f"md/dev-{leg}").exists()):
+            found_uuid = UUID(_read_attribute(block / "md/uuid"))
+            if found_uuid == uuid or (found_uuid == _UNSET_UUID and (block / f"md/dev-{leg}").exists()):
                 return block
         except (OSError, ValueError) as error:  # The device has disappeared, or has no array.
-            if is_shortage(error):
+            if is_resource_exhaustion(error):
                 raise
     return None
 
 
 def device_size_bytes(device: Path) -> int:
     """Return the size of a block device, given its path or a symbolic link to it. Raises OSError."""
-    return int(_word(_block_directory(device) / "size")) * SECTOR
+    return int(_read_attribute(_block_directory(device) / "size")) * SECTOR
 
 
 def device_sector_bytes(device: Path) -> int:
     """Return the logical sector size of a block device, given its path or a link to it. Raises OSError."""
     block = _block_directory(device)
     disk = block.parent if (block / "partition").exists() else block
-    return int(_word(disk / "queue/logical_block_size"))
+    return int(_read_attribute(disk / "queue/logical_block_size"))
 
 
 def _block_directory(device: Path) -> Path:
@@ -168,42 +168,42 @@ def _block_directory(device: Path) -> Path:
 
 
 def _chunk_bytes(md: Path) -> int:
-    has_bitmap = _word(md / "bitmap/location", "none") != "none"
-    return int(_word(md / "bitmap/chunksize", "0")) if has_bitmap else 0
+    has_bitmap = _read_attribute(md / "bitmap/location", "none") != "none"
+    return int(_read_attribute(md / "bitmap/chunksize", "0")) if has_bitmap else 0
 
 
 def _member(folder: Path) -> MemberState:
-    flags = _word(folder / "state").split(",")
-    slot = _word(folder / "slot")
+    flags = _read_attribute(folder / "state").split(",")
+    slot = _read_attribute(folder / "slot")
     return MemberState(
         name=folder.name.removeprefix("dev-"),
         slot=None if slot == "none" else int(slot),
         in_sync="in_sync" in flags,
         faulty="faulty" in flags,
         write_mostly="write_mostly" in flags,
-        errors=int(_word(folder / "errors")),
-        bad_blocks=bool(_word(folder / "bad_blocks")),
+        errors=int(_read_attribute(folder / "errors")),
+        bad_blocks=bool(_read_attribute(folder / "bad_blocks")),
         in_flight=_in_flight(folder / "block"),
     )
 
 
-def _progress(words: str) -> tuple[int | None, int | None]:
+def _progress(text: str) -> tuple[int | None, int | None]:
     """Parse md's `sync_completed`, such as "1024 / 81920" in sectors, into completed and total bytes.
 
     Return (None, None) for the values "none" and "delayed".
     """
-    parts = words.split(" / ")
+    parts = text.split(" / ")
     if len(parts) != 2:
         return None, None
     return int(parts[0]) * SECTOR, int(parts[1]) * SECTOR
 
 
 def _in_flight(block: Path) -> InFlight:
-    reads, writes = (int(count) for count in _word(block / "inflight").split())
+    reads, writes = (int(count) for count in _read_attribute(block / "inflight").split())
     return InFlight(reads, writes)
 
 
-def _word(path: Path, absent: str | None = None) -> str:
+def _read_attribute(path: Path, default: str | None = None) -> str:
     """Read a sysfs attribute. If it does not exist, return `default`, or raise if `default` is None.
 
     Some attributes are missing until the array is started. The value is fetched with a single read, because
@@ -211,8 +211,8 @@ def _word(path: Path, absent: str | None = None) -> str:
     """
     try:
         with path.open("rb", buffering=0) as file:
-            return file.read(_LONGEST_BYTES).decode().strip()
+            return file.read(_MAX_ATTRIBUTE_BYTES).decode().strip()
     except FileNotFoundError:
-        if absent is None:
+        if default is None:
             raise
-        return absent
+        return default

@@ -25,7 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from recovery_kits.linux.exhaustion import entries
+from recovery_kits.linux.exhaustion import list_matching
 from recovery_kits.mirror.nbd import genetlink
 from recovery_kits.mirror.nbd.genetlink import Message, attribute, attributes, nested, u32, u64
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
@@ -54,7 +54,7 @@ async def connect(
     dead_connection_timeout_s: int,
     index: int | None = None,
     block_bytes: int = 512,
-    limit_s: float = 10.0,
+    timeout_s: float = 10.0,
 ) -> int:
     """Create an NBD device from a socket that `Session.detach` returned, and return the device's index.
 
@@ -68,41 +68,43 @@ async def connect(
     payload = b"" if index is None else u32(_INDEX, index)
     payload += u64(_SIZE_BYTES, size_bytes) + u64(_BLOCK_SIZE_BYTES, block_bytes)
     payload += u64(_TIMEOUT_S, request_timeout_s) + u64(_DEAD_TIMEOUT_S, dead_connection_timeout_s)
-    payload += u64(_SERVER_FLAGS, flags & _USED_FLAGS) + _identified(identifier)
+    payload += u64(_SERVER_FLAGS, flags & _USED_FLAGS) + _identifier_attribute(identifier)
     subject = f"nbd {identifier}: connect"
-    replies, _ = await _within(limit_s, subject, lambda: _with_socket(_CONNECT, payload, sock))
+    replies, _ = await _run_in_thread(timeout_s, subject, lambda: _send_with_socket(_CONNECT, payload, sock))
     return genetlink.as_u32(replies[0].attributes[_INDEX])
 
 
-async def reconfigure(index: int, sock: socket.socket, *, identifier: str, limit_s: float = 10.0) -> None:
+async def reconfigure(index: int, sock: socket.socket, *, identifier: str, timeout_s: float = 10.0) -> None:
     """Replace the dead socket of an NBD device, so that its waiting requests continue.
 
     The caller closes `sock`. Raises NbdError, with EALREADY if the kernel has not yet noticed that the old
     connection is dead.
     """
     subject = f"nbd{index}: reconfigure"
-    payload = u32(_INDEX, index) + _identified(identifier)
-    _, accepted = await _within(limit_s, subject, lambda: _with_socket(_RECONFIGURE, payload, sock))
+    payload = u32(_INDEX, index) + _identifier_attribute(identifier)
+    _, accepted = await _run_in_thread(
+        timeout_s, subject, lambda: _send_with_socket(_RECONFIGURE, payload, sock)
+    )
     if not accepted:
         raise NbdError(subject, "the kernel does not consider the old connection dead yet", errno.EALREADY)
 
 
-async def disconnect(index: int, *, limit_s: float = 30.0) -> None:
+async def disconnect(index: int, *, timeout_s: float = 30.0) -> None:
     """Disconnect an NBD device, which fails its waiting requests.
 
     The call also succeeds if the device is not connected. Raises NbdError.
     """
     subject = f"nbd{index}: disconnect"
-    await _within(limit_s, subject, lambda: _ask(_DISCONNECT, u32(_INDEX, index)))
+    await _run_in_thread(timeout_s, subject, lambda: _send_command(_DISCONNECT, u32(_INDEX, index)))
 
 
-async def connected(index: int, *, limit_s: float = 10.0) -> bool | None:
+async def is_connected(index: int, *, timeout_s: float = 10.0) -> bool | None:
     """Return whether an NBD device is configured or held open, or None if the device does not exist.
 
     A configured device counts as connected even if its socket is dead.
     """
     subject = f"nbd{index}: status"
-    (reply,) = await _within(limit_s, subject, lambda: _ask(_STATUS, u32(_INDEX, index)))
+    (reply,) = await _run_in_thread(timeout_s, subject, lambda: _send_command(_STATUS, u32(_INDEX, index)))
     for _, device in attributes(reply.attributes.get(_DEVICES, b"")):
         return dict(attributes(device))[_DEVICE_CONNECTED] != b"\0"
     return None
@@ -115,7 +117,7 @@ def find(identifier: str) -> int | None:
     """
     indexes = [
         int(device.name.removeprefix("nbd"))
-        for device in entries(_BLOCK_DEVICES, "nbd*")
+        for device in list_matching(_BLOCK_DEVICES, "nbd*")
         if _first_line(device / "backend") == identifier
     ]
     if len(indexes) > 1:
@@ -125,28 +127,30 @@ def find(identifier: str) -> int | None:
 
 def identifiers() -> list[str]:
     """Return the identifiers of all NBD devices that have one."""
-    return [name for device in entries(_BLOCK_DEVICES, "nbd*") if (name := _first_line(device / "backend"))]
+    return [
+        name for device in list_matching(_BLOCK_DEVICES, "nbd*") if (name := _first_line(device / "backend"))
+    ]
 
 
-class DeadLinks:
+class DeadLinkListener:
     """A subscription to the kernel's events about NBD devices whose connection has died.
 
     Create it with `listen` and use it as a context manager. Only one task may call `next`.
     """
 
     def __init__(self, sock: socket.socket) -> None:
-        self._sock, self._heard = sock, list[int]()
+        self._sock, self._dead_indexes = sock, list[int]()
 
     @classmethod
-    async def listen(cls, *, limit_s: float = 10.0) -> DeadLinks:
+    async def listen(cls, *, timeout_s: float = 10.0) -> DeadLinkListener:
         """Subscribe to the kernel's events about dead NBD connections. Raises NbdError."""
 
         def subscribe() -> socket.socket:
-            return genetlink.listener(genetlink.family(_FAMILY), _EVENTS)
+            return genetlink.subscribe(genetlink.get_family(_FAMILY), _EVENTS)
 
-        return cls(await _within(limit_s, "nbd: listen for dead links", subscribe))
+        return cls(await _run_in_thread(timeout_s, "nbd: listen for dead links", subscribe))
 
-    def __enter__(self) -> DeadLinks:
+    def __enter__(self) -> DeadLinkListener:
         return self
 
     def __exit__(
@@ -160,33 +164,35 @@ class DeadLinks:
         Raises NbdError with ENOBUFS if the kernel had to drop events. Any connection may be dead in that
         case.
         """
-        while not self._heard:
+        while not self._dead_indexes:
             try:
                 data = await asyncio.get_running_loop().sock_recv(self._sock, _EVENT_BYTES)
             except OSError as error:
-                raise _error("nbd: listen for dead links", error) from error
-            for event in genetlink.events(data):
+                raise _to_nbd_error("nbd: listen for dead links", error) from error
+            for event in genetlink.parse_events(data):
                 if event.command == _LINK_DEAD:
-                    self._heard.append(genetlink.as_u32(event.attributes[_INDEX]))
-        return self._heard.pop(0)
+                    self._dead_indexes.append(genetlink.as_u32(event.attributes[_INDEX]))
+        return self._dead_indexes.pop(0)
 
 
-async def _within(limit_s: float, what: str, request: Callable[[], T]) -> T:
+async def _run_in_thread(timeout_s: float, subject: str, request: Callable[[], T]) -> T:
     """Run a blocking netlink request in a worker thread. Raises NbdError on failure or after `timeout_s`."""
     try:
-        async with asyncio.timeout(limit_s):
+        async with asyncio.timeout(timeout_s):
             return await asyncio.to_thread(request)
     except TimeoutError:
-        raise NbdError(what, f"the kernel did not respond within {limit_s:g} s", errno.ETIMEDOUT) from None
+        raise NbdError(
+            subject, f"the kernel did not respond within {timeout_s:g} s", errno.ETIMEDOUT
+        ) from None
     except OSError as error:
-        raise _error(what, error) from error
+        raise _to_nbd_error(subject, error) from error
 
 
-def _ask(command: int, payload: bytes) -> list[Message]:
-    return genetlink.ask(genetlink.family(_FAMILY), command, payload)
+def _send_command(command: int, payload: bytes) -> list[Message]:
+    return genetlink.send_command(genetlink.get_family(_FAMILY), command, payload)
 
 
-def _with_socket(command: int, payload: bytes, sock: socket.socket) -> tuple[list[Message], bool]:
+def _send_with_socket(command: int, payload: bytes, sock: socket.socket) -> tuple[list[Message], bool]:
     """Send a command that passes `sock` to the kernel.
 
     Return the replies and whether the kernel took the socket. The kernel sets a send timeout (SO_SNDTIMEO) on
@@ -196,12 +202,12 @@ def _with_socket(command: int, payload: bytes, sock: socket.socket) -> tuple[lis
     """
     with sock.dup() as duplicate:
         sockets = nested(_SOCKETS, nested(_SOCKET, u32(_SOCKET_FD, duplicate.fileno())))
-        replies = _ask(command, payload + sockets)
+        replies = _send_command(command, payload + sockets)
         accepted = any(duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL_BYTES))
     return replies, accepted
 
 
-def _identified(identifier: str) -> bytes:
+def _identifier_attribute(identifier: str) -> bytes:
     return attribute(_IDENTIFIER, identifier.encode() + b"\0")
 
 
@@ -212,8 +218,8 @@ def _first_line(file: Path) -> str | None:
         return None
 
 
-def _error(what: str, error: OSError) -> NbdError:
+def _to_nbd_error(subject: str, error: OSError) -> NbdError:
     number = error.errno or 0
     if number == errno.ENOENT:
-        return NbdError(what, "the nbd kernel module is not loaded. Run `modprobe nbd nbds_max=0`", number)
-    return NbdError(what, error.strerror or os.strerror(number), number)
+        return NbdError(subject, "the nbd kernel module is not loaded. Run `modprobe nbd nbds_max=0`", number)
+    return NbdError(subject, error.strerror or os.strerror(number), number)

@@ -30,14 +30,14 @@ __all__ = [
     "Family",
     "Message",
     "as_u32",
-    "ask",
     "attribute",
     "attributes",
-    "events",
-    "family",
-    "listener",
-    "message",
+    "get_family",
     "nested",
+    "parse_events",
+    "parse_message",
+    "send_command",
+    "subscribe",
     "text",
     "u32",
     "u64",
@@ -68,42 +68,42 @@ class Message:
     attributes: dict[int, bytes]
 
 
-def family(name: str) -> Family:
+def get_family(name: str) -> Family:
     """Look up a generic netlink family by name.
 
     Raises FileNotFoundError if the kernel does not have the family, because its module is not loaded.
     """
     payload = attribute(_FAMILY_NAME, name.encode() + b"\0")
-    (reply,) = ask(Family(_CONTROL_FAMILY, {}), _GET_FAMILY, payload)
+    (reply,) = send_command(Family(_CONTROL_FAMILY, {}), _GET_FAMILY, payload)
     groups = [dict(attributes(group)) for _, group in attributes(reply.attributes.get(_FAMILY_GROUPS, b""))]
     (number,) = _U16.unpack(reply.attributes[_FAMILY_ID])
     return Family(number, {text(group[_GROUP_NAME]): as_u32(group[_GROUP_ID]) for group in groups})
 
 
-def ask(of: Family, command: int, payload: bytes) -> list[Message]:
+def send_command(family: Family, command: int, payload: bytes) -> list[Message]:
     """Send a generic netlink command and return the replies. Raises OSError with the kernel's errno."""
-    replies = request(_GENERIC, of.number, ACKNOWLEDGE, _HEADER.pack(command, 1, 0) + payload)
-    return [message(reply.content) for reply in replies]
+    replies = request(_GENERIC, family.number, ACKNOWLEDGE, _HEADER.pack(command, 1, 0) + payload)
+    return [parse_message(reply.content) for reply in replies]
 
 
-def listener(of: Family, group: str) -> socket.socket:
+def subscribe(family: Family, group: str) -> socket.socket:
     """Return a non-blocking socket that is subscribed to a multicast group.
 
     Use `parse_events` to decode its data.
     """
-    if group not in of.groups:
+    if group not in family.groups:
         raise OSError(errno.ENOENT, f"the kernel has no netlink multicast group {group}")
-    sock = open_socket(_GENERIC, [of.groups[group]])
+    sock = open_socket(_GENERIC, [family.groups[group]])
     sock.setblocking(False)
     return sock
 
 
-def events(data: bytes) -> list[Message]:
+def parse_events(data: bytes) -> list[Message]:
     """Parse the events that one `recv` on a subscribed netlink socket returned."""
-    return [message(event.content) for event in messages(data)]
+    return [parse_message(event.content) for event in messages(data)]
 
 
-def message(content: bytes) -> Message:
+def parse_message(content: bytes) -> Message:
     """Parse a generic netlink message. If an attribute type occurs several times, the last value wins."""
     command, _, _ = _HEADER.unpack_from(content)
     return Message(command, dict(attributes(content[_HEADER.size :])))

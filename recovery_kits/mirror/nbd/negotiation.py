@@ -19,12 +19,12 @@ from types import TracebackType
 
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
-from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
+from recovery_kits.mirror.nbd.wire import Wire, create_client_wire, enable_fast_failure
 
-_OPTION_ANSWERS = 32  # The most replies to one option. Servers send about three.
-_ANSWER_BYTES = 4_096  # The largest option reply. The longest ones carry a text.
-_READ_BYTES = 1 << 20  # The largest read request. Servers accept at least 32 MiB.
-_SHOWN = 200  # Longer error texts from a server are truncated to this many characters.
+_MAX_OPTION_REPLIES = 32  # The most replies to one option. Servers send about three.
+_MAX_REPLY_BYTES = 4_096  # The largest option reply. The longest ones carry a text.
+_MAX_READ_BYTES = 1 << 20  # The largest read request. Servers accept at least 32 MiB.
+_MAX_ERROR_TEXT_LENGTH = 200  # Longer error texts from a server are truncated to this many characters.
 
 
 @dataclass(frozen=True)
@@ -38,18 +38,18 @@ class ExportInfo:
 
 
 async def negotiate(
-    address: str, port: int, export: str, *, limit_s: float, local: str | None = None
+    address: str, port: int, export: str, *, timeout_s: float, local: str | None = None
 ) -> Session:
     """Connect to the NBD server at an IP address without TLS, and negotiate a session for `export`.
 
     `local` is the source address to bind to, if any. Raises NbdError after `timeout_s` at the latest. The
     same timeout applies to each later read.
     """
-    wire = dialling(address, port, export, limit_s)
+    wire = create_client_wire(address, port, export, timeout_s)
     async with wire.step():
         await wire.connect(address, port, local)
         await greet(wire)
-        info = await agree(wire, export)
+        info = await select_export(wire, export)
     return Session(wire, info)
 
 
@@ -59,9 +59,9 @@ class Session:
     The attributes `size_bytes`, `flags`, `description` and `sector_bytes` are those of `ExportInfo`.
     """
 
-    def __init__(self, wire: Wire, found: ExportInfo) -> None:
-        self._wire, self.size_bytes, self.flags = wire, found.size_bytes, found.flags
-        self.description, self.sector_bytes = found.description, found.sector_bytes
+    def __init__(self, wire: Wire, info: ExportInfo) -> None:
+        self._wire, self.size_bytes, self.flags = wire, info.size_bytes, info.flags
+        self.description, self.sector_bytes = info.description, info.sector_bytes
         self._cookie = 0
 
     async def __aenter__(self) -> Session:
@@ -82,7 +82,7 @@ class Session:
         data = bytearray()
         async with self._wire.step():
             while len(data) < length:
-                data += await self._piece(offset + len(data), min(length - len(data), _READ_BYTES))
+                data += await self._read_piece(offset + len(data), min(length - len(data), _MAX_READ_BYTES))
         return bytes(data)
 
     async def rewrite(self, offset: int, length: int) -> None:
@@ -92,7 +92,7 @@ class Session:
         """
         data = await self.read(offset, length)
         async with self._wire.step():
-            await self._ask(protocol.WRITE, offset, length, data)
+            await self._request(protocol.WRITE, offset, length, data)
 
     def detach(self, *, user_timeout_ms: int) -> socket.socket:
         """End the session and return its socket in blocking mode, ready for the kernel.
@@ -102,7 +102,7 @@ class Session:
         """
         sock = self._wire.release()
         if sock.family != socket.AF_UNIX:
-            end_soon(sock, user_timeout_ms)
+            enable_fast_failure(sock, user_timeout_ms)
         sock.setblocking(True)
         return sock
 
@@ -110,11 +110,11 @@ class Session:
         """Send NBD_CMD_DISC and close the connection. Calling this again has no effect."""
         self._wire.close(protocol.REQUEST.pack(protocol.REQUEST_MAGIC, 0, protocol.DISCONNECT, 0, 0, 0))
 
-    async def _piece(self, offset: int, length: int) -> bytes:
-        await self._ask(protocol.READ, offset, length)
-        return await self._wire.exactly(length)
+    async def _read_piece(self, offset: int, length: int) -> bytes:
+        await self._request(protocol.READ, offset, length)
+        return await self._wire.read_exactly(length)
 
-    async def _ask(self, command: int, offset: int, length: int, data: bytes = b"") -> None:
+    async def _request(self, command: int, offset: int, length: int, data: bytes = b"") -> None:
         """Send one NBD request and wait for its reply header.
 
         Raises NbdError if the server reports an error.
@@ -123,7 +123,7 @@ class Session:
         await wire.send(
             protocol.REQUEST.pack(protocol.REQUEST_MAGIC, 0, command, self._cookie, offset, length) + data
         )
-        magic, errno, cookie = protocol.REPLY.unpack(await wire.exactly(protocol.REPLY.size))
+        magic, errno, cookie = protocol.REPLY.unpack(await wire.read_exactly(protocol.REPLY.size))
         if (magic, cookie) != (protocol.REPLY_MAGIC, self._cookie):
             raise wire.error("the server sent an invalid reply to a request")
         if errno:  # NBD uses the error numbers of Linux.
@@ -132,29 +132,29 @@ class Session:
             raise NbdError(wire.subject, reason, errno)
 
 
-async def greet(line: Wire) -> None:
+async def greet(wire: Wire) -> None:
     """Read and validate the NBD server's greeting, and reply with the client flags."""
-    magic, option_magic, flags = protocol.GREETING.unpack(await line.exactly(protocol.GREETING.size))
+    magic, option_magic, flags = protocol.GREETING.unpack(await wire.read_exactly(protocol.GREETING.size))
     if (magic, option_magic) != (protocol.MAGIC, protocol.OPTION_MAGIC):
-        raise line.error("the peer is not an NBD server that uses the newstyle protocol")
+        raise wire.error("the peer is not an NBD server that uses the newstyle protocol")
     if not flags & protocol.FIXED_NEWSTYLE:
-        raise line.error("the NBD server is too old for fixed newstyle negotiation")
-    await line.send(protocol.CLIENT_FLAGS.pack(protocol.FIXED_NEWSTYLE))
+        raise wire.error("the NBD server is too old for fixed newstyle negotiation")
+    await wire.send(protocol.CLIENT_FLAGS.pack(protocol.FIXED_NEWSTYLE))
 
 
-async def ask_for_tls(line: Wire) -> None:
+async def request_tls(wire: Wire) -> None:
     """Send NBD_OPT_STARTTLS.
 
     The caller then performs the TLS handshake and continues to negotiate inside TLS.
     """
-    await line.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_START_TLS, 0))
-    kind, _ = await _answer(line, protocol.OPTION_START_TLS)
+    await wire.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_START_TLS, 0))
+    kind, _ = await _read_option_reply(wire, protocol.OPTION_START_TLS)
     if kind != protocol.ACK:
         remedy = "Run `kage mirror encrypt`, or set `tls = true` if that node runs the first release"
-        raise line.error(f"the disk server does not offer TLS. {remedy}")
+        raise wire.error(f"the disk server does not offer TLS. {remedy}")
 
 
-async def agree(line: Wire, name: str) -> ExportInfo:
+async def select_export(wire: Wire, name: str) -> ExportInfo:
     """Select the export `name` with NBD_OPT_GO, which ends the handshake, and return the export's properties.
 
     Raises NbdError, with ENOKEY if the server requires TLS first.
@@ -163,48 +163,52 @@ async def agree(line: Wire, name: str) -> ExportInfo:
     assert len(export) <= protocol.MAX_NAME_BYTES, name
     info_requests = struct.pack(">HHH", 2, protocol.INFO_DESCRIPTION, protocol.INFO_REPLICA)
     payload = struct.pack(">I", len(export)) + export + info_requests
-    await line.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(payload)) + payload)
+    await wire.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(payload)) + payload)
     info: ExportInfo | None = None
     description, sector_bytes = "", None
-    for _ in range(_OPTION_ANSWERS):
-        kind, reply = await _answer(line, protocol.OPTION_GO)
+    for _ in range(_MAX_OPTION_REPLIES):
+        kind, reply = await _read_option_reply(wire, protocol.OPTION_GO)
         if kind == protocol.ACK:
             if info is None:
-                raise line.error("the server accepted the export without reporting its size")
+                raise wire.error("the server accepted the export without reporting its size")
             return replace(info, description=description, sector_bytes=sector_bytes)
         if kind == protocol.ERROR_TLS_REQUIRED:
             reason = "the disk server requires TLS. Check that `tls` is the same in all nodes' configurations"
-            raise NbdError(line.subject, reason, errno.ENOKEY)
+            raise NbdError(wire.subject, reason, errno.ENOKEY)
         if kind & protocol.ERROR:
-            text = reply.decode(errors="replace")[:_SHOWN]
-            raise line.error(f"the server refused the export: {text!r} (NBD error {kind & ~protocol.ERROR})")
+            text = reply.decode(errors="replace")[:_MAX_ERROR_TEXT_LENGTH]
+            raise wire.error(f"the server refused the export: {text!r} (NBD error {kind & ~protocol.ERROR})")
         if kind == protocol.INFO and len(reply) >= protocol.INFO_TYPE.size:
             (info_type,) = protocol.INFO_TYPE.unpack_from(reply)
             if info_type == protocol.INFO_EXPORT:
-                info = _export(line, reply)
+                info = _parse_export_info(wire, reply)
             elif info_type == protocol.INFO_DESCRIPTION:
                 description = reply[protocol.INFO_TYPE.size :].decode(errors="replace")
             elif info_type == protocol.INFO_REPLICA and len(reply) >= protocol.REPLICA.size:
                 _, sector_bytes = protocol.REPLICA.unpack_from(reply)
-    raise line.error(f"the server sent {_OPTION_ANSWERS} replies without completing the handshake")
+    raise wire.error(f"the server sent {_MAX_OPTION_REPLIES} replies without completing the handshake")
 
 
-async def _answer(line: Wire, asked: int) -> tuple[int, bytes]:
+async def _read_option_reply(wire: Wire, expected_option: int) -> tuple[int, bytes]:
     """Read one reply to the handshake option `expected_option`, and return its type and data."""
-    magic, option, kind, length = protocol.OPTION_REPLY.unpack(await line.exactly(protocol.OPTION_REPLY.size))
-    if (magic, option) != (protocol.OPTION_REPLY_MAGIC, asked):
-        raise line.error("the server sent an invalid reply to a handshake option")
-    if length > _ANSWER_BYTES:
-        raise line.error(f"the server's handshake reply has {length} bytes; the maximum is {_ANSWER_BYTES}")
-    return kind, await line.exactly(length)
-
-
-def _export(line: Wire, answer: bytes) -> ExportInfo:
-    if len(answer) != protocol.EXPORT.size:
-        raise line.error(
-            f"the server's export information has {len(answer)} bytes instead of {protocol.EXPORT.size}"
+    magic, option, kind, length = protocol.OPTION_REPLY.unpack(
+        await wire.read_exactly(protocol.OPTION_REPLY.size)
+    )
+    if (magic, option) != (protocol.OPTION_REPLY_MAGIC, expected_option):
+        raise wire.error("the server sent an invalid reply to a handshake option")
+    if length > _MAX_REPLY_BYTES:
+        raise wire.error(
+            f"the server's handshake reply has {length} bytes; the maximum is {_MAX_REPLY_BYTES}"
         )
-    _, size_bytes, flags = protocol.EXPORT.unpack(answer)
+    return kind, await wire.read_exactly(length)
+
+
+def _parse_export_info(wire: Wire, reply: bytes) -> ExportInfo:
+    if len(reply) != protocol.EXPORT.size:
+        raise wire.error(
+            f"the server's export information has {len(reply)} bytes instead of {protocol.EXPORT.size}"
+        )
+    _, size_bytes, flags = protocol.EXPORT.unpack(reply)
     if size_bytes >= 1 << 63:
-        raise line.error(f"the server reports an invalid export size of {size_bytes} bytes")
+        raise wire.error(f"the server reports an invalid export size of {size_bytes} bytes")
     return ExportInfo(size_bytes, Flag(flags))

@@ -10,7 +10,7 @@ A target can be limited by its throughput, its IOPS or the latency of a barrier,
 
 from __future__ import annotations
 
-from recovery_kits.mirror.relay.backlog import Bound, Load
+from recovery_kits.mirror.relay.backlog import LagLimit, Load
 
 _MIN_HORIZON_MS = 500
 _SAMPLE_MS = 250  # The length of one speed sample. Only time in which the target has work counts.
@@ -24,8 +24,8 @@ class Admission:
     `Backlog` separately enforces the configured lag limit.
     """
 
-    def __init__(self, bound: Bound) -> None:
-        self._horizon_ms = max(bound.within_ms // 2, _MIN_HORIZON_MS)
+    def __init__(self, bound: LagLimit) -> None:
+        self._horizon_ms = max(bound.max_age_ms // 2, _MIN_HORIZON_MS)
         self._rates: tuple[float, ...] = _MIN_RATES
         self._sample, self._sample_ms = Load(), 0
         self._confirmed_at_ms = 0

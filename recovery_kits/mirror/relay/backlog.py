@@ -24,19 +24,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 _REGION = struct.Struct("=Q")  # The header of a write record: the size of one region in bytes.
-_LEAST_REGION_BYTES, _MOST_REGIONS = 1 << 16, 1 << 20
+_MIN_REGION_BYTES, _MAX_REGIONS = 1 << 16, 1 << 20
 
 
 @dataclass(frozen=True)
-class Bound:
+class LagLimit:
     """The maximum replication lag of an async target: the backlog's size, and the age of its oldest write."""
 
-    most_bytes: int
-    within_ms: int
+    max_bytes: int
+    max_age_ms: int
 
 
 @dataclass(frozen=True)
-class Accepted:
+class AcceptedWrite:
     """A write that the relay has accepted from the kernel and that the target has not yet confirmed."""
 
     offset: int
@@ -108,7 +108,7 @@ class WriteRecord:
 
     def __init__(self, path: Path, size_bytes: int) -> None:
         """Create an empty, locked write record at `path` for a leg of `size_bytes`. Raises OSError."""
-        self._region_bytes = max(_LEAST_REGION_BYTES, -(-size_bytes // _MOST_REGIONS))
+        self._region_bytes = max(_MIN_REGION_BYTES, -(-size_bytes // _MAX_REGIONS))
         self._counts = dict[int, int]()
         new = path.with_suffix(".new")
         with new.open("w+b") as file:
@@ -119,13 +119,13 @@ class WriteRecord:
             self._map = mmap.mmap(file.fileno(), 0)
         new.replace(path)
 
-    def add(self, write: Accepted) -> None:
+    def add(self, write: AcceptedWrite) -> None:
         """Mark the regions that `write` touches as having an unconfirmed write."""
         for region in self._regions(write):
             self._counts[region] = self._counts.get(region, 0) + 1
             self._map[_REGION.size + region] = 1
 
-    def drop(self, write: Accepted) -> None:
+    def drop(self, write: AcceptedWrite) -> None:
         """Remove a confirmed write, and clear each of its regions that has no other unconfirmed write."""
         for region in self._regions(write):
             self._counts[region] -= 1
@@ -133,12 +133,12 @@ class WriteRecord:
                 del self._counts[region]
                 self._map[_REGION.size + region] = 0
 
-    def _regions(self, write: Accepted) -> range:
+    def _regions(self, write: AcceptedWrite) -> range:
         first, last = write.offset, write.offset + max(write.length, 1) - 1
         return range(first // self._region_bytes, last // self._region_bytes + 1)
 
 
-def recorded(path: Path) -> Iterator[tuple[int, int]]:
+def read_marked_regions(path: Path) -> Iterator[tuple[int, int]]:
     """Yield the first and last byte offset of each marked region in a relay's write record.
 
     Raises OSError.
@@ -150,7 +150,7 @@ def recorded(path: Path) -> Iterator[tuple[int, int]]:
         yield region * region_bytes, (region + 1) * region_bytes - 1
 
 
-def is_kept(path: Path) -> bool:
+def is_record_locked(path: Path) -> bool:
     """Return whether the relay that owns this write record is running, by testing its lock.
 
     Raises OSError.
@@ -166,9 +166,9 @@ def is_kept(path: Path) -> bool:
 class Backlog:
     """The FIFO queue of one connection's writes that are acknowledged but not yet durable on the target."""
 
-    def __init__(self, bound: Bound, record: WriteRecord) -> None:
+    def __init__(self, bound: LagLimit, record: WriteRecord) -> None:
         self._bound, self._record = bound, record
-        self._writes = deque[Accepted]()
+        self._writes = deque[AcceptedWrite]()
         self.load = Load()
 
     @property
@@ -184,12 +184,12 @@ class Backlog:
         if not self._writes:
             return True
         return (
-            self.bytes + length <= self._bound.most_bytes and self.oldest_ms(now_ms) <= self._bound.within_ms
+            self.bytes + length <= self._bound.max_bytes and self.oldest_ms(now_ms) <= self._bound.max_age_ms
         )
 
     def accept(self, offset: int, length: int, now_ms: int, *, after_flush: bool = False) -> None:
         """Add a write to the backlog and the write record. Call this before acknowledging the write."""
-        write = Accepted(offset, length, now_ms, after_flush)
+        write = AcceptedWrite(offset, length, now_ms, after_flush)
         self._record.add(write)
         self._writes.append(write)
         self.load = self.load.plus(Load(length, 1, after_flush))

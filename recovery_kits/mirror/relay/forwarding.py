@@ -12,23 +12,25 @@ import ssl
 
 # The maximum size of a TLS record. A smaller read would leave data in the TLS layer, invisible to `poll`.
 _RECORD_BYTES = 1 << 14
-_ROOM_BYTES = 4 * _RECORD_BYTES
-_OVER = select.POLLHUP | select.POLLERR  # `poll` reports these events even if they were not requested.
+_BUFFER_BYTES = 4 * _RECORD_BYTES
+_CLOSED_EVENTS = (
+    select.POLLHUP | select.POLLERR
+)  # `poll` reports these events even if they were not requested.
 
 
-def carry(near: socket.socket, far: socket.socket) -> socket.socket:
+def forward(local: socket.socket, remote: socket.socket) -> socket.socket:
     """Forward bytes in both directions until a connection closes or fails, and return that socket."""
-    for sock in (near, far):
+    for sock in (local, remote):
         sock.setblocking(False)
-    directions = _Way(near, far), _Way(far, near)
+    directions = _Direction(local, remote), _Direction(remote, local)
     try:
         while True:
-            _wait({near: 0, far: 0}, *(direction.go_on() for direction in directions))
-    except _Ended as closed:
+            _wait({local: 0, remote: 0}, *(direction.advance() for direction in directions))
+    except _ConnectionClosedError as closed:
         return closed.sock
 
 
-class _Ended(Exception):
+class _ConnectionClosedError(Exception):
     """Raised to stop forwarding when the connection of `sock` has closed or failed."""
 
     def __init__(self, sock: socket.socket) -> None:
@@ -36,26 +38,26 @@ class _Ended(Exception):
         self.sock = sock
 
 
-class _Way:
+class _Direction:
     """One direction of forwarding, from a source socket through a buffer to a sink socket."""
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
         self._source, self._sink = source, sink
-        self._room = memoryview(bytearray(_ROOM_BYTES))
-        self._held = self._room[:0]  # Data that has been received but not yet sent to the sink.
+        self._buffer = memoryview(bytearray(_BUFFER_BYTES))
+        self._unsent = self._buffer[:0]  # Data that has been received but not yet sent to the sink.
 
-    def go_on(self) -> tuple[socket.socket, int]:
+    def advance(self) -> tuple[socket.socket, int]:
         """Forward at most one buffer without blocking, and return the socket and event to poll next.
 
         The limit of one buffer keeps this direction from starving the other one.
         """
-        sock = self._sink if self._held else self._source
+        sock = self._sink if self._unsent else self._source
         try:
-            if not self._held:
-                self._held = self._room[: self._take()]
+            if not self._unsent:
+                self._unsent = self._buffer[: self._receive()]
                 sock = self._sink
-            while self._held:
-                self._held = self._held[sock.send(self._held) :]
+            while self._unsent:
+                self._unsent = self._unsent[sock.send(self._unsent) :]
         except ssl.SSLWantReadError:
             return sock, select.POLLIN
         except ssl.SSLWantWriteError:
@@ -63,25 +65,25 @@ class _Way:
         except BlockingIOError:
             return sock, select.POLLOUT if sock is self._sink else select.POLLIN
         except OSError as error:
-            raise _Ended(sock) from error
+            raise _ConnectionClosedError(sock) from error
         return self._source, select.POLLIN
 
-    def _take(self) -> int:
+    def _receive(self) -> int:
         """Fill the buffer with the data that is available on the source, and return the number of bytes.
 
         If an error or the end of the stream follows some data, return the data. The next call then sees the
         condition again.
         """
         count = 0
-        while _ROOM_BYTES - count >= _RECORD_BYTES:
+        while _BUFFER_BYTES - count >= _RECORD_BYTES:
             try:
-                received = self._source.recv_into(self._room[count:])
+                received = self._source.recv_into(self._buffer[count:])
             except OSError:
                 if count:
                     break
                 raise
             if not received and not count:
-                raise _Ended(self._source)
+                raise _ConnectionClosedError(self._source)
             if not received:
                 break
             count += received
@@ -101,5 +103,5 @@ def _wait(events: dict[socket.socket, int], *waits: tuple[socket.socket, int]) -
         poll.register(sock, wanted)
     ready = dict(poll.poll())
     for sock, wanted in events.items():
-        if ready.get(sock.fileno(), 0) & _OVER and not wanted & select.POLLIN:
-            raise _Ended(sock)
+        if ready.get(sock.fileno(), 0) & _CLOSED_EVENTS and not wanted & select.POLLIN:
+            raise _ConnectionClosedError(sock)

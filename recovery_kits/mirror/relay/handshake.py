@@ -11,11 +11,11 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from agent.system.memory import keep_from_dumps
+from agent.system.memory import disable_core_dumps
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 
-LINE_BYTES = 65_536
+MAX_LINE_BYTES = 65_536
 
 
 @dataclass(frozen=True)
@@ -30,11 +30,11 @@ class RelayCredentials:
     trusted: str  # The concatenated certificates that this end trusts.
 
     def __post_init__(self) -> None:
-        keep_from_dumps()
+        disable_core_dumps()
 
 
 @dataclass(frozen=True)
-class Behindhand:
+class AsyncSettings:
     """The relay's settings for async mode: the target's maximum lag, and where to record the lag.
 
     `most_bytes` limits the size of the backlog, and `within_ms` the age of its oldest write. The relay writes
@@ -47,7 +47,7 @@ class Behindhand:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RelayOrder:
+class RelaySettings:
     """The settings that the agent sends to a new relay: which disk server to connect to, and how."""
 
     address: str
@@ -57,35 +57,35 @@ class RelayOrder:
     limit_s: float  # The timeout for connecting and negotiating the export.
     user_timeout_ms: int  # The TCP user timeout; see `wire.enable_fast_failure`.
     credentials: RelayCredentials | None  # None disables TLS.
-    behind: Behindhand | None  # None in sync mode, where the relay forwards bytes unchanged.
+    behind: AsyncSettings | None  # None in sync mode, where the relay forwards bytes unchanged.
 
-    def line(self) -> bytes:
+    def encode(self) -> bytes:
         """Serialize the settings as the JSON line that the agent sends to the relay."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
     @classmethod
-    def of(cls, line: bytes) -> RelayOrder:
+    def decode(cls, line: bytes) -> RelaySettings:
         """Parse the JSON line of settings that the relay has received from the agent."""
         values = json.loads(line)
         credentials, behind = values.pop("credentials"), values.pop("behind")
         return cls(
             **values,
             credentials=None if credentials is None else RelayCredentials(**credentials),
-            behind=None if behind is None else Behindhand(**behind),
+            behind=None if behind is None else AsyncSettings(**behind),
         )
 
 
-def answer(found: ExportInfo | NbdError) -> bytes:
+def encode_reply(result: ExportInfo | NbdError) -> bytes:
     """Encode the relay's reply to the agent as a JSON line: the export's properties, or an error."""
     values: dict[str, Any]
-    if isinstance(found, NbdError):
-        values = {"subject": found.subject, "reason": found.reason, "errno": found.errno}
+    if isinstance(result, NbdError):
+        values = {"subject": result.subject, "reason": result.reason, "errno": result.errno}
     else:
-        values = asdict(found)
+        values = asdict(result)
     return json.dumps(values).encode() + b"\n"
 
 
-def answered(line: bytes) -> ExportInfo:
+def decode_reply(line: bytes) -> ExportInfo:
     """Decode the relay's reply into the export's properties.
 
     Raises NbdError if the relay reported an error.

@@ -17,25 +17,27 @@ from collections.abc import Callable
 from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Run
-from recovery_kits.linux.processes import FLAGS
+from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror import relay
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.handshake import (
-    LINE_BYTES,
-    Behindhand,
+    MAX_LINE_BYTES,
+    AsyncSettings,
     RelayCredentials,
-    RelayOrder,
-    answered,
+    RelaySettings,
+    decode_reply,
 )
 
 _PROGRAM = Path(relay.__file__).parent
-_START_S = 30.0  # Starting the interpreter normally takes a tenth of a second.
-_PAUSE_S = 5.0  # The delay before the next spare starts, so that the relay just taken can connect first.
+_START_TIMEOUT_S = 30.0  # Starting the interpreter normally takes a tenth of a second.
+_SPARE_DELAY_S = (
+    5.0  # The delay before the next spare starts, so that the relay just taken can connect first.
+)
 
 
-class Relays:
+class RelayLauncher:
     """Starts the relay processes of one mirror, and keeps a spare relay ready."""
 
     def __init__(
@@ -45,7 +47,7 @@ class Relays:
         credentials: Callable[[], RelayCredentials | None],
         bound: tuple[int, int],
         *,
-        only_tls: Callable[[], bool] = lambda: True,
+        requires_tls: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the launcher. `directory` holds the relays' sockets and must be on a tmpfs (/run).
 
@@ -53,7 +55,7 @@ class Relays:
         bytes and milliseconds. `requires_tls` returns whether cleartext connections to a target are
         forbidden.
         """
-        self._bound, self.only_tls = bound, only_tls
+        self._bound, self.requires_tls = bound, requires_tls
         # No mirror has this name: theirs start with a letter or digit.
         self._directory = directory / ".relay"
         self._run, self._credentials = run, credentials
@@ -71,12 +73,12 @@ class Relays:
                     await self._taken.wait()
                 except NbdError as error:
                     log(f"cannot start a spare relay: {error}")
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_SPARE_DELAY_S)
         finally:
-            if spare := self._take():
+            if spare := self._take_spare():
                 spare.close()
 
-    def _take(self) -> socket.socket | None:
+    def _take_spare(self) -> socket.socket | None:
         """Take the spare relay's socket, or return None if there is no spare, and wake up `keep_ready`."""
         taken, self._spare = self._spare, None
         self._taken.set()
@@ -88,11 +90,11 @@ class Relays:
         port: int,
         export: str,
         *,
-        limit_s: float,
+        timeout_s: float,
         user_timeout_ms: int,
         local: str | None = None,
-        behind: Path | None = None,
-        by_tls: bool = True,
+        async_directory: Path | None = None,
+        use_tls: bool = True,
     ) -> Session:
         """Open an NBD session with a disk server through a relay process.
 
@@ -101,23 +103,23 @@ class Relays:
 
         Raises NbdError, at the latest after `timeout_s` plus the time allowed for the relay to start.
         """
-        settings = RelayOrder(
+        settings = RelaySettings(
             address=address,
             port=port,
             export=export,
             local=local,
-            limit_s=limit_s,
+            limit_s=timeout_s,
             user_timeout_ms=user_timeout_ms,
-            credentials=self._credentials() if by_tls else None,
-            behind=None if behind is None else Behindhand(*self._bound, str(behind)),
+            credentials=self._credentials() if use_tls else None,
+            behind=None if async_directory is None else AsyncSettings(*self._bound, str(async_directory)),
         )
         async with self._starting:
-            sock = self._take() or await self._start(export)
+            sock = self._take_spare() or await self._start(export)
         # This timeout is longer than the relay's own, so that the relay's more specific error arrives first.
-        wire = Wire(sock, f"the relay of {export}", limit_s + _START_S)
+        wire = Wire(sock, f"the relay of {export}", timeout_s + _START_TIMEOUT_S)
         async with wire.step():
-            await wire.send(settings.line())
-            info = answered(await wire.line(LINE_BYTES))
+            await wire.send(settings.encode())
+            info = decode_reply(await wire.read_line(MAX_LINE_BYTES))
         return Session(wire, info)
 
     async def _start(self, export: str) -> socket.socket:
@@ -129,11 +131,11 @@ class Relays:
             listener.bind(str(path))
             try:
                 listener.listen(1)
-                async with asyncio.timeout(_START_S):
-                    await self._run(sys.executable, *FLAGS, str(_PROGRAM), str(path), export)
+                async with asyncio.timeout(_START_TIMEOUT_S):
+                    await self._run(sys.executable, *PYTHON_FLAGS, str(_PROGRAM), str(path), export)
                     sock, _ = await asyncio.get_running_loop().sock_accept(listener)
             except TimeoutError:
-                raise NbdError(export, f"the relay did not start within {_START_S:g} s") from None
+                raise NbdError(export, f"the relay did not start within {_START_TIMEOUT_S:g} s") from None
             except (CommandFailed, OSError) as error:
                 raise NbdError(export, f"cannot start the relay: {error}") from error
             finally:

@@ -15,10 +15,10 @@ from pathlib import Path
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
-from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
+from recovery_kits.mirror.relay.backlog import LagLimit, WriteRecord
 from recovery_kits.mirror.relay.dial import dial
-from recovery_kits.mirror.relay.forwarding import carry
-from recovery_kits.mirror.relay.handshake import LINE_BYTES, Behindhand, RelayOrder, answer
+from recovery_kits.mirror.relay.forwarding import forward
+from recovery_kits.mirror.relay.handshake import MAX_LINE_BYTES, AsyncSettings, RelaySettings, encode_reply
 from recovery_kits.mirror.relay.write_behind import WriteBehind
 
 
@@ -42,44 +42,44 @@ def relay(sock: socket.socket, name: str) -> str:
     The other end of `sock` is first the agent and then the kernel. Return a message for syslog, or "" if
     there is nothing to log.
     """
-    line = _told(sock)
+    line = _read_settings(sock)
     if not line.endswith(b"\n"):
         return "the relay is exiting because it received no settings from the agent"
-    settings = RelayOrder.of(line)
+    settings = RelaySettings.decode(line)
     try:
         target, info = asyncio.run(dial(settings))
     except NbdError as error:
-        sock.sendall(answer(error))  # The agent logs the error.
+        sock.sendall(encode_reply(error))  # The agent logs the error.
         return ""
     if settings.behind is not None:
-        return asyncio.run(_behind(Wire(sock, name, settings.limit_s), target, settings.behind, info))
-    sock.sendall(answer(info))
-    closed = carry(sock, target.release())
+        return asyncio.run(_relay_async(Wire(sock, name, settings.limit_s), target, settings.behind, info))
+    sock.sendall(encode_reply(info))
+    closed = forward(sock, target.release())
     return f"{'the kernel' if closed is sock else 'the target'} closed the relay's connection"
 
 
-def _told(sock: socket.socket) -> bytes:
+def _read_settings(sock: socket.socket) -> bytes:
     """Read the line of settings from the agent. The result is incomplete if the socket closes first.
 
     A spare relay blocks here until the agent needs it or closes the socket.
     """
     line = b""
-    while not line.endswith(b"\n") and len(line) < LINE_BYTES and (piece := sock.recv(LINE_BYTES)):
+    while not line.endswith(b"\n") and len(line) < MAX_LINE_BYTES and (piece := sock.recv(MAX_LINE_BYTES)):
         line += piece
     return line
 
 
-async def _behind(kernel: Wire, target: Wire, told: Behindhand, found: ExportInfo) -> str:
+async def _relay_async(kernel: Wire, target: Wire, settings: AsyncSettings, info: ExportInfo) -> str:
     """Relay the connection in async mode, and return an error message or "".
 
     The relay starts with an empty write record. The agent has already taken the previous relay's record into
     account.
     """
-    directory = Path(told.directory)
-    record = WriteRecord(directory / "record", found.size_bytes)
+    directory = Path(settings.directory)
+    record = WriteRecord(directory / "record", info.size_bytes)
     (directory / "report").unlink(missing_ok=True)
-    await kernel.send(answer(found))
-    bound, pipelined = Bound(told.most_bytes, told.within_ms), found.sector_bytes is not None
+    await kernel.send(encode_reply(info))
+    bound, pipelined = LagLimit(settings.most_bytes, settings.within_ms), info.sector_bytes is not None
     return await WriteBehind(
         kernel, target, bound, pipelined=pipelined, record=record, report=directory / "report"
     ).run()

@@ -25,7 +25,7 @@ from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, READ, REPLY, REQUEST, WRITE, NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.admission import Admission
-from recovery_kits.mirror.relay.backlog import Backlog, Bound, LagReport, WriteRecord, clock_ms
+from recovery_kits.mirror.relay.backlog import Backlog, LagLimit, LagReport, WriteRecord, clock_ms
 
 _REPORT_INTERVAL_S = 0.25
 _MAX_THROTTLE_S = 0.25  # admission control delays a write at most this long, while the target makes progress
@@ -60,7 +60,14 @@ class WriteBehind:
     """Relays one async connection: acknowledges writes at once and streams them to the target."""
 
     def __init__(
-        self, kernel: Wire, target: Wire, bound: Bound, *, pipelined: bool, record: WriteRecord, report: Path
+        self,
+        kernel: Wire,
+        target: Wire,
+        bound: LagLimit,
+        *,
+        pipelined: bool,
+        record: WriteRecord,
+        report: Path,
     ) -> None:
         """Set `pipelined` if the target's server reports `protocol.INFO_REPLICA`."""
         self._kernel, self._target, self._pipelined = kernel, target, pipelined
@@ -100,14 +107,14 @@ class WriteBehind:
         with suppress(NbdError, OSError):
             await self._take_requests()
         while self._backlog.load.writes:
-            await _next(self._confirmed)
+            await _wait_for_next(self._confirmed)
 
     async def _take_requests(self) -> None:
         flushed, count = False, 0
         while True:
             if (count := count + 1) % _FAIR_SHARE == 0:
                 await asyncio.sleep(0)
-            header = REQUEST.unpack(await self._kernel.exactly(REQUEST.size))
+            header = REQUEST.unpack(await self._kernel.read_exactly(REQUEST.size))
             magic, flags, command, cookie, offset, length = header
             if magic != protocol.REQUEST_MAGIC or command > FLUSH or length > protocol.MAX_REQUEST_BYTES:
                 raise self._kernel.error(f"invalid request: {header}")
@@ -117,7 +124,7 @@ class WriteBehind:
                 self._enqueue(_Request(READ, cookie, offset, length))
                 continue
             if command == WRITE:
-                data = await self._kernel.exactly(length)
+                data = await self._kernel.read_exactly(length)
                 await self._wait_for_room(length)
                 self._backlog.accept(offset, length, clock_ms(), after_flush=flushed)
                 self._enqueue(_Request(WRITE, cookie, offset, length, data, flushed))
@@ -131,9 +138,9 @@ class WriteBehind:
                 not self._admission.admits(self._backlog.load)
                 and asyncio.get_running_loop().time() < deadline
             ):
-                await _next(self._confirmed)
+                await _wait_for_next(self._confirmed)
         while not self._backlog.has_room(length, clock_ms()):
-            await _next(self._confirmed)
+            await _wait_for_next(self._confirmed)
 
     def _enqueue(self, request: _Request) -> None:
         self._unsent.append(request)
@@ -146,9 +153,9 @@ class WriteBehind:
     async def _send(self) -> None:
         while True:
             while not self._unsent:
-                await _next(self._queued)
+                await _wait_for_next(self._queued)
             while self._pending and self._waits_at(self._unsent[0]):
-                await _next(self._answered)
+                await _wait_for_next(self._answered)
             message = self._encode(self._unsent.popleft())
             while self._unsent and len(message) < _SEND_BYTES and not self._waits_at(self._unsent[0]):
                 message += self._encode(self._unsent.popleft())
@@ -192,7 +199,7 @@ class WriteBehind:
 
     async def _receive(self) -> None:
         while True:
-            magic, error, cookie = REPLY.unpack(await self._target.exactly(REPLY.size))
+            magic, error, cookie = REPLY.unpack(await self._target.read_exactly(REPLY.size))
             if magic != protocol.REPLY_MAGIC or not self._pending or cookie != self._pending[0].cookie:
                 raise self._target.error("the server sent an unexpected reply")
             if error:
@@ -205,7 +212,7 @@ class WriteBehind:
                 self._admission.record(self._backlog.confirm(pending.confirms), waited_ms, now_ms)
                 self._confirmed.set()
             elif pending.read is not None:
-                data = await self._target.exactly(pending.read.length)
+                data = await self._target.read_exactly(pending.read.length)
                 with suppress(NbdError, OSError):  # the backlog is drained even if the kernel has left
                     await self._reply(pending.read.cookie, data)
 
@@ -219,7 +226,7 @@ class WriteBehind:
         LagReport(now, self._backlog.bytes, self._backlog.oldest_ms(now), drained).write(self._report_path)
 
 
-async def _next(event: asyncio.Event) -> None:
+async def _wait_for_next(event: asyncio.Event) -> None:
     """Clear the event and wait until it is set again."""
     event.clear()
     await event.wait()

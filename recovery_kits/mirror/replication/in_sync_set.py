@@ -12,37 +12,37 @@ import asyncio
 from collections.abc import Callable, Collection
 
 from recovery_kits.contract import NotAgreed, Replicas
-from recovery_kits.mirror.replication.leg_policy import Usable
+from recovery_kits.mirror.replication.leg_policy import AgreedStatus
 
-_AGAIN_S = 0.5  # The delay before a rejected proposal is repeated.
+_RETRY_INTERVAL_S = 0.5  # The delay before a rejected proposal is repeated.
 
 
-class AgreedCopies:
+class InSyncSet:
     """The set of nodes with an in-sync replica, both as the source wants it and as the voters have agreed."""
 
-    def __init__(self, replicas: Replicas, log: Callable[[str], None], agreed: Callable[[], None]) -> None:
+    def __init__(self, replicas: Replicas, log: Callable[[str], None], on_agreed: Callable[[], None]) -> None:
         """Create the tracker. `on_agreed` is called each time the voters agree on a proposed set."""
-        self._replicas, self._log, self._tell_agreed = replicas, log, agreed
+        self._replicas, self._log, self._on_agreed = replicas, log, on_agreed
         self._wanted: frozenset[str] | None = None
         # None until the first agreement: the voters may hold any set.
         self._agreed: frozenset[str] | None = None
         self._changed = asyncio.Event()
-        self.why = ""  # The reason why the last proposal was rejected, or "".
+        self.last_error = ""  # The reason why the last proposal was rejected, or "".
 
-    def counted(self, node: str) -> Usable:
+    def agreed_status(self, node: str) -> AgreedStatus:
         """Return whether the voters have agreed that `node`'s replica is in sync.
 
         The result is UNKNOWN while a change is pending.
         """
         if self._agreed is None or self._wanted is None or (node in self._agreed) != (node in self._wanted):
-            return Usable.UNKNOWN
-        return Usable.YES if node in self._agreed else Usable.NO
+            return AgreedStatus.UNKNOWN
+        return AgreedStatus.YES if node in self._agreed else AgreedStatus.NO
 
-    def listed(self, node: str) -> bool:
+    def is_listed(self, node: str) -> bool:
         """Return whether `node` is in the latest in-sync set that this agent has learned from the voters."""
         return node in self._replicas.in_sync()
 
-    def whole(self, nodes: Collection[str]) -> None:
+    def propose(self, nodes: Collection[str]) -> None:
         """Propose exactly `nodes` as the in-sync set.
 
         An empty set is ignored, so the previous set stays valid.
@@ -52,7 +52,7 @@ class AgreedCopies:
             self._wanted = wanted
             self._changed.set()
 
-    async def tell(self) -> None:
+    async def run(self) -> None:
         """Submit each new in-sync set to the voters until cancelled.
 
         A newer set cancels the pending proposal.
@@ -78,11 +78,11 @@ class AgreedCopies:
             try:
                 await self._replicas.agree(wanted)
             except NotAgreed as refusal:
-                if self.why != str(refusal):
+                if self.last_error != str(refusal):
                     self._log(f"cannot report the in-sync replicas to the voters: {refusal}")
-                self.why = str(refusal)
-                await asyncio.sleep(_AGAIN_S)
+                self.last_error = str(refusal)
+                await asyncio.sleep(_RETRY_INTERVAL_S)
             else:
-                self.why, self._agreed = "", wanted
-                self._tell_agreed()
+                self.last_error, self._agreed = "", wanted
+                self._on_agreed()
                 return

@@ -17,92 +17,96 @@ from typing import Any
 from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.md.rejoin import FullCopy
+from recovery_kits.mirror.md.rejoin import FullResync
 from recovery_kits.mirror.relay.backlog import LagReport
-from recovery_kits.mirror.replication.leg_policy import Member
-from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.mirror.replication.leg_policy import MemberStatus
+from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 
-class Lag:
+class LagTracker:
     """Tracks the replication lag and the unsent writes of one target's leg in async mode."""
 
-    def __init__(self, node: str, place: MirrorSpec, unsent: Unsent) -> None:
-        self._node, self._unsent, self._is_async = node, unsent, place.mode == "async"
-        self._room: Path | None = None  # The directory of the relay that is being connected.
+    def __init__(self, node: str, spec: MirrorSpec, unsent: UnsentWrites) -> None:
+        self._node, self._unsent, self._is_async = node, unsent, spec.mode == "async"
+        self._relay_directory: Path | None = None  # The directory of the relay that is being connected.
         self._report: LagReport | None = None
         self._complete_at: Instant | None = None  # When md was first seen to report the leg as in sync.
 
     @property
-    def possible(self) -> bool:
+    def may_have_unsent(self) -> bool:
         """Return whether the target may lack writes that a relay has already acknowledged to md."""
         return self._node in self._unsent
 
     @property
-    def is_strange(self) -> bool:
+    def has_leftover_relay(self) -> bool:
         """Return whether the leg may still have an async relay although the mirror is now in sync mode."""
-        return self.possible and not self._is_async
+        return self.may_have_unsent and not self._is_async
 
-    def look(self, member: Member, now: Instant, *, counts: bool) -> Member:
+    def update(self, member: MemberStatus, now: Instant, *, in_sync: bool) -> MemberStatus:
         """Read the relay's lag report, and return the leg's effective status, given md's status `member`.
 
         A leg that md reports as in sync is still treated as resyncing until the relay has delivered the
         resync's writes. `in_sync` says that the replica is already marked as in sync, which skips this check.
         """
         self._report = self._unsent.report(self._node)
-        if member is not Member.IN_SYNC:
+        if member is not MemberStatus.IN_SYNC:
             self._complete_at = None
             return member
         self._complete_at = self._complete_at or now
-        return member if counts or not self.possible or self._has_sent(self._complete_at) else Member.COPYING
+        return (
+            member
+            if in_sync or not self.may_have_unsent or self._has_sent(self._complete_at)
+            else MemberStatus.COPYING
+        )
 
     def _has_sent(self, until: Instant) -> bool:
         """Return whether the target has confirmed every write that the relay accepted before `until`."""
         return self._report is not None and self._report.at_ms - self._report.lag_ms >= until
 
-    def more(self, mine: Leg, what: Chunks | FullCopy) -> Chunks | FullCopy:
+    def add_unsent_chunks(self, local: Leg, to_copy: Chunks | FullResync) -> Chunks | FullResync:
         """Extend the chunks to resync, which come from the bitmaps, with the previous relay's unsent writes.
 
         Return a full resync if `to_copy` already is one, or if the unsent writes are unknown.
         """
-        if isinstance(what, FullCopy):
-            return what
-        assert mine.bitmap  # Without a bitmap, `to_copy` would be a full resync.
-        offset, chunk = mine.superblock.data_offset_bytes, mine.bitmap.header.chunk_bytes
-        lacking = self._unsent.lacking(self._node, offset, chunk)
+        if isinstance(to_copy, FullResync):
+            return to_copy
+        assert local.bitmap  # Without a bitmap, `to_copy` would be a full resync.
+        offset, chunk = local.superblock.data_offset_bytes, local.bitmap.header.chunk_bytes
+        lacking = self._unsent.unsent_chunks(self._node, offset, chunk)
         return (
-            FullCopy("the writes that the previous relay had not sent are unknown")
+            FullResync("the writes that the previous relay had not sent are unknown")
             if lacking is None
-            else what | lacking
+            else to_copy | lacking
         )
 
-    def make_room(self) -> Path | None:
+    def create_relay_directory(self) -> Path | None:
         """Create the directory in which the next relay records its unsent writes. Raises OSError.
 
         Return the directory, or None in sync mode.
         """
-        self._room = self._unsent.room(self._node) if self._is_async else None
-        return self._room
+        self._relay_directory = self._unsent.create_relay_directory(self._node) if self._is_async else None
+        return self._relay_directory
 
-    async def connecting(self) -> None:
+    async def before_connect(self) -> None:
         """Mark an async target as needing a full resync while its leg is being attached.
 
         The new relay's write record starts empty, so it does not cover the writes that the previous relay
         lost.
         """
-        if self._room is not None:
-            await self._unsent.everything(self._node)
+        if self._relay_directory is not None:
+            await self._unsent.require_full_resync(self._node)
 
-    async def attached(self) -> None:
+    async def after_attach(self) -> None:
         """Lift the full-resync mark, now that md is resyncing the chunks that the target lacked.
 
         From now on the relay's write record covers the unsent writes. In sync mode, the bitmaps alone are
         sufficient.
         """
-        if self._room is not None:
-            await self._unsent.known(self._node, self._room)
+        if self._relay_directory is not None:
+            await self._unsent.use_record(self._node, self._relay_directory)
         else:
-            await self._unsent.settle(self._node)
+            await self._unsent.clear(self._node)
 
     def details(self) -> dict[str, Any]:
         """Return the lag fields for an in-sync leg's status, or {} if the relay has not reported."""

@@ -14,116 +14,118 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from agent.core.ids import Instant, later
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.recognition import (
-    Refused,
-    require_room,
+    LegRefusedError,
+    leg_mismatch,
+    plan_resync,
+    require_capacity,
     require_same_sectors,
-    same_leg,
-    what_to_copy,
 )
-from recovery_kits.mirror.md.rejoin import FullCopy
+from recovery_kits.mirror.md.rejoin import FullResync
 from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.relay.launcher import Relays
-from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
-from recovery_kits.mirror.replication.lag import Lag
-from recovery_kits.mirror.replication.leg_health import POLL_S, LegHealth
+from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.in_sync_set import InSyncSet
+from recovery_kits.mirror.replication.lag import LagTracker
+from recovery_kits.mirror.replication.leg_health import POLL_INTERVAL_S, LegHealth
 from recovery_kits.mirror.replication.leg_policy import (
-    Facts,
+    AgreedStatus,
+    Backoff,
+    LegFacts,
     LegStep,
-    Member,
-    Retry,
-    Usable,
+    MemberStatus,
     decide,
-    member_of,
-    patience_ms,
+    member_status,
+    stall_timeout_ms,
 )
 from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.replication.resync_progress import FULL, UNION, Extents, Progress, Resync
-from recovery_kits.mirror.replication.resync_queue import CopyQueue, Queued
-from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.mirror.replication.resync_queue import ResyncQueue, ResyncQueuedError
+from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
-_CONNECT_S = 5.0  # The timeout for each address of a target.
-_FAIL_S = 0.05
-_SLOW_PAUSE_MS = 300_000  # The delay before a leg that was dropped as too slow is attached again.
-_REACH_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a failed step.
-_COPY_MS = (1_000, 10_000, 60_000, 300_000)  # The backoff after a target stalled during a resync.
-_PROBE = (4_096, 4_096)  # The offset and length of the test write: the location of the md superblock.
-_ADD_S = 60.0  # The timeout for md to add a leg. It does not include the resync.
-_TROUBLES = (NbdError, CommandFailed, Refused, Queued, OSError)
+_CONNECT_TIMEOUT_S = 5.0  # The timeout for each address of a target.
+_FAIL_WAIT_S = 0.05
+_SLOW_RETRY_DELAY_MS = 300_000  # The delay before a leg that was dropped as too slow is attached again.
+_STEP_BACKOFF_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a failed step.
+_RESYNC_BACKOFF_MS = (1_000, 10_000, 60_000, 300_000)  # The backoff after a target stalled during a resync.
+_PROBE_RANGE = (4_096, 4_096)  # The offset and length of the test write: the location of the md superblock.
+_ADD_TIMEOUT_S = 60.0  # The timeout for md to add a leg. It does not include the resync.
+_STEP_ERRORS = (NbdError, CommandFailed, LegRefusedError, ResyncQueuedError, OSError)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hands:
+class LegContext:
     """The objects and callbacks that all leg controllers of one mirror share."""
 
-    place: MirrorSpec
+    spec: MirrorSpec
     array: Array
-    copies: AgreedCopies
-    read_local: Callable[[], Awaitable[Leg]]  # Reads this node's leg. Raises OSError or `Refused`.
-    adding: asyncio.Lock  # md adds one leg at a time, and none while its bitmap is being replaced.
-    queue: CopyQueue  # Only one leg is resynced at a time.
-    unsent: Unsent
-    disk_ms: Callable[[], int | None]  # The local disk's mean service time, or None if it is unknown.
+    in_sync_set: InSyncSet
+    read_local: Callable[[], Awaitable[Leg]]  # Reads this node's leg. Raises OSError or `LegRefusedError`.
+    add_lock: asyncio.Lock  # md adds one leg at a time, and none while its bitmap is being replaced.
+    queue: ResyncQueue  # Only one leg is resynced at a time.
+    unsent: UnsentWrites
+    local_latency_ms: Callable[
+        [], int | None
+    ]  # The local disk's mean service time, or None if it is unknown.
     clock_ms: Callable[[], Instant]
     log: Callable[[str], None]
-    relays: Relays  # Opens the connections that use TLS or async mode.
+    relays: RelayLauncher  # Opens the connections that use TLS or async mode.
 
 
 class LegController:
     """Attaches, monitors, reconnects and detaches one target's leg of the source's md array."""
 
-    def __init__(self, node: str, hands: Hands) -> None:
-        self.node, self._hands = node, hands
-        self.link = Link(hands.place, node, hands.relays)
-        self._lag = Lag(node, hands.place, hands.unsent)
+    def __init__(self, node: str, context: LegContext) -> None:
+        self.node, self._context = node, context
+        self.link = Link(context.spec, node, context.relays)
+        self._lag = LagTracker(node, context.spec, context.unsent)
         self.paused = False  # An operator has paused replication to this target.
-        self.afresh = False  # The leg must be detached and attached again.
-        self.full = False  # An operator has requested a full resync for the next attach.
+        self.must_reattach = False  # The leg must be detached and attached again.
+        self.full_resync_requested = False  # An operator has requested a full resync for the next attach.
         # Whether the replica belongs in the in-sync set. None until the first poll.
-        self.whole: bool | None = None
-        self.member = Member.ABSENT
-        self.why = ""  # The error of the last step, or "" if the step succeeded.
+        self.in_sync: bool | None = None
+        self.member = MemberStatus.ABSENT
+        self.last_error = ""  # The error of the last step, or "" if the step succeeded.
         self.refused = False  # The target's disk was rejected. A retry fails until an operator intervenes.
         self.queued = False  # The leg waits for the resync of another target.
         self.progress: Progress | None = None
-        self.last: Resync | None = None
-        self._health = LegHealth(hands.place, hands.disk_ms)
-        self._trying = Blocking(f"the leg of {node}", limit_s=_CONNECT_S, most=2)
-        self._retry = Retry(*_REACH_MS)
-        self._copy_again = Retry(*_COPY_MS)
+        self.last_resync: Resync | None = None
+        self._health = LegHealth(context.spec, context.local_latency_ms)
+        self._probe_runner = BlockingRunner(f"the leg of {node}", timeout_s=_CONNECT_TIMEOUT_S, max_pending=2)
+        self._step_backoff = Backoff(*_STEP_BACKOFF_MS)
+        self._resync_backoff = Backoff(*_RESYNC_BACKOFF_MS)
         self._slot: int | None = None
-        self._copy_kind = UNION  # The kind of the last resync that was started and not completed.
+        self._resync_kind = UNION  # The kind of the last resync that was started and not completed.
 
-    def find(self) -> None:
+    def adopt_device(self) -> None:
         """Adopt the NBD device that a previous run of the agent connected, if there is one.
 
         Raises NbdError.
         """
-        self.link.find()
-        self.afresh = self.link.index is not None and self._lag.is_strange
+        self.link.find_device()
+        self.must_reattach = self.link.index is not None and self._lag.has_leftover_relay
 
-    def look(self, state: ArrayState) -> None:
+    def update(self, state: ArrayState) -> None:
         """Update the leg's status, health and resync progress from md's `state` and the I/O counters."""
         md_member = state.member(self.link.device)
-        status, now = member_of(md_member), self._hands.clock_ms()
+        status, now = member_status(md_member), self._context.clock_ms()
         self._slot = md_member.slot if md_member is not None else self._slot
-        if self.whole is None:
-            self.whole = status is Member.IN_SYNC and self._hands.copies.listed(self.node)
-        self.member = self._lag.look(status, now, counts=self.whole)
-        if self.link.dead and self.member is not Member.ABSENT and self._lag.possible:
-            self.afresh = True  # The relay has exited, and its unsent writes are lost.
-        excluded = self._hands.copies.counted(self.node) is Usable.NO
-        self._health.look(now, self.link, whole=self.member is Member.IN_SYNC, excluded=excluded)
-        self._follow_copy(now, state)
-        self._follow_queue()
+        if self.in_sync is None:
+            self.in_sync = status is MemberStatus.IN_SYNC and self._context.in_sync_set.is_listed(self.node)
+        self.member = self._lag.update(status, now, in_sync=self.in_sync)
+        if self.link.dead and self.member is not MemberStatus.ABSENT and self._lag.may_have_unsent:
+            self.must_reattach = True  # The relay has exited, and its unsent writes are lost.
+        excluded = self._context.in_sync_set.agreed_status(self.node) is AgreedStatus.NO
+        self._health.update(now, self.link, in_sync=self.member is MemberStatus.IN_SYNC, excluded=excluded)
+        self._track_resync(now, state)
+        self._update_queue()
 
     @property
     def slow_ms(self) -> int:
@@ -136,77 +138,80 @@ class LegController:
             case LegStep.REST:
                 return False
             case LegStep.EXCLUDE:
-                return self._count(whole=False)
+                return self._set_in_sync(in_sync=False)
             case LegStep.INCLUDE:
-                return False if self.whole else await self._try(self._include)
+                return False if self.in_sync else await self._run_step(self._include)
             case LegStep.RECONNECT:
-                return await self._try(self._reconnect)
+                return await self._run_step(self._reconnect)
             case LegStep.DETACH:
-                if self.member is Member.COPYING and self._health.ms:
-                    self._copy_again.failed(self._hands.clock_ms())
-                detached = await self._try(self._detach)
+                if self.member is MemberStatus.COPYING and self._health.stalled_ms:
+                    self._resync_backoff.record_failure(self._context.clock_ms())
+                detached = await self._run_step(self._detach)
                 if detached and self._health.too_slow_ms:
-                    self._hold_off()
+                    self._delay_slow_leg()
                 return detached
             case LegStep.ATTACH:
                 self._health.too_slow_ms = 0
-                return await self._try(self._attach)
+                return await self._run_step(self._attach)
 
-    def _hold_off(self) -> None:
+    def _delay_slow_leg(self) -> None:
         """Delay the next attach of a leg that was dropped as too slow, and log the reason."""
-        self._retry.hold(later(self._hands.clock_ms(), _SLOW_PAUSE_MS))
-        retry = f"the source will try to attach it again after {_SLOW_PAUSE_MS // 60_000} min"
-        self.why = f"the target took {self._health.too_slow_ms} ms per request; {retry}"
-        self._hands.log(f"{self.node}: {self.why}")
+        self._step_backoff.defer(later(self._context.clock_ms(), _SLOW_RETRY_DELAY_MS))
+        retry = f"the source will try to attach it again after {_SLOW_RETRY_DELAY_MS // 60_000} min"
+        self.last_error = f"the target took {self._health.too_slow_ms} ms per request; {retry}"
+        self._context.log(f"{self.node}: {self.last_error}")
 
-    def _count(self, *, whole: bool) -> bool:
+    def _set_in_sync(self, *, in_sync: bool) -> bool:
         """Set whether this replica belongs in the in-sync set, and return whether that is a change.
 
         `Source` collects this flag from all legs and proposes the resulting set to the voters.
         """
-        changed, self.whole = self.whole is not whole, whole
+        changed, self.in_sync = self.in_sync is not in_sync, in_sync
         return changed
 
-    def try_now(self) -> None:
+    def retry_now(self) -> None:
         """Reset the backoff timers, so that the next attempt to connect or resync starts immediately."""
-        self._retry.over()
-        self._copy_again.over()
+        self._step_backoff.reset()
+        self._resync_backoff.reset()
 
-    def copy_afresh(self, *, full: bool) -> None:
+    def request_resync(self, *, full: bool) -> None:
         """Request that the leg is detached and attached again, with a full resync if `full` is set."""
-        self.full, self._health.too_slow_ms = full, 0
-        self.afresh = self.member is not Member.ABSENT
-        self.try_now()
+        self.full_resync_requested, self._health.too_slow_ms = full, 0
+        self.must_reattach = self.member is not MemberStatus.ABSENT
+        self.retry_now()
 
-    def _facts(self) -> Facts:
-        return Facts(
+    def _facts(self) -> LegFacts:
+        return LegFacts(
             member=self.member,
-            counted=self._hands.copies.counted(self.node),
+            agreed_status=self._context.in_sync_set.agreed_status(self.node),
             connected=self.link.index is not None,
             link_dead=self.link.dead,
-            troubled_ms=self._health.ms,
+            stalled_ms=self._health.stalled_ms,
             slow=self._health.too_slow_ms > 0,
             paused=self.paused,
-            afresh=self.afresh or self._hands.queue.gives_way(self.node),
+            must_reattach=self.must_reattach or self._context.queue.must_yield(self.node),
             may_try=all(
-                backoff.may_try(self._hands.clock_ms()) for backoff in (self._retry, self._copy_again)
+                backoff.may_try(self._context.clock_ms())
+                for backoff in (self._step_backoff, self._resync_backoff)
             ),
         )
 
-    def _follow_copy(self, now: Instant, state: ArrayState) -> None:
-        if self.member is Member.COPYING:
+    def _track_resync(self, now: Instant, state: ArrayState) -> None:
+        if self.member is MemberStatus.COPYING:
             if self.progress is None:  # A previous agent started this resync; see `identify_running_resync`.
                 extents = Extents(state.size_bytes)
-                self.progress = Progress(FULL, extents, now, resumed=True, from_part=state.part)
+                self.progress = Progress(FULL, extents, now, resumed=True, start_fraction=state.sync_fraction)
             if state.sync_done_bytes is not None and state.sync_total_bytes:
-                self.progress.update(now, state.part, state.sync_bytes_per_s or 0)
-        elif self.member is Member.IN_SYNC and self.progress is not None:
-            self.last, self.progress = self.progress.done(now), None
-            self._copy_kind = UNION
-            self._copy_again.over()
-            self._hands.log(f"{self.node}: the resync is complete; {self.last.bytes} bytes were copied")
+                self.progress.update(now, state.sync_fraction, state.sync_bytes_per_s or 0)
+        elif self.member is MemberStatus.IN_SYNC and self.progress is not None:
+            self.last_resync, self.progress = self.progress.summary(now), None
+            self._resync_kind = UNION
+            self._resync_backoff.reset()
+            self._context.log(
+                f"{self.node}: the resync is complete; {self.last_resync.bytes} bytes were copied"
+            )
 
-    async def identify_running_copy(self) -> None:
+    async def identify_running_resync(self) -> None:
         """Determine the kind of a resync that a previous run of the agent started, and correct its progress.
 
         Such a resync is reported as a full resync until the leg's superblock shows that it is bitmap-based.
@@ -214,44 +219,44 @@ class LegController:
         if (assumed := self.progress) is None:
             return
         try:
-            leg, local = await self._hands.array.read_member(self.link.device), await self._own_leg()
+            leg, local = await self._context.array.read_member(self.link.device), await self._read_local_leg()
         except OSError as error:
-            self._hands.log(
+            self._context.log(
                 f"{self.node}: cannot determine the kind of the running resync, so it is shown as a full "
                 f"resync: {error}"
             )
             return
-        if self.progress is assumed and not leg.superblock.is_in_full_copy and local.bitmap is not None:
+        if self.progress is assumed and not leg.superblock.is_in_full_resync and local.bitmap is not None:
             extents = Extents(
                 local.superblock.size_bytes, local.bitmap.dirty, local.bitmap.header.chunk_bytes
             )
-            self.progress = Progress(UNION, extents, self._hands.clock_ms(), resumed=True)
+            self.progress = Progress(UNION, extents, self._context.clock_ms(), resumed=True)
 
-    def _follow_queue(self) -> None:
-        queue = self._hands.queue
-        if self.member in {Member.IN_SYNC, Member.FAULTY} or self.paused:
-            queue.leave(self.node)
-        elif self.member is Member.COPYING and self.progress is not None:
-            queue.found(self.node, full=self.progress.kind == FULL)
-        if self.queued and queue.free:
+    def _update_queue(self) -> None:
+        queue = self._context.queue
+        if self.member in {MemberStatus.IN_SYNC, MemberStatus.FAULTY} or self.paused:
+            queue.release(self.node)
+        elif self.member is MemberStatus.COPYING and self.progress is not None:
+            queue.adopt(self.node, full=self.progress.kind == FULL)
+        if self.queued and queue.is_free:
             self.queued = False
-            self._retry.over()
+            self._step_backoff.reset()
 
-    async def _try(self, step: Callable[[], Awaitable[None]]) -> bool:
+    async def _run_step(self, step: Callable[[], Awaitable[None]]) -> bool:
         try:
             await step()
-        except _TROUBLES as error:
+        except _STEP_ERRORS as error:
             reason = str(error) or f"the {step.__name__.strip('_')} step timed out"
-            if reason != self.why:
-                self._hands.log(f"{self.node}: {reason}")
-            self.why, self.refused = reason, isinstance(error, Refused)
-            self.queued = isinstance(error, Queued)
-            if self.member is Member.ABSENT and not self.queued:
-                self._hands.queue.leave(self.node)
-            self._retry.failed(self._hands.clock_ms())
+            if reason != self.last_error:
+                self._context.log(f"{self.node}: {reason}")
+            self.last_error, self.refused = reason, isinstance(error, LegRefusedError)
+            self.queued = isinstance(error, ResyncQueuedError)
+            if self.member is MemberStatus.ABSENT and not self.queued:
+                self._context.queue.release(self.node)
+            self._step_backoff.record_failure(self._context.clock_ms())
             return False
-        self.why, self.refused, self.queued = "", False, False
-        self._retry.over()
+        self.last_error, self.refused, self.queued = "", False, False
+        self._step_backoff.reset()
         return True
 
     async def _reconnect(self) -> None:
@@ -260,117 +265,121 @@ class LegController:
         The new connection is used only if it leads to the same leg in the same state. Otherwise the leg is
         marked to be detached and attached again.
         """
-        timeout_ms = patience_ms(self.member, self._hands.place.dead_after_ms)
-        remaining_s = max(timeout_ms - self._health.ms, 100) / 1_000
+        timeout_ms = stall_timeout_ms(self.member, self._context.spec.dead_after_ms)
+        remaining_s = max(timeout_ms - self._health.stalled_ms, 100) / 1_000
         async with asyncio.timeout(remaining_s):
             # Only half of the time is spent on this address, because the target may have a third one.
-            async with await self.link.open_other(limit_s=remaining_s / 2) as session:
-                local, remote = await self._own_leg(), await read_leg(session.read)
-                if mismatch := same_leg(local, remote, self._slot):
-                    self.afresh = True
-                    raise Refused(mismatch)
+            async with await self.link.open_next_address(timeout_s=remaining_s / 2) as session:
+                local, remote = await self._read_local_leg(), await read_leg(session.read)
+                if mismatch := leg_mismatch(local, remote, self._slot):
+                    self.must_reattach = True
+                    raise LegRefusedError(mismatch)
                 await self.link.reconnect(session)
-            await self._trying.do(self.link.probe)
-        self._health.reconnected()
-        self._hands.log(f"{self.node}: reconnected to the disk server at {self.link.address}")
+            await self._probe_runner.run(self.link.probe)
+        self._health.record_reconnect()
+        self._context.log(f"{self.node}: reconnected to the disk server at {self.link.address}")
 
     async def _detach(self) -> None:
         """Fail the leg in md, disconnect its NBD device and remove the leg from the array.
 
         The disconnect fails the requests that wait for this leg, and md continues with the other legs.
         """
-        array, device, self.progress = self._hands.array, self.link.device, None
+        array, device, self.progress = self._context.array, self.link.device, None
         failing = asyncio.ensure_future(array.fail(device))
         try:
-            await asyncio.wait({failing}, timeout=_FAIL_S)  # md may block until the pending requests fail.
+            await asyncio.wait(
+                {failing}, timeout=_FAIL_WAIT_S
+            )  # md may block until the pending requests fail.
             await self.link.disconnect()
             await failing
         finally:
             failing.cancel()
         await array.remove(device)
-        self._hands.queue.leave(self.node)
-        self.link.find()
-        self.afresh = False
-        self._hands.log(f"{self.node}: the leg was detached from the array")
+        self._context.queue.release(self.node)
+        self.link.find_device()
+        self.must_reattach = False
+        self._context.log(f"{self.node}: the leg was detached from the array")
 
     async def _attach(self) -> None:
         """Connect to the target, validate its leg, and add the leg to the array to be resynced."""
-        self.link.behind = self._lag.make_room()
-        async with await self.link.open(limit_s=_CONNECT_S) as session:
-            local, remote = await self._own_leg(), await read_leg(session.read)
-            to_copy = self._lag.more(local, what_to_copy(local, remote, session.description))
-            if self.full:
-                to_copy = FullCopy("an operator requested it")
-            if isinstance(to_copy, FullCopy):
-                require_room(local, session.size_bytes)
-                require_same_sectors(remote, await self._hands.array.sector_bytes(), session.sector_bytes)
+        self.link.async_directory = self._lag.create_relay_directory()
+        async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
+            local, remote = await self._read_local_leg(), await read_leg(session.read)
+            to_copy = self._lag.add_unsent_chunks(local, plan_resync(local, remote, session.description))
+            if self.full_resync_requested:
+                to_copy = FullResync("an operator requested it")
+            if isinstance(to_copy, FullResync):
+                require_capacity(local, session.size_bytes)
+                require_same_sectors(remote, await self._context.array.sector_bytes(), session.sector_bytes)
             await self._probe(session)
             progress = self._plan_progress(local, remote, to_copy)
-            self._hands.queue.take(self.node, full=progress.kind == FULL)
-            await self._lag.connecting()
+            self._context.queue.acquire(self.node, full=progress.kind == FULL)
+            await self._lag.before_connect()
             await self.link.connect(session)
-        self._health.attached()
+        self._health.record_attach()
         try:
-            async with asyncio.timeout(_ADD_S), self._hands.adding:
-                await self._answering(self._add(local, to_copy, progress))
+            async with asyncio.timeout(_ADD_TIMEOUT_S), self._context.add_lock:
+                await self._run_with_stall_timeout(self._add(local, to_copy, progress))
         except BaseException:
             self.progress = None
             await self.link.disconnect()
             raise
-        self.full = False
-        await self._lag.attached()
+        self.full_resync_requested = False
+        await self._lag.after_attach()
 
-    async def _own_leg(self) -> Leg:
+    async def _read_local_leg(self) -> Leg:
         """Read the superblock and bitmap of this node's leg.
 
-        `Refused` is converted to OSError. A problem with the local disk must not make the target's disk look
-        rejected, because the operator would then be advised to wipe it.
+        `LegRefusedError` is converted to OSError. A problem with the local disk must not make the target's
+        disk look rejected, because the operator would then be advised to wipe it.
         """
         try:
-            return await self._hands.read_local()
-        except Refused as error:
-            raise OSError(f"{self._hands.place.node}: {error}") from error
+            return await self._context.read_local()
+        except LegRefusedError as error:
+            raise OSError(f"{self._context.spec.node}: {error}") from error
 
     async def _probe(self, session: Session) -> None:
         """Test that the target's disk accepts writes.
 
         Once in the array, an unwritable disk would block all writes.
         """
-        if self._hands.place.mode == "async":  # The relay would acknowledge the write before the disk does.
+        if self._context.spec.mode == "async":  # The relay would acknowledge the write before the disk does.
             return
         try:
-            await session.rewrite(*_PROBE)
+            await session.rewrite(*_PROBE_RANGE)
         except NbdError as error:
             raise NbdError(
                 error.subject, f"a test write to the target's disk failed: {error.reason}", error.errno
             ) from error
 
-    def _plan_progress(self, mine: Leg, found: Leg | NoLeg, what: Chunks | FullCopy) -> Progress:
+    def _plan_progress(self, local: Leg, remote: Leg | NoLeg, to_copy: Chunks | FullResync) -> Progress:
         """Create the progress tracker for the resync that is about to start.
 
         md records a resumed full resync like a bitmap-based one, so from then on only this controller knows
         its kind.
         """
-        size_bytes, now = mine.superblock.size_bytes, self._hands.clock_ms()
-        if isinstance(what, FullCopy) or isinstance(found, NoLeg) or mine.bitmap is None:
+        size_bytes, now = local.superblock.size_bytes, self._context.clock_ms()
+        if isinstance(to_copy, FullResync) or isinstance(remote, NoLeg) or local.bitmap is None:
             return Progress(FULL, Extents(size_bytes), now)
-        resumed = found.superblock.is_recovering
-        kind = FULL if found.superblock.is_in_full_copy else self._copy_kind if resumed else UNION
-        return Progress(kind, Extents(size_bytes, what, mine.bitmap.header.chunk_bytes), now, resumed=resumed)
+        resumed = remote.superblock.is_recovering
+        kind = FULL if remote.superblock.is_in_full_resync else self._resync_kind if resumed else UNION
+        return Progress(
+            kind, Extents(size_bytes, to_copy, local.bitmap.header.chunk_bytes), now, resumed=resumed
+        )
 
-    async def _add(self, mine: Leg, what: Chunks | FullCopy, progress: Progress) -> None:
-        array = self._hands.array
-        await array.make_room(1 + len(self._hands.place.peers))
-        self.progress, self._copy_kind = progress, progress.kind
-        if isinstance(what, FullCopy):
-            self._hands.log(f"{self.node}: starting a full resync: {what.reason}")
+    async def _add(self, local: Leg, to_copy: Chunks | FullResync, progress: Progress) -> None:
+        array = self._context.array
+        await array.set_raid_disks(1 + len(self._context.spec.peers))
+        self.progress, self._resync_kind = progress, progress.kind
+        if isinstance(to_copy, FullResync):
+            self._context.log(f"{self.node}: starting a full resync: {to_copy.reason}")
             await array.add(self.link.device)
             return
-        if _bitmap_identity(await self._own_leg()) != _bitmap_identity(mine):
+        if _bitmap_identity(await self._read_local_leg()) != _bitmap_identity(local):
             raise OSError(errno.EAGAIN, "the mirror's bitmap was replaced while this leg was being attached")
         if progress.kind == FULL:
-            self._hands.log(f"{self.node}: resuming the full resync at {progress.details()['percent']} %")
-        await array.re_add(self.link.device, what)
+            self._context.log(f"{self.node}: resuming the full resync at {progress.details()['percent']} %")
+        await array.re_add(self.link.device, to_copy)
 
     async def _include(self) -> None:
         """Bring the leg's bitmap up to date, then mark the replica for inclusion in the in-sync set.
@@ -378,10 +387,10 @@ class LegController:
         The target may take over as soon as it is in the set, so its bitmap must already record the chunks
         that other legs lack.
         """
-        await self._hands.array.share_bitmap(self.link.device)
-        self.whole = True
+        await self._context.array.ensure_bitmap_written(self.link.device)
+        self.in_sync = True
 
-    async def _answering(self, work: Awaitable[None]) -> None:
+    async def _run_with_stall_timeout(self, work: Awaitable[None]) -> None:
         """Await `work`, and disconnect the leg if it stalls meanwhile.
 
         A leg that is being added can block writes too.
@@ -389,8 +398,10 @@ class LegController:
         task = asyncio.ensure_future(work)
         try:
             while not task.done():
-                await asyncio.wait({task}, timeout=POLL_S)
-                if self._health.ms >= patience_ms(Member.COPYING, self._hands.place.dead_after_ms):
+                await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
+                if self._health.stalled_ms >= stall_timeout_ms(
+                    MemberStatus.COPYING, self._context.spec.dead_after_ms
+                ):
                     await self.link.disconnect()  # This makes md's operation fail with an error.
             await task
         finally:
@@ -399,33 +410,33 @@ class LegController:
     def details(self) -> dict[str, Any]:
         """Return this leg's status report, which is one entry of `legs` in the mirror kit's details."""
         copying = self.progress.details() if self.progress is not None else {}
-        last = None if self.last is None else asdict(self.last)
+        last = None if self.last_resync is None else asdict(self.last_resync)
         return {
             "node": self.node,
             "state": self._state(),
             "address": self.link.address if self.link.index is not None else "",
             "preferred_address": self.link.preferred_address,
-            "stalled_ms": self._health.ms,
-            "answer_ms": self._health.answer_ms,
+            "stalled_ms": self._health.stalled_ms,
+            "answer_ms": self._health.latency_ms,
             "slow_ms": self.slow_ms,
-            "why": self.why or self._hands.copies.why,
-            **(self._lag.details() if self.whole else {}),
+            "why": self.last_error or self._context.in_sync_set.last_error,
+            **(self._lag.details() if self.in_sync else {}),
             "last_resync": last,
             **copying,
         }
 
     def _state(self) -> str:
-        if self.member is Member.ABSENT:
+        if self.member is MemberStatus.ABSENT:
             if self.paused:
                 return "paused"
             if self.refused or self.queued:
                 return "refused" if self.refused else "queued"
             if self._health.too_slow_ms:
                 return "slow"
-            return "unreachable" if self.why else "dropped"
-        if self._health.ms or self.member is Member.FAULTY:
+            return "unreachable" if self.last_error else "dropped"
+        if self._health.stalled_ms or self.member is MemberStatus.FAULTY:
             return "waiting"
-        return "copying" if self.member is Member.COPYING else "in-sync"
+        return "copying" if self.member is MemberStatus.COPYING else "in-sync"
 
 
 def _bitmap_identity(leg: Leg) -> tuple[int, int] | None:

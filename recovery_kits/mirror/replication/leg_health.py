@@ -14,83 +14,87 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.core.ids import Instant, later
-from recovery_kits.mirror.nbd.io_stats import Pace, Stall
+from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer
 from recovery_kits.mirror.replication.link import Link, request_timeout_s
 from recovery_kits.mirror.spec import MirrorSpec
 
-POLL_S = 0.2
-LONGEST_GAP_MS = 600  # A longer gap between two polls means that the host or the agent was paused.
-_RESENT_MS = 1_500  # After a reconnection, the kernel resends waiting requests at intervals of one second.
+POLL_INTERVAL_S = 0.2
+MAX_POLL_GAP_MS = 600  # A longer gap between two polls means that the host or the agent was paused.
+_RESEND_DELAY_MS = (
+    1_500  # After a reconnection, the kernel resends waiting requests at intervals of one second.
+)
 
 
 class LegHealth:
     """Tracks the stall time and the latency of one target's leg by polling its NBD device."""
 
-    def __init__(self, place: MirrorSpec, disk_ms: Callable[[], int | None]) -> None:
+    def __init__(self, spec: MirrorSpec, local_latency_ms: Callable[[], int | None]) -> None:
         """Create the monitor.
 
         `local_latency_ms` returns the local disk's mean service time, or None if unknown.
         """
-        self._place, self._disk_ms = place, disk_ms
-        self._stall, self._pace = Stall(LONGEST_GAP_MS), self._new_pace()
+        self._spec, self._local_latency_ms = spec, local_latency_ms
+        self._stall, self._latency = StallTimer(MAX_POLL_GAP_MS), self._new_latency_monitor()
         self._dead_since: Instant | None = None
         self._last_outage: tuple[Instant, Instant] | None = None  # its start and its end
-        self._looked_at: Instant | None = None
+        self._polled_at: Instant | None = None
         # The last poll that saw a completed request or followed a gap.
-        self._answered_at: Instant | None = None
-        self._done = 0  # The number of completed requests at the last poll.
-        self._done_then = 0  # The number of completed requests when the connection was last seen dead.
+        self._progress_at: Instant | None = None
+        self._completed = 0  # The number of completed requests at the last poll.
+        self._completed_when_dead = (
+            0  # The number of completed requests when the connection was last seen dead.
+        )
         self._reconnected = False  # The leg has been reconnected during the current outage.
-        self.ms = 0  # How long the leg has been unresponsive, or 0 if it is responsive.
+        self.stalled_ms = 0  # How long the leg has been unresponsive, or 0 if it is responsive.
         self.too_slow_ms = 0  # The mean service time for which the leg is dropped as slow, or 0.
 
     @property
-    def answer_ms(self) -> int | None:
+    def latency_ms(self) -> int | None:
         """Return the leg's mean service time per request, or None if too few requests have been measured."""
-        return self._pace.ms
+        return self._latency.mean_ms
 
     @property
     def slow_ms(self) -> int:
         """Return the leg's mean service time if the leg is slow, or 0 otherwise."""
-        return self._pace.slow_ms
+        return self._latency.slow_ms
 
     @property
     def dead_after_ms(self) -> int:
         """Return how long the leg may block writes: `dead_after`, extended after a reconnection."""
         # The extension is granted once per outage, and stays below the longest time that writes may wait.
-        extension_ms = _RESENT_MS if self._reconnected else 0
-        return self._place.dead_after_ms + extension_ms
+        extension_ms = _RESEND_DELAY_MS if self._reconnected else 0
+        return self._spec.dead_after_ms + extension_ms
 
-    def look(self, now: Instant, link: Link, *, whole: bool, excluded: bool) -> None:
+    def update(self, now: Instant, link: Link, *, in_sync: bool, excluded: bool) -> None:
         """Poll the link's I/O counters, and update the leg's stall time and latency.
 
         `in_sync` says that md reports the leg as in sync. `excluded` says that the voters have agreed to
         remove the replica from the in-sync set.
         """
-        counters = link.answers()
-        stalled_ms = self._stall.look(now, counters)
-        if not link.heard_all and stalled_ms > self._place.dead_after_ms // 2:
+        counters = link.io_counters()
+        stalled_ms = self._stall.update(now, counters)
+        if not link.events_complete and stalled_ms > self._spec.dead_after_ms // 2:
             link.dead = True  # The kernel's dead-link event may have been missed, so assume the worst.
-        self.ms = max(stalled_ms, self._silent_ms(now, link, counters.done))
-        self._reconnected = self._reconnected and self.ms > 0
-        if not whole or self._dead_since is not None or self._reconnected:
-            self._pace = self._new_pace()
+        self.stalled_ms = max(stalled_ms, self._update_outage(now, link, counters.completed))
+        self._reconnected = self._reconnected and self.stalled_ms > 0
+        if not in_sync or self._dead_since is not None or self._reconnected:
+            self._latency = self._new_latency_monitor()
             return
-        self._pace.look(now, counters, self._disk_ms())
-        if self._place.drops_slow and not excluded:
+        self._latency.update(now, counters, self._local_latency_ms())
+        if self._spec.drops_slow and not excluded:
             # The value is frozen once the voters have excluded the replica.
-            self.too_slow_ms = self._pace.slow_ms
+            self.too_slow_ms = self._latency.slow_ms
 
-    def reconnected(self) -> None:
+    def record_reconnect(self) -> None:
         """Record that the leg has a new connection. The outage continues until a request completes."""
         self._reconnected = True
 
-    def attached(self) -> None:
+    def record_attach(self) -> None:
         """Reset the outage tracking, because the leg has a new NBD device."""
-        self._dead_since = self._answered_at = self._last_outage = None
-        self.ms = 0
+        self._dead_since = self._progress_at = self._last_outage = None
+        self.stalled_ms = 0
 
-    def _silent_ms(self, now: Instant, link: Link, done: int) -> int:
+    def _update_outage(self, now: Instant, link: Link, completed: int) -> int:
         """Return the duration of the current connection outage, or 0 if there is none.
 
         An outage ends when a request completes, not when a new connection is established.
@@ -100,31 +104,34 @@ class LegHealth:
         `dead_after`. An idle connection is indistinguishable from a stalled one, and this cap leaves it most
         of `dead_after` to reconnect.
         """
-        progress_at = self._answered(now, done)
+        progress_at = self._update_progress_time(now, completed)
         if link.dead:
-            self._dead_since, self._done_then = self._dead_since or self._outage_start(now, progress_at), done
-        elif self._dead_since is not None and done > self._done_then:
+            self._dead_since, self._completed_when_dead = (
+                self._dead_since or self._outage_start(now, progress_at),
+                completed,
+            )
+        elif self._dead_since is not None and completed > self._completed_when_dead:
             self._last_outage, self._dead_since = (self._dead_since, now), None
         return 0 if self._dead_since is None else now - self._dead_since + 1
 
-    def _outage_start(self, now: Instant, answered_at: Instant) -> Instant:
+    def _outage_start(self, now: Instant, progress_at: Instant) -> Instant:
         """Return when the outage began, for a connection that has just died."""
         if self._last_outage is not None:
             start, end = self._last_outage
-            if now - end <= 1_000 * request_timeout_s(self._place) + _RESENT_MS:
+            if now - end <= 1_000 * request_timeout_s(self._spec) + _RESEND_DELAY_MS:
                 return start
-        return max(answered_at, later(now, -self._place.dead_after_ms * 2 // 5))
+        return max(progress_at, later(now, -self._spec.dead_after_ms * 2 // 5))
 
-    def _answered(self, now: Instant, done: int) -> Instant:
+    def _update_progress_time(self, now: Instant, completed: int) -> Instant:
         """Return the time of the last poll that saw a request complete.
 
         A gap in polling resets the time to `now`.
         """
-        gap = self._looked_at is None or now - self._looked_at > LONGEST_GAP_MS
-        if gap or self._answered_at is None or done != self._done:
-            self._answered_at = now
-        self._looked_at, self._done = now, done
-        return self._answered_at
+        gap = self._polled_at is None or now - self._polled_at > MAX_POLL_GAP_MS
+        if gap or self._progress_at is None or completed != self._completed:
+            self._progress_at = now
+        self._polled_at, self._completed = now, completed
+        return self._progress_at
 
-    def _new_pace(self) -> Pace:
-        return Pace(LONGEST_GAP_MS, self._place.slow_after_ms)
+    def _new_latency_monitor(self) -> LatencyMonitor:
+        return LatencyMonitor(MAX_POLL_GAP_MS, self._spec.slow_after_ms)

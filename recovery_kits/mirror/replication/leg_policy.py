@@ -18,7 +18,7 @@ from agent.core.ids import Instant
 from recovery_kits.mirror.md.sysfs import MemberState
 
 
-class Member(Enum):
+class MemberStatus(Enum):
     """The status of a leg as a member of the md array."""
 
     ABSENT = "absent"
@@ -27,16 +27,16 @@ class Member(Enum):
     FAULTY = "faulty"
 
 
-def member_of(found: MemberState | None) -> Member:
+def member_status(state: MemberState | None) -> MemberStatus:
     """Classify md's state of an array member. None means that the leg is not in the array."""
-    if found is None:
-        return Member.ABSENT
-    if found.faulty or found.bad_blocks:  # A write to the leg failed, so the replica is incomplete.
-        return Member.FAULTY
-    return Member.IN_SYNC if found.in_sync else Member.COPYING
+    if state is None:
+        return MemberStatus.ABSENT
+    if state.faulty or state.bad_blocks:  # A write to the leg failed, so the replica is incomplete.
+        return MemberStatus.FAULTY
+    return MemberStatus.IN_SYNC if state.in_sync else MemberStatus.COPYING
 
 
-class Usable(Enum):
+class AgreedStatus(Enum):
     """The voters' agreement on whether a replica is in sync, and may therefore be used by a future owner."""
 
     NO = "no"  # The voters have agreed that the replica is not in sync.
@@ -56,70 +56,70 @@ class LegStep(Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Facts:
+class LegFacts:
     """The observed state of a target's leg, from which `decide` chooses the next step."""
 
-    member: Member
-    counted: Usable
+    member: MemberStatus
+    agreed_status: AgreedStatus
     connected: bool  # The leg has an NBD device.
     link_dead: bool  # The kernel has lost the device's connection.
-    troubled_ms: int  # How long requests have stalled or the connection has been dead, or 0 if healthy.
+    stalled_ms: int  # How long requests have stalled or the connection has been dead, or 0 if healthy.
     slow: bool  # The target is slow, and the mirror is configured to drop slow targets.
     paused: bool  # An operator has paused replication to this target.
-    afresh: bool  # The leg must be detached and attached again.
+    must_reattach: bool  # The leg must be detached and attached again.
     may_try: bool  # The backoff after the last failed attempt has elapsed.
 
 
-def patience_ms(member: Member, dead_after_ms: int) -> int:
+def stall_timeout_ms(member: MemberStatus, dead_after_ms: int) -> int:
     """Return how long a leg may block writes: `dead_after_ms` if in sync, otherwise half as long."""
-    return dead_after_ms if member is Member.IN_SYNC else dead_after_ms // 2
+    return dead_after_ms if member is MemberStatus.IN_SYNC else dead_after_ms // 2
 
 
-def decide(facts: Facts, dead_after_ms: int) -> LegStep:
+def decide(facts: LegFacts, dead_after_ms: int) -> LegStep:
     """Return the next step for a target's leg, which may block writes for at most `dead_after_ms`."""
-    if facts.member is Member.ABSENT:
-        return _absent(facts)
-    unwanted = facts.paused or facts.afresh or facts.slow
-    is_hung = facts.troubled_ms >= patience_ms(facts.member, dead_after_ms)
-    if unwanted or facts.member is Member.FAULTY or is_hung:
-        return LegStep.DETACH if facts.counted is Usable.NO else LegStep.EXCLUDE
-    if facts.troubled_ms > 0:
+    if facts.member is MemberStatus.ABSENT:
+        return _decide_absent(facts)
+    unwanted = facts.paused or facts.must_reattach or facts.slow
+    is_hung = facts.stalled_ms >= stall_timeout_ms(facts.member, dead_after_ms)
+    if unwanted or facts.member is MemberStatus.FAULTY or is_hung:
+        return LegStep.DETACH if facts.agreed_status is AgreedStatus.NO else LegStep.EXCLUDE
+    if facts.stalled_ms > 0:
         return LegStep.RECONNECT if facts.link_dead and facts.may_try else LegStep.REST
-    if facts.member is Member.COPYING:
-        return LegStep.REST if facts.counted is Usable.NO else LegStep.EXCLUDE
-    return LegStep.REST if facts.counted is Usable.YES else LegStep.INCLUDE
+    if facts.member is MemberStatus.COPYING:
+        return LegStep.REST if facts.agreed_status is AgreedStatus.NO else LegStep.EXCLUDE
+    return LegStep.REST if facts.agreed_status is AgreedStatus.YES else LegStep.INCLUDE
 
 
-def _absent(facts: Facts) -> LegStep:
-    if facts.counted is not Usable.NO:
+def _decide_absent(facts: LegFacts) -> LegStep:
+    if facts.agreed_status is not AgreedStatus.NO:
         return LegStep.EXCLUDE
     if facts.connected:
         return LegStep.DETACH
     return LegStep.ATTACH if facts.may_try and not facts.paused else LegStep.REST
 
 
-class Retry:
+class Backoff:
     """A retry timer whose delay grows with each consecutive failure."""
 
-    def __init__(self, *pauses_ms: int) -> None:
+    def __init__(self, *delays_ms: int) -> None:
         """Use `delays_ms` as the delays after consecutive failures. The last delay repeats indefinitely."""
-        self._pauses_ms = pauses_ms
+        self._delays_ms = delays_ms
         self._failures = 0
-        self._again_at = Instant(0)
+        self._retry_at = Instant(0)
 
     def may_try(self, now: Instant) -> bool:
         """Return whether the current backoff delay has elapsed."""
-        return now >= self._again_at
+        return now >= self._retry_at
 
-    def failed(self, now: Instant) -> None:
+    def record_failure(self, now: Instant) -> None:
         """Record a failed attempt and start the next backoff delay."""
-        delay_ms = self._pauses_ms[min(self._failures, len(self._pauses_ms) - 1)]
-        self._failures, self._again_at = self._failures + 1, Instant(now + delay_ms)
+        delay_ms = self._delays_ms[min(self._failures, len(self._delays_ms) - 1)]
+        self._failures, self._retry_at = self._failures + 1, Instant(now + delay_ms)
 
-    def hold(self, until: Instant) -> None:
+    def defer(self, until: Instant) -> None:
         """Forbid the next attempt before the time `until`."""
-        self._again_at = until
+        self._retry_at = until
 
-    def over(self) -> None:
+    def reset(self) -> None:
         """Clear the failure count and allow an immediate attempt."""
-        self._failures, self._again_at = 0, Instant(0)
+        self._failures, self._retry_at = 0, Instant(0)

@@ -15,50 +15,50 @@ from pathlib import Path
 from recovery_kits.linux import sockets
 from recovery_kits.mirror.md.leg import read_direct
 from recovery_kits.mirror.nbd import devices
-from recovery_kits.mirror.nbd.io_stats import Answers, answers
+from recovery_kits.mirror.nbd.io_stats import IoCounters, read_io_counters
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.relay.launcher import Relays
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.spec import MirrorSpec
 
 # Requests on a dead connection wait for the agent's decision, because md fails a leg at the first I/O error.
-_DEAD_CONNECTION_S = 24 * 3_600
+_DEAD_CONNECTION_TIMEOUT_S = 24 * 3_600
 # An async relay delays replies on purpose, so the agent, not the kernel, decides when the target has stalled.
-_PATIENT_S = 3_600
+_ASYNC_REQUEST_TIMEOUT_S = 3_600
 _PROBE_BYTES = 4_096
 
 
-def former_peers(place: MirrorSpec) -> list[str]:
+def former_peers(spec: MirrorSpec) -> list[str]:
     """Return the nodes that have left the hierarchy but still have an NBD device of this mirror."""
-    prefix = place.identifier("")
+    prefix = spec.identifier("")
     connected = {name.removeprefix(prefix) for name in devices.identifiers() if name.startswith(prefix)}
-    return sorted(connected.difference(place.peers))
+    return sorted(connected.difference(spec.peers))
 
 
-def request_timeout_s(place: MirrorSpec) -> int:
+def request_timeout_s(spec: MirrorSpec) -> int:
     """Return how long the kernel waits for a synchronous target's reply before it drops the connection."""
-    return max(1, place.dead_after_ms // 2_000)
+    return max(1, spec.dead_after_ms // 2_000)
 
 
 class Link:
     """Manages the NBD device and the network connection from the source to one target's disk server."""
 
-    def __init__(self, place: MirrorSpec, node: str, relays: Relays) -> None:
+    def __init__(self, spec: MirrorSpec, node: str, relays: RelayLauncher) -> None:
         """Create the link without connecting. Connections that use TLS or async mode go through `relays`."""
-        self.node, self._place, self._relays = node, place, relays
-        self._addresses = place.peers.get(node, ())  # a former peer has none
-        self._at = place.preferred_path
-        self._identifier = place.identifier(node)
+        self.node, self._spec, self._relays = node, spec, relays
+        self._addresses = spec.peers.get(node, ())  # a former peer has none
+        self._path_index = spec.preferred_path
+        self._identifier = spec.identifier(node)
         self.index: int | None = None  # The index of the NBD device, or None if there is no device.
         self.dead = False  # the kernel has lost the connection
         # The directory in which the next async relay records its unsent writes.
-        self.behind: Path | None = None
-        self._proven = False  # The target has used TLS, so cleartext is never tried again.
+        self.async_directory: Path | None = None
+        self._has_used_tls = False  # The target has used TLS, so cleartext is never tried again.
         # Whether every dead-link event since the device was connected has been received. If not, the
         # connection may be dead although `dead` is False.
-        self.heard_all = False
+        self.events_complete = False
         # The file exists while the server is of this release. Like the connection, it outlives the agent.
-        self._current_marker = place.runtime / ".links" / f"{place.tag}@{node}"
+        self._current_marker = spec.runtime / ".links" / f"{spec.tag}@{node}"
 
     @property
     def device(self) -> str:
@@ -68,63 +68,69 @@ class Link:
     @property
     def address(self) -> str:
         """Return the target's address that is in use or was tried last."""
-        return self._addresses[self._at]
+        return self._addresses[self._path_index]
 
     @property
     def preferred_address(self) -> str:
         """Return the target's address on the comm path that is configured for replication."""
-        return self._addresses[self._place.preferred_path]
+        return self._addresses[self._spec.preferred_path]
 
     @property
     def has_current_server(self) -> bool:
         """Return whether the connection is known to lead to a disk server of this release or a later one."""
         return self._current_marker.exists()
 
-    def find(self) -> None:
+    def find_device(self) -> None:
         """Look up the leg's NBD device by its identifier, and update `index` and `dead`. Raises NbdError."""
         index = devices.find(self._identifier)
         if index != self.index:
-            connected = sockets.connected(self._addresses, self._place.port)
+            connected = sockets.connected(self._addresses, self._spec.port)
             # The connection may have died while no agent was listening for events. The I/O counters do not
             # show requests that wait on a dead connection, so the TCP socket is checked instead.
-            self.index, self.dead, self.heard_all = index, index is not None and connected is None, False
-            self._at = self._addresses.index(connected) if connected else self._at
+            self.index, self.dead, self.events_complete = (
+                index,
+                index is not None and connected is None,
+                False,
+            )
+            self._path_index = self._addresses.index(connected) if connected else self._path_index
 
-    async def open(self, *, limit_s: float) -> Session:
+    async def open(self, *, timeout_s: float) -> Session:
         """Open an NBD session with the target.
 
         The replication comm path is tried first, then the others by priority. `timeout_s` applies to each
         address. Raises NbdError.
         """
         order = sorted(
-            range(len(self._addresses)), key=lambda path_index: path_index != self._place.preferred_path
+            range(len(self._addresses)), key=lambda path_index: path_index != self._spec.preferred_path
         )
         for path_index in order:
             try:
-                return await self._open(path_index, limit_s)
+                return await self._open(path_index, timeout_s)
             except NbdError:
                 if path_index == order[-1]:
                     raise
         raise NbdError(self.node, "the node has no address to replicate to")
 
-    async def open_other(self, *, limit_s: float) -> Session:
+    async def open_next_address(self, *, timeout_s: float) -> Session:
         """Open an NBD session over the target's next address, because the current address has just failed."""
-        return await self._open((self._at + 1) % len(self._addresses), limit_s)
+        return await self._open((self._path_index + 1) % len(self._addresses), timeout_s)
 
     async def connect(self, session: Session) -> None:
         """Hand the session's socket to the kernel, which creates the leg's NBD device."""
         size_bytes, flags = session.size_bytes, session.flags
-        with self._detached(session) as sock:
+        with self._detach_socket(session) as sock:
             self.index = await devices.connect(
                 sock,
                 size_bytes,
                 flags,
                 identifier=self._identifier,
                 # The kernel resends a request from a dead connection only after this timeout has expired.
-                request_timeout_s=_PATIENT_S if self.behind else request_timeout_s(self._place),
-                dead_connection_timeout_s=_DEAD_CONNECTION_S,
+                request_timeout_s=_ASYNC_REQUEST_TIMEOUT_S
+                if self.async_directory
+                else request_timeout_s(self._spec),
+                dead_connection_timeout_s=_DEAD_CONNECTION_TIMEOUT_S,
             )
-        self.dead, self.heard_all = False, True
+        self.dead, self.events_complete = False, True
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def reconnect(self, session: Session) -> None:
@@ -134,18 +140,18 @@ class Link:
         """
         assert self.index is not None
         self.dead = False  # This is cleared first, because the new connection may die immediately.
-        with self._detached(session) as sock:
+        with self._detach_socket(session) as sock:
             try:
                 await devices.reconfigure(self.index, sock, identifier=self._identifier)
             except NbdError as error:
                 self.dead = error.errno != errno.EALREADY
                 raise
-        self.heard_all = True
+        self.events_complete = True
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def disconnect(self) -> None:
         """Disconnect the leg's NBD device, if there is one. Its waiting requests fail."""
-        self.find()
+        self.find_device()
         if self.index is not None:
             await devices.disconnect(self.index)
         self._record_server(is_current=False)
@@ -157,9 +163,9 @@ class Link:
         """
         read_direct(Path("/dev") / self.device, 0, _PROBE_BYTES)
 
-    def answers(self) -> Answers:
+    def io_counters(self) -> IoCounters:
         """Return the current I/O counters of the leg's NBD device."""
-        return answers(self.device)
+        return read_io_counters(self.device)
 
     def _record_server(self, *, is_current: bool) -> None:
         """Record in a marker file whether the target's disk server is of this release or a later one.
@@ -174,49 +180,49 @@ class Link:
             else:
                 self._current_marker.unlink()
 
-    async def _open(self, at: int, limit_s: float) -> Session:
-        self._at = at
-        if not self._relays.only_tls() and not self._proven:
+    async def _open(self, path_index: int, timeout_s: float) -> Session:
+        self._path_index = path_index
+        if not self._relays.requires_tls() and not self._has_used_tls:
             try:
-                return await self._agree(limit_s, by_tls=False)
+                return await self._negotiate(timeout_s, use_tls=False)
             except NbdError as error:
                 if error.errno != errno.ENOKEY:  # ENOKEY means that the target already requires TLS.
                     raise
-        session = await self._agree(limit_s, by_tls=True)
-        self._proven = True
+        session = await self._negotiate(timeout_s, use_tls=True)
+        self._has_used_tls = True
         return session
 
-    async def _agree(self, limit_s: float, *, by_tls: bool) -> Session:
+    async def _negotiate(self, timeout_s: float, *, use_tls: bool) -> Session:
         # The source address must belong to the same comm path as the target's address.
-        spec, own = self._place, self._place.own_addresses[self._at : self._at + 1]
+        spec, own = self._spec, self._spec.own_addresses[self._path_index : self._path_index + 1]
         local = own[0] if own else None
-        if spec.mode == "sync" and not by_tls:
-            session = await negotiate(self.address, spec.port, spec.tag, limit_s=limit_s, local=local)
-            return self._of_one_mode(session)
+        if spec.mode == "sync" and not use_tls:
+            session = await negotiate(self.address, spec.port, spec.tag, timeout_s=timeout_s, local=local)
+            return self._require_same_mode(session)
         session = await self._relays.open(
             self.address,
             spec.port,
             spec.tag,
-            limit_s=limit_s,
+            timeout_s=timeout_s,
             user_timeout_ms=self._user_timeout_ms,
             local=local,
-            behind=self.behind,
-            by_tls=by_tls,
+            async_directory=self.async_directory,
+            use_tls=use_tls,
         )
-        return self._of_one_mode(session)
+        return self._require_same_mode(session)
 
-    def _of_one_mode(self, session: Session) -> Session:
+    def _require_same_mode(self, session: Session) -> Session:
         mode = session.description.partition(" ")[0]
-        if mode != self._place.mode:
+        if mode != self._spec.mode:
             session.close()
-            reason = f"the target uses mode {mode or 'unknown'}, but the source uses mode {self._place.mode}"
+            reason = f"the target uses mode {mode or 'unknown'}, but the source uses mode {self._spec.mode}"
             raise NbdError(self.node, f"{reason}. Configure the same `mode` on both nodes")
         return session
 
     @property
     def _user_timeout_ms(self) -> int:
         """Return the TCP user timeout, which detects a dead peer early enough to try another address."""
-        return max(500, self._place.dead_after_ms * 2 // 5)
+        return max(500, self._spec.dead_after_ms * 2 // 5)
 
-    def _detached(self, session: Session) -> socket.socket:
+    def _detach_socket(self, session: Session) -> socket.socket:
         return session.detach(user_timeout_ms=self._user_timeout_ms)

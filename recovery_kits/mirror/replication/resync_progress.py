@@ -43,9 +43,9 @@ class Extents:
         lengths = (end - start for start, end in zip(self._starts, self._ends, strict=True))
         self._sums = list(accumulate(lengths, initial=0))
 
-    def bytes_after(self, part: float) -> int:
+    def bytes_after(self, fraction: float) -> int:
         """Return the number of bytes to copy beyond the position `fraction` of the array, from 0 to 1."""
-        position = round(part * self.array_bytes)
+        position = round(fraction * self.array_bytes)
         started = bisect_right(self._starts, position)
         rest_of_current = max(self._ends[started - 1] - position, 0) if started else 0
         return self._sums[-1] - self._sums[started] + rest_of_current
@@ -55,24 +55,24 @@ class Progress:
     """The progress of one resync, from the time at which this agent started or discovered it."""
 
     def __init__(
-        self, kind: str, extents: Extents, now: Instant, *, resumed: bool = False, from_part: float = 0.0
+        self, kind: str, extents: Extents, now: Instant, *, resumed: bool = False, start_fraction: float = 0.0
     ) -> None:
         """Track a resync of `extents` that is at the position `start_fraction` of the array, from 0 to 1."""
         self.kind, self._extents, self._resumed = kind, extents, resumed
-        self._began_at = self._now = now
-        self._bytes = extents.bytes_after(from_part)
+        self._started_at = self._now = now
+        self._bytes = extents.bytes_after(start_fraction)
         self._left, self._bytes_per_s = float(self._bytes), 0
 
-    def update(self, now: Instant, part: float, bytes_per_s: int) -> None:
+    def update(self, now: Instant, fraction: float, bytes_per_s: int) -> None:
         """Update the estimate from md's last position, a `fraction` of the array, and md's speed."""
         estimate = self._left - bytes_per_s * (now - self._now) / 1_000
-        at_least, at_most = self._extents.bytes_after(part + _STEP), self._extents.bytes_after(part)
+        at_least, at_most = self._extents.bytes_after(fraction + _STEP), self._extents.bytes_after(fraction)
         self._left = min(max(estimate, at_least), at_most, self._left)
         self._now, self._bytes_per_s = now, bytes_per_s
 
-    def done(self, now: Instant) -> Resync:
+    def summary(self, now: Instant) -> Resync:
         """Return the summary of the resync, which has completed at `now`."""
-        return Resync(self.kind, self._bytes, round((now - self._began_at) / 1_000, 1), self._resumed)
+        return Resync(self.kind, self._bytes, round((now - self._started_at) / 1_000, 1), self._resumed)
 
     def details(self) -> dict[str, Any]:
         """Return the progress fields of `LegDetails`.

@@ -8,11 +8,11 @@ Invariants:
 from __future__ import annotations
 
 
-class Queued(Exception):
+class ResyncQueuedError(Exception):
     """Raised when a leg cannot be resynced yet, because another target's resync goes first."""
 
 
-class CopyQueue:
+class ResyncQueue:
     """Grants the single resync slot of a mirror to one target at a time."""
 
     def __init__(self) -> None:
@@ -22,11 +22,11 @@ class CopyQueue:
         self._urgent: set[str] = set()
 
     @property
-    def free(self) -> bool:
+    def is_free(self) -> bool:
         """Return whether no target holds the resync slot."""
         return self._node is None
 
-    def take(self, node: str, *, full: bool) -> None:
+    def acquire(self, node: str, *, full: bool) -> None:
         """Acquire the resync slot for `node`, for a full or a bitmap-based resync.
 
         Raises `ResyncQueuedError` if another target holds the slot or has priority.
@@ -35,20 +35,20 @@ class CopyQueue:
         if first not in {None, node}:
             if not full:
                 self._urgent.add(node)
-            raise Queued(f"waiting for the resync of {first} to complete")
+            raise ResyncQueuedError(f"waiting for the resync of {first} to complete")
         self._urgent.discard(node)
         self._node, self._full = node, full
 
-    def found(self, node: str, *, full: bool) -> None:
+    def adopt(self, node: str, *, full: bool) -> None:
         """Assign the resync slot, if it is free, to a resync that a previous run of the agent started."""
         if self._node is None:
             self._node, self._full = node, full
 
-    def gives_way(self, node: str) -> bool:
+    def must_yield(self, node: str) -> bool:
         """Return whether `node`'s full resync must yield to another target's bitmap-based resync."""
         return self._node == node and self._full and bool(self._urgent)
 
-    def leave(self, node: str) -> None:
+    def release(self, node: str) -> None:
         """Release the resync slot if `node` holds it, and remove `node` from the waiting targets."""
         self._urgent.discard(node)
         if self._node == node:

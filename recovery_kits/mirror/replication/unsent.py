@@ -25,22 +25,22 @@ from uuid import UUID
 
 from agent.system.atomic_file import replace_file
 from recovery_kits.mirror.md.chunks import Chunks
-from recovery_kits.mirror.operator_settings import OfLaterVersion, understood
-from recovery_kits.mirror.relay.backlog import LagReport, is_kept, recorded
+from recovery_kits.mirror.operator_settings import NewerFormatError, parse_state_file
+from recovery_kits.mirror.relay.backlog import LagReport, is_record_locked, read_marked_regions
 
-_NOTHING_TELLS = ""  # Stored instead of a relay's directory name if the target needs a full resync.
-_POLL_S = 0.1
-_STUCK_S = 15.0  # A relay whose backlog has not changed for this long is considered stuck.
+_NO_RECORD = ""  # Stored instead of a relay's directory name if the target needs a full resync.
+_POLL_INTERVAL_S = 0.1
+_DRAIN_STALL_TIMEOUT_S = 15.0  # A relay whose backlog has not changed for this long is considered stuck.
 
 
-class Unsent:
+class UnsentWrites:
     """A current or former source's persistent record of the async targets that may lack writes."""
 
-    def __init__(self, note: Path, runtime: Path, log: Callable[[str], None]) -> None:
-        self._note, self._runtime, self._log = note, runtime, log
+    def __init__(self, state_file: Path, runtime: Path, log: Callable[[str], None]) -> None:
+        self._state_file, self._runtime, self._log = state_file, runtime, log
         self._leg = ""  # The UUID of this node's leg.
         self._nodes = dict[str, str]()  # The name of the relay's directory, by target.
-        self._others = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
+        self._unknown_keys = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
 
     def __contains__(self, node: str) -> bool:
         return node in self._nodes
@@ -56,51 +56,51 @@ class Unsent:
         Raises OSError if the file is unreadable or invalid.
         """
         try:
-            state = understood(await asyncio.to_thread(self._note.read_text))
+            state = parse_state_file(await asyncio.to_thread(self._state_file.read_text))
             self._leg = str(state.pop("leg"))
             self._nodes = {str(k): str(v) for k, v in state.pop("nodes").items()}
-            self._others = state
+            self._unknown_keys = state
         except FileNotFoundError:
-            self._leg, self._nodes, self._others = "", {}, {}
+            self._leg, self._nodes, self._unknown_keys = "", {}, {}
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             remedy = "run `kage mirror full-resync` for every node and then remove the file"
-            if isinstance(error, OfLaterVersion):
+            if isinstance(error, NewerFormatError):
                 remedy = f"install that version again, or {remedy}"
             raise OSError(
-                errno.EBADMSG, f"cannot parse {self._note}: {error}. To fix this, {remedy}"
+                errno.EBADMSG, f"cannot parse {self._state_file}: {error}. To fix this, {remedy}"
             ) from error
         if leg is not None and self._leg != str(leg):
-            self._leg, self._nodes, self._others = str(leg), {}, {}
+            self._leg, self._nodes, self._unknown_keys = str(leg), {}, {}
 
-    def room(self, node: str) -> Path:
+    def create_relay_directory(self, node: str) -> Path:
         """Create a directory for a new relay to `node`, and delete its obsolete directories.
 
         Raises OSError.
         """
-        directory = self._of(node) / secrets.token_hex(4)
+        directory = self._node_directory(node) / secrets.token_hex(4)
         directory.mkdir(mode=0o700, parents=True)
-        self._tidy(node, directory.name)
+        self._remove_old_directories(node, directory.name)
         return directory
 
-    async def everything(self, *nodes: str) -> None:
+    async def require_full_resync(self, *nodes: str) -> None:
         """Record durably that `nodes` need a full resync, because their unsent writes are unknown."""
-        await self._keep({**self._nodes, **dict.fromkeys(nodes, _NOTHING_TELLS)})
+        await self._save({**self._nodes, **dict.fromkeys(nodes, _NO_RECORD)})
 
-    async def known(self, node: str, directory: Path) -> None:
+    async def use_record(self, node: str, directory: Path) -> None:
         """Persist that the write record in `directory` and md's bitmaps cover all that `node` lacks."""
-        await self._keep({**self._nodes, node: directory.name})
+        await self._save({**self._nodes, node: directory.name})
 
-    async def settle(self, node: str) -> None:
+    async def clear(self, node: str) -> None:
         """Record durably that `node` has no unsent writes, so md's bitmaps cover all writes that it lacks."""
         if node in self._nodes:
-            await self._keep({target: name for target, name in self._nodes.items() if target != node})
+            await self._save({target: name for target, name in self._nodes.items() if target != node})
 
     def report(self, node: str) -> LagReport | None:
         """Return the latest lag report of the relay to `node`, or None if there is no report."""
         name = self._nodes.get(node)
-        return LagReport.read(self._of(node) / name / "report") if name else None
+        return LagReport.read(self._node_directory(node) / name / "report") if name else None
 
-    def lacking(self, node: str, data_at_bytes: int, chunk_bytes: int) -> Chunks | None:
+    def unsent_chunks(self, node: str, data_offset_bytes: int, chunk_bytes: int) -> Chunks | None:
         """Return the bitmap chunks that the last relay to `node` may not have delivered.
 
         Return None if they are unknown.
@@ -110,59 +110,59 @@ class Unsent:
         if not (name := self._nodes[node]):
             return None
         try:
-            regions = list(recorded(self._of(node) / name / "record"))
+            regions = list(read_marked_regions(self._node_directory(node) / name / "record"))
         except (OSError, ValueError):
             return None
-        return Chunks.of(
-            (max(first - data_at_bytes, 0) // chunk_bytes, (last - data_at_bytes) // chunk_bytes)
+        return Chunks.from_ranges(
+            (max(first - data_offset_bytes, 0) // chunk_bytes, (last - data_offset_bytes) // chunk_bytes)
             for first, last in regions
-            if last >= data_at_bytes
+            if last >= data_offset_bytes
         )
 
-    async def drained(self, node: str) -> bool:
+    async def wait_until_drained(self, node: str) -> bool:
         """Wait for the relay to `node` to exit, and return whether it delivered every acknowledged write.
 
         Also return False if the relay stops making progress. After False, the caller must first remove the
         replica from the in-sync set, and then call `require_full_resync`.
         """
-        if not (name := self._nodes.get(node)) or not (self._of(node) / name).exists():
+        if not (name := self._nodes.get(node)) or not (self._node_directory(node) / name).exists():
             return True  # There is no relay of the current boot to wait for.
         loop, report = asyncio.get_running_loop(), self.report(node)
-        deadline = loop.time() + _STUCK_S
-        while self._is_alive(node):
-            await asyncio.sleep(_POLL_S)
+        deadline = loop.time() + _DRAIN_STALL_TIMEOUT_S
+        while self._is_relay_running(node):
+            await asyncio.sleep(_POLL_INTERVAL_S)
             previous, report = report, self.report(node)
-            if _left(report) != _left(previous):
-                deadline = loop.time() + _STUCK_S
+            if _lag_bytes(report) != _lag_bytes(previous):
+                deadline = loop.time() + _DRAIN_STALL_TIMEOUT_S
             elif loop.time() > deadline:
                 return False
         report = self.report(node)
         if report is None or not report.drained:
             return False
-        await self.settle(node)
+        await self.clear(node)
         return True
 
-    def _is_alive(self, node: str) -> bool:
+    def _is_relay_running(self, node: str) -> bool:
         name = self._nodes[node]
         try:
-            return bool(name) and is_kept(self._of(node) / name / "record")
+            return bool(name) and is_record_locked(self._node_directory(node) / name / "record")
         except OSError:
             return False
 
-    def _of(self, node: str) -> Path:
-        return self._runtime / f"{self._note.stem}.{node}"
+    def _node_directory(self, node: str) -> Path:
+        return self._runtime / f"{self._state_file.stem}.{node}"
 
-    def _tidy(self, node: str, new: str) -> None:
-        for directory in self._of(node).iterdir():
+    def _remove_old_directories(self, node: str, new: str) -> None:
+        for directory in self._node_directory(node).iterdir():
             if directory.name not in {new, self._nodes.get(node)}:
                 shutil.rmtree(directory)
 
-    async def _keep(self, nodes: dict[str, str]) -> None:
-        state = self._others | {"leg": self._leg, "nodes": nodes}
-        await asyncio.to_thread(replace_file, self._note, json.dumps(state).encode())
+    async def _save(self, nodes: dict[str, str]) -> None:
+        state = self._unknown_keys | {"leg": self._leg, "nodes": nodes}
+        await asyncio.to_thread(replace_file, self._state_file, json.dumps(state).encode())
         self._nodes = nodes
 
 
-def _left(report: LagReport | None) -> int | None:
+def _lag_bytes(report: LagReport | None) -> int | None:
     """Return the number of bytes that the relay still has to deliver, or None if there is no report."""
     return None if report is None else report.lag_bytes

@@ -25,7 +25,7 @@ import ssl
 import syslog
 from pathlib import Path
 
-from agent.system.memory import keep_from_dumps
+from agent.system.memory import disable_core_dumps
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.server import connection, expiry, identity
@@ -42,7 +42,7 @@ class Acceptor:
 
     def __init__(self, export: Export, directory: Path) -> None:
         """Use the certificates and the peers file in `directory`. Both may change at any time."""
-        keep_from_dumps()
+        disable_core_dumps()
         self._export, self._directory = export, directory
         self._offers_tls = export.tls or bool(export.note)
         self._requires_tls = export.tls or (bool(export.note) and Path(export.note).exists())
@@ -120,7 +120,7 @@ class Acceptor:
             wire, offers_tls=self._offers_tls, requires_tls=lambda: self._requires_tls
         )
         if option is None:
-            await wire.secure(self._tls_context(), as_server=True)
+            await wire.start_tls(self._tls_context(), as_server=True)
             self._requires_tls = True
         return option
 

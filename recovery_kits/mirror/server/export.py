@@ -53,11 +53,11 @@ class Export:
             return False
 
     @property
-    def clear(self) -> Export:
+    def without_optional_tls(self) -> Export:
         """Return this export without optional TLS (`note`), which is how the first release serves it."""
         return replace(self, note="")
 
-    def text(self) -> str:
+    def to_json(self) -> str:
         """Serialize the export as JSON for the server's command line.
 
         An empty `note` is omitted, so that the first release, which lacks that field, can parse the text.

@@ -45,10 +45,10 @@ async def greet_client(wire: Wire, *, offers_tls: bool, requires_tls: Callable[[
     """
     flags = protocol.FIXED_NEWSTYLE | protocol.NO_ZEROES
     await wire.send(protocol.GREETING.pack(protocol.MAGIC, protocol.OPTION_MAGIC, flags))
-    await wire.exactly(protocol.CLIENT_FLAGS.size)
+    await wire.read_exactly(protocol.CLIENT_FLAGS.size)
     for _ in range(_MAX_OPTIONS):
-        number, length = _parse_header(await wire.exactly(protocol.OPTION.size))
-        option = Option(number, await wire.exactly(length))
+        number, length = _parse_header(await wire.read_exactly(protocol.OPTION.size))
+        option = Option(number, await wire.read_exactly(length))
         if number == protocol.OPTION_START_TLS and offers_tls:
             await wire.send(_reply(number, protocol.ACK))
             return None

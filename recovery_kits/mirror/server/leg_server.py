@@ -21,18 +21,24 @@ from pathlib import Path
 
 from agent.system.atomic_file import replace_file
 from recovery_kits.contract import CommandFailed, Run
-from recovery_kits.linux.processes import FLAGS
+from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import Export, read_peers, write_peers
-from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
+from recovery_kits.mirror.server.processes import (
+    LISTENER,
+    ServerProcess,
+    client_turnover,
+    find_server_processes,
+    kill,
+)
 
-_STOP_S = 5.0
-_DYING_S = 2.0  # A killed process always gets at least this long to exit.
+_STOP_TIMEOUT_S = 5.0
+_MIN_EXIT_TIMEOUT_S = 2.0  # A killed process always gets at least this long to exit.
 
 
-class Server:
+class DiskServer:
     """Starts, inspects and stops the disk server of one export.
 
     While the server exists, it has a runtime directory that is named after the export.
@@ -45,7 +51,7 @@ class Server:
         run: Run,
         credentials: RelayCredentials | None = None,
         *,
-        or_clear: bool = False,
+        accept_cleartext: bool = False,
     ) -> None:
         """Create the handle without starting the server. An export that offers TLS needs `credentials`.
 
@@ -53,37 +59,40 @@ class Server:
         """
         assert bool(export.tls or export.note) == (credentials is not None)
         self.export, self._run, self._credentials = export, run, credentials
-        self._texts = {export.text(), *((export.clear.text(),) if or_clear else ())}
+        self._acceptable_exports = {
+            export.to_json(),
+            *((export.without_optional_tls.to_json(),) if accept_cleartext else ()),
+        }
         self._directory = runtime / export.name
 
-    async def start(self, *, limit_s: float = 60.0) -> None:
+    async def start(self, *, timeout_s: float = 60.0) -> None:
         """Start the disk server, unless one with the same settings is already listening. Raises NbdError.
 
         A server with different settings is stopped first, as is a connection process whose listener has
         exited.
         """
-        self.tell_peers()
-        if await self.running():
+        self.update_peers()
+        if await self.is_running():
             return
         await self.stop()
-        await self.renew()
-        command = (sys.executable, *FLAGS, str(LISTENER), str(self._directory), self.export.text())
+        await self.update_credentials()
+        command = (sys.executable, *PYTHON_FLAGS, str(LISTENER), str(self._directory), self.export.to_json())
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 await self._run(*command)
         except CommandFailed as error:
             raise self._error(error.output.strip()) from error
         except TimeoutError:
-            raise self._error(f"the disk server did not start listening within {limit_s:g} s") from None
+            raise self._error(f"the disk server did not start listening within {timeout_s:g} s") from None
         except OSError as error:
             raise self._error(str(error)) from error
 
-    async def renew(self) -> None:
+    async def update_credentials(self) -> None:
         """Write the current TLS credentials, which the server uses for its next client. Raises OSError."""
         if self._credentials is not None:
-            await asyncio.to_thread(_furnish, self._directory, self._credentials)
+            await asyncio.to_thread(_write_credentials, self._directory, self._credentials)
 
-    def tell_peers(self) -> None:
+    def update_peers(self) -> None:
         """Update the disk server's peers file, and renew its lease so that the server does not expire.
 
         Errors are ignored here: `is_running` returns False for a server whose peers are out of date.
@@ -93,7 +102,7 @@ class Server:
             if read_peers(self._directory) not in {None, self.export.peers}:
                 write_peers(self._directory, self.export.peers)
 
-    async def running(self) -> bool:
+    async def is_running(self) -> bool:
         """Return whether a disk server with exactly these settings is listening, and any client is a peer.
 
         A server of an earlier release counts only while a client is connected, so that it is replaced as soon
@@ -102,74 +111,83 @@ class Server:
         processes = await self._processes()
         if any(process.client and not self.export.admits(process.client) for process in processes):
             return False
-        connected = any(process.listens is None for process in processes)
+        connected = any(process.export_json is None for process in processes)
         return any(
-            self._told(process) in self._texts and (connected or process.is_current) for process in processes
+            self._effective_export(process) in self._acceptable_exports and (connected or process.is_current)
+            for process in processes
         )
 
     async def is_outdated(self) -> bool:
         """Return whether the listener is of an earlier release."""
         return any(
-            process.listens is not None and not process.is_current for process in await self._processes()
+            process.export_json is not None and not process.is_current for process in await self._processes()
         )
 
-    async def in_vain(self) -> int | None:
+    async def idle_cleartext_turnover(self) -> int | None:
         """Return the `client_turnover` counter of an idle, cleartext-only server that could offer TLS.
 
         Return None for any other server, or if a client is connected. A counter that keeps growing shows that
         clients connect and leave again, as a source that requires TLS does.
         """
         processes = await self._processes()
-        if not self.export.note or {self._told(process) for process in processes} != {
-            self.export.clear.text()
+        if not self.export.note or {self._effective_export(process) for process in processes} != {
+            self.export.without_optional_tls.to_json()
         }:
             return None
-        return clients_before(processes[0])
+        return client_turnover(processes[0])
 
-    async def stop(self, *, limit_s: float = _STOP_S) -> None:
+    async def stop(self, *, timeout_s: float = _STOP_TIMEOUT_S) -> None:
         """Kill this export's disk server and wait until all its processes have exited. Raises NbdError."""
-        await stop(self._directory, limit_s=limit_s)
+        await stop(self._directory, timeout_s=timeout_s)
 
-    def _told(self, process: Serving) -> str | None:
+    def _effective_export(self, process: ServerProcess) -> str | None:
         """Return a listener's export as JSON, with the peers from the current peers file.
 
         Return None if the process is not a listener, or if its settings cannot be read.
         """
-        if process.listens is None:
+        if process.export_json is None:
             return None
         try:
             peers = read_peers(self._directory)
-            return json.dumps(json.loads(process.listens) | {"peers": peers}) if peers else process.listens
+            return (
+                json.dumps(json.loads(process.export_json) | {"peers": peers})
+                if peers
+                else process.export_json
+            )
         except (OSError, ValueError):
             return None
 
-    async def _processes(self) -> list[Serving]:
-        return await serving(self._directory)
+    async def _processes(self) -> list[ServerProcess]:
+        return await find_server_processes(self._directory)
 
     def _error(self, reason: str) -> NbdError:
         return NbdError(self.export.name, reason)
 
 
-async def stop(directory: Path, *, limit_s: float = _STOP_S) -> None:
+async def stop(directory: Path, *, timeout_s: float = _STOP_TIMEOUT_S) -> None:
     """Kill any disk server of `directory`, wait for it to exit, and remove the directory.
 
     No data is lost, because every acknowledged write is already durable. Raises NbdError if a process does
     not exit in time. Such a process is blocked on the device in the kernel, and may still write.
     """
-    deadline = asyncio.get_running_loop().time() + limit_s
-    while processes := await serving(directory):  # A new client may have connected in the meantime.
+    deadline = asyncio.get_running_loop().time() + timeout_s
+    while processes := await find_server_processes(
+        directory
+    ):  # A new client may have connected in the meantime.
         remaining_s = deadline - asyncio.get_running_loop().time()
-        await kill(processes, limit_s=max(remaining_s, _DYING_S))  # The scan may have used up the timeout.
+        await kill(
+            processes, timeout_s=max(remaining_s, _MIN_EXIT_TIMEOUT_S)
+        )  # The scan may have used up the timeout.
     with suppress(FileNotFoundError):
         shutil.rmtree(directory)
 
 
 async def has_client(directory: Path) -> bool:
     """Return whether a client is connected to the disk server of `directory`. Raises NbdError."""
-    return any(process.listens is None for process in await serving(directory))
+    return any(process.export_json is None for process in await find_server_processes(directory))
 
 
-def _furnish(directory: Path, credentials: RelayCredentials) -> None:
+def _write_credentials(directory: Path, credentials: RelayCredentials) -> None:
     """Write the disk server's TLS key and certificates.
 
     A client that connects meanwhile may have to retry.

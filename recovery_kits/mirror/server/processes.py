@@ -24,38 +24,41 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.linux.processes import FLAGS, user_of
+from recovery_kits.linux.processes import PYTHON_FLAGS, user_of
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client
 
 LISTENER = Path(__file__).with_name("listener.py")
 _NBDKIT, _NBDKIT_PID_FILE = "nbdkit", "pid-"  # the name of the pid file ends with the client's address
 _PROC = Path("/proc")
-_LOOK_S = 10.0  # Scanning /proc normally takes milliseconds.
-_EXEC_S, _EXEC_PAUSE_S = 1.0, 0.001  # An exec finishes at once, unless the program is read from a slow disk.
+_SCAN_TIMEOUT_S = 10.0  # Scanning /proc normally takes milliseconds.
+_EXEC_TIMEOUT_S, _EXEC_POLL_INTERVAL_S = (
+    1.0,
+    0.001,
+)  # An exec finishes at once, unless the program is read from a slow disk.
 
 
 @dataclass(frozen=True)
-class Serving:
+class ServerProcess:
     """One process of a disk server: either the listener, or a connection process that serves one client."""
 
     pid: int
     directory: Path | None  # The export's runtime directory, or None if the process is exiting.
-    listens: str | None = None  # The export's JSON from the command line. None unless this is a listener.
+    export_json: str | None = None  # The export's JSON from the command line. None unless this is a listener.
     is_current: bool = False  # the process is a listener of this installation, not of an earlier release
     client: str = ""  # The client's address, for a connection process. The first release does not record it.
 
 
-async def serving(directory: Path) -> list[Serving]:
+async def find_server_processes(directory: Path) -> list[ServerProcess]:
     """Return the processes of the disk server whose runtime directory is `directory`. Raises NbdError.
 
     Exiting server processes are always included, because their directory cannot be determined.
     """
     try:
-        async with asyncio.timeout(_LOOK_S):
-            processes = await asyncio.to_thread(_everything)
+        async with asyncio.timeout(_SCAN_TIMEOUT_S):
+            processes = await asyncio.to_thread(_scan)
     except TimeoutError:
-        raise NbdError(CONNECTION_NAME, f"cannot scan /proc within {_LOOK_S:g} s") from None
+        raise NbdError(CONNECTION_NAME, f"cannot scan /proc within {_SCAN_TIMEOUT_S:g} s") from None
     return [process for process in processes if process.directory in {directory, None}]
 
 
@@ -66,17 +69,21 @@ def listening_addresses(name: str, port: int) -> set[str]:
     """
     addresses = set[str]()
     for pid in _pids():
-        process = _read(pid)
-        if process is None or process.listens is None or user_of(_PROC / str(pid)) not in {0, os.getuid()}:
+        process = _identify(pid)
+        if (
+            process is None
+            or process.export_json is None
+            or user_of(_PROC / str(pid)) not in {0, os.getuid()}
+        ):
             continue
         with suppress(ValueError, KeyError, TypeError):  # the command line holds no export
-            export = json.loads(process.listens)
+            export = json.loads(process.export_json)
             if (export["name"], export["port"]) == (name, port):
                 addresses.update(export["listen"])
     return addresses
 
 
-def clients_before(listener: Serving) -> int:
+def client_turnover(listener: ServerProcess) -> int:
     """Return a counter that grows each time the listener accepts a client after an earlier one.
 
     The counter is the number of minor page faults of the listener's reaped children (cminflt in
@@ -87,36 +94,36 @@ def clients_before(listener: Serving) -> int:
     return int(stat.rpartition(")")[2].split()[8])
 
 
-async def kill(processes: Iterable[Serving], *, limit_s: float) -> None:
+async def kill(processes: Iterable[ServerProcess], *, timeout_s: float) -> None:
     """Send SIGKILL to the server processes and wait until they have exited.
 
     Raises NbdError if a process still exists after `timeout_s`.
     """
-    dying = dict[int, Serving]()
+    dying = dict[int, ServerProcess]()
     try:
         for process in processes:
             with suppress(ProcessLookupError):
                 pidfd = os.pidfd_open(process.pid)
                 dying[pidfd] = process
                 # Otherwise the process has exited, and its pid may be reused.
-                if _look(process.pid) == process:
+                if _identify_own(process.pid) == process:
                     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 else:
                     os.close(pidfd)
                     del dying[pidfd]
-        deadline = asyncio.get_running_loop().time() + limit_s
+        deadline = asyncio.get_running_loop().time() + timeout_s
         for pidfd, process in dying.items():
             try:
                 async with asyncio.timeout_at(deadline):
-                    await _gone(pidfd)
+                    await _wait_for_exit(pidfd)
             except TimeoutError:
-                raise NbdError(CONNECTION_NAME, _stuck(process.pid, limit_s)) from None
+                raise NbdError(CONNECTION_NAME, _describe_stuck(process.pid, timeout_s)) from None
     finally:
         for pidfd in dying:
             os.close(pidfd)
 
 
-async def _gone(pidfd: int) -> None:
+async def _wait_for_exit(pidfd: int) -> None:
     """Wait until all threads of a process have exited, which makes its pidfd readable."""
     loop, exited = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(pidfd, exited.set)
@@ -130,31 +137,36 @@ def _pids() -> list[int]:
     return [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
 
 
-def _everything() -> list[Serving]:
+def _scan() -> list[ServerProcess]:
     pids = _pids()
-    deadline = time.monotonic() + _EXEC_S
-    return [process for pid in pids if (process := _settled(pid, deadline)) is not None]
+    deadline = time.monotonic() + _EXEC_TIMEOUT_S
+    return [process for pid in pids if (process := _identify_after_exec(pid, deadline)) is not None]
 
 
-def _settled(pid: int, until: float) -> Serving | None:
+def _identify_after_exec(pid: int, deadline: float) -> ServerProcess | None:
     """Identify a server process, waiting until `deadline` for an exec in progress to finish.
 
     A process whose exec has not finished by then is reported as exiting.
     """
-    process = _look(pid)
-    while process is not None and process.directory is None and _executes(pid) and time.monotonic() < until:
-        time.sleep(_EXEC_PAUSE_S)
-        process = _look(pid)
+    process = _identify_own(pid)
+    while (
+        process is not None
+        and process.directory is None
+        and _runs_nbdkit(pid)
+        and time.monotonic() < deadline
+    ):
+        time.sleep(_EXEC_POLL_INTERVAL_S)
+        process = _identify_own(pid)
     return process
 
 
-def _look(pid: int) -> Serving | None:
+def _identify_own(pid: int) -> ServerProcess | None:
     """Identify a server process of this user. Return None for any other process, or if it has exited."""
-    process = _read(pid)
+    process = _identify(pid)
     return process if process is not None and user_of(_PROC / str(pid)) == os.getuid() else None
 
 
-def _read(pid: int) -> Serving | None:
+def _identify(pid: int) -> ServerProcess | None:
     """Identify a server process of any user by its command line and name.
 
     Return None for any other process.
@@ -164,29 +176,34 @@ def _read(pid: int) -> Serving | None:
         if not argv:
             name, state = _stat(pid)
             is_exiting = name in {CONNECTION_NAME, _NBDKIT} and state not in "ZX"
-            return Serving(pid, None) if is_exiting or _executes(pid) else None
+            return ServerProcess(pid, None) if is_exiting or _runs_nbdkit(pid) else None
     except OSError:  # The process has just exited.
         return None
     match argv:
-        case [_, *flags, script, directory, text] if (*flags, Path(script).name) == (*FLAGS, LISTENER.name):
+        case [_, *flags, script, directory, text] if (*flags, Path(script).name) == (
+            *PYTHON_FLAGS,
+            LISTENER.name,
+        ):
             return _classify(pid, Path(script), Path(directory), text)
         case [program, "-s", "-P", file, *_] if Path(program).name == _NBDKIT:
-            return Serving(pid, Path(file).parent, client=Path(file).name.partition(_NBDKIT_PID_FILE)[2])
+            return ServerProcess(
+                pid, Path(file).parent, client=Path(file).name.partition(_NBDKIT_PID_FILE)[2]
+            )
     return None
 
 
-def _classify(pid: int, script: Path, directory: Path, text: str) -> Serving | None:
+def _classify(pid: int, script: Path, directory: Path, text: str) -> ServerProcess | None:
     """Distinguish a listener from its forked connection process, which has the same command line."""
     try:
         name, _ = _stat(pid)
     except OSError:  # the process has just exited
         return None
     if name == CONNECTION_NAME:
-        return Serving(pid, directory, client=recorded_client(directory))
-    return Serving(pid, directory, text, is_current=(name, script) == (LISTENER_NAME, LISTENER))
+        return ServerProcess(pid, directory, client=recorded_client(directory))
+    return ServerProcess(pid, directory, text, is_current=(name, script) == (LISTENER_NAME, LISTENER))
 
 
-def _executes(pid: int) -> bool:
+def _runs_nbdkit(pid: int) -> bool:
     """Return whether the process's executable is nbdkit.
 
     The link /proc/PID/exe is set early in an exec and disappears when the process starts to exit.
@@ -204,12 +221,12 @@ def _stat(pid: int) -> tuple[str, str]:
     return name, fields.split()[0]
 
 
-def _stuck(pid: int, limit_s: float) -> str:
+def _describe_stuck(pid: int, timeout_s: float) -> str:
     """Return the error text for a process that has not exited after SIGKILL."""
     state = "unknown"
     with suppress(OSError):
         state = _stat(pid)[1]
     return (
-        f"process {pid} has not exited {limit_s:g} s after it was killed; "
+        f"process {pid} has not exited {timeout_s:g} s after it was killed; "
         f"its state is {state} (state D means that it is waiting for a device)"
     )

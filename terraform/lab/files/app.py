@@ -9,7 +9,7 @@ import socket
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-LIMIT_S = 3.0  # Shorter than the health check's timeout of 6 s.
+TIMEOUT_S = 3.0  # Shorter than the health check's timeout of 6 s.
 
 
 class App(BaseHTTPRequestHandler):
@@ -21,8 +21,8 @@ class App(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Write a line to the database, and respond with the result."""
         try:
-            with socket.create_connection(self.database, LIMIT_S) as connection:
-                connection.settimeout(LIMIT_S)
+            with socket.create_connection(self.database, TIMEOUT_S) as connection:
+                connection.settimeout(TIMEOUT_S)
                 connection.sendall(b"a line by the app\n")
                 status, body = 200, connection.recv(100)
         except OSError as error:

@@ -14,7 +14,7 @@ DAY_S = 86_400.0
 UPTIME_S = 50_000.0  # The uptime of each host at the start of the reported period.
 
 
-def told(node: str, at: float, kind: str, text: str = "", **more: object) -> EventView:
+def make_event(node: str, at: float, kind: str, text: str = "", **more: object) -> EventView:
     """Return an event at `at` seconds. The event belongs to the hierarchy `app` unless it concerns an agent
     or a peer.
     """
@@ -27,13 +27,13 @@ def told(node: str, at: float, kind: str, text: str = "", **more: object) -> Eve
     )  # type: ignore[arg-type]
 
 
-def started(node: str, at: float, silent_s: float | None = None, *, booted: bool = False) -> EventView:
+def agent_started(node: str, at: float, silent_s: float | None = None, *, booted: bool = False) -> EventView:
     took_ms = None if silent_s is None else int(silent_s * 1_000)
     at_ms = 20_000 if booted else int((UPTIME_S + at) * 1_000)
-    return told(node, at, "agent-started", took_ms=took_ms, at_ms=at_ms)
+    return make_event(node, at, "agent-started", took_ms=took_ms, at_ms=at_ms)
 
 
-def judged(*events: EventView, silent: str = "", since: float = 0.0) -> AvailabilityView:
+def compute_availability(*events: EventView, silent: str = "", since: float = 0.0) -> AvailabilityView:
     by_node = {node: [each for each in events if each.node == node] for node in (A, B)}
     return availability("app", by_node, {silent}, since=since, until=DAY_S)
 
@@ -42,22 +42,22 @@ def spans(view: AvailabilityView) -> list[tuple[float, float, str]]:
     return [(each.since_time, round(each.length_s, 3), each.kind) for each in view.spans]
 
 
-RUNNING = (started(A, 0), started(B, 0), told(A, 0, "in-service"))
+RUNNING = (agent_started(A, 0), agent_started(B, 0), make_event(A, 0, "in-service"))
 
 
 def test_day_without_events_is_fully_available() -> None:
-    view = judged(*RUNNING)
+    view = compute_availability(*RUNNING)
     assert (view.percent, view.in_service_s, view.spans) == (100.0, DAY_S, [])
 
 
 def test_failover_outage_starts_at_last_heartbeat_of_owner() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(B, 1_002, "peer-lost", "silent on every comm path for 2000 ms", peer=A, took_ms=2_000),
-        told(B, 1_002.3, "in-service"),
+        make_event(B, 1_002, "peer-lost", "silent on every comm path for 2000 ms", peer=A, took_ms=2_000),
+        make_event(B, 1_002.3, "in-service"),
         # The events of the last 5 s before the crash did not reach the disk.
-        started(A, 1_500, 495, booted=True),
-        told(B, 1_500, "peer-alive", peer=A),
+        agent_started(A, 1_500, 495, booted=True),
+        make_event(B, 1_500, "peer-alive", peer=A),
     )
     assert spans(view) == [(1_000, 2.3, "failure")]
     assert view.spans[0].why == "db-01: silent on every comm path for 2000 ms"
@@ -65,9 +65,9 @@ def test_failover_outage_starts_at_last_heartbeat_of_owner() -> None:
 
 
 def test_lost_owner_without_takeover_is_ongoing_outage() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(B, 1_002, "peer-lost", peer=A, took_ms=2_000),
+        make_event(B, 1_002, "peer-lost", peer=A, took_ms=2_000),
         silent=A,
     )
     assert spans(view) == [(1_000, DAY_S - 1_000, "failure")]
@@ -75,110 +75,114 @@ def test_lost_owner_without_takeover_is_ongoing_outage() -> None:
 
 
 def test_switchover_counts_as_planned_downtime() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(A, 100, "move-begun", "moving it to db-02: an operator wants it"),
-        told(A, 100.3, "out-of-service"),
-        told(B, 100.5, "in-service"),
+        make_event(A, 100, "move-begun", "moving it to db-02: an operator wants it"),
+        make_event(A, 100.3, "out-of-service"),
+        make_event(B, 100.5, "in-service"),
     )
     assert spans(view) == [(100, 0.5, "planned")]
     assert view.failure_s == 0
 
 
 def test_local_recovery_is_outage_with_failure_reason() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(A, 100, "resource-failed", "quick-check exited with 1", tag="db"),
-        told(A, 101, "resource-failed", "quick-check exited with 1", tag="web"),
-        told(A, 104, "resource-recovered", tag="db"),
-        told(A, 105, "resource-recovered", tag="web"),
+        make_event(A, 100, "resource-failed", "quick-check exited with 1", tag="db"),
+        make_event(A, 101, "resource-failed", "quick-check exited with 1", tag="web"),
+        make_event(A, 104, "resource-recovered", tag="db"),
+        make_event(A, 105, "resource-recovered", tag="web"),
     )
     assert spans(view) == [(100, 5, "failure")]
     assert view.spans[0].why == "db: quick-check exited with 1"
 
 
 def test_outage_ending_after_report_period_is_clipped_and_has_end_time() -> None:
-    failed = told(A, DAY_S - 60, "resource-failed", "gone", tag="db")
-    (span,) = judged(*RUNNING, failed, told(A, DAY_S + 100, "resource-recovered", tag="db")).spans
+    failed = make_event(A, DAY_S - 60, "resource-failed", "gone", tag="db")
+    (span,) = compute_availability(
+        *RUNNING, failed, make_event(A, DAY_S + 100, "resource-recovered", tag="db")
+    ).spans
     assert (span.length_s, span.until_time) == (60, DAY_S + 100)
 
 
 def test_resource_failure_during_maintenance_counts_as_planned() -> None:
-    stopped = told(A, 100, "resource-failed", "quick-check exited with 1", tag="db", severity="info")
-    view = judged(*RUNNING, stopped, told(A, 104, "resource-recovered", tag="db"))
+    stopped = make_event(A, 100, "resource-failed", "quick-check exited with 1", tag="db", severity="info")
+    view = compute_availability(*RUNNING, stopped, make_event(A, 104, "resource-recovered", tag="db"))
     assert spans(view) == [(100, 4, "planned")]
 
 
 def test_resource_failure_and_its_failover_are_one_outage() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(A, 100, "resource-failed", "it is gone", tag="db"),
-        told(A, 103, "failover-begun"),
-        told(A, 104, "out-of-service"),
-        told(B, 106, "in-service"),
-        started(A, 5_000, 10, booted=True),
+        make_event(A, 100, "resource-failed", "it is gone", tag="db"),
+        make_event(A, 103, "failover-begun"),
+        make_event(A, 104, "out-of-service"),
+        make_event(B, 106, "in-service"),
+        agent_started(A, 5_000, 10, booted=True),
     )
     assert [(*each, view.spans[0].why) for each in spans(view)] == [(100, 6, "failure", "db: it is gone")]
 
 
 def test_period_without_any_running_agent_is_unknown() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        started(A, 7_000, 3_000, booted=True),
-        started(B, 7_001, 3_000, booted=True),
-        told(A, 7_010, "in-service"),
+        agent_started(A, 7_000, 3_000, booted=True),
+        agent_started(B, 7_001, 3_000, booted=True),
+        make_event(A, 7_010, "in-service"),
     )
     assert spans(view) == [(4_000, 3_000, "unknown"), (7_000, 10, "failure")]
     assert view.percent == pytest.approx(100 * (1 - 10 / (DAY_S - 3_000)))
 
 
 def test_agent_restart_is_unknown_only_until_adoption() -> None:
-    view = judged(*RUNNING, started(A, 101, 1), told(A, 102, "adopted"), told(A, 102, "in-service"))
+    view = compute_availability(
+        *RUNNING, agent_started(A, 101, 1), make_event(A, 102, "adopted"), make_event(A, 102, "in-service")
+    )
     assert spans(view) == [(100, 2, "unknown")]
 
 
 def test_period_after_owner_agent_stops_cleanly_is_unknown() -> None:
-    left = told(B, 100, "peer-left", "its agent was stopped cleanly; what runs there continues", peer=A)
-    assert spans(judged(*RUNNING, left, silent=A)) == [(100, DAY_S - 100, "unknown")]
-    view = judged(*RUNNING, left, started(A, 200, 100), told(A, 201, "adopted"))
+    left = make_event(B, 100, "peer-left", "its agent was stopped cleanly; what runs there continues", peer=A)
+    assert spans(compute_availability(*RUNNING, left, silent=A)) == [(100, DAY_S - 100, "unknown")]
+    view = compute_availability(*RUNNING, left, agent_started(A, 200, 100), make_event(A, 201, "adopted"))
     assert spans(view) == [(100, 101, "unknown")]
 
 
 def test_standby_loss_and_restart_are_not_outages() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(A, 100, "peer-lost", peer=B, took_ms=2_000),
-        started(B, 300, 200, booted=True),
-        started(B, 400, 1),
-        told(A, 500, "resource-failed", "gone", tag="db"),
-        told(A, 501, "resource-recovered", tag="db"),
+        make_event(A, 100, "peer-lost", peer=B, took_ms=2_000),
+        agent_started(B, 300, 200, booted=True),
+        agent_started(B, 400, 1),
+        make_event(A, 500, "resource-failed", "gone", tag="db"),
+        make_event(A, 501, "resource-recovered", tag="db"),
     )
     assert spans(view) == [(500, 1, "failure")]
 
 
 def test_network_partition_without_failover_is_not_outage() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(B, 102, "peer-lost", peer=A, took_ms=2_000),
-        told(B, 150, "peer-alive", peer=A),
+        make_event(B, 102, "peer-lost", peer=A, took_ms=2_000),
+        make_event(B, 150, "peer-alive", peer=A),
     )
     assert view.spans == []
 
 
 def test_period_before_first_event_is_unknown() -> None:
-    events = (told(A, 500, "in-service"), started(B, 100))
-    assert spans(judged(*events)) == [(0, 500, "unknown")]
-    assert spans(judged()) == [(0, DAY_S, "unknown")]
-    assert judged().percent is None
+    events = (make_event(A, 500, "in-service"), agent_started(B, 100))
+    assert spans(compute_availability(*events)) == [(0, 500, "unknown")]
+    assert spans(compute_availability()) == [(0, DAY_S, "unknown")]
+    assert compute_availability().percent is None
 
 
 def test_operator_stop_turns_failure_outage_into_planned_downtime() -> None:
-    view = judged(
+    view = compute_availability(
         *RUNNING,
-        told(A, 100, "resource-failed", "gone", tag="db"),
-        told(A, 160, "move-begun", "taking it out of service: an operator wants it"),
-        told(A, 161, "out-of-service"),
-        told(A, 300, "in-service"),
+        make_event(A, 100, "resource-failed", "gone", tag="db"),
+        make_event(A, 160, "move-begun", "taking it out of service: an operator wants it"),
+        make_event(A, 161, "out-of-service"),
+        make_event(A, 300, "in-service"),
     )
     assert spans(view) == [(100, 60, "failure"), (160, 140, "planned")]
 
@@ -186,9 +190,9 @@ def test_operator_stop_turns_failure_outage_into_planned_downtime() -> None:
 def test_outage_is_clipped_to_requested_period() -> None:
     events: Sequence[EventView] = (
         *RUNNING,
-        told(A, 100, "move-begun"),
-        told(B, 200, "in-service"),
+        make_event(A, 100, "move-begun"),
+        make_event(B, 200, "in-service"),
     )
-    view = judged(*events, since=150)
+    view = compute_availability(*events, since=150)
     assert spans(view) == [(150, 50, "planned")]
     assert view.in_service_s == DAY_S - 200

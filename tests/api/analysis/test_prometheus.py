@@ -16,19 +16,29 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import ArbiterView, Counters, StatusReport
 from agent.api.reports.mirrors import LEG_STATES
-from agent.pools.reports import InstanceView, PolicyShown, PoolShown, Watched
-from tests.api import pooled
+from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
+from tests.api import pool_reports
 from tests.api.example_reports import path, peer
-from tests.api.exposition import Family, read
+from tests.api.exposition import Family, parse_exposition
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import COPYING, GIB, IN_SYNC, TAG, copy, lost, mirrored, source, target
-from tests.api.mirrored import told as response_from_kit
-from tests.api.pooled import balanced
+from tests.api.mirror_reports import (
+    COPYING,
+    GIB,
+    IN_SYNC,
+    TAG,
+    lost_peer,
+    mirrored,
+    replica_view,
+    source_details,
+    target_details,
+)
+from tests.api.mirror_reports import kit_details as response_from_kit
+from tests.api.pool_reports import with_balancer
 
 DOCS = Path(__file__).parents[3] / "docs" / "metrics.md"
 MIRROR = {"hierarchy": "groupware", "resource": TAG}
 LEG = {**MIRROR, "target": "db-02"}
-WATCHED = Watched(
+WATCHED = MonitoringStatus(
     pools=[
         PoolShown(
             name="shop",
@@ -44,31 +54,31 @@ WATCHED = Watched(
             halted=True,
         )
     ],
-    policies=[PolicyShown(policy="leak", name="shop", node="app-01", breached=True, restarts=2)],
+    policies=[PolicyStatus(policy="leak", name="shop", node="app-01", breached=True, restarts=2)],
 )
 
 
-def full() -> StatusReport:
+def full_status() -> StatusReport:
     """Return a status that produces samples in every metric family."""
     paths = [path("eni-0"), path("eni-1", "down", None, 100.0)]
     seen = mirrored("db-01", other=peer(paths=paths, comm="warning"))
     counters = Counters(heartbeats_sent=12, heartbeats_heard=11, dropped={"key": 3})
     arbiter = ArbiterView(kind="dynamodb", trouble="throttled")
-    return structs.replace(balanced(seen), counters=counters, arbiter=arbiter, warnings=["careful"])
+    return structs.replace(with_balancer(seen), counters=counters, arbiter=arbiter, warnings=["careful"])
 
 
 @pytest.fixture
 def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
-    agent.then = [full()]
-    both = msgspec.json.decode(source(**COPYING).text) | pooled.seen("down")
-    agent.details = {"db-01": response_from_kit(**both), "db-02": target()}
-    agent.watches = WATCHED
+    agent.statuses = [full_status()]
+    both = msgspec.json.decode(source_details(**COPYING).text) | pool_reports.balancer_details("down")
+    agent.details = {"db-01": response_from_kit(**both), "db-02": target_details()}
+    agent.watched_state = WATCHED
     return AgentClient(socket_path)
 
 
 def families(client: AgentClient) -> dict[str, Family]:
     """Return the agent's metric families by name, without the common prefix."""
-    return {name.removeprefix(PREFIX): each for name, each in read(client.metrics()).items()}
+    return {name.removeprefix(PREFIX): each for name, each in parse_exposition(client.metrics()).items()}
 
 
 def test_every_metric_is_exported_and_documented_with_type_and_labels(
@@ -113,9 +123,9 @@ def test_balancer_metrics_report_local_backend_state(client: AgentClient) -> Non
     told, of = families(client), {"hierarchy": "groupware", "resource": "lb-web", "pool": "shop"}
     assert told["pool_waiting"].samples == {frozenset(of.items()): 2}
     states = told["pool_member_state"]
-    assert states.value(**of, member=pooled.SECOND, state="down") == 1
-    assert states.value(**of, member=pooled.SECOND, state="up") == 0
-    assert told["pool_member_answer_seconds"].value(**of, member=pooled.FIRST) == 0.041
+    assert states.value(**of, member=pool_reports.SECOND, state="down") == 1
+    assert states.value(**of, member=pool_reports.SECOND, state="up") == 0
+    assert told["pool_member_answer_seconds"].value(**of, member=pool_reports.FIRST) == 0.041
 
 
 def test_pool_and_health_policy_metrics_report_instance_state(client: AgentClient) -> None:
@@ -145,14 +155,14 @@ def test_mirror_metrics_report_resync_progress(client: AgentClient) -> None:
 
 
 def test_in_sync_replica_reports_zero_lag(agent: FakeAgent, client: AgentClient) -> None:
-    agent.details["db-01"] = source(**IN_SYNC)
+    agent.details["db-01"] = source_details(**IN_SYNC)
     told = families(client)
     assert told["mirror_leg_lag_bytes"].value(**LEG) == told["mirror_leg_lag_seconds"].value(**LEG) == 0
     assert "mirror_leg_copied_ratio" not in told
 
 
 def test_replica_on_blank_disk_is_not_reported_in_sync(agent: FakeAgent, client: AgentClient) -> None:
-    agent.then = [mirrored("db-01", "db-02", holds={"db-02": copy("blank")})]
+    agent.statuses = [mirrored("db-01", "db-02", holds={"db-02": replica_view("blank")})]
     told = families(client)
     assert [told["mirror_in_sync"].value(**MIRROR, node=node) for node in ("db-01", "db-02")] == [1, 0]
 
@@ -163,8 +173,8 @@ def test_metrics_do_not_query_peers(agent: FakeAgent, client: AgentClient) -> No
 
 
 def test_metrics_omit_legs_on_target_and_unknown_peer_config(agent: FakeAgent, client: AgentClient) -> None:
-    agent.then = [mirrored("db-01", other=structs.replace(lost(), config_digest=""))]
-    agent.details["db-01"] = target()
+    agent.statuses = [mirrored("db-01", other=structs.replace(lost_peer(), config_digest=""))]
+    agent.details["db-01"] = target_details()
     told = families(client)
     assert not [name for name in told if "leg" in name]
     assert "peer_config_same" not in told
@@ -173,7 +183,7 @@ def test_metrics_omit_legs_on_target_and_unknown_peer_config(agent: FakeAgent, c
 
 def test_label_with_special_characters_round_trips(agent: FakeAgent, client: AgentClient) -> None:
     odd = 'a "quoted" \\path\\\nand {more}, ü'
-    agent.then = [structs.replace(full(), cluster=odd)]
+    agent.statuses = [structs.replace(full_status(), cluster=odd)]
     (labels,) = families(client)["agent_info"].samples
     assert ("cluster", odd) in labels
 
@@ -194,7 +204,7 @@ def test_metrics_are_served_with_prometheus_content_type(client: AgentClient, so
 
 
 def test_internal_error_in_metrics_raises_api_error(agent: FakeAgent, client: AgentClient) -> None:
-    agent.defect = ValueError("a detail")
+    agent.status_error = ValueError("a detail")
     with pytest.raises(ApiError, match="the agent failed to answer; this is a defect of Kagemusha"):
         client.metrics()
 
@@ -214,4 +224,4 @@ def test_internal_error_in_metrics_raises_api_error(agent: FakeAgent, client: Ag
 )
 def test_exposition_parser_rejects_malformed_text(text: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        read(text)
+        parse_exposition(text)

@@ -8,45 +8,47 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.verdict import LACKS, judge, judged, sentence
+from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.api.reports import Saying, Verdict
 from agent.core.enums import Reason
-from agent.core.policy.takeover import WAITS
+from agent.core.policy.takeover import REPORTED_BLOCKERS
 from agent.i18n import LANGUAGES, texts
 from tests.api.example_reports import status
-from tests.api.verdict_cases import CASES, waits
+from tests.api.verdict_cases import CASES, waiting_status
 from tests.support.messages import english
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_verdict_has_expected_headline_reasons_tone_and_commands(name: str) -> None:
     case = CASES[name]
-    (hierarchy,) = judged(case.report).hierarchies
+    (hierarchy,) = with_verdicts(case.report).hierarchies
     assert hierarchy.verdict is not None
     headline = Saying(id=hierarchy.verdict.id, values=hierarchy.verdict.values)
     assert [headline, *hierarchy.verdict.why] == case.messages
     words = texts()
     what = words.fill(words.headline[headline.id], headline.values)
     reasons = [words.fill(words.why[reason.id], reason.values) for reason in hierarchy.verdict.why]
-    assert sentence(hierarchy) == "; ".join([english("page.is", name="groupware", what=what), *reasons])
+    assert verdict_sentence(hierarchy) == "; ".join(
+        [english("page.is", name="groupware", what=what), *reasons]
+    )
     assert hierarchy.verdict.tone == case.tone
     assert tuple(each.command for each in hierarchy.verdict.advice if each.command) == case.commands
 
 
 def test_verdict_has_advice_unless_tone_is_ok() -> None:
     for name, case in CASES.items():
-        verdict = judge(case.report, case.report.hierarchies[0])
+        verdict = compute_verdict(case.report, case.report.hierarchies[0])
         assert bool(verdict.advice) != (verdict.tone == "ok"), name
 
 
 def test_unknown_verdict_from_newer_agent_is_recomputed_locally() -> None:
     newer = structs.replace(status().hierarchies[0], verdict=Verdict(id="sleeping", tone="calm"))
-    (view,) = judged(status(newer)).hierarchies
-    assert view.verdict == judged(CASES["all is well"].report).hierarchies[0].verdict
+    (view,) = with_verdicts(status(newer)).hierarchies
+    assert view.verdict == with_verdicts(CASES["all is well"].report).hierarchies[0].verdict
 
 
 def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
-    verdicts = [judge(case.report, case.report.hierarchies[0]) for case in CASES.values()]
+    verdicts = [compute_verdict(case.report, case.report.hierarchies[0]) for case in CASES.values()]
     said: dict[str, list[Saying]] = {
         "headline": list(verdicts),
         "why": [each for verdict in verdicts for each in verdict.why],
@@ -70,16 +72,16 @@ NO_WAITS = {
 
 @pytest.mark.parametrize("reason", [each for each in Reason if each not in NO_WAITS], ids=lambda r: r.word)
 def test_every_wait_reason_has_specific_verdict(reason: Reason) -> None:
-    assert reason in WAITS, "add it to takeover.WAITS, or to NO_WAITS here"
+    assert reason in REPORTED_BLOCKERS, "add it to takeover.WAITS, or to NO_WAITS here"
     name = reason.name.lower()
-    report = waits("votes", lack=name) if name in LACKS else waits(name)
-    is_explained = judge(report, report.hierarchies[0]).id != "waiting"
+    report = waiting_status("votes", lack=name) if name in NO_MAJORITY_REASONS else waiting_status(name)
+    is_explained = compute_verdict(report, report.hierarchies[0]).id != "waiting"
     # A wait for a promised vote is brief, so it needs no headline of its own.
     assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"
 
 
-PAGE = Path(__file__).parents[3] / "docs/failures.md"
-BESIDE = {
+PAGE = Path(__file__).parents[3] / "docs/explanation/failures.md"
+SUPPLEMENTARY_REASONS = {
     "standby",
     "no-standby",
     "last-resort",
@@ -100,12 +102,12 @@ def test_failures_doc_quotes_every_status_reason() -> None:
     known = {id_: re.sub(r"\\{\w+\\}", ".+", re.escape(text)) for id_, text in said.items() if id_ != "told"}
     explained = {id_ for each in quoted for id_, text in known.items() if re.fullmatch(text, each)}
     assert [each for each in quoted if not any(re.fullmatch(text, each) for text in known.values())] == []
-    assert explained >= texts().why.keys() - BESIDE
+    assert explained >= texts().why.keys() - SUPPLEMENTARY_REASONS
 
 
 def test_advice_for_lost_owner_omits_keeping_it_running() -> None:
     report = CASES["its owner is lost, and nobody can take over"].report
-    assert [each.id for each in judge(report, report.hierarchies[0]).advice] == [
+    assert [each.id for each in compute_verdict(report, report.hierarchies[0]).advice] == [
         "look",
         "start-node",
         "copy-lost",

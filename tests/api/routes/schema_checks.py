@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 
-def ask(path: Path, method: str, target: str, body: bytes | None = None, right: str = "") -> tuple[int, Any]:
+def api_request(
+    path: Path, method: str, target: str, body: bytes | None = None, admin_token: str = ""
+) -> tuple[int, Any]:
     """Send one HTTP request to the Unix socket `path`, optionally with an admin token. Return the status code
     and the decoded JSON body.
     """
@@ -18,31 +20,37 @@ def ask(path: Path, method: str, target: str, body: bytes | None = None, right: 
     connection.sock.settimeout(10)
     connection.sock.connect(str(path))
     try:
-        connection.request(method, target, body, {"Authorization": f"Bearer {right}"} if right else {})
+        connection.request(
+            method, target, body, {"Authorization": f"Bearer {admin_token}"} if admin_token else {}
+        )
         response = connection.getresponse()
         return response.status, json.loads(response.read())
     finally:
         connection.close()
 
 
-def fits(value: Any, schema: Any, document: Any) -> bool:
+def matches_schema(value: Any, schema: Any, document: Any) -> bool:
     """Return whether a JSON value matches `schema`. Support only the parts of JSON Schema that the OpenAPI
     document uses.
     """
     if "$ref" in schema:
-        return fits(value, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document)
+        return matches_schema(
+            value, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document
+        )
     if "anyOf" in schema:
-        return any(fits(value, item, document) for item in schema["anyOf"])
+        return any(matches_schema(value, item, document) for item in schema["anyOf"])
     match schema.get("type"):
         case "object":
             known, other = schema.get("properties", {}), schema.get("additionalProperties", {})
             return (
                 isinstance(value, dict)
                 and set(schema.get("required", ())) <= set(value)
-                and all(fits(item, known.get(key, other), document) for key, item in value.items())
+                and all(matches_schema(item, known.get(key, other), document) for key, item in value.items())
             )
         case "array":
-            return isinstance(value, list) and all(fits(item, schema["items"], document) for item in value)
+            return isinstance(value, list) and all(
+                matches_schema(item, schema["items"], document) for item in value
+            )
         case "string":
             return isinstance(value, str)
         case "integer":

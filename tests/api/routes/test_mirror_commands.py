@@ -15,18 +15,18 @@ from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, TrustReplica
 from tests.api.fake_agent import FakeAgent
-from tests.api.http_requests import ask
-from tests.api.mirrored import (
+from tests.api.http_requests import api_request
+from tests.api.mirror_reports import (
     ALONE,
     BOTH,
     HELD,
     IN_SYNC,
     OLDER,
     TAG,
+    kit_details,
     mirrored,
-    source,
-    target,
-    told,
+    source_details,
+    target_details,
 )
 
 GROUPWARE = HierarchyId("groupware")
@@ -34,12 +34,12 @@ GROUPWARE = HierarchyId("groupware")
 
 @pytest.fixture
 def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
-    agent.then = [BOTH]
-    agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
+    agent.statuses = [BOTH]
+    agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
     return AgentClient(socket_path)
 
 
-def kit(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
+def kit_command(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
     """Return the `AskKit` command that the core should receive."""
     node, pairs = None if on is None else NodeId(on), tuple(arguments.items())
     return AskKit(hierarchy=GROUPWARE, tag=Tag(TAG), node=node, verb=verb, arguments=pairs)
@@ -48,21 +48,21 @@ def kit(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
 @pytest.mark.parametrize(
     ("seen", "verb", "body", "command"),
     [
-        (BOTH, "pause", {"node": "db-02"}, kit("pause", node="db-02")),
-        (BOTH, "resume", {"node": "db-02"}, kit("resume", node="db-02")),
-        (BOTH, "resync", {"node": "db-02"}, kit("resync", node="db-02")),
-        (BOTH, "full-resync", {"node": "db-02"}, kit("full-resync", node="db-02")),
-        (BOTH, "verify", {}, kit("verify")),
-        (BOTH, "grow", {}, kit("grow")),
-        (BOTH, "rebuild-bitmap", {}, kit("rebuild-bitmap")),
-        (BOTH, "throttle", {"bytes_per_s": 50_000_000}, kit("throttle", bytes_per_s="50000000")),
-        (ALONE, "wipe", {"node": "db-02"}, kit("wipe", "db-02")),
-        (mirrored(owner=None), "create", {"node": "db-01"}, kit("create", "db-01")),
+        (BOTH, "pause", {"node": "db-02"}, kit_command("pause", node="db-02")),
+        (BOTH, "resume", {"node": "db-02"}, kit_command("resume", node="db-02")),
+        (BOTH, "resync", {"node": "db-02"}, kit_command("resync", node="db-02")),
+        (BOTH, "full-resync", {"node": "db-02"}, kit_command("full-resync", node="db-02")),
+        (BOTH, "verify", {}, kit_command("verify")),
+        (BOTH, "grow", {}, kit_command("grow")),
+        (BOTH, "rebuild-bitmap", {}, kit_command("rebuild-bitmap")),
+        (BOTH, "throttle", {"bytes_per_s": 50_000_000}, kit_command("throttle", bytes_per_s="50000000")),
+        (ALONE, "wipe", {"node": "db-02"}, kit_command("wipe", "db-02")),
+        (mirrored(owner=None), "create", {"node": "db-01"}, kit_command("create", "db-01")),
         (
             mirrored(owner=None),
             "create",
             {"node": "db-02", "mkfs": "xfs", "overwrite": True},
-            kit("create", "db-02", mkfs="xfs", overwrite="yes"),
+            kit_command("create", "db-02", mkfs="xfs", overwrite="yes"),
         ),
         (
             mirrored(owner=None),
@@ -88,7 +88,7 @@ def test_mirror_request_is_forwarded_as_core_command(
     body: dict[str, Any],
     command: object,
 ) -> None:
-    agent.then = [seen]
+    agent.statuses = [seen]
     assert client.ask_mirror(TAG, verb, body) == AnswerReport(accepted=True, text="begun")
     assert agent.commands == [command]
 
@@ -96,23 +96,26 @@ def test_mirror_request_is_forwarded_as_core_command(
 def test_encrypt_calls_source_last_and_stops_at_first_rejection(
     agent: FakeAgent, client: AgentClient
 ) -> None:
-    agent.details = {"db-01": source(**IN_SYNC, encrypted=False), "db-02": told(encrypted=False)}
+    agent.details = {
+        "db-01": source_details(**IN_SYNC, encrypted=False),
+        "db-02": kit_details(encrypted=False),
+    }
     assert client.ask_mirror(TAG, "encrypt", {}).accepted
-    assert agent.commands == [kit("encrypt", "db-02"), kit("encrypt", "db-01")]
-    agent.commands, agent.answer = [], AnswerReport(accepted=False, text="its disk hangs")
+    assert agent.commands == [kit_command("encrypt", "db-02"), kit_command("encrypt", "db-01")]
+    agent.commands, agent.response = [], AnswerReport(accepted=False, text="its disk hangs")
     assert client.ask_mirror(TAG, "encrypt", {}) == AnswerReport(accepted=False, text="db-02: its disk hangs")
-    assert agent.commands == [kit("encrypt", "db-02")]
+    assert agent.commands == [kit_command("encrypt", "db-02")]
 
 
-@pytest.mark.parametrize("other", [told(role="target"), None])
+@pytest.mark.parametrize("other", [kit_details(role="target"), None])
 def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch, other: AnswerReport | None
 ) -> None:
     """The encrypted source would reject a node of an older version, and an unreachable node may run such a
     version.
     """
-    monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
-    agent.details = {"db-01": source(**IN_SYNC, encrypted=False), "db-02": other}
+    monkeypatch.setattr(kit_queries, "QUERY_TIMEOUT_S", 0.05)
+    agent.details = {"db-01": source_details(**IN_SYNC, encrypted=False), "db-02": other}
     answer = client.ask_mirror(TAG, "encrypt", {})
     assert not answer.accepted
     assert answer.text.startswith("db-02 can't yet")
@@ -133,7 +136,7 @@ def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
 def test_unsafe_mirror_command_is_rejected_before_reaching_core(
     agent: FakeAgent, client: AgentClient, seen: StatusReport, verb: str, body: dict[str, Any], why: str
 ) -> None:
-    agent.then = [seen]
+    agent.statuses = [seen]
     answer = client.ask_mirror(TAG, verb, body)
     assert not answer.accepted
     assert why in answer.text
@@ -165,8 +168,8 @@ def test_unsafe_mirror_command_is_rejected_before_reaching_core(
 def test_invalid_mirror_request_returns_error_without_reaching_core(
     agent: FakeAgent, socket_path: Path, method: str, target: str, body: bytes | None, status: int, error: str
 ) -> None:
-    agent.then = [BOTH]
-    answered, report = ask(socket_path, method, target, body)
+    agent.statuses = [BOTH]
+    answered, report = api_request(socket_path, method, target, body)
     assert answered == status
     assert set(report) == {"error", "hint"}
     assert report["error"].startswith(error)

@@ -18,7 +18,7 @@ from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId
 from tests.api.example_reports import peer
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import (
+from tests.api.mirror_reports import (
     ALONE,
     BOTH,
     COPYING,
@@ -26,12 +26,12 @@ from tests.api.mirrored import (
     HELD,
     IN_SYNC,
     TAG,
-    copy,
-    lost,
+    kit_details,
+    lost_peer,
     mirrored,
-    source,
-    target,
-    told,
+    replica_view,
+    source_details,
+    target_details,
 )
 
 GROUPWARE = HierarchyId("groupware")
@@ -39,8 +39,8 @@ GROUPWARE = HierarchyId("groupware")
 
 @pytest.fixture
 def client(agent: FakeAgent, socket_path: Path) -> AgentClient:
-    agent.then = [BOTH]
-    agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
+    agent.statuses = [BOTH]
+    agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
     return AgentClient(socket_path)
 
 
@@ -64,7 +64,7 @@ def test_mirror_report_includes_details_from_every_node(client: AgentClient) -> 
 def test_hung_node_does_not_hide_details_of_other_nodes(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
+    monkeypatch.setattr(kit_queries, "QUERY_TIMEOUT_S", 0.05)
     agent.details["db-02"] = None
     mirror = client.mirror(TAG)
     assert mirror.leg("db-02") is not None
@@ -96,26 +96,28 @@ def test_malformed_kit_details_are_reported_as_node_error(
 
 
 def test_kit_details_tolerate_unknown_and_missing_fields(agent: FakeAgent, client: AgentClient) -> None:
-    agent.details["db-01"] = told(role="source", colour="blue", legs=[{"node": "db-02", "state": "dozing"}])
+    agent.details["db-01"] = kit_details(
+        role="source", colour="blue", legs=[{"node": "db-02", "state": "dozing"}]
+    )
     leg = client.mirror(TAG).leg("db-02")
     assert leg is not None
     assert (leg.state, leg.percent, leg.lacks_bytes) == ("dozing", None, None)
 
 
-def remarks_of(agent: FakeAgent, client: AgentClient, seen: StatusReport, **details: Any) -> list[str]:
-    agent.then, agent.details = [seen], {name.replace("_", "-"): each for name, each in details.items()}
+def fetch_remarks(agent: FakeAgent, client: AgentClient, seen: StatusReport, **details: Any) -> list[str]:
+    agent.statuses, agent.details = [seen], {name.replace("_", "-"): each for name, each in details.items()}
     return client.mirror(TAG).remarks
 
 
-ALONE_HAS = "; until then only db-01 has everything"
+ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
 
 
 @pytest.mark.parametrize(
     ("seen", "details", "remark"),
     [
-        (BOTH, {"db_01": source(**IN_SYNC), "db_02": target()}, ""),
-        (ALONE, {"db_01": source(**COPYING), "db_02": target()}, ""),
-        (HELD, {"db_01": target(), "db_02": target()}, ""),
+        (BOTH, {"db_01": source_details(**IN_SYNC), "db_02": target_details()}, ""),
+        (ALONE, {"db_01": source_details(**COPYING), "db_02": target_details()}, ""),
+        (HELD, {"db_01": target_details(), "db_02": target_details()}, ""),
         (
             mirrored(owner=None, phases=("stopped", "stopped")),
             {},
@@ -126,11 +128,11 @@ ALONE_HAS = "; until then only db-01 has everything"
         ),
         (
             mirrored(owner=None, phases=("stopped", "stopped")),
-            {"db_01": told(job={"verb": "create", "state": "running"})},
+            {"db_01": kit_details(job={"verb": "create", "state": "running"})},
             "",
         ),
         (
-            mirrored(owner=None, phases=("stopped", "unknown"), other=lost()),
+            mirrored(owner=None, phases=("stopped", "unknown"), other=lost_peer()),
             {},
             (
                 "no copy is in sync yet, but db-02 can't be asked: first start db-02; if that data is "
@@ -139,7 +141,9 @@ ALONE_HAS = "; until then only db-01 has everything"
             ),
         ),
         (
-            mirrored("db-02", owner=None, phases=("stopped", "stopped"), holds={"db-02": copy("foreign")}),
+            mirrored(
+                "db-02", owner=None, phases=("stopped", "stopped"), holds={"db-02": replica_view("foreign")}
+            ),
             {},
             (
                 "the copy of db-01 lacks writes that db-02 may have; the copy of db-02 doesn't exist (its "
@@ -148,22 +152,22 @@ ALONE_HAS = "; until then only db-01 has everything"
             ),
         ),
         (
-            mirrored("db-01", other=lost()),
-            {"db_01": source(state="unreachable")},
+            mirrored("db-01", other=lost_peer()),
+            {"db_01": source_details(state="unreachable")},
             (
                 "writes continue without db-02: start that node, and its copy is filled "
-                f"automatically{ALONE_HAS}"
+                f"automatically{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
-            mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost()),
-            {"db_01": target()},
+            mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost_peer()),
+            {"db_01": target_details()},
             "db-02 may have newer writes than db-01: start db-02, or wait until a majority votes",
         ),
-        (mirrored("db-01", "db-02", other=lost()), {"db_01": source(**IN_SYNC)}, ""),
+        (mirrored("db-01", "db-02", other=lost_peer()), {"db_01": source_details(**IN_SYNC)}, ""),
         (
-            mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost()),
-            {"db_01": target()},
+            mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost_peer()),
+            {"db_01": target_details()},
             (
                 "the copy of db-01 lacks writes that db-02 may have: start db-02; if the data there is "
                 f"lost: kage mirror force {TAG} db-01"
@@ -171,57 +175,70 @@ ALONE_HAS = "; until then only db-01 has everything"
         ),
         (
             ALONE,
-            {"db_01": source(state="paused"), "db_02": target()},
+            {"db_01": source_details(state="paused"), "db_02": target_details()},
             (
                 f"an operator paused the copying to db-02; to continue: kage mirror resume {TAG} "
-                f"db-02{ALONE_HAS}"
+                f"db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
             ALONE,
-            {"db_01": source(state="refused", why="it holds an ext4 filesystem"), "db_02": target()},
+            {
+                "db_01": source_details(state="refused", why="it holds an ext4 filesystem"),
+                "db_02": target_details(),
+            },
             (
                 "the disk of db-02 isn't accepted: it holds an ext4 filesystem; if you need nothing on "
-                f"it: kage mirror wipe {TAG} db-02{ALONE_HAS}"
+                f"it: kage mirror wipe {TAG} db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
-            mirrored("db-01", holds={"db-02": copy("blank")}),
-            {"db_01": source(state="refused", why="it is too small"), "db_02": target()},
-            f"the disk of db-02 isn't accepted: it is too small{ALONE_HAS}",
+            mirrored("db-01", holds={"db-02": replica_view("blank")}),
+            {"db_01": source_details(state="refused", why="it is too small"), "db_02": target_details()},
+            f"the disk of db-02 isn't accepted: it is too small{ONLY_DB_01_SUFFIX}",
         ),
         (
             ALONE,
-            {"db_01": source(state="unreachable", why="connection refused"), "db_02": target()},
-            f"the copy of db-02 can't be reached, though its agent answers: connection refused{ALONE_HAS}",
+            {
+                "db_01": source_details(state="unreachable", why="connection refused"),
+                "db_02": target_details(),
+            },
+            "the copy of db-02 can't be reached, though its agent answers: "
+            f"connection refused{ONLY_DB_01_SUFFIX}",
         ),
         (
             ALONE,
-            {"db_01": source(state="slow", why="it took 800 ms for an answer"), "db_02": target()},
+            {
+                "db_01": source_details(state="slow", why="it took 800 ms for an answer"),
+                "db_02": target_details(),
+            },
             (
                 "writes continue without db-02: it took 800 ms for an answer; to try again at once: kage "
-                f"mirror resume {TAG} db-02{ALONE_HAS}"
+                f"mirror resume {TAG} db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
             ALONE,
-            {"db_01": source(state="dropped"), "db_02": target()},
-            f"db-02 answers, and lacks writes; its copy is filled automatically{ALONE_HAS}",
+            {"db_01": source_details(state="dropped"), "db_02": target_details()},
+            f"db-02 answers, and lacks writes; its copy is filled automatically{ONLY_DB_01_SUFFIX}",
         ),
         (
             BOTH,
-            {"db_01": source(state="waiting", stalled_ms=3_400, why="no answer"), "db_02": target()},
+            {
+                "db_01": source_details(state="waiting", stalled_ms=3_400, why="no answer"),
+                "db_02": target_details(),
+            },
             "writes have waited 3 s for db-02: no answer",
         ),
         (
             BOTH,
-            {"db_01": source(**IN_SYNC, answer_ms=2_340, slow_ms=2_340), "db_02": target()},
+            {"db_01": source_details(**IN_SYNC, answer_ms=2_340, slow_ms=2_340), "db_02": target_details()},
             f"db-02 takes 2340 ms to answer; to continue without it: kage mirror pause {TAG} db-02",
         ),
-        (BOTH, {"db_01": source(**IN_SYNC, encrypted=None), "db_02": target()}, ""),
+        (BOTH, {"db_01": source_details(**IN_SYNC, encrypted=None), "db_02": target_details()}, ""),
         (
             BOTH,
-            {"db_01": source(**IN_SYNC, encrypted=False), "db_02": target()},
+            {"db_01": source_details(**IN_SYNC, encrypted=False), "db_02": target_details()},
             (
                 "any user of a node can read and change the other nodes' copies; to encrypt them while the "
                 f"service runs: kage mirror encrypt {TAG}"
@@ -229,17 +246,24 @@ ALONE_HAS = "; until then only db-01 has everything"
         ),
         (
             ALONE,
-            {"db_02": target()},
-            f"db-02 isn't in sync, and db-01 doesn't report why{ALONE_HAS}",
+            {"db_02": target_details()},
+            f"db-02 isn't in sync, and db-01 doesn't report why{ONLY_DB_01_SUFFIX}",
         ),
         (
             BOTH,
-            {"db_01": source(**IN_SYNC), "db_02": target(state="foreign", why="it holds LVM2")},
+            {
+                "db_01": source_details(**IN_SYNC),
+                "db_02": target_details(state="foreign", why="it holds LVM2"),
+            },
             "/dev/disk/by-id/nvme-vol1 on db-02: it holds LVM2",
         ),
         (
             BOTH,
-            {"db_01": told(role="source", job={"verb": "verify", "state": "failed", "text": "8 blocks"})},
+            {
+                "db_01": kit_details(
+                    role="source", job={"verb": "verify", "state": "failed", "text": "8 blocks"}
+                )
+            },
             "verify on db-01 failed: 8 blocks",
         ),
     ],
@@ -247,12 +271,14 @@ ALONE_HAS = "; until then only db-01 has everything"
 def test_each_mirror_problem_has_remark_with_remedy(
     agent: FakeAgent, client: AgentClient, seen: StatusReport, details: dict[str, Any], remark: str
 ) -> None:
-    assert remarks_of(agent, client, seen, **details) == ([remark] if remark else [])
+    assert fetch_remarks(agent, client, seen, **details) == ([remark] if remark else [])
 
 
 def test_replica_never_in_sync_warns_about_interrupted_create(agent: FakeAgent, client: AgentClient) -> None:
-    holds = {"db-01": copy("whole"), "db-02": copy("blank")}
-    use, interrupted = remarks_of(agent, client, mirrored(owner=None, phases=("stopped",) * 2, holds=holds))
+    holds = {"db-01": replica_view("whole"), "db-02": replica_view("blank")}
+    use, interrupted = fetch_remarks(
+        agent, client, mirrored(owner=None, phases=("stopped",) * 2, holds=holds)
+    )
     assert use.startswith(f"no copy is in sync yet; use a complete copy: kage mirror force {TAG} db-01")
     assert interrupted == "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
 
@@ -260,10 +286,10 @@ def test_replica_never_in_sync_warns_about_interrupted_create(agent: FakeAgent, 
 def test_witness_names_node_to_start_when_all_replicas_are_lost(
     agent: FakeAgent, client: AgentClient
 ) -> None:
-    seen = mirrored("db-02", owner="db-02", phases=("unknown", "unknown"), other=lost())
+    seen = mirrored("db-02", owner="db-02", phases=("unknown", "unknown"), other=lost_peer())
     away = [structs.replace(each, standing="lost") for each in seen.nodes]
     seen = structs.replace(seen, node="db-03", nodes=[*away, structs.replace(peer(), name="db-03")])
-    assert remarks_of(agent, client, seen) == ["none of its nodes answers: start db-02"]
+    assert fetch_remarks(agent, client, seen) == ["none of its nodes answers: start db-02"]
 
 
 def test_unknown_mirror_tag_error_lists_existing_tags(client: AgentClient) -> None:
@@ -279,7 +305,7 @@ def test_leg_lag_falls_back_to_remaining_bytes() -> None:
 
 
 def test_leg_shows_copying_until_voters_record_it_in_sync(agent: FakeAgent, client: AgentClient) -> None:
-    agent.then = [ALONE]
+    agent.statuses = [ALONE]
     mirror = client.mirror(TAG)
     assert (leg := mirror.leg("db-02")) is not None
     assert (leg.state, leg.lacks_bytes, mirror.nodes["db-02"].in_sync) == ("copying", 0, False)
@@ -288,14 +314,14 @@ def test_leg_shows_copying_until_voters_record_it_in_sync(agent: FakeAgent, clie
 def test_in_sync_set_is_read_after_kits_respond(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tell = agent._tell
+    tell = agent._kit_details
 
     async def answer(node: str) -> AnswerReport:
-        agent.then = [BOTH]  # The voters record db-02 as in sync during the query.
+        agent.statuses = [BOTH]  # The voters record db-02 as in sync during the query.
         return await tell(node)
 
-    agent.then = [ALONE]
-    monkeypatch.setattr(agent, "_tell", answer)
+    agent.statuses = [ALONE]
+    monkeypatch.setattr(agent, "_kit_details", answer)
     mirror = client.mirror(TAG)
     assert (leg := mirror.leg("db-02")) is not None
     assert (leg.state, mirror.nodes["db-02"].in_sync) == ("in-sync", True)
@@ -312,16 +338,16 @@ RECONNECT = f"kage mirror pause {TAG} db-02, wait ten seconds, then kage mirror 
 
 
 def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
-    on_path, off_path = (source(**IN_SYNC, preferred_address=at) for at in ("10.0.6.4", "10.0.7.4"))
-    assert remarks_of(agent, client, BOTH, db_01=on_path, db_02=target()) == []
-    (remark,) = remarks_of(agent, client, BOTH, db_01=off_path, db_02=target())
+    on_path, off_path = (source_details(**IN_SYNC, preferred_address=at) for at in ("10.0.6.4", "10.0.7.4"))
+    assert fetch_remarks(agent, client, BOTH, db_01=on_path, db_02=target_details()) == []
+    (remark,) = fetch_remarks(agent, client, BOTH, db_01=off_path, db_02=target_details())
     assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
     assert remark.endswith(f"comm path; to move it there: kage mirror resync {TAG} db-02")
 
 
 def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
-    outdated = told(role="target", outdated_server=True)
-    assert remarks_of(agent, client, BOTH, db_01=source(**IN_SYNC), db_02=outdated) == [
+    outdated = kit_details(role="target", outdated_server=True)
+    assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=outdated) == [
         f"db-02 runs the slower disk server of an earlier release; to replace it: {RECONNECT}"
     ]
 
@@ -331,5 +357,7 @@ def test_remark_names_the_disk_once_if_the_reason_starts_with_it(
     agent: FakeAgent, client: AgentClient, rest: str
 ) -> None:
     why = f"/dev/disk/by-id/nvme-vol1{rest}"
-    refused = target(state="foreign", why=why)
-    assert remarks_of(agent, client, BOTH, db_01=source(**IN_SYNC), db_02=refused) == [f"db-02: {why}"]
+    refused = target_details(state="foreign", why=why)
+    assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=refused) == [
+        f"db-02: {why}"
+    ]

@@ -13,29 +13,29 @@ import pytest
 from agent.api.server import serve_console
 from agent.api.transport import tokens
 from tests.api.example_reports import event
-from tests.api.fake_agent import FakeAgent, running, until_it_listens
-from tests.api.routes.schema_checks import ask, fits
+from tests.api.fake_agent import FakeAgent, server_thread, wait_until_listening
+from tests.api.routes.schema_checks import api_request, matches_schema
 
-DOCS = Path(__file__).parents[3] / "docs/api.md"
+DOCS = Path(__file__).parents[3] / "docs/reference/api.md"
 
 
 def test_get_responses_match_openapi_schema(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(1)]
-    _, document = ask(socket_path, "GET", "/v1/openapi.json")
+    agent.stored_events = [event(1)]
+    _, document = api_request(socket_path, "GET", "/v1/openapi.json")
     looked_at = 0
     for path, methods in document["paths"].items():
         content = methods.get("get", {}).get("responses", {}).get("200", {}).get("content", {})
         if "{" not in path and "application/json" in content:
-            status, answer = ask(socket_path, "GET", path)
+            status, answer = api_request(socket_path, "GET", path)
             assert status == 200, path
-            assert fits(answer, content["application/json"]["schema"], document), path
-            assert not fits({"strange": 1}, content["application/json"]["schema"], document), path
+            assert matches_schema(answer, content["application/json"]["schema"], document), path
+            assert not matches_schema({"strange": 1}, content["application/json"]["schema"], document), path
             looked_at += 1
     assert looked_at >= 5
 
 
 def test_api_doc_lists_every_route(agent: FakeAgent, socket_path: Path) -> None:
-    _, document = ask(socket_path, "GET", "/v1/openapi.json")
+    _, document = api_request(socket_path, "GET", "/v1/openapi.json")
     page = DOCS.read_text()
     for path, methods in document["paths"].items():
         shown = re.sub(r"{(\w+)}", lambda found: found[1].upper(), path)
@@ -51,19 +51,19 @@ def console(tmp_path: Path) -> Path:
 
 def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> None:
     agent = FakeAgent()
-    with running(serve_console(agent, console), until_it_listens(console / "agent.sock")):
+    with server_thread(serve_console(agent, console), wait_until_listening(console / "agent.sock")):
         socket_path = console / "agent.sock"
         assert console.stat().st_mode & 0o777 == 0o750
-        assert ask(socket_path, "GET", "/v1/status")[0] == 200
+        assert api_request(socket_path, "GET", "/v1/status")[0] == 200
         for method, target in (
             ("POST", "/v1/depart"),
             ("POST", "/v1/config/reload"),
             ("POST", "/v1/mirrors/mirror-dir1/create"),
         ):
-            assert ask(socket_path, method, target)[0] == 404, target
-        _, told = ask(socket_path, "GET", "/v1/console")
+            assert api_request(socket_path, method, target)[0] == 404, target
+        _, told = api_request(socket_path, "GET", "/v1/console")
         assert not told["rights"]
-        forged = tokens.make("right", "m.sato", "administrator")
+        forged = tokens.issue_token("right", "m.sato", "administrator")
         for method, target in (
             ("GET", "/v1/config"),
             ("POST", "/v1/config/apply"),
@@ -73,10 +73,10 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
             ("POST", "/v1/mirrors/mirror-dir1/wipe"),
             ("POST", "/v1/mirrors/mirror-dir1/force"),
         ):
-            for right in ("", tokens.write(forged, bytes.fromhex(told["secrets"][0]))):
-                assert ask(socket_path, method, target, right=right)[0] == 403, target
+            for right in ("", tokens.encode_token(forged, bytes.fromhex(told["secrets"][0]))):
+                assert api_request(socket_path, method, target, admin_token=right)[0] == 403, target
         word = b'{"node": "db-02", "owner_is_off": "db-01"}'
-        assert ask(socket_path, "POST", "/v1/hierarchies/groupware/in-service", word)[0] == 403
+        assert api_request(socket_path, "POST", "/v1/hierarchies/groupware/in-service", word)[0] == 403
         assert not agent.commands
         assert not agent.departed
 
@@ -89,7 +89,7 @@ def test_console_socket_failure_only_logs_warning(tmp_path: Path, caplog: pytest
 
 def test_in_service_rejects_stale_term(agent: FakeAgent, socket_path: Path) -> None:
     target = "/v1/hierarchies/groupware/in-service"
-    status, answer = ask(socket_path, "POST", target, b'{"node": "db-02", "term": 2}')
+    status, answer = api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 2}')
     assert (status, answer["text"]) == (409, "groupware has moved since you looked: term 3, not 2")
     assert not agent.commands
-    assert ask(socket_path, "POST", target, b'{"node": "db-02", "term": 3}')[0] == 200
+    assert api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 3}')[0] == 200

@@ -14,18 +14,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import StatusReport
 from agent.api.routes import stream
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.support.waiting import wait_until
 
-Told = tuple[str, int | None, Any]  # The event type, ID and data.
-THERE = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))
+StreamEvent = tuple[str, int | None, Any]  # The event type, ID and data.
+ON_DB_02 = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))
 
 
-def ask(path: Path, headers: str = "") -> socket.socket:
+def open_stream(path: Path, headers: str = "") -> socket.socket:
     """Request the stream and return the connected socket. HTTP/1.0 avoids chunked transfer encoding."""
     reader = socket.socket(socket.AF_UNIX)
     reader.settimeout(10)
@@ -34,7 +34,7 @@ def ask(path: Path, headers: str = "") -> socket.socket:
     return reader
 
 
-def told(reader: socket.socket) -> Iterator[Told]:
+def read_events(reader: socket.socket) -> Iterator[StreamEvent]:
     """Yield the server-sent events from `reader` until the stream ends."""
     with reader, reader.makefile("rb") as lines:
         assert b" 200 " in lines.readline()
@@ -52,12 +52,12 @@ def told(reader: socket.socket) -> Iterator[Told]:
 
 
 def test_stream_sends_status_and_then_every_change(agent: FakeAgent, socket_path: Path) -> None:
-    story = told(ask(socket_path))
-    assert next(story) == ("status", None, msgspec.to_builtins(judged(status())))
-    agent.events_kept.append(event(7))
-    agent.then = [THERE]
+    story = read_events(open_stream(socket_path))
+    assert next(story) == ("status", None, msgspec.to_builtins(with_verdicts(status())))
+    agent.stored_events.append(event(7))
+    agent.statuses = [ON_DB_02]
     changes = [next(story) for _ in range(4)]
-    assert ("status", None, msgspec.to_builtins(judged(THERE))) in changes
+    assert ("status", None, msgspec.to_builtins(with_verdicts(ON_DB_02))) in changes
     assert ("event", 7, msgspec.to_builtins(event(7))) in changes
 
 
@@ -69,45 +69,45 @@ def test_stream_does_not_rebuild_unchanged_status(agent: FakeAgent, socket_path:
         return make()
 
     agent.status = counted  # type: ignore[method-assign]
-    story = told(ask(socket_path))
+    story = read_events(open_stream(socket_path))
     assert [next(story)[0] for _ in range(4)] == ["status", "beat", "beat", "beat"]
     assert len(made) == 1
 
 
 def test_idle_stream_sends_beat_every_second(agent: FakeAgent, socket_path: Path) -> None:
     began = time.monotonic()
-    story = told(ask(socket_path))
+    story = read_events(open_stream(socket_path))
     kinds = [next(story)[0] for _ in range(4)]
     assert kinds == ["status", "beat", "beat", "beat"]
     assert 1.9 <= time.monotonic() - began <= 8  # The first beat is sent immediately.
 
 
 def test_stream_resumes_after_last_event_id(agent: FakeAgent, socket_path: Path) -> None:
-    agent.events_kept = [event(number) for number in range(1, 6)]
-    story = told(ask(socket_path, "Last-Event-ID: 3\r\n"))
+    agent.stored_events = [event(number) for number in range(1, 6)]
+    story = read_events(open_stream(socket_path, "Last-Event-ID: 3\r\n"))
     assert [next(story)[1] for _ in range(3)] == [None, 4, 5]
 
 
 @pytest.mark.parametrize("last", ["x", "-1", "9" * 30, "\u0663"])
 def test_invalid_last_event_id_returns_400(agent: FakeAgent, socket_path: Path, last: str) -> None:
-    with ask(socket_path, f"Last-Event-ID: {last}\r\n") as reader:
+    with open_stream(socket_path, f"Last-Event-ID: {last}\r\n") as reader:
         assert b" 400 " in reader.recv(100)
 
 
 def test_stalled_stream_client_is_disconnected(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(stream, "STALLED_S", 0.2)
-    monkeypatch.setattr(stream, "LOOK_EVERY_S", 0.001)
-    monkeypatch.setattr(stream, "FIGURES_EVERY_S", 0.0)
-    reader = ask(socket_path)
+    monkeypatch.setattr(stream, "SEND_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(stream, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(stream, "REFRESH_INTERVAL_S", 0.0)
+    reader = open_stream(socket_path)
     reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     wait_until(lambda: "was cut off" in caplog.text)
-    assert len(list(told(reader))) > 1  # The buffered events arrive, and then the stream ends.
+    assert len(list(read_events(reader))) > 1  # The buffered events arrive, and then the stream ends.
 
 
 def test_stream_ends_when_agent_stops(socket_path: Path) -> None:
     with served(FakeAgent(), socket_path):
-        story = told(ask(socket_path))
+        story = read_events(open_stream(socket_path))
         next(story)
     assert all(kind == "beat" for kind, _, _ in story)

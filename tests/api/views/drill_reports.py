@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
-from tests.api.example_reports import moved, timeline
+from tests.api.example_reports import move_plan, timeline
 
 
-def drilled() -> DrillReport:
+def drill_report() -> DrillReport:
     """Return the report of a switchover drill to db-02 that took longer than planned."""
-    (planned,) = moved(PlanWanted(event="in-service", name="groupware")).hierarchies
+    (planned,) = move_plan(PlanWanted(event="in-service", name="groupware")).hierarchies
     result = DrilledHierarchy(
         planned=planned,
         reached=True,

@@ -8,19 +8,19 @@ import msgspec
 from hypothesis import given, settings
 
 from agent.api.reports import DrillReport
-from agent.api.views.drills import drill_picture
-from tests.api.requests import values
-from tests.api.views.drill_reports import drilled
+from agent.api.views.drills import drill_chart
+from tests.api.request_strategies import schema_values
+from tests.api.views.drill_reports import drill_report
 
 _, SCHEMAS = msgspec.json.schema_components([DrillReport], ref_template="#/components/schemas/{name}")
 
 
-def words(picture: str) -> list[str]:
+def svg_texts(picture: str) -> list[str]:
     return [each.text or "" for each in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]
 
 
 def test_chart_shows_planned_and_measured_duration_of_each_step() -> None:
-    said = words(drill_picture(drilled()))
+    said = svg_texts(drill_chart(drill_report()))
     at = said.index("restore ip-vip")
     assert said[at + 1 : at + 3] == ["340 ms", "510 ms"]
     assert "groupware is in service on db-02: out of service for 0.6 s, planned 0.4 s" in said
@@ -28,10 +28,10 @@ def test_chart_shows_planned_and_measured_duration_of_each_step() -> None:
 
 
 @settings(max_examples=100)
-@given(values({"$ref": "#/components/schemas/DrillReport"}, {"components": {"schemas": SCHEMAS}}))
+@given(schema_values({"$ref": "#/components/schemas/DrillReport"}, {"components": {"schemas": SCHEMAS}}))
 def test_chart_is_valid_svg_for_any_report(report: object) -> None:
     try:
         told = msgspec.convert(report, DrillReport)
     except msgspec.ValidationError:
         return
-    words(drill_picture(msgspec.structs.replace(told, start_time=0.0)))
+    svg_texts(drill_chart(msgspec.structs.replace(told, start_time=0.0)))

@@ -17,9 +17,16 @@ from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
 from agent.daemon import build_backend
 from agent.system.clock import boottime_ms
-from tests.support.inside import NAME, make_agent, make_backend, running, told, write_config
-from tests.support.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
-from tests.support.members import DEAD_AFTER, both, until_b_stands_by
+from tests.support.in_process_agent import (
+    NAME,
+    make_agent,
+    make_backend,
+    notices_of_kind,
+    running,
+    write_config,
+)
+from tests.support.in_process_pair import DEAD_AFTER, running_pair, until_b_stands_by
+from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, Loopback, loopback
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
@@ -53,20 +60,20 @@ def is_eligible(agent: AgentProcess, name: str) -> bool:
     return status(agent).hierarchies[0].nodes[name].eligible
 
 
-def is_refused(agent: AgentProcess, name: str) -> bool:
+def is_ineligible(agent: AgentProcess, name: str) -> bool:
     return not is_eligible(agent, name)
 
 
-def warns(agent: AgentProcess, of: str) -> bool:
+def has_warning(agent: AgentProcess, of: str) -> bool:
     return any(of in each for each in status(agent).warnings)
 
 
-def standing(agent: AgentProcess, name: str) -> str:
+def peer_status(agent: AgentProcess, name: str) -> str:
     return node(agent, name).standing
 
 
 def test_status_of_healthy_pair_reports_nodes_paths_and_hierarchy(cluster: Loopback) -> None:
-    cluster.configure(NOBODY_DIES)
+    cluster.configure(LONG_DEAD_AFTER)
     a, b = cluster.start_both()
     wait_until(lambda: all(path.rtt_ms is not None for path in node(a, "b").paths))
     report = status(a)
@@ -82,7 +89,7 @@ def test_status_of_healthy_pair_reports_nodes_paths_and_hierarchy(cluster: Loopb
     ]
     assert report.counters.heartbeats_sent > 0
     assert report.counters.heartbeats_heard > 0
-    assert not warns(a, "another configuration")
+    assert not has_warning(a, "another configuration")
 
     (app,) = report.hierarchies
     assert (app.name, app.owner, app.term, app.held, app.switchback) == ("app", "a", 1, False, "intelligent")
@@ -97,7 +104,7 @@ def test_status_of_healthy_pair_reports_nodes_paths_and_hierarchy(cluster: Loopb
 
 
 def test_running_action_and_failure_are_reported_on_both_nodes(cluster: Loopback) -> None:
-    cluster.configure(NOBODY_DIES)
+    cluster.configure(LONG_DEAD_AFTER)
     hanging, failing = cluster.home / "a.web.restore.hangs", cluster.home / "b.web.restore.fails"
     hanging.touch()
     failing.touch()
@@ -112,13 +119,13 @@ def test_running_action_and_failure_are_reported_on_both_nodes(cluster: Loopback
         wait_until(partial(is_restored, agent))
         assert status(agent).hierarchies[0].nodes["a"].phase == "starting"
     hanging.unlink()
-    wait_until(partial(a.sees, "a", "ISP", "ISP"))
+    wait_until(partial(a.reports_states, "a", "ISP", "ISP"))
     wait_until(partial(is_eligible, a, "b"))
     assert a.api.bring_in_service("app", "b").accepted
     wait_until(lambda: b.events("failover-begun"))
-    wait_until(partial(a.sees, "a", "ISP", "ISP"))
+    wait_until(partial(a.reports_states, "a", "ISP", "ISP"))
     for agent in (a, b):
-        wait_until(partial(is_refused, agent, "b"))
+        wait_until(partial(is_ineligible, agent, "b"))
         on_b = status(agent).hierarchies[0].nodes["b"]
         assert on_b.why_not.startswith("web failed there: restore: ")
 
@@ -128,7 +135,7 @@ def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopba
     a, b = cluster.start_both()
     assert node(a, "b").heard_time is None
     b.kill()
-    wait_until(lambda: standing(a, "b") == "lost")
+    wait_until(lambda: peer_status(a, "b") == "lost")
     gone = node(a, "b")
     assert gone.heard_time is not None
     assert began < gone.heard_time < time.time()
@@ -140,27 +147,27 @@ def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopba
     assert (on_b.phase, on_b.eligible, on_b.why_not) == ("unknown", False, "it is lost")
     assert {each.nodes["b"].state for each in app.resources} == {"unknown"}
     b = cluster.start("b")
-    wait_until(lambda: standing(a, "b") == "alive")
-    wait_until(partial(a.sees, "b", "OSU", "OSU"))
-    assert b.end() == 0
-    wait_until(lambda: standing(a, "b") == "left")
+    wait_until(lambda: peer_status(a, "b") == "alive")
+    wait_until(partial(a.reports_states, "b", "OSU", "OSU"))
+    assert b.stop() == 0
+    wait_until(lambda: peer_status(a, "b") == "left")
     assert status(a).hierarchies[0].nodes["b"].why_not == "its agent was stopped"
 
 
 def test_never_heard_peer_has_no_version_or_rtt(cluster: Loopback) -> None:
     a = cluster.start("a")
     wait_until(a.status)
-    assert (standing(a, "b"), node(a, "b").comm) == ("never-heard", "dead")
+    assert (peer_status(a, "b"), node(a, "b").comm) == ("never-heard", "dead")
     assert node(a, "b").version == ""
     assert [path.rtt_ms for path in node(a, "b").paths] == [None, None]
 
 
 def test_single_comm_path_is_permanent_warning(cluster: Loopback) -> None:
-    cluster.configure(NOBODY_DIES | {LO2.format(port=cluster.settings["port"]): ""})
+    cluster.configure(LONG_DEAD_AFTER | {LO2.format(port=cluster.settings["port"]): ""})
     a, _ = cluster.start_both()
-    assert (standing(a, "b"), node(a, "b").comm) == ("alive", "warning")
+    assert (peer_status(a, "b"), node(a, "b").comm) == ("alive", "warning")
     assert [path.state for path in node(a, "b").paths] == ["up"]
-    assert warns(a, "comm path")
+    assert has_warning(a, "comm path")
 
 
 def test_down_comm_path_and_config_drift_are_warnings(cluster: Loopback) -> None:
@@ -171,15 +178,15 @@ def test_down_comm_path_and_config_drift_are_warnings(cluster: Loopback) -> None
     other = cluster.home / "other.toml"
     other.write_text(text.replace('"127.91.2.2"', '"127.91.2.9"'))
     b = cluster.start("b", "--config", str(other))
-    wait_until(lambda: standing(a, "b") == "alive")
-    wait_until(partial(a.sees, "a", "ISP", "ISP"))
+    wait_until(lambda: peer_status(a, "b") == "alive")
+    wait_until(partial(a.reports_states, "a", "ISP", "ISP"))
     assert {path.name: path.state for path in node(a, "b").paths} == {"lo1": "up", "lo2": "down"}
     assert node(a, "b").comm == node(a, "a").comm == "warning"
     for agent, peer in ((a, "b"), (b, "a")):
-        wait_until(partial(warns, agent, f"{peer} runs with another configuration ("))
+        wait_until(partial(has_warning, agent, f"{peer} runs with another configuration ("))
     b.kill()
-    wait_until(lambda: standing(a, "b") == "lost")
-    assert not warns(a, "another configuration"), "it doesn't run"
+    wait_until(lambda: peer_status(a, "b") == "lost")
+    assert not has_warning(a, "another configuration"), "it doesn't run"
 
 
 def test_start_switchover_and_failover_produce_complete_timelines(cluster: Loopback) -> None:
@@ -190,13 +197,13 @@ def test_start_switchover_and_failover_produce_complete_timelines(cluster: Loopb
     assert b.api.timelines(9) == []
 
     assert a.api.bring_in_service("app", "b").accepted
-    wait_until(partial(b.sees, "b", "ISP", "ISP"))
+    wait_until(partial(b.reports_states, "b", "ISP", "ISP"))
     (switchover,) = b.api.timelines(9)
     assert (switchover.cause, switchover.node, switchover.complete) == ("switchover", "b", True)
 
     wait_until(partial(is_eligible, b, "a"))
     b.process.send_signal(signal.SIGKILL)
-    wait_until(partial(a.sees, "a", "ISP", "ISP"))
+    wait_until(partial(a.reports_states, "a", "ISP", "ISP"))
     failover, *_ = a.api.timelines(9)
     assert (failover.cause, failover.node, failover.complete) == ("failover", "a", True)
     assert [each.name for each in failover.steps] == [
@@ -237,7 +244,7 @@ def test_failover_waits_for_operator_confirmation(cluster: Loopback) -> None:
     assert b.api.confirm("web", take=False).text == "b leaves app to a"
     wait_until(lambda: (wait := waits()) is not None and wait.answered is False)
     assert b.api.confirm("app", take=True).text == "b takes app over from a"
-    wait_until(partial(b.sees, "b", "ISP", "ISP"))
+    wait_until(partial(b.reports_states, "b", "ISP", "ISP"))
     assert waits() is None
     assert not b.api.confirm("app", take=True).accepted, "nobody asks any more"
     failover, *_ = b.api.timelines(9)
@@ -246,10 +253,10 @@ def test_failover_waits_for_operator_confirmation(cluster: Loopback) -> None:
 
 
 def test_hierarchy_is_unattended_after_owner_agent_stops(cluster: Loopback) -> None:
-    cluster.configure(NOBODY_DIES)
+    cluster.configure(LONG_DEAD_AFTER)
     a, b = cluster.start_both()
     assert not status(b).hierarchies[0].unattended
-    assert a.end() == 0
+    assert a.stop() == 0
     wait_until(lambda: status(b).hierarchies[0].unattended)
     assert status(b).hierarchies[0].owner == "a"
 
@@ -257,7 +264,7 @@ def test_hierarchy_is_unattended_after_owner_agent_stops(cluster: Loopback) -> N
 @on_loop
 async def test_plan_predicts_upgrade_and_config_change_without_applying(tmp_path: Path) -> None:
     text = write_config(tmp_path, dead_after=DEAD_AFTER).read_text()
-    async with both(tmp_path, text) as (a, _):
+    async with running_pair(tmp_path, text) as (a, _):
         facade = build_backend(a.agent, a.services).reports
         await until_b_stands_by(a)
         upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.2.0-1+py3.11_amd64.deb"))
@@ -283,7 +290,7 @@ async def test_facade_reflects_agent_config_events_and_state(tmp_path: Path) -> 
     backend = make_backend(agent)
     facade = backend.reports
     async with running(agent):
-        await until(lambda: told(agent, "in-service"))
+        await until(lambda: notices_of_kind(agent, "in-service"))
         config = facade.config()
         assert config.text == (tmp_path / "cluster.toml").read_text()
         assert (config.source, config.digest) == (str(tmp_path / "cluster.toml"), agent.config.digest)

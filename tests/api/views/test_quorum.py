@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
-from agent.api.views.quorum import authority_view, missing_votes, wait_view
-from agent.arbiters.cluster_identity import ClusterMark, Namesake, mark_of
+from agent.api.views.quorum import authority_view, quorum_warning, wait_view
+from agent.arbiters.cluster_identity import ClusterFingerprint, NameCollision, cluster_fingerprint
 from agent.core.authority.election import ARBITER
-from agent.core.effects import Durable, Kind, Notice, Severity
+from agent.core.effects import DurableState, Kind, Notice, Severity
 from agent.core.enums import Fencing, Quorum
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord, Confirm, Register
 from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
-from agent.core.reporting import OUTDATED
+from agent.core.reporting import OUTDATED_VOTER_LIST
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
@@ -29,42 +29,42 @@ from agent.runtime.self_fencing import SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running
 from tests.simulated.world import World
-from tests.support.inside import ME, NAME, make_agent, make_backend, read_config, write_config
+from tests.support.in_process_agent import ME, NAME, make_agent, make_backend, read_config, write_config
 from tests.support.messages import shows
 
 MINUTE_MS = 60_000
-THREE = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
-ASKED = Confirmation(within_ms=MINUTE_MS, default=True)
+THREE_VOTERS = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
+CONFIRMATION = Confirmation(within_ms=MINUTE_MS, default=True)
 
 
-def held(world: World, node: NodeId) -> AuthorityView:
+def authority_on(world: World, node: NodeId) -> AuthorityView:
     view = authority_view(world.node(node), GROUPWARE, world.machines[node].clock(world.now))
     assert view is not None
     return view
 
 
-def waits(world: World, seen_from: NodeId, waiter: NodeId) -> WaitView | None:
+def wait_seen_from(world: World, seen_from: NodeId, waiter: NodeId) -> WaitView | None:
     node = world.node(seen_from)
     reports = (
         node.state.published.hierarchies
         if waiter == seen_from and node.state.published is not None
-        else [node.parts.reported(waiter, GROUPWARE)]
+        else [node.context.peer_report(waiter, GROUPWARE)]
     )
     spec = node.state.cluster.hierarchy(GROUPWARE)
     return wait_view(node, spec, waiter, report=reports[0], at=world.machines[seen_from].clock(world.now))
 
 
 def test_authority_view_shows_grants_only_on_owner() -> None:
-    world = running(groupware(nodes=(A, B)), **THREE)
+    world = running(groupware(nodes=(A, B)), **THREE_VOTERS)
     dead_after_ms = world.cluster.heartbeat.dead_after_ms
-    view = held(world, A)
+    view = authority_on(world, A)
     assert view.standing == "held"
     assert view.left_ms is not None
     assert 0 < view.left_ms <= dead_after_ms
     assert {voter: vote.candidate for voter, vote in view.votes.items()} == {A: A, B: A, C: A}
     assert view.votes[A].left_ms is None, "nobody grants itself"
     assert all(0 < (view.votes[peer].left_ms or 0) <= dead_after_ms for peer in (B, C))
-    standby = held(world, B)
+    standby = authority_on(world, B)
     assert (standby.standing, standby.left_ms) == ("none", None)
     assert {vote.candidate for vote in standby.votes.values()} == {A}
     assert all(vote.left_ms is None for vote in standby.votes.values())
@@ -76,35 +76,35 @@ def test_authority_view_is_none_without_quorum() -> None:
 
 
 def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
-    world = running(groupware(nodes=(A, B)), **THREE)
-    assert missing_votes(world.node(A), None) == ""
+    world = running(groupware(nodes=(A, B)), **THREE_VOTERS)
+    assert quorum_warning(world.node(A), None) == ""
     world.power_off(B)
     world.run(5_000)
     node = world.node(A)
-    assert missing_votes(node, None) == (
+    assert quorum_warning(node, None) == (
         "2 of 3 votes are available (missing: db-02): if one more is lost, services here must stop"
     )
     alone = Node.starting(
         A,
         cluster(nodes=(A, B, C), quorum=Quorum.MAJORITY, arbiter=True),
-        Durable(),
+        DurableState(),
         Instant(1),
         same_boot=True,
     )
-    assert missing_votes(alone, ArbiterView(kind="s3", trouble="throttled")) == (
+    assert quorum_warning(alone, ArbiterView(kind="s3", trouble="throttled")) == (
         "1 of 4 votes are available (missing: the arbiter, db-02, db-03): services here must stop as soon "
         "as the votes expire"
     )
-    assert missing_votes(running().node(A), None) == "", "nobody votes"
+    assert quorum_warning(running().node(A), None) == "", "nobody votes"
 
 
 def test_fencing_error_is_shown_locally_and_target_on_all_nodes() -> None:
-    world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
-    assert waits(world, A, A) is None
+    world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE_VOTERS)
+    assert wait_seen_from(world, A, A) is None
     world.script.fence_works = False
     world.power_off(A)
     world.run(MINUTE_MS // 2)
-    here, there = waits(world, B, B), waits(world, C, B)
+    here, there = wait_seen_from(world, B, B), wait_seen_from(world, C, B)
     assert here is not None
     assert (here.reason, here.lost) == ("fencing", [A])
     assert here.why
@@ -116,7 +116,7 @@ def test_fencing_wait_names_owner_without_quorum() -> None:
     world.script.fence_works = False
     world.power_off(A)
     world.run(10_000)
-    found = waits(world, B, B)
+    found = wait_seen_from(world, B, B)
     assert found is not None
     assert (found.reason, found.lost) == ("fencing", [A])
 
@@ -126,20 +126,20 @@ def test_fencing_wait_lists_all_unfenced_absent_nodes_at_cold_start() -> None:
     world.script.fence_works = False
     world.start(B)
     world.run(10_000)
-    found = waits(world, B, B)
+    found = wait_seen_from(world, B, B)
     assert found is not None
     assert found.lost == [A, C]
     world.node(B).state.fences[A].evidence = "off"
-    found = waits(world, B, B)
+    found = wait_seen_from(world, B, B)
     assert found is not None
     assert found.lost == [C]
 
 
 def test_confirmation_wait_shows_deadline_and_operator_response() -> None:
-    world = running(replace(groupware(nodes=(A, B)), confirm=ASKED), **THREE)
+    world = running(replace(groupware(nodes=(A, B)), confirm=CONFIRMATION), **THREE_VOTERS)
     world.power_off(A)
     world.run(10_000)
-    here, there = waits(world, B, B), waits(world, C, B)
+    here, there = wait_seen_from(world, B, B), wait_seen_from(world, C, B)
     assert here is not None
     assert (here.reason, here.lost, here.answered, here.default) == ("confirming", [A], None, True)
     assert here.default_time is not None
@@ -147,17 +147,17 @@ def test_confirmation_wait_shows_deadline_and_operator_response() -> None:
     assert there == WaitView(reason="confirming", lost=[A])
     world.command(C, Confirm(hierarchy=GROUPWARE, take=False))
     world.run(1_000)
-    here = waits(world, B, B)
+    here = wait_seen_from(world, B, B)
     assert here is not None
     assert here.answered is False
 
 
 def test_isolated_node_reports_isolation_as_wait_reason() -> None:
-    world = running(groupware(nodes=(A, B)), isolation_check=True, **THREE)
+    world = running(groupware(nodes=(A, B)), isolation_check=True, **THREE_VOTERS)
     world.reached[B] = 1
     world.power_off(A)
     world.run(10_000)
-    assert waits(world, B, B) == WaitView(reason="isolated")
+    assert wait_seen_from(world, B, B) == WaitView(reason="isolated")
 
 
 # The following tests use an agent that has an arbiter. The agent is not started, so it makes no AWS calls.
@@ -194,7 +194,7 @@ def test_arbiter_error_is_reported_with_start_time(agent: Agent) -> None:
 
 def test_standby_without_arbiter_is_not_ready_and_raises_no_extra_alarm(agent: Agent) -> None:
     agent.node.state.quorum.seats[NAME].arbiter.trouble = "AccessDenied"
-    (look,) = asyncio.run(agent.readiness.look())
+    (look,) = asyncio.run(agent.readiness.check())
     assert NO_ARBITER in look.shortfalls
     assert not [each for each in agent.notices.all() if "arbiter" in each.notice.text]
 
@@ -207,7 +207,7 @@ def test_arbiter_with_newer_voter_list_counts_as_missing_vote(agent: Agent) -> N
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
     agent.node.state.quorum.seats[NAME].arbiter.record = record
     warnings = make_backend(agent).reports.status().warnings
-    assert f"the arbiter is unavailable: {OUTDATED}" in warnings
+    assert f"the arbiter is unavailable: {OUTDATED_VOTER_LIST}" in warnings
     assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)
 
 
@@ -220,15 +220,18 @@ def test_authority_view_includes_arbiter_vote(agent: Agent) -> None:
 
 
 def test_missing_self_fence_timer_is_status_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SelfFenceTimers, "troubles", ["watchdog: no such device"])
+    monkeypatch.setattr(SelfFenceTimers, "problems", ["watchdog: no such device"])
     warnings = make_backend(agent).reports.status().warnings
     assert "a protection of this node is missing: watchdog: no such device" in warnings
 
 
 def test_cluster_name_collision_is_first_warning(agent: Agent) -> None:
     services = build_services(agent, build_reloader(agent))
-    facade, mine = build_backend(agent, services).reports, mark_of(agent.config, agent.keyring.ids)
-    its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
-    services.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
+    facade, mine = (
+        build_backend(agent, services).reports,
+        cluster_fingerprint(agent.config, agent.keyring.ids),
+    )
+    its = ClusterFingerprint(("0badc0de",), {"app-1": ("10.9.0.1",)})
+    services.collision_detector.collision = NameCollision("shop", mine, its, is_running=True)
     assert shows(facade.status().warnings[0], "namesake-runs", name="shop")
     assert "app-1 (10.9.0.1)" in facade.status().warnings[0]

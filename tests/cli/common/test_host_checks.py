@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.arbiters.cluster_identity import ClusterMark
+from agent.arbiters.cluster_identity import ClusterFingerprint
 from agent.arbiters.factory import open_arbiter
 from agent.cli.common import host_checks
 from agent.cli.main import main
@@ -30,7 +30,7 @@ __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
 ARBITER = '[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
 
 
-class Checked:
+class CheckRunner:
     """A runner for `kage check --node db-01`. `text` holds the output of the last run."""
 
     def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -52,12 +52,12 @@ class Checked:
 
 
 @pytest.fixture
-def checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Checked:
-    return Checked(tmp_path, capsys)
+def checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> CheckRunner:
+    return CheckRunner(tmp_path, capsys)
 
 
 def test_check_finds_missing_arbiter_table_and_cluster_name_collision(
-    checked: Checked, aws_server: AwsServer
+    checked: CheckRunner, aws_server: AwsServer
 ) -> None:
     (found,) = checked.findings(ARBITER)
     assert found == "arbiter: GetItem: ResourceNotFoundException: Requested resource not found"
@@ -70,22 +70,22 @@ def test_check_finds_missing_arbiter_table_and_cluster_name_collision(
         )
     assert checked.findings(ARBITER) == []
 
-    async def come() -> None:
+    async def register_other_cluster() -> None:
         """Register another cluster with the same name at the arbiter."""
         with closing(open_arbiter(table, "lab", region=REGION, dead_after_ms=30_000)) as arbiter:
-            marks, version = await arbiter.marks()
-            its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
-            await arbiter.leave(marks.after_look_of(its, settled=False), version)
+            marks, version = await arbiter.read_fingerprints()
+            its = ClusterFingerprint(("0badc0de",), {"app-1": ("10.9.0.1",)})
+            await arbiter.write_fingerprints(marks.after_poll(its, settled=False), version)
 
     table = DynamoDbParameters(table="kagemusha")
-    asyncio.run(come())
+    asyncio.run(register_other_cluster())
     (found,) = checked.findings(ARBITER)
     assert shows(found, "namesake-was", name="lab")
     assert "app-1 (10.9.0.1)" in found
 
 
 def test_informational_kit_finding_is_printed_as_note(
-    checked: Checked, monkeypatch: pytest.MonkeyPatch
+    checked: CheckRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def tell(_kit: GenericKit) -> list[Finding]:
         return [Finding("it is old", "get a new one", note=True)]
@@ -95,7 +95,7 @@ def test_informational_kit_finding_is_printed_as_note(
     assert "note: script: it is old: get a new one" in checked.text
 
 
-def test_missing_device_is_no_finding_if_dependency_provides_it(checked: Checked, tmp_path: Path) -> None:
+def test_missing_device_is_no_finding_if_dependency_provides_it(checked: CheckRunner, tmp_path: Path) -> None:
     volume = f"""
 [hierarchy.app.resource.data]
 kit = "filesystem"
@@ -113,7 +113,7 @@ group = "nowhere"
 
 
 def test_check_finds_programs_regardless_of_user_path(
-    checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    checked: CheckRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "/usr/bin:/bin")  # This PATH excludes sbin, which contains findfs.
     volume = f"""
@@ -126,7 +126,7 @@ mount_point = "{tmp_path}"
 
 
 def test_check_validates_each_fencing_level_against_peers(
-    checked: Checked, world: World, tmp_path: Path
+    checked: CheckRunner, world: World, tmp_path: Path
 ) -> None:
     own, other = (world.node(node).instance_id for node in ("db-01", "db-02"))
     ec2 = '[fencing.level.stop]\npriority = 1\nkind = "ec2"\nnode.db-01.instance = "{}"\n'.format
@@ -142,14 +142,14 @@ def test_check_validates_each_fencing_level_against_peers(
     assert gone == f"fencing power: db-02: there is no {tmp_path}/fence_gone"
 
 
-def test_check_finds_missing_watchdog_device(checked: Checked, tmp_path: Path) -> None:
+def test_check_finds_missing_watchdog_device(checked: CheckRunner, tmp_path: Path) -> None:
     table = '[watchdog]\ndevice = "{}"\n'.format
     assert checked.findings(table("/dev/null"), ALONE) == []
     (found,) = checked.findings(table(tmp_path / "watchdog"), ALONE)
     assert found == f"watchdog: there is no device {tmp_path / 'watchdog'}"
 
 
-def test_check_finds_ports_held_by_another_user(checked: Checked, taken: int) -> None:
+def test_check_finds_ports_held_by_another_user(checked: CheckRunner, taken: int) -> None:
     path, console = checked.findings(settings=f"{ALONE}\nport = {taken}")
     assert path.startswith(f"comm_path.eni-0.db-01: 127.0.3.4 port {taken} belongs to ")
     assert console.startswith(f"console: port {taken}, where people sign in, belongs to ")
@@ -173,7 +173,7 @@ def refusing() -> Iterator[int]:
 
 
 def test_check_connects_to_each_isolation_check_address(
-    checked: Checked, listening: int, refusing: int, only_loopback: None
+    checked: CheckRunner, listening: int, refusing: int, only_loopback: None
 ) -> None:
     both = f'{ALONE}\nisolation_check = ["127.0.0.1:{listening}", "127.0.0.1:{refusing}"]'
     (found,) = checked.findings(settings=both)
@@ -181,9 +181,9 @@ def test_check_connects_to_each_isolation_check_address(
 
 
 def test_hung_check_is_reported_after_timeout(
-    checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    checked: CheckRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_checks, "WITHIN_S", 0.5)
+    monkeypatch.setattr(host_checks, "CHECK_TIMEOUT_S", 0.5)
     hangs = tmp_path / "fence_hangs"
     hangs.write_text("#!/bin/sh\nexec sleep 600\n")
     hangs.chmod(0o755)

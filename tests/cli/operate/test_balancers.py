@@ -13,12 +13,12 @@ from agent.core.messages import AskKit
 from agent.pools.reports import InstanceView
 from tests.api.example_reports import status
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import told
-from tests.api.pooled import FIRST, SECOND, balanced, run_pool, seen
+from tests.api.mirror_reports import kit_details
+from tests.api.pool_reports import FIRST, SECOND, balancer_details, managed_pool, with_balancer
 from tests.cli.conftest import Kage
 from tests.support.messages import english
 
-PAGE = """\
+BALANCER_OUTPUT = """\
 shop  served by db-01  lb-web of groupware, 2 requests wait
   MEMBER          STATE  WEIGHT    REQUESTS  UNDER WAY  ANSWERS IN
   10.0.3.21:8080  up     1         1200      3 of 50    41 ms
@@ -26,7 +26,7 @@ shop  served by db-01  lb-web of groupware, 2 requests wait
   rules: closed off
 """
 
-RUN = """\
+INSTANCES_OUTPUT = """\
 shop  1 up (2 to 3)  supervised, load 61%, planned by db-01
   NODE    INSTANCE  MEMBER  WEIGHT    UNDER WAY  CPU  FREE
   app-01  up        up      1         3 of 50    48%  2210 MiB
@@ -36,7 +36,7 @@ shop  1 up (2 to 3)  supervised, load 61%, planned by db-01
 
 """
 
-CLASSES = """\
+CLASSES_OUTPUT = """\
 shop  served by db-01
   CLASS   IMPORTANCE  GOAL     REQUESTS  REFUSED  IN TIME, LAST 5 MIN
   orders  1           1250 ms  100       0        99 %
@@ -47,12 +47,15 @@ shop  served by db-01
 @pytest.fixture
 def agent(agent: FakeAgent) -> FakeAgent:
     """Return an agent whose load balancer on db-01 cannot reach the second backend."""
-    agent.then = [balanced(status())]
-    agent.details = {"db-01": told(**seen("down", "Connection refused")), "db-02": told(**seen())}
+    agent.statuses = [with_balancer(status())]
+    agent.details = {
+        "db-01": kit_details(**balancer_details("down", "Connection refused")),
+        "db-02": kit_details(**balancer_details()),
+    }
     return agent
 
 
-def drains(agent: FakeAgent) -> list[tuple[str | None, str, dict[str, str]]]:
+def kit_commands(agent: FakeAgent) -> list[tuple[str | None, str, dict[str, str]]]:
     """Return the node, subcommand and arguments of each command that was sent to a kit, except details
     queries.
     """
@@ -64,7 +67,7 @@ def test_pools_shows_backend_states_from_owner_and_peer_differences(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("pools") == 0
-    assert capsys.readouterr().out == PAGE
+    assert capsys.readouterr().out == BALANCER_OUTPUT
     agent.details["db-01"] = AnswerReport(accepted=False, text="db-01 didn't answer")
     assert kage("pools") == 0
     assert "db-01: db-01 didn't answer" in capsys.readouterr().out
@@ -73,28 +76,28 @@ def test_pools_shows_backend_states_from_owner_and_peer_differences(
 def test_pools_shows_instances_with_their_backend_state(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pool = run_pool("exited with 1", load=0.61)
+    pool = managed_pool("exited with 1", load=0.61)
     first, second, *others = pool.instances
     instances = [structs.replace(first, member=FIRST), structs.replace(second, member=SECOND), *others]
-    agent.pools_run = [[structs.replace(pool, instances=instances)]]
+    agent.pool_snapshots = [[structs.replace(pool, instances=instances)]]
     assert kage("pools") == 0
-    assert capsys.readouterr().out == RUN + PAGE
+    assert capsys.readouterr().out == INSTANCES_OUTPUT + BALANCER_OUTPUT
 
 
 def test_classes_shows_statistics_of_each_request_class(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("classes") == 0
-    assert capsys.readouterr().out == CLASSES
+    assert capsys.readouterr().out == CLASSES_OUTPUT
 
 
 def test_drain_is_sent_to_every_node(agent: FakeAgent, kage: Kage) -> None:
     assert kage("drain", "10.0.6.21", "--for", "2h") == 0
     wanted = {"name": SECOND, "now": "no", "for_s": "7200.0"}
-    assert drains(agent) == [("db-01", "drain", wanted), ("db-02", "drain", wanted)]
+    assert kit_commands(agent) == [("db-01", "drain", wanted), ("db-02", "drain", wanted)]
     agent.commands.clear()
     assert kage("drain", SECOND, "--end") == 0
-    assert drains(agent) == [
+    assert kit_commands(agent) == [
         (node, "end-drain", {"name": SECOND, "now": "no"}) for node in ("db-01", "db-02")
     ]
 
@@ -103,14 +106,14 @@ def test_pool_selected_by_rule_is_shown_and_can_be_drained(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     members = [{"name": each, "state": "up"} for each in (FIRST, "10.0.3.30:80")]
-    details = told(**seen(), others=[{"pool": "images", "members": members}])
+    details = kit_details(**balancer_details(), others=[{"pool": "images", "members": members}])
     agent.details = {"db-01": details, "db-02": details}
     assert kage("pools") == 0
     assert "10.0.3.30:80" in capsys.readouterr().out.partition("images  served by db-01  lb-web")[2]
     for member in ("10.0.3.30:80", FIRST):
         agent.commands.clear()
         assert kage("drain", member) == 0
-        assert [(node, asked["name"]) for node, _, asked in drains(agent)] == [
+        assert [(node, asked["name"]) for node, _, asked in kit_commands(agent)] == [
             ("db-01", member),
             ("db-02", member),
         ]
@@ -128,7 +131,7 @@ def test_rule_switch_is_sent_to_every_node(
 ) -> None:
     assert kage("rule", "closed", "on", "--for", "2h") == 0
     wanted = {"name": "closed", "on": "yes", "for_s": "7200.0"}
-    assert drains(agent) == [("db-01", "rule", wanted), ("db-02", "rule", wanted)]
+    assert kit_commands(agent) == [("db-01", "rule", wanted), ("db-02", "rule", wanted)]
     assert kage("rule", "clsed", "on") == 1
     assert "hint: there is closed" in capsys.readouterr().err
 
@@ -136,7 +139,7 @@ def test_rule_switch_is_sent_to_every_node(
 def test_drain_reports_failed_node_and_unknown_backend(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.answer = AnswerReport(accepted=False, text="it is away")
+    agent.response = AnswerReport(accepted=False, text="it is away")
     assert kage("drain", FIRST, "--now") == 1
     assert "not done on every node; repeat the command later: db-01: it is away" in capsys.readouterr().err
     assert kage("drain", "10.0.9.9") == 1
@@ -157,7 +160,7 @@ def test_drain_reports_failed_node_and_unknown_backend(
 def test_hierarchy_and_node_commands_reject_pool_or_worker_name(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
-    agent.then = [structs.replace(status(), pools=["shop"], workers=["app-01"])]
+    agent.statuses = [structs.replace(status(), pools=["shop"], workers=["app-01"])]
     assert kage(*words) == 1
     what = "shop is a pool: `kage pools`" if "shop" in words else "app-01 is a worker, which runs pools alone"
     assert what in capsys.readouterr().err
@@ -167,7 +170,7 @@ def test_hierarchy_and_node_commands_reject_pool_or_worker_name(
 def test_status_names_pools_and_workers(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [structs.replace(status(), pools=["shop"], workers=["app-01", "app-02"])]
+    agent.statuses = [structs.replace(status(), pools=["shop"], workers=["app-01", "app-02"])]
     assert kage("status") == 0
     assert "pools: shop; workers: app-01, app-02 (kage pools)" in capsys.readouterr().out
 
@@ -176,16 +179,16 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lost = InstanceView(node="app-02", belongs=True, state="lost")
-    well = run_pool(least=1)
+    well = managed_pool(least=1)
     ill = structs.replace(
         well, least=2, instances=[well.instances[0], lost], halted=True, rolling="halted: it failed on app-01"
     )
-    agent.then = [structs.replace(status(), pools=["shop"], workers=["app-01", "app-02"])]
-    agent.pools_run = [[structs.replace(well, instances=well.instances[:3])], [ill]]
+    agent.statuses = [structs.replace(status(), pools=["shop"], workers=["app-01", "app-02"])]
+    agent.pool_snapshots = [[structs.replace(well, instances=well.instances[:3])], [ill]]
     assert kage("status") == 0
     calm = capsys.readouterr().out
     question = "shop: starts on app-03: app-02 isn't heard. Do that?"
-    agent.tasks_kept = [
+    agent.pending_tasks = [
         TaskView(number=4711, node="db-01", question=question),
         TaskView(number=4712, node="db-01", question="groupware has a line of its own", confirms="groupware"),
     ]
@@ -199,7 +202,7 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     ]
     assert kage("status", "--json") == 0
     report = msgspec.json.decode(capsys.readouterr().out, type=WholeStatus)
-    assert (report.instances, report.tasks) == ([ill], agent.tasks_kept)
+    assert (report.instances, report.tasks) == ([ill], agent.pending_tasks)
 
 
 def test_status_reports_down_backends_and_unavailable_pool(
@@ -207,7 +210,7 @@ def test_status_reports_down_backends_and_unavailable_pool(
 ) -> None:
     def said(first: str, second: str) -> list[str]:
         members = [{"name": FIRST, "state": first}, {"name": SECOND, "state": second}]
-        agent.details["db-01"] = told(pool="shop", members=members)
+        agent.details["db-01"] = kit_details(pool="shop", members=members)
         assert kage("status") == 0
         return [line for line in capsys.readouterr().out.splitlines() if line.startswith("shop")]
 
@@ -219,7 +222,7 @@ def test_status_reports_down_backends_and_unavailable_pool(
 def test_status_on_worker_omits_standby_for_pool_instance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [structs.replace(status(), pools=["groupware"])]
+    agent.statuses = [structs.replace(status(), pools=["groupware"])]
     assert kage("status") == 0
     assert (
         capsys.readouterr().out.splitlines()[0]
@@ -231,7 +234,7 @@ def test_worker_rejects_in_service_for_pool_instance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     held = structs.replace(status().hierarchies[0], owner=None, held=True)
-    agent.then = [structs.replace(status(held), pools=["groupware"])]
+    agent.statuses = [structs.replace(status(held), pools=["groupware"])]
     assert kage("status") == 0
     said = capsys.readouterr().out
     assert english("headline.no-instance") in said
@@ -244,15 +247,17 @@ def test_worker_rejects_in_service_for_pool_instance(
 def test_pool_roll_fails_if_it_halts_immediately(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    waits = structs.replace(run_pool(), rolling="2 left", left=2)
+    waits = structs.replace(managed_pool(), rolling="2 left", left=2)
     halted = structs.replace(waits, rolling="halted: no other node is free", halted=True)
-    agent.pools_run = [[run_pool()], [waits], [halted]]
+    agent.pool_snapshots = [[managed_pool()], [waits], [halted]]
     assert kage("pool", "roll", "shop") == 1
     assert "shop: the rolling change halted: no other node is free" in capsys.readouterr().err
 
 
 def test_pool_roll_returns_once_first_step_starts(agent: FakeAgent, kage: Kage) -> None:
-    first, *others = run_pool().instances
-    begun = structs.replace(run_pool(), instances=[structs.replace(first, belongs=False), *others], left=2)
-    agent.pools_run = [[run_pool()], [begun], [structs.replace(begun, halted=True)]]
+    first, *others = managed_pool().instances
+    begun = structs.replace(
+        managed_pool(), instances=[structs.replace(first, belongs=False), *others], left=2
+    )
+    agent.pool_snapshots = [[managed_pool()], [begun], [structs.replace(begun, halted=True)]]
     assert kage("pool", "roll", "shop") == 0

@@ -14,12 +14,12 @@ from agent.api.reports import PlanReport, PlanWanted
 from agent.cli.common import polling
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
-from tests.api.example_reports import hierarchy, moved, resources, status
+from tests.api.example_reports import hierarchy, move_plan, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.support.ports import free_port
 
-THERE = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
+ON_DB_02 = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
 
 
 def test_confirmed_node_lost_drill_measures_client_outage(
@@ -27,11 +27,11 @@ def test_confirmed_node_lost_drill_measures_client_outage(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as service:
         client = f"127.0.0.1:{service.getsockname()[1]}"
-        agent.then = [status(), status(), status(), status(THERE)]
+        agent.statuses = [status(), status(), status(), status(ON_DB_02)]
         assert kage("drill", "node-lost", "db-02", "--client", client, "--yes", "--json") == 0
     report = json.loads(capsys.readouterr().out)
     assert [(each.event, each.name) for each in agent.drills] == [("node-lost", "db-02")]
-    assert [each.event for each in agent.drilled] == ["node-lost"], "every node knows how it went"
+    assert [each.event for each in agent.drill_reports] == ["node-lost"], "every node knows how it went"
     assert report["client_out_ms"] is not None
     assert report["hierarchies"][0]["planned"]["out_ms"] == 400
     assert report["hierarchies"][0]["reached"]
@@ -40,7 +40,7 @@ def test_confirmed_node_lost_drill_measures_client_outage(
 def test_switchover_drill_prints_planned_outage(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(), status(), status(), status(THERE)]
+    agent.statuses = [status(), status(), status(), status(ON_DB_02)]
     assert kage("drill", "in-service", "groupware", "--node", "db-02", "--yes") == 0
     assert "planned 0.4 s" in capsys.readouterr().out
     assert [(each.event, each.node) for each in agent.drills] == [("in-service", "db-02")]
@@ -50,7 +50,7 @@ def test_drill_rejects_hierarchy_that_is_out_of_service(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def starts(wanted: PlanWanted) -> PlanReport:
-        plan = moved(wanted)
+        plan = move_plan(wanted)
         return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], before=None)])
 
     monkeypatch.setattr(agent, "plan", starts)
@@ -70,10 +70,10 @@ def test_unconfirmed_or_unsafe_drill_is_rejected(
     why: str,
 ) -> None:
     async def ends_badly(wanted: PlanWanted) -> PlanReport:
-        plan = moved(wanted)
+        plan = move_plan(wanted)
         return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], after=None)])
 
-    monkeypatch.setattr(polling, "POLL_S", 0.001)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
     arguments = ["db-01" if "this node" in why else "db-02"]
     arguments += [] if why == "no terminal" else ["--yes"]
     arguments += ["--client", f"127.0.0.1:{free_port()}"] if why == "doesn't answer" else []
@@ -95,7 +95,7 @@ def test_path_lost_drill_is_rejected_if_hierarchy_would_move(
 def test_drill_with_back_returns_hierarchy_to_original_owner(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [*([status()] * 4), *([status(THERE)] * 3), status()]
+    agent.statuses = [*([status()] * 4), *([status(ON_DB_02)] * 3), status()]
     assert kage("drill", "in-service", "groupware", "--back", "--yes") == 0
     assert "It is back on db-01." in capsys.readouterr().out
     assert [each.node for each in agent.drills] == ["db-02"], "the best standby"

@@ -16,44 +16,44 @@ from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.support.messages import english
 
-HERE = hierarchy("db-01")
+ON_DB_01 = hierarchy("db-01")
 STOPPING = hierarchy("db-01", ("stopping", "stopped"))
-FREE = hierarchy(None, ("stopped", "stopped"), tree=resources("OSU", "OSU"))
+UNOWNED = hierarchy(None, ("stopped", "stopped"), tree=resources("OSU", "OSU"))
 STARTING = hierarchy("db-02", ("stopped", "starting"), tree=resources("OSU", "OSU"))
-THERE = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
+ON_DB_02 = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
 WAITING = hierarchy("db-01", ("stopped", "stopped"), tree=resources("OSU", "OSU"))  # on_shutdown = "stop"
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the poll interval and remove the grace period for a blocked handover."""
-    monkeypatch.setattr(leave, "POLL_S", 0.001)
-    monkeypatch.setattr(leave, "HOPELESS_AFTER_S", 0.0)
+    monkeypatch.setattr(leave, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(leave, "BLOCKED_GRACE_S", 0.0)
 
 
-def shows(agent: FakeAgent, *views: object) -> None:
-    agent.then = [status(view) for view in views]  # type: ignore[arg-type]
+def set_statuses(agent: FakeAgent, *views: object) -> None:
+    agent.statuses = [status(view) for view in views]  # type: ignore[arg-type]
 
 
 def test_leave_waits_until_peer_runs_hierarchy(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shows(agent, HERE, STOPPING, STARTING, THERE)
+    set_statuses(agent, ON_DB_01, STOPPING, STARTING, ON_DB_02)
     assert kage("leave") == 0
     assert agent.departed
     assert f"groupware is {english('headline.in-service', node='db-02')}, after" in capsys.readouterr().out
 
 
 def test_leave_waits_until_retained_hierarchy_is_stopped(agent: FakeAgent, kage: Kage) -> None:
-    shows(agent, HERE, STOPPING, WAITING)
+    set_statuses(agent, ON_DB_01, STOPPING, WAITING)
     assert kage("leave") == 0
-    assert len(agent.then) == 1
+    assert len(agent.statuses) == 1
 
 
 def test_leave_succeeds_when_no_peer_takes_over(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shows(agent, HERE, STOPPING, FREE)
+    set_statuses(agent, ON_DB_01, STOPPING, UNOWNED)
     assert kage("leave") == 0
     assert english("headline.not-in-service") in capsys.readouterr().out
 
@@ -62,7 +62,7 @@ def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     known = MaintenanceView(until_time=1.0, since_time=0.0)
-    shows(agent, *(structs.replace(each, maintenance=known) for each in (HERE, STOPPING, FREE)))
+    set_statuses(agent, *(structs.replace(each, maintenance=known) for each in (ON_DB_01, STOPPING, UNOWNED)))
     assert kage("leave") == 0
     assert (
         "groupware is not in service: it is in maintenance, so no other node takes it. "
@@ -71,14 +71,14 @@ def test_leave_explains_how_to_start_hierarchy_in_maintenance(
 
 
 def test_leave_does_not_wait_for_hierarchy_owned_by_peer(agent: FakeAgent, kage: Kage) -> None:
-    shows(agent, STARTING)
+    set_statuses(agent, STARTING)
     assert kage("leave") == 0
 
 
 def test_leave_timeout_exits_4_and_names_pending_hierarchies(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shows(agent, HERE, STOPPING)
+    set_statuses(agent, ON_DB_01, STOPPING)
     assert kage("leave", "--timeout", "50ms") == 4
     assert "not everything was handed over in time: groupware" in capsys.readouterr().err
 
@@ -86,7 +86,7 @@ def test_leave_timeout_exits_4_and_names_pending_hierarchies(
 def test_leave_json_reports_completed_handover(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shows(agent, HERE, THERE)
+    set_statuses(agent, ON_DB_01, ON_DB_02)
     assert kage("leave", "--json") == 0
     report = json.loads(capsys.readouterr().out)
     assert report["reached"] is True

@@ -9,54 +9,64 @@ import json
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.mirror_warnings import remarks
-from agent.api.analysis.replicas import mirrors_known
+from agent.api.analysis.mirror_warnings import mirror_warnings
+from agent.api.analysis.replicas import mirrors_from_status
 from agent.api.reports import AnswerReport, CopyView, StatusReport
 from agent.api.reports.mirrors import MirrorOnNode, MirrorReport, read_details
 from agent.cli.ui.mirror import mirrors_page
 from agent.cli.ui.screen import Grid
-from agent.cli.ui.units import parse_rate, show_bytes, show_seconds
+from agent.cli.ui.units import format_bytes, format_seconds, parse_rate
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import COPYING, IN_SYNC, TAG, copy, lost, mirrored, source, target, told
+from tests.api.mirror_reports import (
+    COPYING,
+    IN_SYNC,
+    TAG,
+    kit_details,
+    lost_peer,
+    mirrored,
+    replica_view,
+    source_details,
+    target_details,
+)
 from tests.cli.conftest import Kage
-from tests.cli.golden_text import hold_against
+from tests.cli.golden_text import assert_matches_golden
 
 BOTH, ALONE = mirrored("db-01", "db-02"), mirrored("db-01")
-UNBORN = mirrored(owner=None, phases=("stopped", "stopped"))
-BEHIND = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost())
+NOT_CREATED = mirrored(owner=None, phases=("stopped", "stopped"))
+LOCAL_STALE = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost_peer())
 AT = 1_795_000_320.0
 # db-01 has returned alone after both nodes were down.
-BACK_ALONE = mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost())
+BACK_ALONE = mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost_peer())
 BLANK = mirrored(
     "db-01",
     owner=None,
     phases=("stopped", "stopped"),
-    holds={"db-01": copy("blank"), "db-02": copy("blank")},
+    holds={"db-01": replica_view("blank"), "db-02": replica_view("blank")},
 )
-CREATING = told(job={"verb": "create", "state": "running", "percent": 12.0})
+CREATING = kit_details(job={"verb": "create", "state": "running", "percent": 12.0})
 
 
-def older(holds: CopyView) -> StatusReport:
+def stale_status(holds: CopyView) -> StatusReport:
     """Return a status in which db-01 has returned alone with a stale replica, because db-02 continued without
     it.
     """
     phases = ("stopped", "unknown")
-    return mirrored("db-02", owner="db-02", phases=phases, other=lost(), holds={"db-01": holds})
+    return mirrored("db-02", owner="db-02", phases=phases, other=lost_peer(), holds={"db-01": holds})
 
 
-def report(seen: StatusReport, **told_by: AnswerReport) -> MirrorReport:
+def mirror_report(seen: StatusReport, **details_by_node: AnswerReport) -> MirrorReport:
     """Build a mirror report from a status and each node's kit details. A node without details counts as
     lost.
     """
-    (known,) = mirrors_known(seen)
+    (known,) = mirrors_from_status(seen)
     nodes = dict[str, MirrorOnNode]()
     for name, on in known.nodes.items():
-        answer = told_by.get(name.replace("-", "_"))
+        answer = details_by_node.get(name.replace("-", "_"))
         details, trouble = (read_details(answer.text), "") if answer else (None, f"{name} is lost")
         nodes[name] = structs.replace(on, details=details, trouble=trouble)
     bare = structs.replace(known, nodes=nodes)
-    return structs.replace(bare, remarks=list(remarks(bare)))
+    return structs.replace(bare, remarks=list(mirror_warnings(bare)))
 
 
 VERIFIED = {"verb": "verify", "state": "done", "text": "no difference"}
@@ -67,49 +77,69 @@ VERIFIED = {"verb": "verify", "state": "done", "text": "no difference"}
     [
         (
             "mirror-in-sync",
-            [report(BOTH, db_01=source(**IN_SYNC), db_02=told(role="target", disk={"state": "ok"}))],
+            [
+                mirror_report(
+                    BOTH,
+                    db_01=source_details(**IN_SYNC),
+                    db_02=kit_details(role="target", disk={"state": "ok"}),
+                )
+            ],
         ),
-        ("mirror-copying", [report(ALONE, db_01=source(**COPYING), db_02=target())]),
+        ("mirror-copying", [mirror_report(ALONE, db_01=source_details(**COPYING), db_02=target_details())]),
         (
             "mirror-alone",
-            [report(mirrored("db-01", other=lost()), db_01=source(state="unreachable", lag_s=4_000.0))],
+            [
+                mirror_report(
+                    mirrored("db-01", other=lost_peer()),
+                    db_01=source_details(state="unreachable", lag_s=4_000.0),
+                )
+            ],
         ),
-        ("mirror-behind", [report(BEHIND, db_01=target())]),
-        ("mirror-back-alone", [report(BACK_ALONE, db_01=target())]),
-        ("mirror-older", [report(older(copy("whole", AT)), db_01=target())]),
-        ("mirror-cut", [report(older(copy("partial")), db_01=target(state="partial", percent=6.2))]),
+        ("mirror-behind", [mirror_report(LOCAL_STALE, db_01=target_details())]),
+        ("mirror-back-alone", [mirror_report(BACK_ALONE, db_01=target_details())]),
+        ("mirror-older", [mirror_report(stale_status(replica_view("whole", AT)), db_01=target_details())]),
+        (
+            "mirror-cut",
+            [
+                mirror_report(
+                    stale_status(replica_view("partial")), db_01=target_details(state="partial", percent=6.2)
+                )
+            ],
+        ),
         (
             "mirror-blank",
-            [report(BLANK, db_01=target(state="blank"), db_02=target(state="blank"))],
+            [mirror_report(BLANK, db_01=target_details(state="blank"), db_02=target_details(state="blank"))],
         ),
         (
             "mirror-stalled",
             [
-                report(
+                mirror_report(
                     BOTH,
-                    db_01=source(state="waiting", stalled_ms=1_800, why="it doesn't answer"),
-                    db_02=target(),
+                    db_01=source_details(state="waiting", stalled_ms=1_800, why="it doesn't answer"),
+                    db_02=target_details(),
                 )
             ],
         ),
         (
             "mirror-several",
             [
-                report(UNBORN, db_01=CREATING, db_02=target(state="blank")),
-                report(BOTH, db_01=told(role="source", job=VERIFIED, resync_limit_bytes_per_s=1 << 24)),
+                mirror_report(NOT_CREATED, db_01=CREATING, db_02=target_details(state="blank")),
+                mirror_report(
+                    BOTH, db_01=kit_details(role="source", job=VERIFIED, resync_limit_bytes_per_s=1 << 24)
+                ),
             ],
         ),
         ("mirror-none", []),
     ],
 )
 def test_mirror_status_matches_golden_file(name: str, mirrors: list[MirrorReport]) -> None:
-    hold_against(name, lambda _terminal: mirrors_page(mirrors))
+    assert_matches_golden(name, lambda _terminal: mirrors_page(mirrors))
 
 
 def test_mirror_status_shows_all_mirrors_or_named_one(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then, agent.details = [ALONE], {"db-01": source(**COPYING), "db-02": target()}
+    agent.statuses, agent.details = [ALONE], {"db-01": source_details(**COPYING), "db-02": target_details()}
     for argv in (("mirror", "status"), ("mirror", "status", TAG)):
         assert kage(*argv) == 0
         assert "43 % copied, 57.0 GiB left at 113 MiB/s, 9 min to go" in capsys.readouterr().out
@@ -125,15 +155,15 @@ def test_mirror_status_shows_all_mirrors_or_named_one(
 def test_status_shows_resync_progress_and_suggests_mirror_status(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [ALONE]
+    agent.statuses = [ALONE]
     assert kage("status") == 0
     assert "until the copy on db-02 is complete: kage mirror status\n" in capsys.readouterr().out
-    agent.details = {"db-01": source(**COPYING), "db-02": target()}
+    agent.details = {"db-01": source_details(**COPYING), "db-02": target_details()}
     assert kage("status") == 0
     copying = f"  {TAG} on db-02: 43 % copied, 57.0 GiB left at 113 MiB/s, 9 min to go\n"
     assert copying in capsys.readouterr().out
-    for seen in (BOTH, BEHIND):
-        agent.then = [seen]
+    for seen in (BOTH, LOCAL_STALE):
+        agent.statuses = [seen]
         assert kage("status") == 0
         assert "% copied" not in capsys.readouterr().out
 
@@ -160,13 +190,13 @@ def test_mirror_subcommand_is_sent_to_source_and_prints_response(
     verb: str,
     arguments: dict[str, str],
 ) -> None:
-    agent.then, agent.answer = [BOTH], AnswerReport(accepted=True, text="as you wish")
+    agent.statuses, agent.response = [BOTH], AnswerReport(accepted=True, text="as you wish")
     assert kage("mirror", *argv) == 0
     assert capsys.readouterr().out == "as you wish\n"
     (command,) = agent.commands
     assert isinstance(command, AskKit)
     assert (command.node, command.verb, dict(command.arguments)) == (None, verb, arguments)
-    agent.answer = AnswerReport(accepted=False, text="db-02 isn't a target")
+    agent.response = AnswerReport(accepted=False, text="db-02 isn't a target")
     assert kage("mirror", *argv) == 1
     said = capsys.readouterr()
     assert said.out == ""
@@ -212,15 +242,15 @@ def test_throttle_with_invalid_rate_exits_2(
 
 
 def test_sizes_and_durations_are_formatted_compactly() -> None:
-    shown = [show_bytes(each) for each in (0, 999, 1_000, 5 << 20, 300 << 20, 57 << 30, 5 << 50)]
+    shown = [format_bytes(each) for each in (0, 999, 1_000, 5 << 20, 300 << 20, 57 << 30, 5 << 50)]
     assert shown == ["0 B", "999 B", "1.0 KiB", "5.0 MiB", "300 MiB", "57.0 GiB", "5120 TiB"]
-    assert [show_seconds(each) for each in (0.84, 62, 518, 90_000)] == ["0.8 s", "62 s", "9 min", "25 h"]
+    assert [format_seconds(each) for each in (0.84, 62, 518, 90_000)] == ["0.8 s", "62 s", "9 min", "25 h"]
 
 
 def test_status_distinguishes_unrecognised_content_from_known_signature() -> None:
-    seen = mirrored(owner=None, phases=("stopped", "stopped"), holds={"db-02": copy("foreign")})
+    seen = mirrored(owner=None, phases=("stopped", "stopped"), holds={"db-02": replica_view("foreign")})
     for state, shown in (("unrecognised", "unrecognised"), ("foreign", "something else")):
-        page = mirrors_page([report(seen, db_01=target(), db_02=target(state=state))])
+        page = mirrors_page([mirror_report(seen, db_01=target_details(), db_02=target_details(state=state))])
         (table,) = (part for part in page if isinstance(part, Grid))
         assert table.rows[-1][3].text == shown
 
@@ -228,6 +258,6 @@ def test_status_distinguishes_unrecognised_content_from_known_signature() -> Non
 @pytest.mark.parametrize(("chunk_kib", "hints"), [(64, 1), (4_096, 1), (8_192, 0), (65_536, 0), (0, 0)])
 def test_status_suggests_rebuild_bitmap_only_for_much_too_small_chunks(chunk_kib: int, hints: int) -> None:
     bitmap = {"chunk_bytes": chunk_kib << 10, "preferred_chunk_bytes": 64 << 20}
-    owner = told(role="source", legs=[{"node": "db-02", **IN_SYNC}], bitmap=bitmap)
-    found = report(BOTH, db_01=owner, db_02=target()).remarks
+    owner = kit_details(role="source", legs=[{"node": "db-02", **IN_SYNC}], bitmap=bitmap)
+    found = mirror_report(BOTH, db_01=owner, db_02=target_details()).remarks
     assert [text.endswith(f"kage mirror rebuild-bitmap {TAG}") for text in found] == [True] * hints

@@ -12,25 +12,27 @@ from agent.cli.common import polling
 from agent.cli.operate import mirror_convert
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import DISK, HELD, TAG, copy, lost, mirrored, told
+from tests.api.mirror_reports import DISK, HELD, TAG, kit_details, lost_peer, mirrored, replica_view
 from tests.cli.conftest import Kage
-from tests.cli.operate.mirror_reports import ALONE, BEGIN, UNBORN
+from tests.cli.operate.mirror_reports import ALONE, NOT_CREATED, TRUST_FIRST_REPLICA
 
 
-class Nodes:
+class FakeKits:
     """Fake mirror kits for a `FakeAgent`. Each job ends in the state given in `results`, by default
     `done`.
     """
 
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
         self._agent = agent
-        self.status: StatusReport = UNBORN
+        self.status: StatusReport = NOT_CREATED
         # The job state by subcommand; None if the kit has lost the job.
         self.results: dict[str, str | None] = {}
         self.peer_disk = "blank"
-        monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else self.status)
-        monkeypatch.setattr(agent, "_tell", self._details)
-        monkeypatch.setattr(polling, "POLL_S", 0.001)
+        monkeypatch.setattr(
+            agent, "status", lambda: ALONE if TRUST_FIRST_REPLICA in agent.commands else self.status
+        )
+        monkeypatch.setattr(agent, "_kit_details", self._details)
+        monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr(mirror_convert, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr("sys.stdin", io.StringIO())
 
@@ -47,17 +49,17 @@ class Nodes:
         disk = {"path": DISK, "size_bytes": 1000, "state": "foreign" if node == "db-01" else self.peer_disk}
         verb = next(reversed(self.jobs(node)), None)
         if verb is None or (state := self.results.get(verb, "done")) is None:
-            return told(disk=disk)
-        return told(disk=disk, job={"verb": verb, "state": state, "text": f"result of {verb}"})
+            return kit_details(disk=disk)
+        return kit_details(disk=disk, job={"verb": verb, "state": state, "text": f"result of {verb}"})
 
 
 @pytest.fixture
-def nodes(agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> Nodes:
-    return Nodes(agent, monkeypatch)
+def nodes(agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> FakeKits:
+    return FakeKits(agent, monkeypatch)
 
 
 def test_convert_checks_then_erases_the_peer_then_converts_and_starts(
-    agent: FakeAgent, nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+    agent: FakeAgent, nodes: FakeKits, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes.peer_disk = "unrecognised"
     assert kage("mirror", "convert", TAG, "db-01", "--erase-unrecognised", "db-02", "--json") == 0
@@ -67,13 +69,13 @@ def test_convert_checks_then_erases_the_peer_then_converts_and_starts(
     assert (conversion.node, dict(conversion.arguments)["disk_bytes"], start) == (
         "db-01",
         "db-02=1000",
-        BEGIN,
+        TRUST_FIRST_REPLICA,
     )
     assert json.loads(capsys.readouterr().out)["reached"] is True
 
 
 def test_dry_run_erases_and_starts_nothing(
-    agent: FakeAgent, nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+    agent: FakeAgent, nodes: FakeKits, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes.peer_disk = "unrecognised"
     assert kage("mirror", "convert", TAG, "db-01", "--dry-run", "--erase-unrecognised", "db-02") == 0
@@ -82,7 +84,7 @@ def test_dry_run_erases_and_starts_nothing(
 
 
 def test_convert_warns_about_a_peer_with_other_data(
-    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+    nodes: FakeKits, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes.peer_disk = "foreign"
     assert kage("mirror", "convert", TAG, "db-01", "--dry-run") == 0
@@ -100,7 +102,7 @@ def test_convert_warns_about_a_peer_with_other_data(
 )
 def test_unfinished_conversion_is_not_brought_in_service(
     agent: FakeAgent,
-    nodes: Nodes,
+    nodes: FakeKits,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
     results: dict[str, str | None],
@@ -110,7 +112,7 @@ def test_unfinished_conversion_is_not_brought_in_service(
     nodes.results = results
     assert kage("mirror", "convert", TAG, "db-01", "--timeout", "200ms") == code
     assert message in capsys.readouterr().err
-    assert BEGIN not in agent.commands
+    assert TRUST_FIRST_REPLICA not in agent.commands
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def test_unfinished_conversion_is_not_brought_in_service(
     ],
 )
 def test_conversion_of_mirror_in_service_is_rejected_before_kit_call(
-    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str], verb: str, node: str, message: str
+    nodes: FakeKits, kage: Kage, capsys: pytest.CaptureFixture[str], verb: str, node: str, message: str
 ) -> None:
     nodes.status = ALONE
     assert kage("mirror", verb, TAG, node) == 1
@@ -132,7 +134,7 @@ def test_conversion_of_mirror_in_service_is_rejected_before_kit_call(
 
 @pytest.mark.parametrize(("options", "job"), [((), "unconvert"), (("--dry-run",), "unconvert-dry-run")])
 def test_unconvert_reports_the_result_of_its_job(
-    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], job: str
+    nodes: FakeKits, kage: Kage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], job: str
 ) -> None:
     nodes.status = HELD
     assert kage("mirror", "unconvert", TAG, "db-01", *options) == 0
@@ -142,8 +144,8 @@ def test_unconvert_reports_the_result_of_its_job(
 STOPPED = ("stopped", "stopped")
 
 
-def test_unconvert_with_lost_peer_requires_lose_writes_of(nodes: Nodes, kage: Kage) -> None:
-    nodes.status = mirrored("db-01", "db-02", owner=None, phases=STOPPED, other=lost())
+def test_unconvert_with_lost_peer_requires_lose_writes_of(nodes: FakeKits, kage: Kage) -> None:
+    nodes.status = mirrored("db-01", "db-02", owner=None, phases=STOPPED, other=lost_peer())
     assert kage("mirror", "unconvert", TAG, "db-01") == 1
     assert nodes.jobs() == []
     assert kage("mirror", "unconvert", TAG, "db-01", "--lose-writes-of", "db-02") == 0
@@ -164,8 +166,12 @@ def test_status_recommends_convert_instead_of_overwrite(
     disk: dict[str, object],
     advice: str,
 ) -> None:
-    agent.then = [mirrored(owner=None, phases=STOPPED, holds={"db-01": copy(holds), "db-02": copy("blank")})]
-    agent.details = {"db-01": told(disk=disk), "db-02": told()}
+    agent.statuses = [
+        mirrored(
+            owner=None, phases=STOPPED, holds={"db-01": replica_view(holds), "db-02": replica_view("blank")}
+        )
+    ]
+    agent.details = {"db-01": kit_details(disk=disk), "db-02": kit_details()}
     kage("mirror", "status")
     output = " ".join(capsys.readouterr().out.split())
     assert f"{advice} {TAG} db-01" in output
@@ -176,9 +182,9 @@ def test_status_recommends_convert_instead_of_overwrite(
 def test_wipe_of_in_sync_replica_requires_filesystem_on_peer(
     agent: FakeAgent, kage: Kage, filesystem: str, code: int
 ) -> None:
-    holds = {"db-01": copy("foreign"), "db-02": copy("whole")}
-    agent.then = [mirrored("db-01", "db-02", owner=None, phases=STOPPED, holds=holds)]
-    agent.details = {"db-01": told(disk={"filesystem": filesystem}), "db-02": told()}
+    holds = {"db-01": replica_view("foreign"), "db-02": replica_view("whole")}
+    agent.statuses = [mirrored("db-01", "db-02", owner=None, phases=STOPPED, holds=holds)]
+    agent.details = {"db-01": kit_details(disk={"filesystem": filesystem}), "db-02": kit_details()}
     assert kage("mirror", "wipe", TAG, "db-02", "--lose-copy-of", "db-02") == code
     sent = [command.arguments for command in agent.commands if isinstance(command, AskKit)]
     assert sent == ([(("filesystem_on", "db-01"),)] if filesystem else [])

@@ -16,18 +16,25 @@ from agent.cli.operate import mirror_destructive
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import TAG, copy, told
+from tests.api.mirror_reports import TAG, kit_details, replica_view
 from tests.cli.conftest import Kage
-from tests.cli.operate.mirror_reports import ALONE, BEGIN, FORCE, UNBORN, seen, with_second
+from tests.cli.operate.mirror_reports import (
+    ALONE,
+    FORCE,
+    NOT_CREATED,
+    TRUST_FIRST_REPLICA,
+    stopped_mirror_status,
+    with_second_mirror,
+)
 from tests.support.messages import english
 
-CREATING = told(job={"verb": "create", "state": "running", "percent": 12.0})
-FAILED = told(job={"verb": "create", "state": "failed", "text": "mkfs.xfs exited with 1"})
-CREATED = told(job={"verb": "create", "state": "done"})
+CREATING = kit_details(job={"verb": "create", "state": "running", "percent": 12.0})
+FAILED = kit_details(job={"verb": "create", "state": "failed", "text": "mkfs.xfs exited with 1"})
+CREATED = kit_details(job={"verb": "create", "state": "done"})
 CREATE = AskKit(hierarchy=HierarchyId("groupware"), tag=Tag(TAG), node=NodeId("db-01"), verb="create")
 
 
-class Birth:
+class FakeCreation:
     """A fake mirror creation for a `FakeAgent`.
 
     The kit on db-01 returns the details in `jobs` one by one and repeats the last. The mirror is in service
@@ -37,14 +44,14 @@ class Birth:
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch, *jobs: AnswerReport) -> None:
         self._agent, self._jobs = agent, list(jobs)
         monkeypatch.setattr(agent, "status", self._status)
-        monkeypatch.setattr(agent, "_tell", self._tell)
-        monkeypatch.setattr(mirror_destructive, "POLL_S", 0.001)
-        monkeypatch.setattr(polling, "POLL_S", 0.001)
+        monkeypatch.setattr(agent, "_kit_details", self._details)
+        monkeypatch.setattr(mirror_destructive, "POLL_INTERVAL_S", 0.001)
+        monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
 
     def _status(self) -> StatusReport:
-        return ALONE if BEGIN in self._agent.commands else UNBORN
+        return ALONE if TRUST_FIRST_REPLICA in self._agent.commands else NOT_CREATED
 
-    async def _tell(self, node: str) -> AnswerReport:
+    async def _details(self, node: str) -> AnswerReport:
         if node != "db-01":
             return AnswerReport(accepted=False, text=f"{node} is lost")
         return self._jobs.pop(0) if len(self._jobs) > 1 else self._jobs[0]
@@ -53,11 +60,14 @@ class Birth:
 @pytest.mark.parametrize(
     ("jobs", "asked"),
     [
-        ((told(), CREATING, CREATING, CREATED), [CREATE, BEGIN]),
-        ((told(), told()), [CREATE, BEGIN]),  # The kit has already finished when it responds.
-        ((FAILED, CREATED), [CREATE, BEGIN]),  # A failed job is started again.
-        ((CREATING, CREATED), [BEGIN]),  # A repeated command waits for the running job.
-        ((CREATED,), [BEGIN]),
+        ((kit_details(), CREATING, CREATING, CREATED), [CREATE, TRUST_FIRST_REPLICA]),
+        (
+            (kit_details(), kit_details()),
+            [CREATE, TRUST_FIRST_REPLICA],
+        ),  # The kit has already finished when it responds.
+        ((FAILED, CREATED), [CREATE, TRUST_FIRST_REPLICA]),  # A failed job is started again.
+        ((CREATING, CREATED), [TRUST_FIRST_REPLICA]),  # A repeated command waits for the running job.
+        ((CREATED,), [TRUST_FIRST_REPLICA]),
     ],
 )
 def test_create_waits_for_job_trusts_replica_and_awaits_start(
@@ -68,7 +78,7 @@ def test_create_waits_for_job_trusts_replica_and_awaits_start(
     jobs: tuple[AnswerReport, ...],
     asked: list[object],
 ) -> None:
-    Birth(agent, monkeypatch, *jobs)
+    FakeCreation(agent, monkeypatch, *jobs)
     assert kage("mirror", "create", TAG, "db-01") == 0
     assert agent.commands == asked
     *begun, last = capsys.readouterr().out.splitlines()
@@ -79,10 +89,10 @@ def test_create_waits_for_job_trusts_replica_and_awaits_start(
 def test_create_forwards_options_and_prints_one_json_report(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Birth(agent, monkeypatch, told())
+    FakeCreation(agent, monkeypatch, kit_details())
     assert kage("mirror", "create", TAG, "db-01", "--mkfs", "xfs", "--overwrite", "--json") == 0
     arguments = (("mkfs", "xfs"), ("overwrite", "yes"))
-    assert agent.commands == [dataclasses.replace(CREATE, arguments=arguments), BEGIN]
+    assert agent.commands == [dataclasses.replace(CREATE, arguments=arguments), TRUST_FIRST_REPLICA]
     report = json.loads(capsys.readouterr().out)
     assert (report["accepted"], report["reached"]) == (True, True)
 
@@ -90,15 +100,18 @@ def test_create_forwards_options_and_prints_one_json_report(
 def test_create_with_overwrite_repeats_finished_job(
     agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Birth(agent, monkeypatch, CREATED)
+    FakeCreation(agent, monkeypatch, CREATED)
     assert kage("mirror", "create", TAG, "db-01", "--overwrite") == 0
-    assert agent.commands == [dataclasses.replace(CREATE, arguments=(("overwrite", "yes"),)), BEGIN]
+    assert agent.commands == [
+        dataclasses.replace(CREATE, arguments=(("overwrite", "yes"),)),
+        TRUST_FIRST_REPLICA,
+    ]
 
 
 def test_create_does_not_trust_replica_after_failed_job(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Birth(agent, monkeypatch, told(), CREATING, FAILED)
+    FakeCreation(agent, monkeypatch, kit_details(), CREATING, FAILED)
     assert kage("mirror", "create", TAG, "db-01") == 1
     assert agent.commands == [CREATE]
     assert "kage: refused: mkfs.xfs exited with 1" in capsys.readouterr().err
@@ -107,7 +120,7 @@ def test_create_does_not_trust_replica_after_failed_job(
 def test_create_does_not_trust_replica_after_timeout(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Birth(agent, monkeypatch, told(), CREATING)
+    FakeCreation(agent, monkeypatch, kit_details(), CREATING)
     assert kage("mirror", "create", TAG, "db-01", "--timeout", "20ms") == 4
     assert capsys.readouterr().err == (
         "kage: the copy of db-01 is still being created\n  hint: run the same command again later\n"
@@ -120,13 +133,18 @@ def test_create_does_not_trust_replica_after_timeout(
 def test_create_prints_rejection_and_exits_1(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then, agent.answer = [UNBORN], AnswerReport(accepted=False, text="it holds an ext4 filesystem")
+    agent.statuses, agent.response = (
+        [NOT_CREATED],
+        AnswerReport(accepted=False, text="it holds an ext4 filesystem"),
+    )
     assert kage("mirror", "create", TAG, "db-01") == 1
     assert "kage: refused: it holds an ext4 filesystem" in capsys.readouterr().err
     assert agent.commands == [CREATE]
 
 
-@pytest.mark.parametrize("job", [told(), CREATED], ids=["never made", "made once, on a disk that has gone"])
+@pytest.mark.parametrize(
+    "job", [kit_details(), CREATED], ids=["never made", "made once, on a disk that has gone"]
+)
 @pytest.mark.parametrize(
     ("counts", "last"),
     [
@@ -142,8 +160,8 @@ def test_create_replaces_in_sync_replica_when_all_disks_are_blank(
     last: object,
     job: AnswerReport,
 ) -> None:
-    Birth(agent, monkeypatch, job)
-    both = seen(counts, db_01=copy("blank"), db_02=copy("blank"))
+    FakeCreation(agent, monkeypatch, job)
+    both = stopped_mirror_status(counts, db_01=replica_view("blank"), db_02=replica_view("blank"))
     monkeypatch.setattr(agent, "status", lambda: ALONE if last in agent.commands else both)
     assert kage("mirror", "create", TAG, "db-01") == 0
     assert agent.commands == [CREATE, last]
@@ -166,8 +184,8 @@ def test_create_does_not_replace_newer_replica_with_stale_one(
     lose: tuple[str, ...],
     why: str,
 ) -> None:
-    Birth(agent, monkeypatch, CREATED)
-    newer = seen("db-02", away=away, db_01=copy("whole", 1_795_000_320))
+    FakeCreation(agent, monkeypatch, CREATED)
+    newer = stopped_mirror_status("db-02", away=away, db_01=replica_view("whole", 1_795_000_320))
     monkeypatch.setattr(agent, "status", lambda: newer)
     assert kage("mirror", "create", TAG, "db-01", *lose) == 1
     assert agent.commands == []
@@ -177,9 +195,11 @@ def test_create_does_not_replace_newer_replica_with_stale_one(
 def test_create_is_rejected_if_sibling_mirror_would_lose_writes(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Birth(agent, monkeypatch, CREATED)
-    first = seen("db-02", db_01=copy("whole", 1_795_000_320), db_02=copy("whole"))
-    both = with_second(first, db_01=copy("whole"), db_02=copy("blank"))
+    FakeCreation(agent, monkeypatch, CREATED)
+    first = stopped_mirror_status(
+        "db-02", db_01=replica_view("whole", 1_795_000_320), db_02=replica_view("whole")
+    )
+    both = with_second_mirror(first, db_01=replica_view("whole"), db_02=replica_view("blank"))
     monkeypatch.setattr(agent, "status", lambda: both)
     assert kage("mirror", "create", "mirror-dir2", "db-01") == 1
     assert agent.commands == []
@@ -195,7 +215,7 @@ def test_create_rejects_mkfs_type_that_conflicts_with_config(
     kind: str,
     code: int,
 ) -> None:
-    Birth(agent, monkeypatch, told(), CREATED)
+    FakeCreation(agent, monkeypatch, kit_details(), CREATED)
     text = f'[hierarchy.groupware.resource.fs]\nkit = "filesystem"\ndepends_on = ["{TAG}"]\ntype = "{kind}"\n'
     config = structs.replace(agent.config(), text=text)
     monkeypatch.setattr(agent, "config", lambda: config)

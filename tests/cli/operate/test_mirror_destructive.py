@@ -14,21 +14,28 @@ from agent.api.reports import StatusReport
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import TAG, copy, lost, mirrored, target
+from tests.api.mirror_reports import TAG, lost_peer, mirrored, replica_view, target_details
 from tests.cli.conftest import Kage
-from tests.cli.operate.mirror_reports import ALONE, FORCE, UNBORN, Typed, seen, with_second
+from tests.cli.operate.mirror_reports import (
+    ALONE,
+    FORCE,
+    NOT_CREATED,
+    TerminalInput,
+    stopped_mirror_status,
+    with_second_mirror,
+)
 
-BEHIND = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost())
+LOCAL_STALE = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost_peer())
 WIPE = AskKit(hierarchy=HierarchyId("groupware"), tag=Tag(TAG), node=NodeId("db-02"), verb="wipe")
 
 
-GRAVE = [
-    (("force", TAG, "db-01"), BEHIND, "groupware", FORCE, "--lose-writes-of db-02"),
+DESTRUCTIVE_CASES = [
+    (("force", TAG, "db-01"), LOCAL_STALE, "groupware", FORCE, "--lose-writes-of db-02"),
     (("wipe", TAG, "db-02"), ALONE, "db-02", WIPE, "--lose-copy-of db-02"),
 ]
 
 
-@pytest.mark.parametrize(("argv", "seen", "word", "command", "option"), GRAVE)
+@pytest.mark.parametrize(("argv", "seen", "word", "command", "option"), DESTRUCTIVE_CASES)
 def test_destructive_command_requires_typed_confirmation_or_exact_option(
     agent: FakeAgent,
     kage: Kage,
@@ -40,10 +47,10 @@ def test_destructive_command_requires_typed_confirmation_or_exact_option(
     command: object,
     option: str,
 ) -> None:
-    agent.then, agent.details = [seen], {"db-01": target()}
+    agent.statuses, agent.details = [seen], {"db-01": target_details()}
     wait = ("--no-wait",) if argv[0] == "force" else ()
     for line, code in (("yes\n", 1), ("\n", 1), ("", 1), (f"{word}\n", 0)):
-        monkeypatch.setattr("sys.stdin", Typed(line))
+        monkeypatch.setattr("sys.stdin", TerminalInput(line))
         assert not agent.commands
         assert kage("mirror", *argv, *wait) == code
         assert f"type {word} to continue: " in capsys.readouterr().err
@@ -62,8 +69,8 @@ def test_destructive_command_requires_typed_confirmation_or_exact_option(
 def test_force_explains_data_loss_and_lossless_alternative(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [mirrored("db-02", owner=None, phases=("stopped", "stopped"))]
-    agent.details = {"db-01": target(state="mixture", why="a copy onto it was never finished")}
+    agent.statuses = [mirrored("db-02", owner=None, phases=("stopped", "stopped"))]
+    agent.details = {"db-01": target_details(state="mixture", why="a copy onto it was never finished")}
     assert kage("mirror", "force", TAG, "db-01") == 2
     assert capsys.readouterr().err == (
         "kage: groupware will run on the copy of db-01; writes that this copy doesn't have are lost "
@@ -79,19 +86,19 @@ def test_force_explains_data_loss_and_lossless_alternative(
     ("seen", "argv", "said", "hint"),
     [
         (
-            UNBORN,
+            NOT_CREATED,
             ("force", TAG, "db-01"),
             "no copy is in sync yet",
             f"first: kage mirror create {TAG} db-01",
         ),
         (
-            BEHIND,
+            LOCAL_STALE,
             ("force", TAG, "db-02"),
             "the copy of db-02 is complete",
             "kage in-service groupware --node db-02",
         ),
         (
-            BEHIND,
+            LOCAL_STALE,
             ("force", TAG, "db-9"),
             f'{TAG} has no copy on a node called "db-9"',
             "it has on db-01 and db-02",
@@ -113,7 +120,7 @@ def test_inapplicable_force_or_wipe_is_rejected_before_prompt(
     said: str,
     hint: str,
 ) -> None:
-    agent.then = [seen]
+    agent.statuses = [seen]
     assert kage("mirror", *argv) == 1
     assert capsys.readouterr().err == f"kage: {said}\n  hint: {hint}\n"
     assert not agent.commands
@@ -123,7 +130,7 @@ def test_force_shows_date_that_data_reverts_to(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     at = 1_795_000_320
-    agent.then = [seen("db-02", away=True, db_01=copy("whole", at))]
+    agent.statuses = [stopped_mirror_status("db-02", away=True, db_01=replica_view("whole", at))]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
     assert f"\n  it goes back to its state as of {date}\n" in capsys.readouterr().err
@@ -132,7 +139,11 @@ def test_force_shows_date_that_data_reverts_to(
 def test_suggested_force_option_works_without_in_sync_replica(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [seen(db_01=copy("whole", 1_795_000_320), db_02=copy("whole", 1_795_000_000))]
+    agent.statuses = [
+        stopped_mirror_status(
+            db_01=replica_view("whole", 1_795_000_320), db_02=replica_view("whole", 1_795_000_000)
+        )
+    ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     option = capsys.readouterr().err.partition("to accept the loss, add ")[2]
     assert kage("mirror", "force", TAG, "db-01", "--no-wait", *shlex.split(option)) == 0
@@ -142,7 +153,11 @@ def test_suggested_force_option_works_without_in_sync_replica(
 def test_force_does_not_describe_blank_disk_as_complete_replica(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [seen("db-02", db_01=copy("whole", 1_795_000_320), db_02=copy("blank"))]
+    agent.statuses = [
+        stopped_mirror_status(
+            "db-02", db_01=replica_view("whole", 1_795_000_320), db_02=replica_view("blank")
+        )
+    ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     warning = capsys.readouterr().err
     assert "it goes back to its state as of" in warning
@@ -155,12 +170,12 @@ def test_force_does_not_describe_blank_disk_as_complete_replica(
     [
         (
             ("force", TAG, "db-01"),
-            seen("db-02", away=True, db_01=copy("partial")),
+            stopped_mirror_status("db-02", away=True, db_01=replica_view("partial")),
             "the copy of db-01 is incomplete and can't be used",
         ),
         (
             ("wipe", TAG, "db-01"),
-            seen("db-02", db_01=copy("whole"), db_02=copy("blank")),
+            stopped_mirror_status("db-02", db_01=replica_view("whole"), db_02=replica_view("blank")),
             "the copy of db-01 is the last copy that is known to be complete",
         ),
     ],
@@ -173,7 +188,7 @@ def test_forcing_partial_or_wiping_last_replica_is_rejected_before_prompt(
     status: StatusReport,
     why: str,
 ) -> None:
-    agent.then = [status]
+    agent.statuses = [status]
     assert kage("mirror", *argv) == 1
     assert capsys.readouterr().err.startswith(f"kage: refused: {why}\n")
     assert agent.commands == []
@@ -182,7 +197,7 @@ def test_forcing_partial_or_wiping_last_replica_is_rejected_before_prompt(
 def test_wipe_warns_when_disk_content_is_unknown(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [seen("db-02", away=True)]
+    agent.statuses = [stopped_mirror_status("db-02", away=True)]
     assert kage("mirror", "wipe", TAG, "db-01") == 2
     assert "what it holds is unknown: it may be the last complete copy" in capsys.readouterr().err
 
@@ -190,8 +205,10 @@ def test_wipe_warns_when_disk_content_is_unknown(
 def test_force_lists_sibling_mirrors_that_also_revert(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first = seen("db-02", away=True, db_01=copy("whole", 1_795_000_320))
-    agent.then = [with_second(first, db_01=copy("whole", 1_700_000_000), db_02=copy("unknown"))]
+    first = stopped_mirror_status("db-02", away=True, db_01=replica_view("whole", 1_795_000_320))
+    agent.statuses = [
+        with_second_mirror(first, db_01=replica_view("whole", 1_700_000_000), db_02=replica_view("unknown"))
+    ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_700_000_000))
     assert f"\n  mirror-dir2 also goes back to its state as of {date}\n" in capsys.readouterr().err

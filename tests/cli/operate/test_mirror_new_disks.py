@@ -10,9 +10,9 @@ from agent.api.reports import AnswerReport
 from agent.cli.common import polling
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import DISK, TAG, target, told
+from tests.api.mirror_reports import DISK, TAG, kit_details, target_details
 from tests.cli.conftest import Kage
-from tests.cli.operate.mirror_reports import ALONE, BEGIN, UNBORN, Typed
+from tests.cli.operate.mirror_reports import ALONE, NOT_CREATED, TRUST_FIRST_REPLICA, TerminalInput
 
 BOTH_ERASED = [("wipe", "db-01"), ("wipe", "db-02"), ("create", "db-01")]
 
@@ -25,9 +25,11 @@ class NewDisks:
     def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch, first: str, second: str) -> None:
         self._agent, self._states = agent, {"db-01": first, "db-02": second}
         self.wipe_result = {"state": "done"}
-        monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else UNBORN)
-        monkeypatch.setattr(agent, "_tell", self._details)
-        monkeypatch.setattr(polling, "POLL_S", 0.001)
+        monkeypatch.setattr(
+            agent, "status", lambda: ALONE if TRUST_FIRST_REPLICA in agent.commands else NOT_CREATED
+        )
+        monkeypatch.setattr(agent, "_kit_details", self._details)
+        monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr("sys.stdin", io.StringIO())
 
     @property
@@ -37,8 +39,10 @@ class NewDisks:
 
     async def _details(self, node: str) -> AnswerReport:
         if ("wipe", node) in self.requests:
-            return told(disk={"path": DISK, "state": "blank"}, job={"verb": "wipe", **self.wipe_result})
-        return target(state=self._states[node])
+            return kit_details(
+                disk={"path": DISK, "state": "blank"}, job={"verb": "wipe", **self.wipe_result}
+            )
+        return target_details(state=self._states[node])
 
 
 @pytest.mark.parametrize(("typed", "code", "requests"), [("erase\n", 0, BOTH_ERASED), ("yes\n", 1, [])])
@@ -52,7 +56,7 @@ def test_create_lists_unrecognised_disks_and_asks_once(
     requests: list[tuple[str, str]],
 ) -> None:
     disks = NewDisks(agent, monkeypatch, "unrecognised", "unrecognised")
-    monkeypatch.setattr("sys.stdin", Typed(typed))
+    monkeypatch.setattr("sys.stdin", TerminalInput(typed))
     assert kage("mirror", "create", TAG, "db-01") == code
     assert disks.requests == requests
     prompt = capsys.readouterr().err
@@ -109,6 +113,6 @@ def test_create_stops_when_erasing_fails(
 def test_wipe_explains_unrecognised_content(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then, agent.details = [ALONE], {"db-02": target(state="unrecognised")}
+    agent.statuses, agent.details = [ALONE], {"db-02": target_details(state="unrecognised")}
     assert kage("mirror", "wipe", TAG, "db-02") == 2
     assert "will be erased\n  A new encrypted volume looks like this" in capsys.readouterr().err

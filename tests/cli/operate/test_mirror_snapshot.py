@@ -15,7 +15,15 @@ from agent.api.reports import StatusReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli.main import main
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import IN_SYNC, TAG, copy, lost, mirrored, source, target
+from tests.api.mirror_reports import (
+    IN_SYNC,
+    TAG,
+    lost_peer,
+    mirrored,
+    replica_view,
+    source_details,
+    target_details,
+)
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.conftest import Kage
@@ -41,7 +49,7 @@ class Volumes:
         """Write the configuration file with the disk `first` for db-01 and `second` for db-02."""
         self.file.write_text(CONFIG.format(region=REGION, first=first, second=second))
 
-    def kept(self) -> dict[str, str]:
+    def complete_snapshots(self) -> dict[str, str]:
         """Map the ID of each snapshot that is marked as complete to the ID of its volume."""
         response = self.ec2.describe_snapshots(Filters=[{"Name": "tag:kagemusha:whole", "Values": ["yes"]}])
         return {snapshot["SnapshotId"]: snapshot["VolumeId"] for snapshot in response["Snapshots"]}
@@ -50,7 +58,9 @@ class Volumes:
         """Map each volume that has a snapshot to the volumes that the snapshot's tag names."""
         return {
             snapshot["VolumeId"]: set(tag["Value"].split())
-            for snapshot in self.ec2.describe_snapshots(SnapshotIds=list(self.kept()))["Snapshots"]
+            for snapshot in self.ec2.describe_snapshots(SnapshotIds=list(self.complete_snapshots()))[
+                "Snapshots"
+            ]
             for tag in snapshot["Tags"]
             if tag["Key"] == "kagemusha:volumes"
         }
@@ -58,7 +68,7 @@ class Volumes:
 
 @pytest.fixture
 def volumes(aws_server: AwsServer, tmp_path: Path, agent: FakeAgent) -> Volumes:
-    agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
+    agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
     return Volumes(aws_server, tmp_path)
 
 
@@ -66,9 +76,9 @@ def volumes(aws_server: AwsServer, tmp_path: Path, agent: FakeAgent) -> Volumes:
 def test_snapshot_uses_in_sync_standby_or_falls_back_to_owner(
     volumes: Volumes, agent: FakeAgent, kage: Kage, seen: StatusReport, whose: int
 ) -> None:
-    agent.then = [seen]
+    agent.statuses = [seen]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
-    assert list(volumes.kept().values()) == [volumes.ids[whose]]
+    assert list(volumes.complete_snapshots().values()) == [volumes.ids[whose]]
 
 
 @pytest.mark.parametrize(("times", "kept"), [(2, 1), (None, 0)])
@@ -82,46 +92,46 @@ def test_tagging_retries_until_ec2_finds_new_snapshot(
     kept: int,
 ) -> None:
     monkeypatch.setattr("agent.cli.operate.snapshot_volumes.RETRY_DELAYS_S", (0.0, 0.0))
-    agent.then, unknown = [BOTH], "InvalidSnapshot.NotFound"
+    agent.statuses, unknown = [BOTH], "InvalidSnapshot.NotFound"
     aws_server.control.set_faults(
         Rule(operation="ec2:CreateTags", fault="error", status=400, code=unknown, left=times)
     )
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1 - kept
-    assert len(volumes.kept()) == kept
+    assert len(volumes.complete_snapshots()) == kept
 
 
 def test_keep_deletes_snapshots_beyond_count(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     for deleted in (0, 0, 1):
         assert kage("mirror", "snapshot", TAG, "--keep", "2", "--config", str(volumes.file), "--json") == 0
         assert len(json.loads(capsys.readouterr().out)["deleted"]) == deleted
-    assert len(volumes.kept()) == 2
+    assert len(volumes.complete_snapshots()) == 2
 
 
 def test_keep_spares_snapshots_of_another_cluster_with_the_same_names(
     volumes: Volumes, agent: FakeAgent, kage: Kage, aws_server: AwsServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
-    (production,) = volumes.kept()
+    (production,) = volumes.complete_snapshots()
     staging = Volumes(aws_server, volumes.file.parent)
     for _ in range(2):
         assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
-    assert sorted(volumes.kept().values()) == sorted([volumes.ids[1], staging.ids[1]])
+    assert sorted(volumes.complete_snapshots().values()) == sorted([volumes.ids[1], staging.ids[1]])
     assert f"kept and not counted (not of this cluster's volumes): {production}" in capsys.readouterr().err
 
 
 def test_keep_spares_production_if_staging_names_its_volume_for_an_absent_node(
     volumes: Volumes, agent: FakeAgent, kage: Kage, aws_server: AwsServer
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
     time.sleep(1)  # moto's start times have a resolution of one second
     staging = Volumes(aws_server, volumes.file.parent)
     staging.write(f"{LINK}{staging.ids[0]}", f"{LINK}{volumes.ids[1]}")
-    agent.then = [mirrored("db-01", other=lost())]
+    agent.statuses = [mirrored("db-01", other=lost_peer())]
     assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
     assert volumes.recorded() == {volumes.ids[1]: set(volumes.ids), staging.ids[0]: {staging.ids[0]}}
 
@@ -129,19 +139,19 @@ def test_keep_spares_production_if_staging_names_its_volume_for_an_absent_node(
 def test_keep_deletes_older_backups_of_a_standby_that_is_down(
     volumes: Volumes, agent: FakeAgent, kage: Kage
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
     time.sleep(1)
-    agent.then = [mirrored("db-01", other=lost())]
+    agent.statuses = [mirrored("db-01", other=lost_peer())]
     assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(volumes.file)) == 0
-    assert list(volumes.kept().values()) == [volumes.ids[0]]
+    assert list(volumes.complete_snapshots().values()) == [volumes.ids[0]]
 
 
 @pytest.mark.parametrize(("holds", "count"), [("whole", 2), ("partial", 2), ("blank", 1), ("unreadable", 1)])
 def test_volume_of_stale_standby_is_recorded_only_if_it_holds_replica(
     volumes: Volumes, agent: FakeAgent, kage: Kage, holds: str, count: int
 ) -> None:
-    agent.then = [mirrored("db-01", holds={"db-02": copy(holds)})]
+    agent.statuses = [mirrored("db-01", holds={"db-02": replica_view(holds)})]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
     assert volumes.recorded() == {volumes.ids[0]: set(volumes.ids[:count])}
 
@@ -149,7 +159,7 @@ def test_volume_of_stale_standby_is_recorded_only_if_it_holds_replica(
 def test_keep_deletes_snapshots_of_a_replaced_volume_and_of_an_earlier_release(
     volumes: Volumes, agent: FakeAgent, kage: Kage
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     released = {"cluster": "garoon", "mirror": TAG, "node": "db-02", "whole": "yes"}
     volumes.ec2.create_snapshot(
         VolumeId=volumes.ids[1],
@@ -166,7 +176,7 @@ def test_keep_deletes_snapshots_of_a_replaced_volume_and_of_an_earlier_release(
     new = volumes.ec2.create_volume(AvailabilityZone=f"{REGION}a", Size=8)["VolumeId"]
     volumes.write(f"{LINK}{volumes.ids[0]}", f"{LINK}{new}")
     assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(volumes.file)) == 0
-    assert list(volumes.kept().values()) == [new]
+    assert list(volumes.complete_snapshots().values()) == [new]
 
 
 def test_snapshot_is_deleted_if_replica_falls_out_of_sync(
@@ -176,11 +186,11 @@ def test_snapshot_is_deleted_if_replica_falls_out_of_sync(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    agent.then, ask = [BOTH], AgentClient.mirror
+    agent.statuses, ask = [BOTH], AgentClient.mirror
 
     def and_then_it_changes(client: AgentClient, tag: str) -> MirrorReport:
         told = ask(client, tag)
-        agent.then = [ALONE]
+        agent.statuses = [ALONE]
         return told
 
     monkeypatch.setattr(AgentClient, "mirror", and_then_it_changes)
@@ -192,7 +202,7 @@ def test_snapshot_is_deleted_if_replica_falls_out_of_sync(
 def test_snapshot_is_rejected_while_mirror_is_out_of_service(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
+    agent.statuses = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
     assert "hint: kage mirror status" in capsys.readouterr().err
 
@@ -200,7 +210,7 @@ def test_snapshot_is_rejected_while_mirror_is_out_of_service(
 def test_snapshot_rejects_disk_path_without_volume_id(
     volumes: Volumes, agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [BOTH]
+    agent.statuses = [BOTH]
     volumes.write("/dev/vdb", "/dev/vdb")
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
     said = capsys.readouterr().err

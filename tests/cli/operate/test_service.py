@@ -22,13 +22,13 @@ from tests.support.messages import english
 
 GROUPWARE = HierarchyId("groupware")
 OSF = {"cyde_5_0": ResourceOnNode(state="OSF", why="exited with 1")}
-MENDING = {"cyde_5_0": ResourceOnNode(state="OSF", action="recover", why="exited with 1")}
+RECOVERING = {"cyde_5_0": ResourceOnNode(state="OSF", action="recover", why="exited with 1")}
 RESTORING = {"cyde_5_0": ResourceOnNode(state="OSU", action="restore")}
-HERE = hierarchy("db-01")
+ON_DB_01 = hierarchy("db-01")
 MOVING = hierarchy("db-01", ("stopping", "stopped"))
-THERE = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
+ON_DB_02 = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
 HELD = hierarchy(None, ("stopped", "stopped"), held=True, tree=resources("OSU", "OSU"))
-NOWHERE = hierarchy(
+NO_ELIGIBLE_NODE = hierarchy(
     None, ("stopped", "stopped"), why_not=("cyde_5_0 failed", "in maintenance"), tree=resources(OSF, "OSU")
 )
 BROKEN = hierarchy(phases=("starting", "stopped"), tree=resources(OSF))  # There is no failover.
@@ -47,58 +47,58 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the poll interval and remove the grace period for a blocked command, so that failure tests are
     fast.
     """
-    monkeypatch.setattr(polling, "POLL_S", 0.001)
-    monkeypatch.setattr(polling, "HOPELESS_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(polling, "BLOCKED_GRACE_S", 0.0)
 
 
 @pytest.mark.parametrize(
     ("goal", "view", "look"),
     [
-        (in_service_on("db-02"), THERE, Observation(reached=True)),
-        (in_service_on("db-02"), HERE, Observation()),
+        (in_service_on("db-02"), ON_DB_02, Observation(reached=True)),
+        (in_service_on("db-02"), ON_DB_01, Observation()),
         (in_service_on("db-02"), MOVING, Observation()),
         (
             in_service_on("db-02"),
             hierarchy(why_not=("", "cyde_5_0 failed")),
-            Observation(hopeless="db-02 can't run it: cyde_5_0 failed"),
+            Observation(blocker="db-02 can't run it: cyde_5_0 failed"),
         ),
-        (in_service_on(None), HERE, Observation(reached=True)),
-        (in_service_on(None), THERE, Observation(reached=True)),
+        (in_service_on(None), ON_DB_01, Observation(reached=True)),
+        (in_service_on(None), ON_DB_02, Observation(reached=True)),
         (in_service_on(None), HELD, Observation()),
-        (in_service_on(None), BROKEN, Observation(hopeless="cyde_5_0 failed on db-01: exited with 1")),
+        (in_service_on(None), BROKEN, Observation(blocker="cyde_5_0 failed on db-01: exited with 1")),
         (
             in_service_on(None),
-            hierarchy(phases=("starting", "stopped"), tree=resources(MENDING)),
+            hierarchy(phases=("starting", "stopped"), tree=resources(RECOVERING)),
             Observation(),
         ),
         (
             in_service_on(None),
-            NOWHERE,
-            Observation(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            NO_ELIGIBLE_NODE,
+            Observation(blocker="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
         ),
         (
             in_service_on("db-02"),
             STUCK,
-            Observation(hopeless="a resource can't be stopped on db-01"),
+            Observation(blocker="a resource can't be stopped on db-01"),
         ),
         (out_of_service, HELD, Observation(reached=True)),
         (out_of_service, hierarchy(None, ("stopped", "unknown"), held=True), Observation(reached=True)),
         (out_of_service, hierarchy(None, ("stopping", "stopped"), held=True), Observation()),
-        (out_of_service, HERE, Observation()),
-        (out_of_service, STUCK, Observation(hopeless="a resource can't be stopped on db-01")),
-        (recovered("cyde_5_0"), HERE, Observation(reached=True)),
-        (recovered("cyde_5_0"), THERE, Observation(reached=True)),
+        (out_of_service, ON_DB_01, Observation()),
+        (out_of_service, STUCK, Observation(blocker="a resource can't be stopped on db-01")),
+        (recovered("cyde_5_0"), ON_DB_01, Observation(reached=True)),
+        (recovered("cyde_5_0"), ON_DB_02, Observation(reached=True)),
         (recovered("cyde_5_0"), HELD, Observation(reached=True)),
-        (recovered("cyde_5_0"), hierarchy(tree=resources(MENDING)), Observation()),
+        (recovered("cyde_5_0"), hierarchy(tree=resources(RECOVERING)), Observation()),
         (
             recovered("cyde_5_0"),
             hierarchy(tree=resources(OSF)),
-            Observation(hopeless="cyde_5_0 failed on db-01: exited with 1"),
+            Observation(blocker="cyde_5_0 failed on db-01: exited with 1"),
         ),
         (
             recovered("cyde_5_0"),
-            NOWHERE,
-            Observation(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            NO_ELIGIBLE_NODE,
+            Observation(blocker="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
         ),
     ],
 )
@@ -113,43 +113,43 @@ def test_goal_distinguishes_reached_pending_and_blocked(
     [
         (
             ("in-service", "groupware", "--node", "db-02"),
-            (HERE, MOVING, THERE),
+            (ON_DB_01, MOVING, ON_DB_02),
             BringInService(hierarchy=GROUPWARE, node=NodeId("db-02")),
             f"groupware is {english('headline.in-service', node='db-02')}",
         ),
         (
             ("in-service", "ip-vip"),
-            (HELD, HELD, HERE),
+            (HELD, HELD, ON_DB_01),
             BringInService(hierarchy=GROUPWARE),
             f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("out-of-service", "groupware"),
-            (HERE, MOVING, HELD),
+            (ON_DB_01, MOVING, HELD),
             TakeOutOfService(hierarchy=GROUPWARE),
             f"groupware is {english('headline.held')}",
         ),
         (
             ("recover", "cyde_5_0"),
-            (hierarchy(tree=resources(OSF)), hierarchy(tree=resources(MENDING)), HERE),
+            (hierarchy(tree=resources(OSF)), hierarchy(tree=resources(RECOVERING)), ON_DB_01),
             Recover(hierarchy=GROUPWARE, tag=Tag("cyde_5_0")),
             f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("stop", "ip-vip"),
-            (HERE, hierarchy(tree=resources({"ip-vip": ResourceOnNode(state="OSU", why="stopped")}))),
+            (ON_DB_01, hierarchy(tree=resources({"ip-vip": ResourceOnNode(state="OSU", why="stopped")}))),
             AskKit(hierarchy=GROUPWARE, tag=Tag("ip-vip"), node=None, verb="stop"),
             "ip-vip is out of service on db-01",
         ),
         (
             ("start", "ip-vip"),
-            (hierarchy(tree=resources({"ip-vip": ResourceOnNode(state="OSU", why="stopped")})), HERE),
+            (hierarchy(tree=resources({"ip-vip": ResourceOnNode(state="OSU", why="stopped")})), ON_DB_01),
             AskKit(hierarchy=GROUPWARE, tag=Tag("ip-vip"), node=None, verb="start"),
             f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("confirm", "groupware", "yes"),
-            (LOST, FENCING, THERE),
+            (LOST, FENCING, ON_DB_02),
             Confirm(hierarchy=GROUPWARE, take=True),
             f"groupware is {english('headline.in-service', node='db-02')}",
         ),
@@ -164,7 +164,7 @@ def test_command_waits_until_target_state_is_reached(
     command: object,
     said: str,
 ) -> None:
-    agent.then = [status(view) for view in then]
+    agent.statuses = [status(view) for view in then]
     assert kage(*argv) == 0
     assert agent.commands == [command]
     assert re.fullmatch(r"begun\n" + re.escape(said) + r", after \d+\.\d s\n", capsys.readouterr().out)
@@ -183,14 +183,14 @@ def test_no_wait_prints_response_and_returns(
 def test_confirm_no_returns_without_waiting(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(LOST)]
+    agent.statuses = [status(LOST)]
     assert kage("confirm", "ip-vip", "no") == 0
     assert kage("confirm", "groupware", "no", "--json") == 0
     assert agent.commands == [Confirm(hierarchy=GROUPWARE, take=False)] * 2
     text, _, report = capsys.readouterr().out.partition("\n")
     assert text == "begun"
     assert json.loads(report)["reached"] is None
-    agent.answer = AnswerReport(accepted=False, text="no node waits for an answer about groupware")
+    agent.response = AnswerReport(accepted=False, text="no node waits for an answer about groupware")
     assert kage("confirm", "groupware", "no") == 1
     assert "refused: no node waits for an answer" in capsys.readouterr().err
 
@@ -198,7 +198,7 @@ def test_confirm_no_returns_without_waiting(
 def test_timeout_message_states_what_hierarchy_waits_for(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(FENCING)]
+    agent.statuses = [status(FENCING)]
     assert kage("confirm", "groupware", "yes", "--timeout", "20ms") == 4
     assert (
         "not reached in time: groupware is waiting for the fencing of db-01. If the machine"
@@ -217,9 +217,12 @@ def test_default_wait_continues_on_progress_but_not_on_failing_retries(
     on: dict[str, str],
     goes_on: bool,
 ) -> None:
-    monkeypatch.setattr("agent.cli.common.polling.IDLE_S", 0.25)
+    monkeypatch.setattr("agent.cli.common.polling.IDLE_TIMEOUT_S", 0.25)
     starting = resources({"ip-vip": ResourceOnNode(state="OSU", action="restore", **on)})
-    agent.then = [*[status(hierarchy(phases=("starting", "stopped"), tree=starting))] * 8, status(HERE)]
+    agent.statuses = [
+        *[status(hierarchy(phases=("starting", "stopped"), tree=starting))] * 8,
+        status(ON_DB_01),
+    ]
     assert kage("in-service", "groupware") == (0 if goes_on else 4)
     assert ("not reached in time" in capsys.readouterr().err) is not goes_on
 
@@ -227,7 +230,7 @@ def test_default_wait_continues_on_progress_but_not_on_failing_retries(
 def test_rejected_command_exits_1_without_waiting(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.answer = AnswerReport(accepted=False, text="db-02 is lost")
+    agent.response = AnswerReport(accepted=False, text="db-02 is lost")
     assert kage("in-service", "groupware", "--node", "db-02") == 1
     said = capsys.readouterr()
     assert said.out == ""
@@ -248,7 +251,7 @@ def test_unknown_tag_exits_1_with_hint(
 def test_failure_is_reported_before_timeout(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(MOVING), status(hierarchy(why_not=("", "cyde_5_0 failed: exited with 1")))]
+    agent.statuses = [status(MOVING), status(hierarchy(why_not=("", "cyde_5_0 failed: exited with 1")))]
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "10min") == 1
     assert capsys.readouterr().err.startswith(
         "kage: db-02 can't run it: cyde_5_0 failed: exited with 1\n  hint:"
@@ -258,7 +261,7 @@ def test_failure_is_reported_before_timeout(
 def test_timeout_exits_4_with_json_report(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(MOVING)]
+    agent.statuses = [status(MOVING)]
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "50ms", "--json") == 4
     report = json.loads(capsys.readouterr().out)
     assert report.pop("took_ms") >= 50
@@ -272,12 +275,12 @@ def test_timeout_exits_4_with_json_report(
 def test_default_wait_continues_while_action_runs(
     agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(polling, "IDLE_S", 0.05)
-    monkeypatch.setattr(polling, "POLL_S", 0.01)
+    monkeypatch.setattr(polling, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.01)
     recovering = status(hierarchy("db-02", ("stopped", "starting"), tree=resources("OSU", RESTORING)))
-    agent.then = [*[recovering] * 20, status(THERE)]
+    agent.statuses = [*[recovering] * 20, status(ON_DB_02)]
     assert kage("in-service", "groupware", "--node", "db-02") == 0
-    agent.then = [status(MOVING)]
+    agent.statuses = [status(MOVING)]
     assert kage("in-service", "groupware", "--node", "db-02") == 4
 
 
@@ -285,6 +288,6 @@ def test_wait_fails_when_hierarchy_is_removed_from_config(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
 
-    agent.then = [status(MOVING), structs.replace(status(), hierarchies=[])]
+    agent.statuses = [status(MOVING), structs.replace(status(), hierarchies=[])]
     assert kage("out-of-service", "groupware") == 1
     assert "groupware is no longer configured" in capsys.readouterr().err

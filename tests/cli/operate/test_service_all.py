@@ -18,7 +18,7 @@ from tests.cli.conftest import Kage
 STOPPED = structs.replace(
     hierarchy(None, ("stopped", "stopped"), tree=resources("OSU", "OSU")), held=True, term=3
 )
-THINGS = [
+START_ORDER = [
     Together(name="groupware", stops_after=["shop"]),
     Together(name="shop", is_pool=True, starts_after=["groupware"]),
 ]
@@ -32,9 +32,9 @@ def shop(state: str, *, stopped: bool = False) -> list[PoolShown]:
 def test_stop_all_follows_dependency_order_and_prints_progress(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.together_kept = THINGS
-    agent.pools_run = [shop("up"), shop("stopping", stopped=True), shop("down", stopped=True)]
-    agent.then = [*[status()] * 5, status(STOPPED)]
+    agent.start_order_items = START_ORDER
+    agent.pool_snapshots = [shop("up"), shop("stopping", stopped=True), shop("down", stopped=True)]
+    agent.statuses = [*[status()] * 5, status(STOPPED)]
     assert kage("out-of-service", "--all") == 0
     lines = [line.partition(", after ")[0] for line in capsys.readouterr().out.splitlines()]
     assert lines == [
@@ -54,7 +54,7 @@ def test_stop_all_follows_dependency_order_and_prints_progress(
 def test_stop_all_leaves_hierarchy_running_if_dependent_pool_does_not_stop(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.together_kept, agent.pools_run = THINGS, [shop("up"), shop("failed", stopped=True)]
+    agent.start_order_items, agent.pool_snapshots = START_ORDER, [shop("up"), shop("failed", stopped=True)]
     assert kage("out-of-service", "--all", "--timeout", "100ms") == 4
     told = capsys.readouterr().err
     assert "kage: shop: not reached in time: failed on app-01" in told
@@ -66,8 +66,8 @@ def test_stop_all_leaves_hierarchy_running_if_dependent_pool_does_not_stop(
 def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.together_kept = [THINGS[0], structs.replace(THINGS[1], stopped_with_all=True)]
-    agent.pools_run, agent.then = [shop("down", stopped=True)], [status(STOPPED)]
+    agent.start_order_items = [START_ORDER[0], structs.replace(START_ORDER[1], stopped_with_all=True)]
+    agent.pool_snapshots, agent.statuses = [shop("down", stopped=True)], [status(STOPPED)]
     assert kage("in-service", "--all") == 1
     told = capsys.readouterr()
     assert "groupware stays out of service" in told.out
@@ -80,8 +80,8 @@ def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
 def test_stop_all_prints_rejection_reason(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.together_kept = [Together(name="groupware")]
-    agent.answer = AnswerReport(accepted=False, text="too few nodes")
+    agent.start_order_items = [Together(name="groupware")]
+    agent.response = AnswerReport(accepted=False, text="too few nodes")
     assert kage("out-of-service", "--all") == 1
     assert "kage: groupware: too few nodes" in capsys.readouterr().err
 

@@ -51,14 +51,16 @@ def report(tag: str, mode: str = "sync", leg: str = "in-sync", *, owner_in_sync:
     )
 
 
-class Scene:
+class SnapshotEnvironment:
     """Two instances, each with a boot volume, the volumes of two mirrors and an unrelated volume."""
 
     def __init__(self, server: AwsServer, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.server, self.ec2, self.capsys = server, server.ec2(), capsys
         self.file = folder / "cluster.toml"
         self.reports = {tag: report(tag) for tag in (DATA, LOG)}
-        self.volumes = {node.name: self._attach(node.instance_id) for node in server.lay_world().nodes}
+        self.volumes = {
+            node.name: self._attach(node.instance_id) for node in server.load_reference_cluster().nodes
+        }
         self.write()
 
     def _attach(self, instance: str) -> list[str]:
@@ -113,8 +115,8 @@ class Scene:
 @pytest.fixture
 def scene(
     aws_server: AwsServer, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Scene]:
-    scene = Scene(aws_server, tmp_path, capsys)
+) -> Iterator[SnapshotEnvironment]:
+    scene = SnapshotEnvironment(aws_server, tmp_path, capsys)
     monkeypatch.setenv("KAGE_SOCKET", str(tmp_path / "agent.sock"))
     monkeypatch.setattr(AgentClient, "mirrors", lambda _: list(scene.reports.values()))
     monkeypatch.setattr(AgentClient, "mirror", lambda _, tag: scene.reports[tag])
@@ -127,7 +129,7 @@ def scene(
     [(report(LOG), "db-02"), (report(LOG, mode="async"), "db-01"), (report(LOG, leg="copying"), "db-01")],
 )
 def test_set_uses_standby_only_if_all_mirrors_are_synchronous_and_in_sync(
-    scene: Scene, log: MirrorReport, node: str
+    scene: SnapshotEnvironment, log: MirrorReport, node: str
 ) -> None:
     scene.reports[LOG] = log
     result = scene.run(*SET)
@@ -141,14 +143,14 @@ def test_set_uses_standby_only_if_all_mirrors_are_synchronous_and_in_sync(
     assert len(scene.server.control.journal("ec2:CreateSnapshots")) == 1
 
 
-def test_set_is_refused_if_no_node_has_all_mirrors_in_sync(scene: Scene) -> None:
+def test_set_is_refused_if_no_node_has_all_mirrors_in_sync(scene: SnapshotEnvironment) -> None:
     scene.reports = {DATA: report(DATA, owner_in_sync=False), LOG: report(LOG, leg="dropped")}
     assert "no node is known to have every write" in scene.run(*SET, code=1)
     assert scene.snapshots() == {}
 
 
 def test_entire_set_is_deleted_if_one_mirror_falls_out_of_sync(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     later = {DATA: report(DATA), LOG: report(LOG, leg="dropped")}
     monkeypatch.setattr(AgentClient, "mirror", lambda _, tag: later[tag])
@@ -157,9 +159,9 @@ def test_entire_set_is_deleted_if_one_mirror_falls_out_of_sync(
 
 
 def test_set_is_deleted_if_an_unrelated_volume_is_attached_meanwhile(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    select = Ec2Snapshots._select
+    select = Ec2Snapshots._instance_specification
 
     async def select_then_attach(ec2: Ec2Snapshots, volumes: list[str]) -> dict[str, Any]:
         selection = await select(ec2, volumes)
@@ -167,18 +169,18 @@ def test_set_is_deleted_if_an_unrelated_volume_is_attached_meanwhile(
         scene.ec2.attach_volume(InstanceId=selection["InstanceId"], VolumeId=late, Device="/dev/sdz")
         return selection
 
-    monkeypatch.setattr(Ec2Snapshots, "_select", select_then_attach)
+    monkeypatch.setattr(Ec2Snapshots, "_instance_specification", select_then_attach)
     assert "attached or detached during the snapshot" in scene.run(*SET, code=1)
     assert scene.snapshots() == {}
 
 
-def test_volumes_that_are_not_on_one_instance_are_refused(scene: Scene) -> None:
+def test_volumes_that_are_not_on_one_instance_are_refused(scene: SnapshotEnvironment) -> None:
     scene.volumes["db-02"][1] = scene.volumes["db-01"][2]
     scene.write()
     assert "not attached to one instance" in scene.run(*SET, code=1)
 
 
-def test_mirrors_on_partitions_of_one_volume_share_a_snapshot(scene: Scene) -> None:
+def test_mirrors_on_partitions_of_one_volume_share_a_snapshot(scene: SnapshotEnvironment) -> None:
     scene.write(("{0}-part1", "{0}-part2"))
     scene.run(*SET)
     assert len(scene.run(*SET, "--keep", "1")["deleted"]) == 1
@@ -186,7 +188,7 @@ def test_mirrors_on_partitions_of_one_volume_share_a_snapshot(scene: Scene) -> N
 
 
 def test_keep_deletes_older_sets_and_single_snapshots_with_the_printed_policy(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scene.restrict([action for item in scene.policy()["Statement"] for action in item["Action"]], monkeypatch)
     old = {scene.run(DATA)["snapshot"], *(item["snapshot"] for item in scene.run(*SET)["snapshots"])}
@@ -195,7 +197,7 @@ def test_keep_deletes_older_sets_and_single_snapshots_with_the_printed_policy(
 
 
 def test_cron_line_per_mirror_works_with_the_released_policy(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: SnapshotEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     released = ["ec2:CreateSnapshot", "ec2:CreateTags", "ec2:DeleteSnapshot", "ec2:DescribeSnapshots"]
     scene.restrict(released, monkeypatch)
@@ -204,14 +206,16 @@ def test_cron_line_per_mirror_works_with_the_released_policy(
     assert "kage iam-policy --with-snapshots" in scene.run(*SET, code=1)
 
 
-def test_snapshot_of_one_of_several_mirrors_recommends_a_set(scene: Scene) -> None:
+def test_snapshot_of_one_of_several_mirrors_recommends_a_set(scene: SnapshotEnvironment) -> None:
     assert main(["mirror", "snapshot", DATA, "--config", str(scene.file)]) == 0
     output = scene.capsys.readouterr()
     assert output.out == f"{next(iter(scene.snapshots()))}: {DATA} as it is on db-02\n"
     assert "kage mirror snapshot --hierarchy groupware" in output.err
 
 
-def test_policy_allows_sets_only_of_the_mirrors_volumes_and_only_with_several_mirrors(scene: Scene) -> None:
+def test_policy_allows_sets_only_of_the_mirrors_volumes_and_only_with_several_mirrors(
+    scene: SnapshotEnvironment,
+) -> None:
     (sets,) = [item for item in scene.policy()["Statement"] if item["Action"] == ["ec2:CreateSnapshots"]]
     named = {arn.rpartition("/")[2] for arn in sets["Resource"] if ":volume/" in arn}
     assert named == {volume for volumes in scene.volumes.values() for volume in volumes[:2]}
@@ -219,7 +223,7 @@ def test_policy_allows_sets_only_of_the_mirrors_volumes_and_only_with_several_mi
     assert "CreateSnapshots" not in json.dumps(scene.policy())
 
 
-def test_missing_or_unknown_target_is_refused(scene: Scene) -> None:
+def test_missing_or_unknown_target_is_refused(scene: SnapshotEnvironment) -> None:
     assert "name either one mirror or --hierarchy" in scene.run(code=2)
     assert "name either one mirror or --hierarchy" in scene.run(DATA, *SET, code=2)
     assert "hierarchies with mirrors: groupware" in scene.run("--hierarchy", "shop", code=1)

@@ -14,7 +14,7 @@ def test_tasks_are_listed_with_default_decision_and_deadline(
 ) -> None:
     assert kage("tasks") == 0
     question = "db-01 is lost. Shall db-02 take groupware over?"
-    agent.tasks_kept = [
+    agent.pending_tasks = [
         TaskView(number=4711, node="db-02", question=question, default=False, default_time=1_795_000_000.0)
     ]
     assert kage("tasks") == 0
@@ -29,9 +29,9 @@ def test_accept_and_deny_reach_agent_and_report_rejection(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("accept", "4711") == 0
-    agent.answer = AnswerReport(accepted=False, text="there is no task 4711")
+    agent.response = AnswerReport(accepted=False, text="there is no task 4711")
     assert kage("deny", "4711") == 1
-    assert agent.asked == [("accept", 4711, 0), ("deny", 4711, 0)]
+    assert agent.calls == [("accept", 4711, 0), ("deny", 4711, 0)]
     assert "refused: there is no task 4711" in capsys.readouterr().err
     with pytest.raises(SystemExit):
         kage("accept", "1")

@@ -16,8 +16,8 @@ import pytest
 
 from agent.cli.main import main
 from agent.comm import keys
-from agent.comm.passive_probe import overhear
-from agent.reconfig.history import HISTORY
+from agent.comm.passive_probe import collect_heartbeats
+from agent.reconfig.history import HISTORY_FILE
 from tests.support.loopback import Loopback, loopback
 from tests.support.waiting import wait_until
 
@@ -40,7 +40,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the time that a restore listens for a running peer, because a busy host may stall the peer's
     agent.
     """
-    monkeypatch.setattr("agent.cli.setup.backup.OVERHEAR_INTERVALS", 300)
+    monkeypatch.setattr("agent.cli.setup.backup.LISTEN_INTERVALS", 300)
 
 
 def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
@@ -79,17 +79,17 @@ def test_restore_recreates_config_and_key_with_private_modes(
 def test_backup_contains_only_config_history_and_key(cluster: Loopback) -> None:
     state, file = cluster.home / "a/state", cluster.home / "with-history.tar.gz"
     agent = cluster.start("a")
-    wait_until(lambda: agent.status() is not None and (state / HISTORY).exists())
-    agent.end()
+    wait_until(lambda: agent.status() is not None and (state / HISTORY_FILE).exists())
+    agent.stop()
     assert (state / "state.db").exists()
     assert kage(cluster, "create", str(file)) == 0
     with tarfile.open(file) as archive:
-        assert archive.getnames() == ["cluster.key", "cluster.toml", HISTORY]
-    history = (state / HISTORY).read_bytes()
-    for each in (state / HISTORY, cluster.home / "cluster.toml"):
+        assert archive.getnames() == ["cluster.key", "cluster.toml", HISTORY_FILE]
+    history = (state / HISTORY_FILE).read_bytes()
+    for each in (state / HISTORY_FILE, cluster.home / "cluster.toml"):
         each.unlink()
     assert kage(cluster, "restore", str(file)) == 0
-    assert (state / HISTORY).read_bytes() == history
+    assert (state / HISTORY_FILE).read_bytes() == history
 
 
 def test_restore_shows_diff_and_replaces_files_only_after_confirmation(
@@ -163,7 +163,9 @@ def test_restore_rejects_backup_that_differs_from_running_peer(
     (cluster.home / "cluster.toml").unlink()
     (cluster.home / "key").unlink()
     if what == "key":  # No heartbeat can be decrypted with the old key, so a long wait is useless.
-        monkeypatch.setattr("agent.cli.setup.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
+        monkeypatch.setattr(
+            "agent.cli.setup.backup.collect_heartbeats", lambda *how: collect_heartbeats(*how[:-1], 0.3)
+        )
     assert kage(cluster, "restore", str(backup), "--yes") == 1
     assert f"b runs with another {what}: copy " in capsys.readouterr().err
     assert not (cluster.home / "cluster.toml").exists()

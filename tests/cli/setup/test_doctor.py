@@ -51,7 +51,7 @@ def no_imds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENDPOINT_VARIABLE, "http://127.0.0.1:9")
 
 
-def tables(text: str) -> list[str]:
+def allowed_route_tables(text: str) -> list[str]:
     """Return the ARNs of the route tables that the IAM policy `text` allows a node to change."""
     (found,) = [each for each in json.loads(text)["Statement"] if each["Sid"] == "MoveRoutes"]
     resources: list[str] = found["Resource"]
@@ -129,7 +129,7 @@ def test_iam_policy_output_is_identical_with_json_option(
     assert main(command) == exits.OK
     policy, complaints = capsys.readouterr()
     assert complaints == ""
-    assert tables(policy) == [ARN("aws", "eu-west-1", "123456789012", each) for each in "acd"]
+    assert allowed_route_tables(policy) == [ARN("aws", "eu-west-1", "123456789012", each) for each in "acd"]
     assert main([*command, "--json"]) == exits.OK
     assert capsys.readouterr().out == policy
 
@@ -161,7 +161,9 @@ def test_iam_policy_for_one_node_excludes_resources_of_peers(
         "us-gov-west-1",
     ]
     main([*command, "--node", "db-02"])
-    assert tables(capsys.readouterr().out) == [ARN("aws-us-gov", "us-gov-west-1", "111122223333", "d")]
+    assert allowed_route_tables(capsys.readouterr().out) == [
+        ARN("aws-us-gov", "us-gov-west-1", "111122223333", "d")
+    ]
     assert main([*command, "--node", "db-03"]) == exits.USAGE
     assert "the nodes are db-01, db-02" in capsys.readouterr().err
 
@@ -177,7 +179,10 @@ def test_iam_policy_defaults_to_account_and_region_from_imds(
         monkeypatch.setenv(ENDPOINT_VARIABLE, imds.url)
         assert main(["--config", str(routed), "iam-policy"]) == exits.OK
     policy, complaints = capsys.readouterr()
-    assert (tables(policy)[0], complaints) == (ARN("aws", world.region, "123456789012", "a"), "")
+    assert (allowed_route_tables(policy)[0], complaints) == (
+        ARN("aws", world.region, "123456789012", "a"),
+        "",
+    )
 
 
 def test_iam_policy_uses_wildcard_and_warns_when_account_is_unknown(
@@ -185,5 +190,5 @@ def test_iam_policy_uses_wildcard_and_warns_when_account_is_unknown(
 ) -> None:
     assert main(["--config", str(routed), "iam-policy", "--region", "eu-west-1"]) == exits.OK
     policy, complaints = capsys.readouterr()
-    assert tables(policy)[0] == ARN("aws", "eu-west-1", "*", "a")
+    assert allowed_route_tables(policy)[0] == ARN("aws", "eu-west-1", "*", "a")
     assert "the policy's ARNs have * there\n  hint: give --account\n" in complaints

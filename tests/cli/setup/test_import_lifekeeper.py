@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from agent.cli.main import main
 from agent.cli.setup.import_lifekeeper import FILL_IN, translate
-from agent.cli.setup.lcdstatus import NotUnderstood, read
+from agent.cli.setup.lcdstatus import LcdstatusParseError, read
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
@@ -68,7 +68,7 @@ The shutdown strategy is set to: do_not_switchover.
 """
 
 
-def missing(text: str) -> list[str]:
+def placeholder_keys(text: str) -> list[str]:
     """Return the keys whose values must be filled in. Fail the test if the configuration has any other
     problem.
     """
@@ -83,7 +83,7 @@ def missing(text: str) -> list[str]:
     return [each.key for each in problems]
 
 
-def filled(text: str, *values: str) -> Config:
+def fill_in_and_parse(text: str, *values: str) -> Config:
     """Replace the placeholders in `text` with `values`, in order, and return the parsed configuration."""
     head, *rest = text.split(FILL_IN)
     assert len(rest) == len(values), text
@@ -94,8 +94,8 @@ def filled(text: str, *values: str) -> Config:
 def test_short_format_translates_hierarchy_and_comm_paths() -> None:
     text = translate(read(SHORT))
     assert "# Left out: the comm path by /dev/ttyS0 to db-02" in text
-    missing(text)
-    config = filled(text, "eth0", "/opt/cyss/restore", "/opt/cyss/remove", "/dev/sdb", "/dev/sdc")
+    placeholder_keys(text)
+    config = fill_in_and_parse(text, "eth0", "/opt/cyss/restore", "/opt/cyss/remove", "/dev/sdb", "/dev/sdc")
     [hierarchy] = config.cluster.hierarchies
     assert hierarchy.nodes == ("db-01", "db-02")
     kinds = [(config.resources[each.tag].kit, len(each.depends_on)) for each in hierarchy.resources]
@@ -106,8 +106,13 @@ def test_short_format_translates_hierarchy_and_comm_paths() -> None:
 
 def test_detailed_format_translates_types_priorities_and_shutdown_strategy() -> None:
     text = translate(read(DETAILED))
-    assert [key.rpartition(".")[2] for key in missing(text)] == ["restore", "remove", "device", "device"]
-    config = filled(text, "/opt/restore", "/opt/remove", "eth0", "/dev/sdb")
+    assert [key.rpartition(".")[2] for key in placeholder_keys(text)] == [
+        "restore",
+        "remove",
+        "device",
+        "device",
+    ]
+    config = fill_in_and_parse(text, "/opt/restore", "/opt/remove", "eth0", "/dev/sdb")
     [hierarchy] = config.cluster.hierarchies
     assert hierarchy.nodes == ("db-02", "db-01", "db-03")
     assert hierarchy.on_shutdown.value == "stop"
@@ -139,7 +144,7 @@ trees = st.recursive(
 )
 
 
-def display(roots: Sequence[Tree], width: int, *, primary: bool) -> str:
+def lcdstatus_output(roots: Sequence[Tree], width: int, *, primary: bool) -> str:
     """Return the output of `lcdstatus -e` on db-01 for these resource trees."""
     lines, number = ["BACKUP   TAG   ID   STATE   PRIO  PRIMARY"], iter(range(1, 250))
 
@@ -172,10 +177,10 @@ def display(roots: Sequence[Tree], width: int, *, primary: bool) -> str:
 def test_any_resource_tree_translates_with_only_placeholders_missing(
     roots: Sequence[Tree], width: int, primary: bool
 ) -> None:
-    printed = read(display(roots, width, primary=primary), "" if primary else "db-01")
-    assert printed.machines == ["db-01", "db-02"]
+    printed = read(lcdstatus_output(roots, width, primary=primary), "" if primary else "db-01")
+    assert printed.hosts == ["db-01", "db-02"]
     text = translate(printed)
-    missing(text)
+    placeholder_keys(text)
     order = '"db-01", "db-02"' if primary else '"db-02", "db-01"'
     assert text.count(f"nodes = [{order}]") == text.count("\nnodes = ")
 
@@ -186,12 +191,12 @@ def test_output_without_local_host_name_requires_node_option() -> None:
         .replace("db-01\n", "db-02\n")
         .replace("------   TCP", "db-02   TCP")
     )
-    with pytest.raises(NotUnderstood, match="--node NODE"):
+    with pytest.raises(LcdstatusParseError, match="--node NODE"):
         read(text)
-    assert read(text, "db-01").machines[0] == "db-01"
+    assert read(text, "db-01").hosts[0] == "db-01"
 
 
-words = st.sampled_from(
+lcdstatus_tokens = st.sampled_from(
     [
         *SHORT.split(),
         *DETAILED.split(),
@@ -211,12 +216,12 @@ words = st.sampled_from(
 
 
 @settings(max_examples=300)
-@given(st.lists(words, max_size=60))
+@given(st.lists(lcdstatus_tokens, max_size=60))
 def test_arbitrary_input_is_translated_or_raises_parse_error(found: Sequence[str]) -> None:
     text = " ".join(found)
     try:
         translated = translate(read(text))
-    except NotUnderstood:
+    except LcdstatusParseError:
         return
     assert "\x1b" not in translated
 

@@ -22,12 +22,12 @@ from hypothesis import strategies as st
 
 from agent.cli.main import main
 from agent.cli.setup import join
-from agent.cli.setup.join_protocol import BadInvitation, Invitation
+from agent.cli.setup.join_protocol import InvalidInvitationError, Invitation
 from agent.comm import keys
-from agent.system.instance_lock import only_agent
+from agent.system.instance_lock import lock_directories
 from tests.support.loopback import KAGE, ROOT, Loopback, loopback
 
-LIMIT_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def cluster(tmp_path: Path) -> Iterator[Loopback]:
         yield made
 
 
-class Inviting:
+class InviteProcess:
     """A `kage node invite b` process on node a. `text` is the invitation that the process printed."""
 
     def __init__(self, cluster: Loopback, *more: str) -> None:
@@ -51,21 +51,21 @@ class Inviting:
         assert self.process.stdout is not None
         self.text: str = json.loads(self.process.stdout.readline())["invitation"]
 
-    def end(self) -> tuple[int, str]:
+    def wait(self) -> tuple[int, str]:
         """Wait for the process to exit, and return its exit code and its remaining output."""
-        output, _ = self.process.communicate(timeout=LIMIT_S)
+        output, _ = self.process.communicate(timeout=TIMEOUT_S)
         return self.process.returncode, output
 
 
 @pytest.fixture
-def inviting(cluster: Loopback) -> Iterator[Inviting]:
-    made = Inviting(cluster)
+def inviting(cluster: Loopback) -> Iterator[InviteProcess]:
+    made = InviteProcess(cluster)
     yield made
     made.process.kill()
     made.process.communicate()
 
 
-class New:
+class NewHost:
     """A new host that has no configuration yet."""
 
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,12 +80,12 @@ class New:
 
 
 @pytest.fixture
-def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> New:
-    return New(tmp_path / "new", monkeypatch)
+def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NewHost:
+    return NewHost(tmp_path / "new", monkeypatch)
 
 
 def test_join_installs_config_and_key_on_new_host(
-    cluster: Loopback, inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
+    cluster: Loopback, inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str]
 ) -> None:
     key, text = cluster.home / "key", (cluster.home / "cluster.toml").read_text()
     before = keys.load(key).ids
@@ -94,30 +94,30 @@ def test_join_installs_config_and_key_on_new_host(
     assert keys.load(key).ids == before
     assert stat.S_IMODE(new.file.stat().st_mode) == 0o600
     assert "systemctl enable --now kagemusha" in capsys.readouterr().out
-    code, said = inviting.end()
+    code, said = inviting.wait()
     assert code == 0
     assert json.loads(said)["accepted"]
 
 
 def test_join_rejects_host_with_other_name(
-    inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
+    inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert new.join(inviting.text, node="c") == 1
     assert not new.file.exists()
     assert "this machine is called c, and b is invited" in capsys.readouterr().err
-    assert inviting.end()[0] == 1
+    assert inviting.wait()[0] == 1
 
 
-def test_join_keeps_existing_config_without_confirmation(inviting: Inviting, new: New) -> None:
+def test_join_keeps_existing_config_without_confirmation(inviting: InviteProcess, new: NewHost) -> None:
     new.file.parent.mkdir(parents=True)
     new.file.write_text("# another cluster's\n")
     assert new.join(inviting.text) == 1
     assert new.file.read_text() == "# another cluster's\n"
-    assert inviting.end()[0] == 1
+    assert inviting.wait()[0] == 1
 
 
 def test_join_with_wrong_invitation_receives_nothing(
-    inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met = list[socket.socket]()
 
@@ -126,10 +126,10 @@ def test_join_with_wrong_invitation_receives_nothing(
         return secure(invitation, sock, serves=serves)
 
     # The fake clock passes the timeout after two rejected connections, however slow the test host is.
-    secure, clock = Invitation.secure, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
-    monkeypatch.setattr(Invitation, "secure", counted)
+    secure, clock = Invitation.wrap_socket, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
+    monkeypatch.setattr(Invitation, "wrap_socket", counted)
     monkeypatch.setattr(join, "time", clock)
-    other = str(Invitation(Invitation.read(inviting.text).port))
+    other = str(Invitation(Invitation.parse(inviting.text).port))
     assert new.join(other, "--timeout", "30s") == 4
     said = capsys.readouterr().err
     assert said.startswith("kage: 127.")
@@ -143,22 +143,22 @@ def test_tls_handshake_fails_with_mismatched_invitation() -> None:
     mine, his = Invitation(7400), Invitation(7400)
     ours, theirs = socket.socketpair()
     for each in (ours, theirs):
-        each.settimeout(LIMIT_S)
+        each.settimeout(TIMEOUT_S)
     pid = os.fork()
     if pid == 0:
         try:
-            his.secure(theirs, serves=False)
+            his.wrap_socket(theirs, server_side=False)
         finally:
             os._exit(0)
     theirs.close()
     with pytest.raises(ssl.SSLError):
-        mine.secure(ours, serves=True)
+        mine.wrap_socket(ours, server_side=True)
     ours.close()
     os.waitpid(pid, 0)
 
 
-def test_join_is_rejected_while_agent_runs(new: New, capsys: pytest.CaptureFixture[str]) -> None:
-    with only_agent((new.home / "state",)):
+def test_join_is_rejected_while_agent_runs(new: NewHost, capsys: pytest.CaptureFixture[str]) -> None:
+    with lock_directories((new.home / "state",)):
         assert new.join(str(Invitation(7400))) == 1
     assert "an agent runs here" in capsys.readouterr().err
 
@@ -178,11 +178,11 @@ def test_prompt_accepts_invitation_with_line_breaks_and_label(
     invitation = Invitation(7400)
     text = pasted.format(head=str(invitation)[:20], tail=str(invitation)[20:])
     monkeypatch.setattr(sys, "stdin", io.StringIO(f"{text}\nyes\n"))
-    assert join._ask() == invitation
+    assert join._prompt_for_invitation() == invitation
     assert sys.stdin.read() == "yes\n", "the answer to a later question is left"
 
 
-def test_empty_line_ends_input_of_incomplete_invitation(new: New) -> None:
+def test_empty_line_ends_input_of_incomplete_invitation(new: NewHost) -> None:
     text = str(Invitation(7400))
     assert new.join(f"{text[:20]}\n\n{text[20:]}") == 2
 
@@ -203,7 +203,7 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     closed.chmod(0o700)
@@ -211,7 +211,7 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
 
 
 def test_invite_exits_4_after_timeout(cluster: Loopback) -> None:
-    code, _ = Inviting(cluster, "--timeout", "1s").end()
+    code, _ = InviteProcess(cluster, "--timeout", "1s").wait()
     assert code == 4
 
 
@@ -240,20 +240,20 @@ def test_invite_of_unconfigured_node_suggests_node_add(
 @given(port=st.integers(1, 65_535), secret=st.binary(min_size=20, max_size=20))
 def test_invitation_round_trips_through_text(port: int, secret: bytes) -> None:
     invitation = Invitation(port, secret)
-    assert Invitation.read(str(invitation)) == invitation
-    assert Invitation.read(str(invitation).replace("O", "0").replace("I", "1")) == invitation
+    assert Invitation.parse(str(invitation)) == invitation
+    assert Invitation.parse(str(invitation).replace("O", "0").replace("I", "1")) == invitation
     assert secret.hex() not in repr(invitation)
 
 
 @given(st.text(max_size=60))
 def test_arbitrary_text_is_rejected_as_invitation(text: str) -> None:
-    with pytest.raises(BadInvitation, match="type all 40"):
-        Invitation.read(text)
+    with pytest.raises(InvalidInvitationError, match="type all 40"):
+        Invitation.parse(text)
 
 
 @given(st.integers(0, 39), st.sampled_from("ABCDEFGH234567"))
 def test_single_character_typo_in_invitation_is_detected(at: int, letter: str) -> None:
     letters = str(Invitation(7400, b"x" * 20)).replace("-", "")
     if letters[at] != letter:
-        with pytest.raises(BadInvitation):
-            Invitation.read(letters[:at] + letter + letters[at + 1 :])
+        with pytest.raises(InvalidInvitationError):
+            Invitation.parse(letters[:at] + letter + letters[at + 1 :])

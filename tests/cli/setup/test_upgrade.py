@@ -20,7 +20,7 @@ DEB, RPM = "kagemusha_0.2.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.2.0-1+py
 def test_upgrade_plan_lists_standby_before_owner(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str], owner: str, order: list[str]
 ) -> None:
-    agent.then = [status(hierarchy(owner))]
+    agent.statuses = [status(hierarchy(owner))]
     assert kage("upgrade", "--plan", "--json") == 0
     assert [step["node"] for step in json.loads(capsys.readouterr().out)] == order
 
@@ -46,7 +46,7 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
         (structs.replace(peer(), version="0.2.0rc1"), "it has this version"),
         (peer("lost", "dead"), "its agent doesn't answer: upgrade it when it is back"),
     ):
-        agent.then = [structs.replace(before, nodes=[mine, other])]
+        agent.statuses = [structs.replace(before, nodes=[mine, other])]
         assert kage("upgrade", "--plan", DEB, "--json") == 0
         steps = json.loads(capsys.readouterr().out)
         assert [(step["why_not"], bool(step["commands"])) for step in steps] == [(why, False), ("", True)]
@@ -55,7 +55,7 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
 def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [status(warnings=[*agent.config().notes, "the arbiter is unavailable"])]
+    agent.statuses = [status(warnings=[*agent.config().notes, "the arbiter is unavailable"])]
     assert kage("upgrade", "--plan", DEB) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [each for each in lines if "first settle" in each] == [

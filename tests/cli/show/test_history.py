@@ -12,22 +12,22 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import AvailabilityReport, AvailabilityView, SourceView, SpanView
-from agent.cli.show.report import duration, report_page
+from agent.cli.show.report import format_length, report_page
 from agent.cli.ui import times
-from agent.cli.ui.times import Moment, parse_moment, span
+from agent.cli.ui.times import Moment, parse_moment, time_range
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
-from tests.cli.golden_text import hold_against
+from tests.cli.golden_text import assert_matches_golden
 
 
-def at(text: str) -> float:
+def timestamp(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
 @pytest.fixture(autouse=True)
 def _it_is_half_past_nine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(times.time, "time", lambda: at("2026-12-24 09:30"))
+    monkeypatch.setattr(times.time, "time", lambda: timestamp("2026-12-24 09:30"))
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def _it_is_half_past_nine(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_parse_moment_accepts_durations_times_and_dates(text: str, meant: str) -> None:
-    assert parse_moment(text).time == at(meant)
+    assert parse_moment(text).time == timestamp(meant)
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "25:00", "2026-13-01", "2 weeks", "-2h", "12"])
@@ -54,22 +54,22 @@ def test_parse_moment_rejects_invalid_time(text: str) -> None:
 
 
 def test_time_range_can_span_midnight() -> None:
-    assert span(parse_moment("22:00"), parse_moment("02:00")) == (
-        at("2026-12-23 22:00"),
-        at("2026-12-24 02:00"),
+    assert time_range(parse_moment("22:00"), parse_moment("02:00")) == (
+        timestamp("2026-12-23 22:00"),
+        timestamp("2026-12-24 02:00"),
     )
-    assert span(parse_moment("08:00"), parse_moment("09:45")) == (
-        at("2026-12-24 08:00"),
-        at("2026-12-24 09:45"),
+    assert time_range(parse_moment("08:00"), parse_moment("09:45")) == (
+        timestamp("2026-12-24 08:00"),
+        timestamp("2026-12-24 09:45"),
     )
-    assert span(Moment(5.0), None) == (5.0, None)
+    assert time_range(Moment(5.0), None) == (5.0, None)
 
 
 def test_events_within_clock_skew_are_marked_as_uncertain_order(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = event(1)
-    agent.events_kept = [
+    agent.stored_events = [
         first,
         replace(first, id=7, node="db-02", time=first.time + 0.05),
         replace(first, id=8, node="db-02", time=first.time + 0.25),
@@ -83,9 +83,9 @@ def test_events_within_clock_skew_are_marked_as_uncertain_order(
 def test_history_warns_about_unreachable_nodes_and_clock_offset(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.events_kept = [event(1)]
-    agent.others = [
-        SourceView(node="db-02", trouble="it isn't heard", until_time=at("2026-12-24 03:00")),
+    agent.stored_events = [event(1)]
+    agent.peer_sources = [
+        SourceView(node="db-02", trouble="it isn't heard", until_time=timestamp("2026-12-24 03:00")),
         SourceView(node="db-03", trouble="no answer within 1 s"),
         SourceView(node="db-04", clock_ahead_ms=-5_200),
     ]
@@ -107,7 +107,7 @@ def test_history_warns_about_unreachable_nodes_and_clock_offset(
 def test_since_raises_default_event_limit_to_1000(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.events_kept = [event(number) for number in range(1, 1_051)]
+    agent.stored_events = [event(number) for number in range(1, 1_051)]
     assert kage("events") == 0
     assert len(capsys.readouterr().out.splitlines()) == 20
     assert kage("events", "--since", "2026-11-18") == 0
@@ -121,7 +121,7 @@ def test_since_raises_default_event_limit_to_1000(
 def test_events_reports_when_no_event_matches(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.events_kept = [event(1)]
+    agent.stored_events = [event(1)]
     assert kage("events", "--of", "nobody") == 0
     said = capsys.readouterr()
     assert said.out == ""
@@ -172,18 +172,18 @@ def test_availability_report_matches_golden_file() -> None:
     )
     report = AvailabilityReport(
         cluster="garoon",
-        since_time=at("2026-11-01"),
-        until_time=at("2026-12-01"),
+        since_time=timestamp("2026-11-01"),
+        until_time=timestamp("2026-12-01"),
         hierarchies=[view, new],
         nodes=[],
     )
-    hold_against("report", lambda _terminal: report_page(report))
+    assert_matches_golden("report", lambda _terminal: report_page(report))
 
 
 def test_report_covers_current_or_named_month(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.then = [replace(agent.status(), time=at("2026-12-24 09:30"))]
+    agent.statuses = [replace(agent.status(), time=timestamp("2026-12-24 09:30"))]
     for options, since, until in (
         ((), "2026-12-01", "2026-12-24 09:30"),
         (("--month",), "2026-12-01", "2026-12-24 09:30"),
@@ -191,7 +191,7 @@ def test_report_covers_current_or_named_month(
     ):
         assert kage("report", *options, "--json") == 0
         told = json.loads(capsys.readouterr().out)
-        assert (told["since_time"], told["until_time"]) == (at(since), at(until))
+        assert (told["since_time"], told["until_time"]) == (timestamp(since), timestamp(until))
         assert [each["hierarchy"] for each in told["hierarchies"]] == ["groupware"]
     assert kage("report", "--month", "2027-01") == 2
     assert "hasn't begun yet" in capsys.readouterr().err
@@ -209,4 +209,4 @@ def test_report_covers_current_or_named_month(
     ],
 )
 def test_duration_is_formatted_with_two_largest_units(length_s: float, text: str) -> None:
-    assert duration(length_s) == text
+    assert format_length(length_s) == text

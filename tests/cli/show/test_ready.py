@@ -12,15 +12,15 @@ from agent.api.reports import HierarchyView, ReadyView
 from agent.api.views.readiness import ready_view
 from agent.cli.show.ready import ready_page
 from agent.core.ids import NodeId
-from agent.runtime.readiness import Shortfall, StandbyLook
+from agent.runtime.readiness import Shortfall, StandbyCheck
 from tests.api.example_reports import hierarchy
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
-from tests.cli.golden_text import hold_against
+from tests.cli.golden_text import assert_matches_golden
 
 STANDBY = NodeId("db-02")
-FINE = StandbyLook("groupware", 1_795_000_000.0, [], compared_with="db-01")
-WORSE = StandbyLook(
+READY = StandbyCheck("groupware", 1_795_000_000.0, [], compared_with="db-01")
+NOT_READY = StandbyCheck(
     "groupware",
     1_795_000_000.0,
     [
@@ -32,25 +32,32 @@ WORSE = StandbyLook(
     ],
     compared_with="db-01",
 )
-UNSURE = StandbyLook(
+UNDETERMINED = StandbyCheck(
     "groupware", 1_795_000_000.0, [], why_not="nothing could be compared with db-01: it isn't heard"
 )
 
 
-def view(told: list[StandbyLook] | str, of: HierarchyView | None = None) -> ReadyView:
-    return ready_view(of or hierarchy(), {NodeId("db-01"): [], STANDBY: told})
+def make_ready_view(
+    standby_result: list[StandbyCheck] | str, hierarchy_view: HierarchyView | None = None
+) -> ReadyView:
+    return ready_view(hierarchy_view or hierarchy(), {NodeId("db-01"): [], STANDBY: standby_result})
 
 
 def test_ready_output_matches_golden_file() -> None:
-    hold_against("ready", lambda _terminal: ready_page([view(each) for each in ([FINE], [WORSE], [UNSURE])]))
+    assert_matches_golden(
+        "ready",
+        lambda _terminal: ready_page(
+            [make_ready_view(each) for each in ([READY], [NOT_READY], [UNDETERMINED])]
+        ),
+    )
 
 
 @pytest.mark.parametrize(
     ("told", "ready", "code"),
     [
-        ([FINE], True, 0),
-        ([WORSE], False, 1),
-        ([UNSURE], None, 1),
+        ([READY], True, 0),
+        ([NOT_READY], False, 1),
+        ([UNDETERMINED], None, 1),
         ("no answer within 9 s", None, 1),
         ([], None, 1),
     ],
@@ -59,11 +66,11 @@ def test_ready_exits_0_only_if_standby_is_known_ready(
     agent: FakeAgent,
     kage: Kage,
     capsys: pytest.CaptureFixture[str],
-    told: list[StandbyLook] | str,
+    told: list[StandbyCheck] | str,
     ready: bool | None,
     code: int,
 ) -> None:
-    agent.ready_kept = [view(told)]
+    agent.ready_views = [make_ready_view(told)]
     for name in ((), ("groupware",), ("ip-vip",)):
         assert kage("ready", *name, "--json") == code
         assert json.loads(capsys.readouterr().out)[0]["standbys"][0]["ready"] is ready
@@ -71,11 +78,11 @@ def test_ready_exits_0_only_if_standby_is_known_ready(
 
 def test_ineligible_standby_is_not_ready_despite_passing_checks() -> None:
     broken = hierarchy(why_not=("", "cyde_5_0 failed here"))
-    (standby,) = view([FINE], broken).standbys
+    (standby,) = make_ready_view([READY], broken).standbys
     assert (standby.ready, standby.shortfalls[0].problem) == (False, "cyde_5_0 failed here")
 
 
 def test_ready_rejects_unknown_name(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
-    assert agent.ready_kept == []
+    assert agent.ready_views == []
     assert kage("ready", "nothing") == 1
     assert 'nothing is called "nothing"' in capsys.readouterr().err

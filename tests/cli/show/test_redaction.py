@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.cli.show.redaction import SHORTEST, hider
+from agent.cli.show.redaction import MIN_SECRET_LENGTH, make_redactor
 
 KEY = "0123456789abcdef" * 4
 
@@ -40,7 +40,7 @@ KEY = "0123456789abcdef" * 4
     ],
 )
 def test_text_matching_secret_pattern_is_redacted(text: str) -> None:
-    hidden = hider([])(text)
+    hidden = make_redactor([])(text)
     assert "(hidden)" in hidden
     for secret in ("SECRET", KEY, "AKIA"):
         assert secret not in hidden.replace("AWS_SECRET_ACCESS_KEY", "")
@@ -58,7 +58,7 @@ def test_text_matching_secret_pattern_is_redacted(text: str) -> None:
     ],
 )
 def test_text_without_secret_is_unchanged(text: str) -> None:
-    assert hider([])(text) == text
+    assert make_redactor([])(text) == text
 
 
 def test_secrets_from_config_and_secret_files_are_redacted_everywhere(
@@ -66,7 +66,7 @@ def test_secrets_from_config_and_secret_files_are_redacted_everywhere(
 ) -> None:
     (tmp_path / "mail").write_text("from-a-file\nand a comment\n")
     (tmp_path / "switch").write_text("of-a-switch\n")
-    hide = hider(
+    hide = make_redactor(
         [
             f"""
             [notify.mail]
@@ -90,13 +90,13 @@ def test_secrets_from_config_and_secret_files_are_redacted_everywhere(
 
 
 secrets = st.text(
-    st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), min_size=SHORTEST, max_size=30
+    st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), min_size=MIN_SECRET_LENGTH, max_size=30
 ).filter(lambda text: text not in "a (hidden) text")
 
 
 @given(secrets)
 def test_known_secret_is_redacted_in_every_encoding_and_json_stays_valid(secret: str) -> None:
-    hide = hider([f"password = {json.dumps(secret, ensure_ascii=False)}"])
+    hide = make_redactor([f"password = {json.dumps(secret, ensure_ascii=False)}"])
     report = json.dumps({"text": f"it was /{secret}/", "inner": json.dumps({"password": secret, "at": 5})})
     read = json.loads(hide(report))
     assert secret not in read["text"]
@@ -107,4 +107,4 @@ def test_known_secret_is_redacted_in_every_encoding_and_json_stays_valid(secret:
 @given(st.dictionaries(st.sampled_from(["password", "token", "name", "secrets"]), secrets, min_size=1))
 def test_redacted_toml_stays_valid(table: dict[str, str]) -> None:
     text = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items())
-    assert tomllib.loads(hider([text])(text)).keys() == table.keys()
+    assert tomllib.loads(make_redactor([text])(text)).keys() == table.keys()

@@ -66,7 +66,7 @@ def _program(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
-def bundle(kage: Kage, node: Path) -> dict[str, str]:
+def create_and_read_bundle(kage: Kage, node: Path) -> dict[str, str]:
     file = node / "bundle.tar.gz"
     places = ("--config", str(node / "cluster.toml"), "--state-dir", str(node / "state"))
     assert kage("support", str(file), *places) == 0
@@ -79,8 +79,8 @@ def bundle(kage: Kage, node: Path) -> dict[str, str]:
 def test_bundle_contains_diagnostics_and_no_secrets(
     kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    agent.events_kept = [event(1, text="the script said a-typed-password")]
-    parts = bundle(kage, node)
+    agent.stored_events = [event(1, text="the script said a-typed-password")]
+    parts = create_and_read_bundle(kage, node)
     assert "groupware" in parts["status.txt"]
     assert json.loads(parts["status.json"])["node"] == "db-01"
     assert "the script said (hidden)" in parts["events.txt"]
@@ -97,7 +97,7 @@ def test_bundle_contains_diagnostics_and_no_secrets(
 def test_bundle_without_agent_lists_missing_parts(
     kage: Kage, node: Path, capsys: pytest.CaptureFixture[str], socket_path: Path
 ) -> None:
-    parts = bundle(kage, node)
+    parts = create_and_read_bundle(kage, node)
     assert {"cluster.toml", "journal-0.jsonl", "log.txt", "check.txt"} <= parts.keys()
     said = capsys.readouterr().out
     for told in (said, parts["README.txt"]):
@@ -114,8 +114,8 @@ def test_journal_from_bundle_replays_identically(
     with monkeypatch.context() as outside, loopback(home, grace="0s") as cluster:
         outside.setenv("PATH", os.defpath)
         agent = cluster.start("a")
-        wait_until(lambda: agent.sees("a", "ISP", "ISP"))
-        assert agent.end() == 0
+        wait_until(lambda: agent.reports_states("a", "ISP", "ISP"))
+        assert agent.stop() == 0
     journal = home / "a/state/journal/journal-0.jsonl"
     file = home / "bundle.tar.gz"
     places = ("--config", f"{home}/cluster.toml", "--state-dir", f"{home}/a/state")
@@ -136,17 +136,17 @@ def test_journal_from_bundle_replays_identically(
 def test_bundle_limits_time_and_output_of_each_program(
     kage: Kage, node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(support, "WITHIN_S", 1.0)
+    monkeypatch.setattr(support, "COLLECT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(support, "REPORTS", {})
     _program(node / "bin/ip", "echo begun; sleep 600")
     _program(
         node / "bin/journalctl", "while :; do echo xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx; done"
     )
     began = time.monotonic()
-    parts = bundle(kage, node)
+    parts = create_and_read_bundle(kage, node)
     assert time.monotonic() - began < 30
     assert "addresses.txt: took longer than 1 s" in parts["README.txt"]
-    assert len(parts.get("log.txt", "")) <= support.LARGEST_BYTES
+    assert len(parts.get("log.txt", "")) <= support.MAX_FILE_BYTES
 
 
 def test_support_does_not_overwrite_existing_file(

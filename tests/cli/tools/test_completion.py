@@ -20,19 +20,19 @@ import pytest
 from agent.cli import names
 from agent.cli.main import main
 from agent.cli.parser import build_parser
-from agent.cli.parser.introspection import verbs
+from agent.cli.parser.introspection import iter_subcommands
 from agent.cli.tools import completion
 from tests.api.fake_agent import FakeAgent
 
-LIMIT_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @pytest.fixture(autouse=True)
 def _time_for_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completion, "ASK_S", LIMIT_S)
+    monkeypatch.setattr(completion, "QUERY_TIMEOUT_S", TIMEOUT_S)
 
 
-def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[str]:
+def bash_completions(socket_path: Path, *words: str, python: str = sys.executable) -> list[str]:
     """Return the completions that bash offers for the last of `words`."""
     driver = """
         . /dev/fd/3
@@ -49,7 +49,7 @@ def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[s
         pass_fds=(ours,),
         capture_output=True,
         text=True,
-        timeout=2 * LIMIT_S,
+        timeout=2 * TIMEOUT_S,
         check=True,
     )
     os.close(ours)
@@ -79,34 +79,34 @@ def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[s
 def test_bash_completes_subcommands_options_and_names(
     agent: FakeAgent, socket_path: Path, words: list[str], offered: list[str]
 ) -> None:
-    assert sorted(bash(socket_path, *words)) == offered
+    assert sorted(bash_completions(socket_path, *words)) == offered
 
 
 def test_name_completion_works_with_space_in_python_path(
     agent: FakeAgent, socket_path: Path, tmp_path: Path
 ) -> None:
     (python := tmp_path / "my python").symlink_to(sys.executable)
-    assert bash(socket_path, "in-service", "g", python=str(python)) == ["groupware"]
+    assert bash_completions(socket_path, "in-service", "g", python=str(python)) == ["groupware"]
 
 
 def test_bash_completes_paths_for_file_arguments(socket_path: Path, tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").touch()
-    assert bash(socket_path, "check", f"{tmp_path}/clu") == [f"{tmp_path}/cluster.toml"]
+    assert bash_completions(socket_path, "check", f"{tmp_path}/clu") == [f"{tmp_path}/cluster.toml"]
 
 
 def test_completion_without_agent_offers_subcommands_but_no_names(socket_path: Path) -> None:
-    assert bash(socket_path, "stat") == ["status"]
-    assert bash(socket_path, "in-service", "") == []
+    assert bash_completions(socket_path, "stat") == ["status"]
+    assert bash_completions(socket_path, "in-service", "") == []
 
 
 def test_completion_times_out_when_agent_hangs(socket_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completion, "ASK_S", 0.2)
+    monkeypatch.setattr(completion, "QUERY_TIMEOUT_S", 0.2)
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(socket_path))
         silent.listen()
         began = time.monotonic()
-        assert bash(socket_path, "in-service", "") == []
-        assert time.monotonic() - began < LIMIT_S / 2
+        assert bash_completions(socket_path, "in-service", "") == []
+        assert time.monotonic() - began < TIMEOUT_S / 2
 
 
 class Zsh:
@@ -133,7 +133,7 @@ class Zsh:
         os.write(self._ours, keys.encode())
 
     def read_until(self, wanted: str) -> None:
-        until = time.monotonic() + LIMIT_S
+        until = time.monotonic() + TIMEOUT_S
         while wanted not in self.text:
             assert time.monotonic() < until, self.text
             if select.select([self._ours], [], [], 0.1)[0]:
@@ -142,7 +142,7 @@ class Zsh:
 
     def close(self) -> None:
         self.process.kill()
-        self.process.wait(LIMIT_S)
+        self.process.wait(TIMEOUT_S)
         os.close(self._ours)
 
 
@@ -171,7 +171,7 @@ def test_completion_script_refers_to_current_interpreter(capsys: pytest.CaptureF
 def test_help_lists_and_explains_every_subcommand(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help"]) == 0
     everything = capsys.readouterr().out
-    for verb in verbs(build_parser()):
+    for verb in iter_subcommands(build_parser()):
         assert " " in verb.name or f"\n    {verb.name}" in everything
         assert main(["help", *verb.name.split()]) == 0
         assert capsys.readouterr().out.startswith(f"usage: kage {verb.name} ")

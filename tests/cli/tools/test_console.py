@@ -29,7 +29,7 @@ def test_link_contains_signed_token_with_user_and_role(
     for role in ("operator", "guest", "administrator"):
         assert kage("console", "--json", *(() if role == "operator" else (f"--{role}",))) == 0
         address, _, text = json.loads(capsys.readouterr().out)["address"].partition("/#token=")
-        token = tokens.read(text, SECRETS)
+        token = tokens.verify_token(text, SECRETS)
         assert address == "http://127.0.0.1:7441"
         assert token is not None
         assert (token.kind, token.user, token.role) == ("link", "m.sato", role)
@@ -81,7 +81,7 @@ def test_passwd_prints_password_hash_as_toml_and_rejects_short_password(
     monkeypatch.setattr("sys.stdin", io.StringIO("correct horse battery\n"))
     assert kage("console", "passwd") == 0
     line = tomllib.loads(capsys.readouterr().out)["password"]
-    assert passwords.fits("correct horse battery", line)
-    assert not passwords.fits("correct horse", line)
+    assert passwords.verify_password("correct horse battery", line)
+    assert not passwords.verify_password("correct horse", line)
     monkeypatch.setattr("sys.stdin", io.StringIO("short\n"))
     assert kage("console", "passwd") == 1

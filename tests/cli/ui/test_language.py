@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import TimelineReport
-from agent.core.phrases import say
+from agent.core.phrases import message
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -21,9 +21,9 @@ Output = pytest.CaptureFixture[str]
 @pytest.fixture(autouse=True)
 def _japanese(agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KAGE_LANG", "ja_JP.UTF-8")
-    agent.events_kept = [
+    agent.stored_events = [
         event(1, "info", "of the first release"),
-        replace(event(2, "info", "b is in sync again"), phrase=say("in-sync", node="b")),
+        replace(event(2, "info", "b is in sync again"), phrase=message("in-sync", node="b")),
     ]
 
 
@@ -46,7 +46,7 @@ def test_status_begins_with_a_translated_verdict(kage: Kage, capsys: Output) -> 
 
 
 def test_a_timeline_has_a_translated_heading(agent: FakeAgent, kage: Kage, capsys: Output) -> None:
-    agent.timelines_kept = [
+    agent.stored_timelines = [
         TimelineReport(
             hierarchy="app",
             node="db-01",

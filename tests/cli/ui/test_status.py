@@ -7,7 +7,7 @@ import re
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.verdict import judged
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     ArbiterView,
     Counters,
@@ -20,16 +20,16 @@ from agent.api.reports import (
     WaitView,
 )
 from agent.cli.ui.screen import Page
-from agent.cli.ui.status import doing, nodes_page, status_page, walk
+from agent.cli.ui.status import describe_actions, nodes_page, status_page, walk_tree
 from tests.api.example_reports import hierarchy, path, peer, resources, status
-from tests.api.pooled import run_pool
-from tests.cli.golden_text import drawn, hold_against
+from tests.api.pool_reports import managed_pool
+from tests.cli.golden_text import assert_matches_golden, render_page
 from tests.support.messages import english
 
 
 def page_of(report: StatusReport, *, terminal: bool) -> Page:
     """Return the page that `kage status` shows for `report`."""
-    return status_page(judged(report), terminal=terminal)
+    return status_page(with_verdicts(report), terminal=terminal)
 
 
 RESTORING = {
@@ -46,7 +46,9 @@ FAILED = {
 LOST_PATHS = [path("eni-0", "down", None, 100.0), path("eni-1", "down", None, 100.0)]
 
 
-def majority(report: StatusReport, *witnesses: NodeView, arbiter: ArbiterView | None = None) -> StatusReport:
+def with_majority(
+    report: StatusReport, *witnesses: NodeView, arbiter: ArbiterView | None = None
+) -> StatusReport:
     """Return `report` with quorum "majority" and the given witnesses and arbiter."""
     nodes = [*report.nodes, *witnesses]
     return structs.replace(report, quorum="majority", nodes=nodes, arbiter=arbiter)
@@ -61,7 +63,7 @@ def lost_owner(**waits: object) -> StatusReport:
         waits=(WaitView(**waits), None),  # type: ignore[arg-type]  # These are the fields of WaitView.
         tree=resources("OSU", "unknown"),
     )
-    return majority(status(view, peer("lost", "dead", LOST_PATHS)), arbiter=ArbiterView(kind="dynamodb"))
+    return with_majority(status(view, peer("lost", "dead", LOST_PATHS)), arbiter=ArbiterView(kind="dynamodb"))
 
 
 WITNESS = NodeView(
@@ -100,9 +102,9 @@ STATES = {
         )
     ),
     "held": status(hierarchy(None, ("stopped", "stopped"), held=True, tree=resources("OSU", "OSU"))),
-    "majority": majority(status(), arbiter=ArbiterView(kind="dynamodb")),
-    "witness": majority(status(), WITNESS),
-    "arbiter-trouble": majority(
+    "majority": with_majority(status(), arbiter=ArbiterView(kind="dynamodb")),
+    "witness": with_majority(status(), WITNESS),
+    "arbiter-trouble": with_majority(
         status(
             warnings=[
                 "the arbiter is unavailable (since 2026-11-18 11:02:10): throttled",
@@ -139,19 +141,21 @@ STATES = {
 
 @pytest.mark.parametrize("name", STATES)
 def test_status_matches_golden_file(name: str) -> None:
-    hold_against(f"status-{name}", lambda terminal: page_of(STATES[name], terminal=terminal))
+    assert_matches_golden(f"status-{name}", lambda terminal: page_of(STATES[name], terminal=terminal))
 
 
 def test_nodes_match_golden_file() -> None:
     counters = Counters(heartbeats_sent=1200, heartbeats_heard=1190, dropped={"replayed": 2, "bad seal": 7})
     other = structs.replace(peer(), config_digest="ba9876543210")
     report = structs.replace(status(other=other), counters=counters)
-    hold_against("nodes", lambda terminal: nodes_page(report, terminal=terminal, pools=[run_pool()]))
+    assert_matches_golden(
+        "nodes", lambda terminal: nodes_page(report, terminal=terminal, pools=[managed_pool()])
+    )
 
 
 def test_status_without_hierarchies_matches_golden_file() -> None:
     report = structs.replace(status(), hierarchies=[])
-    hold_against("status-no-hierarchies", lambda terminal: page_of(report, terminal=terminal))
+    assert_matches_golden("status-no-hierarchies", lambda terminal: page_of(report, terminal=terminal))
 
 
 def test_shared_dependency_is_expanded_once_in_tree() -> None:
@@ -171,19 +175,19 @@ def test_shared_dependency_is_expanded_once_in_tree() -> None:
     )
     lines = [
         f"{branch}{each.tag}{' (above)' if again else ''}"
-        for branch, each, again in walk(view, terminal=True)
+        for branch, each, again in walk_tree(view, terminal=True)
     ]
     assert lines == ["web", "└─ app", "   ├─ db", "   └─ cache", "mail", "└─ app (above)"]
-    hold_against("status-shared", lambda terminal: page_of(status(view), terminal=terminal))
+    assert_matches_golden("status-shared", lambda terminal: page_of(status(view), terminal=terminal))
 
 
 def test_advice_names_waiting_node_and_each_lost_node() -> None:
     elsewhere = structs.replace(STATES["fencing"], node="db-03")
-    text = drawn(page_of(elsewhere, terminal=False), terminal=False)
+    text = render_page(page_of(elsewhere, terminal=False), terminal=False)
     advice = english("advice.owner-off", lost="db-02")
     assert f"{advice} db-01$ kage in-service groupware --owner-is-off db-02\n" in text
     several = lost_owner(reason="fencing", lost=["db-02", "db-03"])
-    text = drawn(page_of(several, terminal=False), terminal=False)
+    text = render_page(page_of(several, terminal=False), terminal=False)
     assert english("headline.fencing", lost="db-02 and db-03") in text
     assert re.findall(r"--owner-is-off (.+)", text) == ["db-02", "db-03"]
 
@@ -191,16 +195,16 @@ def test_advice_names_waiting_node_and_each_lost_node() -> None:
 def test_status_shows_progress_of_running_action() -> None:
     recovering = {"cyde_5_0": ResourceOnNode(state="OSU", action="restore", progress="recovering, 41 s")}
     tree = hierarchy("db-01", ("starting", "stopped"), tree=resources(recovering, "OSU"))
-    assert "cyde_5_0 on db-01: recovering, 41 s" in drawn(
+    assert "cyde_5_0 on db-01: recovering, 41 s" in render_page(
         page_of(status(tree), terminal=False), terminal=False
     )
-    assert doing(tree) == "db-01: restoring… cyde_5_0 (recovering, 41 s)"
+    assert describe_actions(tree) == "db-01: restoring… cyde_5_0 (recovering, 41 s)"
 
 
 def test_quick_check_is_not_shown_as_running_action() -> None:
     checking = {"fs-dir1": ResourceOnNode(state="ISP", action="quick-check")}
-    assert doing(hierarchy(tree=resources(checking))) == ""
-    assert doing(hierarchy(tree=resources(RESTORING))) == "db-01: restoring… cyde_5_0"
+    assert describe_actions(hierarchy(tree=resources(checking))) == ""
+    assert describe_actions(hierarchy(tree=resources(RESTORING))) == "db-01: restoring… cyde_5_0"
 
 
 @pytest.mark.parametrize(
@@ -208,7 +212,7 @@ def test_quick_check_is_not_shown_as_running_action() -> None:
 )
 def test_states_have_lifekeepers_colours(state: str, code: str) -> None:
     page = page_of(status(hierarchy(tree=resources(state, "-"))), terminal=True)
-    assert re.search(rf"\x1b\[{code}m{state} *\x1b\[0m", drawn(page, terminal=True, colour=True))
+    assert re.search(rf"\x1b\[{code}m{state} *\x1b\[0m", render_page(page, terminal=True, colour=True))
 
 
 def test_control_characters_in_script_output_are_replaced() -> None:
@@ -216,7 +220,7 @@ def test_control_characters_in_script_output_are_replaced() -> None:
         "fs-dir1": ResourceOnNode(state="OSF", why="\x1b]0;owned\x07 [bold]not markup[/bold]\r\x9b2J\nmore")
     }
     page = page_of(status(hierarchy(tree=resources(bad))), terminal=True)
-    for text in (drawn(page, terminal=True), drawn(page, terminal=False)):
+    for text in (render_page(page, terminal=True), render_page(page, terminal=False)):
         assert "�]0;owned� [bold]not markup[/bold]�2J more" in text
         assert not {"\x1b", "\x07", "\x9b"} & set(text)
 
@@ -229,7 +233,7 @@ def test_status_fits_terminal_width(width: int) -> None:
     }
     tree = [ResourceView(tag="t" * 64, kit="generic", depends_on=[], nodes=nodes)]
     report: StatusReport = status(structs.replace(hierarchy(), nodes=on, resources=tree))
-    text = drawn(page_of(report, terminal=True), terminal=True, width=width)
+    text = render_page(page_of(report, terminal=True), terminal=True, width=width)
     assert max(map(len, text.splitlines())) <= width
 
 
@@ -237,13 +241,13 @@ def test_rejected_config_and_key_files_are_shown_first() -> None:
     why = "cluster.toml:3: cluster.name: missing\ncluster.toml:9: unknown key"
     refused = RefusedView(source="/etc/kagemusha/cluster.toml", since_time=0, why=why)
     report = structs.replace(status(), config_refused=refused)
-    page = drawn(page_of(report, terminal=False), terminal=False).splitlines()
+    page = render_page(page_of(report, terminal=False), terminal=False).splitlines()
     assert page[0].startswith("/etc/kagemusha/cluster.toml isn't in force, since 1970-01-01 00:00:00; ")
     assert page[1:3] == [f"  {line}" for line in why.splitlines()]
     headline = english("headline.in-service", node="db-01")
     assert page[3] == f"groupware is {headline}; {english('why.standby', nodes='db-02')}"
     keys = RefusedView(source="/etc/kagemusha/cluster.key", since_time=0, why="holds 0 keys")
-    page = drawn(
+    page = render_page(
         page_of(structs.replace(report, keys_refused=keys), terminal=False), terminal=False
     ).splitlines()
     assert page[3].startswith("/etc/kagemusha/cluster.key isn't in force")

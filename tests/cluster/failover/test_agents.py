@@ -6,28 +6,28 @@ import signal
 
 import pytest
 
-from tests.cluster.cluster import PATIENT, WITHIN_S, Cluster, now_ms
+from tests.cluster.cluster import LONG_DEAD_AFTER, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
 pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 
-@pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+@pytest.mark.parametrize("cluster", [LONG_DEAD_AFTER], indirect=True)
 def test_owner_agent_crash_causes_no_peer_loss_or_resource_action(
     cluster: Cluster,
 ) -> None:
-    mark, before = now_ms(), cluster.touched()
+    mark, before = now_ms(), cluster.mutations()
     term = cluster.hierarchy("db-01").term
     pid = cluster.agents["db-01"].pid()
     cluster.agents["db-01"].signal(signal.SIGKILL)
-    cluster.wait_until(lambda: cluster.agents["db-01"].pid() != pid, WITHIN_S, "the agent is started again")
-    cluster.wait_for(mark, "db-01", "adopted")
+    cluster.wait_until(lambda: cluster.agents["db-01"].pid() != pid, TIMEOUT_S, "the agent is started again")
+    cluster.wait_for_event(mark, "db-01", "adopted")
     cluster.wait_connected()
     cluster.wait_heartbeats("db-02", 10)
     cluster.wait_checked("db-01")
 
-    assert not cluster.since(mark, "db-02", "peer-lost", "path-down", "ownership-sought")
-    assert cluster.touched() == before
+    assert not cluster.events_since(mark, "db-02", "peer-lost", "path-down", "ownership-sought")
+    assert cluster.mutations() == before
     assert cluster.in_service("db-01")
     assert cluster.hierarchy("db-02").term == cluster.hierarchy("db-01").term == term
 
@@ -37,30 +37,30 @@ def test_stopping_owner_agent_leaves_applications_running(
 ) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
-    mark, before = now_ms(), cluster.touched()
+    mark, before = now_ms(), cluster.mutations()
     cluster.agents["db-01"].stop()
-    cluster.wait_for(mark, "db-02", "peer-left", peer="db-01")
+    cluster.wait_for_event(mark, "db-02", "peer-left", peer="db-01")
     cluster.wait_served(client, for_s=4.0)  # Twice as long as `dead_after`.
-    assert not cluster.since(mark, "db-02", "peer-lost", "ownership-sought")
+    assert not cluster.events_since(mark, "db-02", "peer-lost", "ownership-sought")
 
     cluster.agents["db-01"].start()
-    cluster.wait_for(mark, "db-01", "adopted")
+    cluster.wait_for_event(mark, "db-01", "adopted")
     cluster.wait_in_service("db-01")
     cluster.wait_served(client)
     client.stop()
-    assert cluster.touched() == before
+    assert cluster.mutations() == before
     cluster.wait_connected()
-    assert not cluster.since(mark, "db-02", "ownership-sought")
+    assert not cluster.events_since(mark, "db-02", "ownership-sought")
 
 
 def test_held_hierarchy_stays_out_of_service_after_all_agents_restart(cluster: Cluster) -> None:
     cluster.kage("db-02", "out-of-service", HIERARCHY)
     cluster.wait_until(
-        lambda: all(cluster.hierarchy(node).held for node in NODES), WITHIN_S, "both nodes know it is held"
+        lambda: all(cluster.hierarchy(node).held for node in NODES), TIMEOUT_S, "both nodes know it is held"
     )
     for node in NODES:
         cluster.agents[node].stop()
-    mark, before = now_ms(), cluster.touched()
+    mark, before = now_ms(), cluster.mutations()
     for node in NODES:
         cluster.agents[node].start()
     cluster.wait_connected()
@@ -69,8 +69,8 @@ def test_held_hierarchy_stays_out_of_service_after_all_agents_restart(cluster: C
         cluster.wait_down(node)  # The node's initial checks may outlast those heartbeats.
         assert cluster.hierarchy(node).held
         assert cluster.states(node) == {"OSU"}
-        assert not cluster.since(mark, node, "ownership-sought")
-    assert cluster.touched() == before
+        assert not cluster.events_since(mark, node, "ownership-sought")
+    assert cluster.mutations() == before
 
     cluster.kage("db-02", "in-service", HIERARCHY)
     assert cluster.in_service("db-01")

@@ -10,7 +10,7 @@ from statistics import median
 import pytest
 
 from agent.api.reports import EventView
-from tests.cluster.cluster import WITHIN_S, Cluster, now_ms
+from tests.cluster.cluster import TIMEOUT_S, Cluster, now_ms
 from tests.machines.client import now_s
 from tests.machines.lab import HIERARCHY, WITHOUT_QUORUM
 from tests.machines.network import Fault
@@ -26,12 +26,12 @@ def test_one_failed_comm_path_causes_warning_but_no_failover(cluster: Cluster) -
     mark = now_ms()
     cluster.network.cut("db-02", "eth1")
     for node in cluster.nodes:
-        cluster.wait_for(mark, node, "path-down")
+        cluster.wait_for_event(mark, node, "path-down")
         assert cluster.peer(node).comm == "warning"
         assert cluster.path_states(node) == {"eni-0": "up", "eni-1": "down"}
     cluster.wait_heartbeats("db-02", 20)
     assert "warning" in cluster.kage_text("db-01", "nodes")
-    assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]
+    assert not [event for node in cluster.nodes for event in cluster.events_since(mark, node, *MOVES)]
 
     cluster.network.heal()
     cluster.wait_connected()
@@ -43,11 +43,11 @@ def test_one_way_comm_path_is_down_for_both_nodes(cluster: Cluster, direction: s
     mark = now_ms()
     cluster.network.set_faults(Fault("db-02", "eth0", "from" if direction == "from" else "to"))
     for node in cluster.nodes:
-        cluster.wait_for(mark, node, "path-down")
+        cluster.wait_for_event(mark, node, "path-down")
         assert cluster.path_states(node) == FIRST_DOWN
     cluster.wait_heartbeats("db-01", 20)
     assert [cluster.path_states(node) for node in cluster.nodes] == [FIRST_DOWN, FIRST_DOWN]
-    assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]
+    assert not [event for node in cluster.nodes for event in cluster.events_since(mark, node, *MOVES)]
 
     cluster.network.heal()
     cluster.wait_connected()
@@ -62,10 +62,10 @@ def test_heavy_packet_loss_on_both_paths_causes_no_failover(cluster: Cluster) ->
         cluster.wait_heartbeats(node, 40)
         cluster.wait_until(  # Loss is measured over 100 heartbeats, most from before the fault.
             lambda node=node: any((path.loss_percent or 0) > 10 for path in cluster.peer(node).paths),
-            WITHIN_S,
+            TIMEOUT_S,
             "people can see the loss",
         )
-    assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]
+    assert not [event for node in cluster.nodes for event in cluster.events_since(mark, node, *MOVES)]
 
     cluster.network.heal()
     cluster.wait_connected()
@@ -82,15 +82,15 @@ def test_split_brain_without_quorum_resolves_to_newer_owner(
     assert cluster.in_service("db-01"), "quorum = none: nobody told db-01 to stop"
 
     cluster.network.heal()
-    cluster.wait_for(mark, "db-01", "ownership-lost")
+    cluster.wait_for_event(mark, "db-01", "ownership-lost")
     cluster.wait_down("db-01")
     cluster.wait_connected()
     # db-01 may repair the routes before it reconnects to db-02. The next check on db-02 corrects them.
-    cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), WITHIN_S, "the routes lead to db-02")
+    cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), TIMEOUT_S, "the routes lead to db-02")
     cluster.wait_in_service("db-02")
     assert [cluster.hierarchy(node).owner for node in cluster.nodes] == ["db-02", "db-02"]
     assert not cluster.holds_address("db-01")
-    assert not cluster.since(mark, "db-02", "ownership-lost", "out-of-service")
+    assert not cluster.events_since(mark, "db-02", "ownership-lost", "out-of-service")
 
 
 @pytest.mark.parametrize("cluster", [WITHOUT_QUORUM], indirect=True)
@@ -101,8 +101,8 @@ def test_one_way_partition_makes_both_nodes_declare_peer_lost(cluster: Cluster, 
         *(Fault("db-02", each, "from" if direction == "from" else "to") for each in ("eth0", "eth1"))
     )
     for node, other in (("db-01", "db-02"), ("db-02", "db-01")):
-        cluster.wait_for(mark, node, "peer-lost", peer=other)
-    cluster.wait_until(lambda: cluster.hierarchy("db-02").owner == "db-02", WITHIN_S, "db-02 takes it over")
+        cluster.wait_for_event(mark, node, "peer-lost", peer=other)
+    cluster.wait_until(lambda: cluster.hierarchy("db-02").owner == "db-02", TIMEOUT_S, "db-02 takes it over")
 
     cluster.network.heal()
     cluster.wait_connected()
@@ -111,10 +111,10 @@ def test_one_way_partition_makes_both_nodes_declare_peer_lost(cluster: Cluster, 
     assert {cluster.hierarchy(node, HIERARCHY).owner for node in cluster.nodes} == {"db-02"}
 
 
-TAKEN_BY_HAND = "ip address del 10.1.0.10/32 dev eth0"
+REMOVE_ADDRESS_COMMAND = "ip address del 10.1.0.10/32 dev eth0"
 # Starts systemd-networkd, which removes foreign addresses at every start. The script fakes the udev data that
 # networkd waits for, and configures networkd to keep the test's routes.
-RESTARTED_NETWORKD = r"""
+START_NETWORKD_SCRIPT = r"""
 mount -t tmpfs none /run
 mkdir -p /run/udev/data /run/systemd/network /run/systemd/networkd.conf.d
 echo I:1 >"/run/udev/data/n$(cat /sys/class/net/eth0/ifindex)"
@@ -130,16 +130,18 @@ exec /lib/systemd/systemd-networkd
 @pytest.mark.parametrize(
     ("taken", "by"),
     # ip may already have exited.
-    [(TAKEN_BY_HAND, "(ip|somebody)"), (RESTARTED_NETWORKD, "systemd-network")],
+    [(REMOVE_ADDRESS_COMMAND, "(ip|somebody)"), (START_NETWORKD_SCRIPT, "systemd-network")],
     ids=["ip", "networkd"],
 )
 def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster, taken: str, by: str) -> None:
-    if taken == RESTARTED_NETWORKD and (os.geteuid() != 0 or not NETWORKD.exists()):
+    if taken == START_NETWORKD_SCRIPT and (os.geteuid() != 0 or not NETWORKD.exists()):
         pytest.skip("systemd-networkd needs root, and the package systemd")
     mark, waits = now_ms(), list[float]()
 
     def back() -> list[EventView]:
-        return [each for each in cluster.since(mark, "db-01", "resource-recovered") if each.tag == "ip-vip"]
+        return [
+            each for each in cluster.events_since(mark, "db-01", "resource-recovered") if each.tag == "ip-vip"
+        ]
 
     client = cluster.start_client()
     for _ in range(5):
@@ -148,7 +150,7 @@ def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster,
         taker = cluster.machines["db-01"].spawn(
             "unshare", "--mount", "sh", "-euc", taken, log="db-01.taker.log"
         )
-        cluster.wait_until(lambda: len(back()) > len(waits), WITHIN_S, "each time is told")
+        cluster.wait_until(lambda: len(back()) > len(waits), TIMEOUT_S, "each time is told")
         cluster.wait_served(client)
         taker.stop()
         waits.append(client.outage_s(taken_s, now_s()))
@@ -158,4 +160,4 @@ def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster,
         re.search(rf"{by} .*removed 10.1.0.10/32 from eth0; it was added again", each.text) for each in back()
     )
     assert median(waits) < 1.0, waits  # The address returns without waiting for the next check.
-    assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]
+    assert not [event for node in cluster.nodes for event in cluster.events_since(mark, node, *MOVES)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.analysis.event_filter import LARGEST_LIMIT, Wanted
-from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
+from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
+from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 from tests.support.messages import english, fields
 
@@ -48,7 +48,7 @@ def test_node_returning_after_drill_does_not_take_service_back(cluster: Cluster)
     cluster.wait_eligible("db-01")
     cluster.wait_checked("db-02")
     assert cluster.in_service("db-02")
-    assert not cluster.since(mark, "db-02", "move-begun", "failover-begun", "ownership-lost")
+    assert not cluster.events_since(mark, "db-02", "move-begun", "failover-begun", "ownership-lost")
 
 
 def test_drills_are_reverted_and_recorded_in_cluster_wide_events(cluster: Cluster) -> None:
@@ -65,10 +65,10 @@ def test_drills_are_reverted_and_recorded_in_cluster_wide_events(cluster: Cluste
     assert (left["reached"], left["returned"]) == (True, "")
 
     def kept() -> list[str]:
-        known = cluster.api("db-01").history(Wanted(limit=LARGEST_LIMIT)).events
+        known = cluster.api("db-01").history(HistoryQuery(limit=MAX_LIMIT)).events
         return [each.text for each in known if each.kind == "drill" and each.took_ms is not None]
 
-    cluster.wait_until(lambda: len(kept()) >= 3, WITHIN_S, "db-01's new agent answers, and has heard of all")
+    cluster.wait_until(lambda: len(kept()) >= 3, TIMEOUT_S, "db-01's new agent answers, and has heard of all")
     assert [each.partition(":")[0] for each in kept()] == [
         english("asked-by", what=f"path-lost {path}", user="root"),
         english("asked-by", what="resource-failed cyde_5_0", user="root"),
@@ -86,7 +86,7 @@ def test_automatic_switchback_returns_service_to_preferred_node(cluster: Cluster
     _lose_and_return(cluster)
     cluster.wait_in_service("db-01")
     cluster.wait_down("db-02")
-    moved = cluster.since(mark, "db-02", "move-begun")
+    moved = cluster.events_since(mark, "db-02", "move-begun")
     assert len(moved) == 1
     assert fields(moved[0], "switchback")
     assert cluster.routes_lead_to("db-01")
@@ -100,7 +100,7 @@ def test_lone_node_starts_service_after_startup_grace(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.start("db-02")
     cluster.wait_in_service("db-02")
-    sought = cluster.since(mark, "db-02", "ownership-sought")[0]
+    sought = cluster.events_since(mark, "db-02", "ownership-sought")[0]
     assert sought.at_ms - mark >= 3_000, "startup_grace"
     assert cluster.routes_lead_to("db-02")
 
@@ -111,11 +111,11 @@ def test_lone_node_without_state_waits_for_owner_is_off_confirmation(
 ) -> None:
     mark = now_ms()
     dark.start("db-02")
-    told = dark.wait_for(mark, "db-02", "store-failed")
+    told = dark.wait_for_event(mark, "db-02", "store-failed")
     assert fields(told, "if-voter-is-off")["voter"] == "db-01"
-    assert not dark.since(mark, "db-02", "ownership-sought")
+    assert not dark.events_since(mark, "db-02", "ownership-sought")
     dark.wait_until(
-        lambda: "the arbiter" not in dark.hierarchy("db-02").nodes["db-02"].why_not, WITHIN_S, "it was read"
+        lambda: "the arbiter" not in dark.hierarchy("db-02").nodes["db-02"].why_not, TIMEOUT_S, "it was read"
     )
     dark.wait_down("db-02")  # The node rejects the command during its initial checks.
     dark.kage("db-02", "in-service", HIERARCHY, "--owner-is-off", "db-01")
@@ -125,7 +125,7 @@ def test_lone_node_without_state_waits_for_owner_is_off_confirmation(
 def test_last_owner_starts_service_after_full_cluster_restart(cluster: Cluster) -> None:
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02")
     cluster.wait_until(
-        lambda: {cluster.hierarchy(node).owner for node in NODES} == {"db-02"}, WITHIN_S, "both know it"
+        lambda: {cluster.hierarchy(node).owner for node in NODES} == {"db-02"}, TIMEOUT_S, "both know it"
     )
     for node in NODES:
         cluster.power_off(node)
@@ -133,27 +133,27 @@ def test_last_owner_starts_service_after_full_cluster_restart(cluster: Cluster) 
     cluster.start()  # Starts db-01, the node with the higher priority, first.
     cluster.wait_in_service("db-02")
     cluster.wait_down("db-01")
-    reasons = {each.reason for each in cluster.since(mark, "db-02", "ownership-sought")}
+    reasons = {each.reason for each in cluster.events_since(mark, "db-02", "ownership-sought")}
     assert reasons == {"last-owner"}  # The node campaigns again if a vote arrives late.
-    assert not cluster.since(mark, "db-01", "ownership-sought")
+    assert not cluster.events_since(mark, "db-01", "ownership-sought")
     assert cluster.states("db-01") == {"OSU"}
 
 
 @pytest.mark.parametrize("cluster", [{f"{RESOURCE}.cyde_5_0.limits": {"remove": "500ms"}}], indirect=True)
 def test_node_self_fences_after_failed_remove_and_peer_takes_over(cluster: Cluster) -> None:
-    cluster.sabotage("db-01", "cyde_5_0", "remove", "sleep 1000")
-    cluster.sabotage("db-01", "cyde_5_0", "force-remove", "sleep 1000")
+    cluster.inject_fault("db-01", "cyde_5_0", "remove", "sleep 1000")
+    cluster.inject_fault("db-01", "cyde_5_0", "force-remove", "sleep 1000")
     mark = now_ms()
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
-    cluster.wait_until(lambda: not cluster.machines["db-01"].on, WITHIN_S, "db-01 cuts its own power")
+    cluster.wait_until(lambda: not cluster.machines["db-01"].on, TIMEOUT_S, "db-01 cuts its own power")
     cluster.wait_in_service("db-02")
 
     assert cluster.calls("db-01", "force-remove") == ["cyde_5_0 force-remove"], "tried before fencing"
     log = (cluster.logs / "db-01.agent.log").read_text()
     # The last log line before the reset may be lost.
     assert "cyde_5_0 can't be removed: not done within 0.5 s" in log
-    lost = cluster.wait_for(mark, "db-02", "peer-lost")
-    restored = cluster.since(mark, "db-02", "action-finished")
+    lost = cluster.wait_for_event(mark, "db-02", "peer-lost")
+    restored = cluster.events_since(mark, "db-02", "action-finished")
     assert {each.action for each in restored} == {"restore"}
     assert all(each.at_ms >= lost.at_ms for each in restored)
 

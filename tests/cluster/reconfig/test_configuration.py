@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
+from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
-from tests.machines.machine import CommandFailed
+from tests.machines.machine import CommandFailedError
 from tests.support.messages import english, opening, shows
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
@@ -21,9 +21,9 @@ def test_invalid_file_is_rejected_with_line_number_and_changes_nothing(cluster: 
     line = text.splitlines().index('preset = "hasty"') + 1
     cluster.write_config(text)
     for node in NODES:  # Each agent's file watcher notices the change.
-        refused = cluster.wait_for(mark, node, "config-refused")
+        refused = cluster.wait_for_event(mark, node, "config-refused")
         assert f"{CONFIG}:{line}: cluster.preset" in refused.text
-    with pytest.raises(CommandFailed, match=f"{CONFIG}:{line}: cluster.preset"):
+    with pytest.raises(CommandFailedError, match=f"{CONFIG}:{line}: cluster.preset"):
         cluster.kage_text("db-01", "config", "reload")
 
     assert cluster.api("db-01").config() == before
@@ -36,17 +36,17 @@ def test_valid_change_is_activated_when_file_is_saved(cluster: Cluster) -> None:
     mark, before = now_ms(), cluster.api("db-01").config().digest
     cluster.configure({f"{RESOURCE}.cyde_5_0.check_interval": "100ms"})
     for node in NODES:
-        cluster.wait_for(mark, node, "config-loaded")
+        cluster.wait_for_event(mark, node, "config-loaded")
     new = cluster.api("db-01").config().digest
     assert new != before
     cluster.wait_until(
         lambda: {each.config_digest for each in cluster.status("db-01").nodes} == {new},
-        WITHIN_S,
+        TIMEOUT_S,
         "both run with the new one",
     )
     cluster.wait_checked("db-01", times=10)
     assert cluster.in_service("db-01")
-    assert not cluster.since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
+    assert not cluster.events_since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
 
 
 def test_apply_and_rollback_from_any_node_update_all_nodes(cluster: Cluster) -> None:
@@ -68,12 +68,12 @@ def test_apply_and_rollback_from_any_node_update_all_nodes(cluster: Cluster) -> 
     cluster.kage_text("db-01", "config", "rollback", first)
     assert {cluster.api(node).config().digest for node in NODES} == {before.digest}
     assert cluster.in_service("db-01")
-    assert not cluster.since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
+    assert not cluster.events_since(mark, "db-01", "resource-failed", "move-begun", "out-of-service")
 
 
 def test_unextend_removes_standby_and_extend_adds_it_back(cluster: Cluster) -> None:
     before = cluster.api("db-01").config()
-    with pytest.raises(CommandFailed, match="db-01"):  # db-01 runs the hierarchy.
+    with pytest.raises(CommandFailedError, match="db-01"):  # db-01 runs the hierarchy.
         cluster.kage_text("db-02", "unextend", HIERARCHY, "db-01")
     cluster.kage_text("db-01", "unextend", HIERARCHY, "db-02")
     for node in NODES:
@@ -88,28 +88,28 @@ def test_changed_running_resource_restarts_alone_and_only_on_explicit_reload(clu
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.ip-vip.address": "10.1.0.11/32"})
     for node in NODES:
-        refused = cluster.wait_for(mark, node, "config-refused")
+        refused = cluster.wait_for_event(mark, node, "config-refused")
         assert english("saving-stops-no-resource", tags="ip-vip") in refused.text
     assert "isn't in force" in cluster.kage_text("db-01", "status").splitlines()[0]
     assert cluster.in_service("db-01")
 
     behind = english("config-peer-behind", clauses=english("resources-on", tags="ip-vip", node="db-01"))
-    with pytest.raises(CommandFailed, match=re.escape(behind)):
+    with pytest.raises(CommandFailedError, match=re.escape(behind)):
         cluster.kage_text("db-02", "config", "reload")
     assert english("resources-restarted", tags="ip-vip") in cluster.kage_text("db-01", "config", "reload")
     cluster.kage("db-02", "config", "reload")
-    cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "all is in service again")
+    cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "all is in service again")
     shown = cluster.machines["db-01"].run("ip", "-4", "address", "show", "dev", "eth0")
     assert "10.1.0.11/32" in shown
     assert "10.1.0.10/32" not in shown
-    touched = {each.tag for each in cluster.since(mark, "db-01", "action-finished")}
+    touched = {each.tag for each in cluster.events_since(mark, "db-01", "action-finished")}
     assert touched == {"ip-vip"}
 
 
 def test_change_of_resource_with_running_dependents_is_rejected(cluster: Cluster) -> None:
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/mnt/DIR2"})
-    refused = cluster.wait_for(mark, "db-01", "config-refused")
+    refused = cluster.wait_for_event(mark, "db-01", "config-refused")
     assert "fs-dir1 is in service on db-01, and it changes, and" in refused.text
     assert f"kage out-of-service {HIERARCHY}" in refused.text
     assert cluster.in_service("db-01")
@@ -125,7 +125,7 @@ def test_standby_reconnects_after_all_comm_paths_changed_while_stopped(cluster: 
         cluster.agents["db-01"].stop()
         cluster.agents["db-01"].start()
         cluster.wait_until(
-            lambda text=text: cluster.api("db-01").config().text == text, WITHIN_S, "db-01 takes it up"
+            lambda text=text: cluster.api("db-01").config().text == text, TIMEOUT_S, "db-01 takes it up"
         )
         cluster.wait_in_service("db-01")
     cluster.agents["db-02"].start()
@@ -143,9 +143,9 @@ def test_renamed_hierarchy_never_runs_twice_in_any_restart_order(
         cluster.agents[node].stop()
         mark = now_ms()  # The previous run may have rejected the file too.
         cluster.agents[node].start()
-        refused = cluster.wait_for(mark, node, "config-refused")
+        refused = cluster.wait_for_event(mark, node, "config-refused")
         assert "the new configuration calls it collaboration" in refused.text
-        cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "the service is looked after")
+        cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "the service is looked after")
     assert cluster.hierarchy("db-02").owner == "db-01"
     cluster.wait_down("db-02")  # The node's initial checks may still be running.
     assert cluster.states("db-02") == {"OSU"}

@@ -14,12 +14,21 @@ from itertools import cycle
 
 import pytest
 
-from tests.cluster.cluster import RESOURCE, STANDSTILL_S, WITHIN_S, Cluster, now_ms
-from tests.cluster.conftest import Kept
+from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
+from tests.cluster.conftest import ClusterCache
 from tests.machines.client import Client
 from tests.machines.lab import HIERARCHY, NODES
-from tests.machines.reference import answered
-from tests.support.edits import Edit, added, both, copied, put, within, without, without_all
+from tests.machines.reference import false_on_api_error
+from tests.support.edits import (
+    Edit,
+    append_text,
+    chain_edits,
+    copy_table,
+    delete_table,
+    delete_table_tree,
+    in_table,
+    replace_text,
+)
 from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
@@ -27,7 +36,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 ONE, OTHER = NODES
 # Each restart order is a sequence of groups. The agents in one group restart together.
 RESTARTS = (((ONE,),), ((OTHER,),), ((ONE,), (OTHER,)), ((OTHER,), (ONE,)), (NODES,))
-OURS = f"hierarchy.{HIERARCHY}"
+HIERARCHY_TABLE = f"hierarchy.{HIERARCHY}"
 NEW = f'\n[{RESOURCE}.new]\nkit = "generic"\nid = "new"\ndepends_on = ["ip-vip"]\n'
 
 
@@ -36,58 +45,71 @@ class Mistake:
     """An invalid edit, and a substring of the expected reason for its rejection."""
 
     edit: Edit
-    why: str
+    reason: str
     nodes: tuple[str, ...] = NODES  # The nodes whose file is edited.
     refused_by: tuple[str, ...] = NODES  # A standby cannot detect every error that the owner can.
     # False if the file cannot be parsed, because `tests.support.reset_guard` then refuses to start an agent.
-    met_at_starts: bool = True
+    restart_agents: bool = True
 
 
-def in_(tag: str, *pairs: str) -> Edit:
+def in_resource(tag: str, *pairs: str) -> Edit:
     """Return an edit that replaces texts in the table of the resource `tag`."""
-    return within(f"{RESOURCE}.{tag}", put(*pairs))
+    return in_table(f"{RESOURCE}.{tag}", replace_text(*pairs))
 
 
 MISTAKES = {
-    "hierarchy renamed": Mistake(put(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office"),
+    "hierarchy renamed": Mistake(
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office"
+    ),
     "renamed on one node": Mistake(
-        put(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office", (OTHER,)
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office", (OTHER,)
     ),
-    "resource renamed": Mistake(put("cyde_5_0", "cyde_5_1"), "calls it cyde_5_1"),
-    "hierarchy copied": Mistake(copied(OURS, put(HIERARCHY, "copy")), "belongs to"),
-    "hierarchy deleted": Mistake(without_all(OURS), "doesn't have it"),
+    "resource renamed": Mistake(replace_text("cyde_5_0", "cyde_5_1"), "calls it cyde_5_1"),
+    "hierarchy copied": Mistake(copy_table(HIERARCHY_TABLE, replace_text(HIERARCHY, "copy")), "belongs to"),
+    "hierarchy deleted": Mistake(delete_table_tree(HIERARCHY_TABLE), "doesn't have it"),
     "resource deleted": Mistake(
-        both(without(f"{RESOURCE}.route-vip"), put('"route-vip"', '"cyss_cbgrn"')), "doesn't have it"
+        chain_edits(delete_table(f"{RESOURCE}.route-vip"), replace_text('"route-vip"', '"cyss_cbgrn"')),
+        "doesn't have it",
     ),
-    "node left out": Mistake(put(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), "may not run it any more"),
-    "start script mistyped": Mistake(in_("cyde_5_0", 'restore = "/mnt', 'restore = "/mtn'), "cyde_5_0"),
+    "node left out": Mistake(replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), "may not run it any more"),
+    "start script mistyped": Mistake(
+        in_resource("cyde_5_0", 'restore = "/mnt', 'restore = "/mtn'), "cyde_5_0"
+    ),
     "check that always fails": Mistake(
-        in_("cyss_cbgrn", 'quick_check = "/mnt/disk/etc/script.sh', 'quick_check = "/bin/false'),
+        in_resource("cyss_cbgrn", 'quick_check = "/mnt/disk/etc/script.sh', 'quick_check = "/bin/false'),
         "/bin/false",
         refused_by=(ONE,),
     ),
-    "another mount point": Mistake(in_("fs-dir1", "/mnt/DIR1", "/mnt/DIR2"), "would have to stop"),
-    "a node's own address": Mistake(in_("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "belongs to one node"),
-    "another address": Mistake(in_("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "taken out of service"),
+    "another mount point": Mistake(in_resource("fs-dir1", "/mnt/DIR1", "/mnt/DIR2"), "would have to stop"),
+    "a node's own address": Mistake(
+        in_resource("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "belongs to one node"
+    ),
+    "another address": Mistake(
+        in_resource("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "taken out of service"
+    ),
     "new resource, script mistyped": Mistake(
-        added(f'{NEW}restore = "/opt/strat"\nremove = "/opt/stop"\n'), "/opt/strat", refused_by=(ONE,)
+        append_text(f'{NEW}restore = "/opt/strat"\nremove = "/opt/stop"\n'), "/opt/strat", refused_by=(ONE,)
     ),
     "bracket forgotten": Mistake(
-        put(f'"{ONE}", "{OTHER}"]', f'"{ONE}", "{OTHER}"'), "cluster.toml:", met_at_starts=False
+        replace_text(f'"{ONE}", "{OTHER}"]', f'"{ONE}", "{OTHER}"'), "cluster.toml:", restart_agents=False
     ),
-    "emptied": Mistake(lambda _: "", "cluster", met_at_starts=False),
-    "silence mistyped": Mistake(put('dead_after = "2s"', 'dead_after = "20s"'), "cluster.dead_after changed"),
-    "arbiter's table mistyped": Mistake(put('"kagemusha"', '"kagemusa"'), "[arbiter] changed"),
-    "key file mistyped": Mistake(put("cluster.key", "cluser.key"), "cluser.key"),
-    "address on a comm path mistyped": Mistake(put("10.0.14.4", "10.0.14.5"), "10.0.14.4", (OTHER,)),
+    "emptied": Mistake(lambda _: "", "cluster", restart_agents=False),
+    "silence mistyped": Mistake(
+        replace_text('dead_after = "2s"', 'dead_after = "20s"'), "cluster.dead_after changed"
+    ),
+    "arbiter's table mistyped": Mistake(replace_text('"kagemusha"', '"kagemusa"'), "[arbiter] changed"),
+    "key file mistyped": Mistake(replace_text("cluster.key", "cluser.key"), "cluser.key"),
+    "address on a comm path mistyped": Mistake(replace_text("10.0.14.4", "10.0.14.5"), "10.0.14.4", (OTHER,)),
 }
-TAKEN: dict[str, Edit] = {
+VALID_EDITS: dict[str, Edit] = {
     "comment and DOS line ends": lambda text: "# ours\r\n" + text.replace("\n", "\r\n"),
-    "priorities swapped": put(f'"{ONE}", "{OTHER}"', f'"{OTHER}", "{ONE}"'),
-    "other check interval": in_("cyde_5_0", '"500ms"', '"0.6s"'),
-    "new resource": added(f'{NEW}restore = "/bin/true"\nremove = "/bin/true"\nquick_check = "/bin/true"\n'),
+    "priorities swapped": replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}", "{ONE}"'),
+    "other check interval": in_resource("cyde_5_0", '"500ms"', '"0.6s"'),
+    "new resource": append_text(
+        f'{NEW}restore = "/bin/true"\nremove = "/bin/true"\nquick_check = "/bin/true"\n'
+    ),
 }
-ONE_AGENTS = {  # Edits that one agent can validate without its peer.
+LOCALLY_VALIDATED = {  # Edits that one agent can validate without its peer.
     *("resource renamed", "resource deleted", "hierarchy deleted", "node left out", "silence mistyped"),
     *("start script mistyped", "bracket forgotten", "emptied"),
     *("comment and DOS line ends", "other check interval"),
@@ -101,7 +123,7 @@ class Service:
         self._cluster, self._text = cluster, cluster.api(ONE).config().text
         self._client: Client = cluster.start_client()
         cluster.wait_served(self._client)
-        self._mark, self._before = now_ms(), cluster.touched()
+        self._mark, self._before = now_ms(), cluster.mutations()
 
     def edit(self, edit: Edit, *nodes: str) -> str:
         """Write the edited configuration to the files of `nodes`, and return the new text."""
@@ -116,46 +138,50 @@ class Service:
             self._cluster.wait_connected()
             self._cluster.wait_in_service(ONE)
 
-    def wait_refused(self, why: str, *nodes: str) -> None:
+    def wait_rejected(self, reason: str, *nodes: str) -> None:
         """Wait until each of `nodes` reports that it rejected its file for the given reason."""
         for node in nodes:
-            self._cluster.wait_until(lambda node=node: why in self._refused(node), WITHIN_S, f"{node}: {why}")
+            self._cluster.wait_until(
+                lambda node=node: reason in self._rejection_reason(node), TIMEOUT_S, f"{node}: {reason}"
+            )
 
-    def wait_difference_told(self) -> None:
+    def wait_drift_reported(self) -> None:
         """Wait until both nodes warn that their configurations differ, and point to the rejection."""
         for node, words in ((ONE, "this node refused it"), (OTHER, f"if {ONE} refused this one")):
             self._cluster.wait_until(
                 lambda node=node, words=words: any(
                     words in each for each in self._cluster.status(node).warnings
                 ),
-                WITHIN_S,
+                TIMEOUT_S,
                 f"{node}: {words}",
             )
 
-    def wait_in_force(self, text: str, *nodes: str) -> None:
+    def wait_active(self, text: str, *nodes: str) -> None:
         """Wait until `text` is active on `nodes`, no rejection remains, and the hierarchy is in service."""
         for node in nodes:
             self._cluster.wait_until(
-                lambda node=node: self._cluster.api(node).config().text == text and self._refused(node) == "",
-                WITHIN_S,
+                lambda node=node: (
+                    self._cluster.api(node).config().text == text and self._rejection_reason(node) == ""
+                ),
+                TIMEOUT_S,
                 f"{node} takes it up",
             )
         self._cluster.wait_in_service(ONE)
 
-    def take_back(self) -> None:
+    def revert(self) -> None:
         """Restore the original file and reload it. Restart any agent that rejects the reload."""
         self._cluster.write_config(self._text)
         for node in NODES:
             if not self._cluster.api(node).reload_config().accepted:
                 self.restart(((node,),))
-        self.wait_in_force(self._text, *NODES)
+        self.wait_active(self._text, *NODES)
 
     @property
-    def is_as_before(self) -> bool:
+    def is_reverted(self) -> bool:
         """Return whether the last edit was reverted and the hierarchy is still in service on the first
         node.
         """
-        settled = answered(lambda: not any(map(self._refused, NODES)))
+        settled = false_on_api_error(lambda: not any(map(self._rejection_reason, NODES)))
         return self._cluster.in_service(ONE) and bool(settled())
 
     def served_throughout(self) -> bool:
@@ -164,17 +190,17 @@ class Service:
         """
         self._cluster.wait_served(self._client)
         mark, self._mark = self._mark, now_ms()
-        before, self._before = self._before, self._cluster.touched()
+        before, self._before = self._before, self._cluster.mutations()
         assert self._before == before
         assert self._cluster.in_service(ONE)
         assert self._cluster.actions(mark) == []
-        return self._client.outage_s(mark / 1_000, self._mark / 1_000) < STANDSTILL_S
+        return self._client.outage_s(mark / 1_000, self._mark / 1_000) < MAX_OUTAGE_S
 
     def close(self) -> None:
         """Stop the client."""
         self._client.stop()
 
-    def _refused(self, node: str) -> str:
+    def _rejection_reason(self, node: str) -> str:
         refused = self._cluster.status(node).config_refused
         return refused.why if refused is not None else ""
 
@@ -189,49 +215,49 @@ def services() -> Iterator[list[Service]]:
 
 
 @pytest.fixture
-def service(services: list[Service], kept: Kept, request: pytest.FixtureRequest) -> Service:
+def service(services: list[Service], kept: ClusterCache, request: pytest.FixtureRequest) -> Service:
     """Provide the shared `Service`, or a new one if a failed test did not revert its edit."""
     request.node.stash[LOGS] = kept.log_tails
-    if services and not services[0].is_as_before:
+    if services and not services[0].is_reverted:
         services.pop().close()
     if not services:
-        services.append(Service(kept.take({})))
+        services.append(Service(kept.get_running({})))
     return services[0]
 
 
-def _met_by_restarts(*names: str) -> list[object]:
+def _with_restart_orders(*names: str) -> list[object]:
     """Return test parameters that pair each edit with one restart order, or with all if KAGE_EDITS=all."""
     every, ways = os.environ.get("KAGE_EDITS") == "all", cycle(RESTARTS)
     return [
         pytest.param(name, way, id=f"{name}; {', '.join('+'.join(group) for group in way)}")
         for name in names
-        if every or name not in ONE_AGENTS
+        if every or name not in LOCALLY_VALIDATED
         for way in (RESTARTS if every else (next(ways),))
     ]
 
 
-@pytest.mark.parametrize(("name", "restarts"), _met_by_restarts(*MISTAKES))
+@pytest.mark.parametrize(("name", "restarts"), _with_restart_orders(*MISTAKES))
 def test_invalid_edit_is_rejected_without_client_outage(
     service: Service, name: str, restarts: tuple[tuple[str, ...], ...]
 ) -> None:
     mistake = MISTAKES[name]
     service.edit(mistake.edit, *mistake.nodes)
-    if mistake.met_at_starts:
+    if mistake.restart_agents:
         service.restart(restarts)
     refusing = [node for node in mistake.nodes if node in mistake.refused_by]
-    service.wait_refused(mistake.why, *refusing)
+    service.wait_rejected(mistake.reason, *refusing)
     if len(refusing) < len(mistake.nodes):
-        service.wait_difference_told()
-    service.take_back()
+        service.wait_drift_reported()
+    service.revert()
     assert service.served_throughout()
 
 
-@pytest.mark.parametrize(("name", "restarts"), _met_by_restarts(*TAKEN))
+@pytest.mark.parametrize(("name", "restarts"), _with_restart_orders(*VALID_EDITS))
 def test_non_disruptive_edit_is_activated_without_client_outage(
     service: Service, name: str, restarts: tuple[tuple[str, ...], ...]
 ) -> None:
-    text = service.edit(TAKEN[name], *NODES)
+    text = service.edit(VALID_EDITS[name], *NODES)
     service.restart(restarts)
-    service.wait_in_force(text, *NODES)
-    service.take_back()
+    service.wait_active(text, *NODES)
+    service.revert()
     assert service.served_throughout()

@@ -9,17 +9,17 @@ import pytest
 
 from agent.comm.codec import HeartbeatFrame, encode_heartbeat
 from agent.comm.keys import Keyring
-from agent.comm.wire import Sealer, node_hash, path_hash
+from agent.comm.wire import FrameEncryptor, node_hash, path_hash
 from agent.core.ids import NodeId, PathId
-from tests.cluster.cluster import PATIENT, STANDSTILL_S, WITHIN_S, Cluster, now_ms
+from tests.cluster.cluster import LONG_DEAD_AFTER, MAX_OUTAGE_S, TIMEOUT_S, Cluster, now_ms
 from tests.machines.client import now_s
 from tests.machines.lab import NODES
-from tests.machines.machine import CommandFailed
+from tests.machines.machine import CommandFailedError
 
 pytestmark = pytest.mark.cluster
 
 KEY_FILE = "/mnt/disk/etc/cluster.key"
-TROUBLE = (
+DISRUPTION_EVENTS = (
     *("path-down", "peer-lost", "peer-left", "ownership-sought", "ownership-lost", "move-begun"),
     *("failover-begun", "resource-failed", "out-of-service", "config-refused"),
 )
@@ -29,7 +29,7 @@ _SEND = (
 )
 
 
-@pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+@pytest.mark.parametrize("cluster", [LONG_DEAD_AFTER], indirect=True)
 def test_key_rotation_causes_no_outage_and_revokes_old_key(cluster: Cluster) -> None:
     key_a = bytes.fromhex(key_file(cluster, "db-01").read_text())
     (old,) = (key_id.hex() for key_id in Keyring([key_a]).ids)
@@ -52,13 +52,13 @@ def test_key_rotation_causes_no_outage_and_revokes_old_key(cluster: Cluster) -> 
     ended = now_s()
     cluster.wait_served(client)
     forge(cluster, key_a, "key")
-    assert not [event for node in NODES for event in cluster.since(mark, node, *TROUBLE)]
+    assert not [event for node in NODES for event in cluster.events_since(mark, node, *DISRUPTION_EVENTS)]
     assert {node: cluster.agents[node].pid() for node in NODES} == pids
     assert {node: cluster.calls(node, "restore", "remove", "recover") for node in NODES} == moved
     outage_s = client.outage_s(begun, ended)
     client.stop()
     print(f"rotated in {ended - begun:.1f} s; longest gap in writes {outage_s * 1_000:.0f} ms")
-    assert outage_s < STANDSTILL_S
+    assert outage_s < MAX_OUTAGE_S
     assert cluster.actions(mark) == []
 
 
@@ -67,17 +67,17 @@ def test_premature_key_promotion_and_invalid_key_file_are_rejected(cluster: Clus
     held = cluster.peer("db-02").keys
     cluster.kage("db-01", "keygen", KEY_FILE, "--add")  # The new key is not copied to db-02.
     cluster.kage("db-01", "keygen", KEY_FILE, "--promote")
-    refused = cluster.wait_for(mark, "db-01", "config-refused")
+    refused = cluster.wait_for_event(mark, "db-01", "config-refused")
     assert "db-02 doesn't hold key" in refused.text
 
     write(cluster, "db-01", b"broken\n")
-    with pytest.raises(CommandFailed, match="key 1 is not 64 hex digits") as caught:
+    with pytest.raises(CommandFailedError, match="key 1 is not 64 hex digits") as caught:
         cluster.kage_text("db-01", "config", "reload")
     assert "broken" not in str(caught.value)
 
     cluster.wait_heartbeats("db-02", 20)
     assert held[0] in cluster.peer("db-02").keys
-    assert not cluster.since(mark, "db-02", "path-down", "peer-lost")
+    assert not cluster.events_since(mark, "db-02", "path-down", "peer-lost")
     write(cluster, "db-01", before)
     wait_held(cluster, "db-01", held)
 
@@ -85,17 +85,17 @@ def test_premature_key_promotion_and_invalid_key_file_are_rejected(cluster: Clus
 def test_agent_restarted_with_invalid_key_file_keeps_managing_service(
     cluster: Cluster,
 ) -> None:
-    before, touched = key_file(cluster, "db-01").read_bytes(), cluster.touched()
+    before, touched = key_file(cluster, "db-01").read_bytes(), cluster.mutations()
     write(cluster, "db-01", b"broken\n")
     cluster.agents["db-01"].stop()
     cluster.agents["db-01"].start()
-    cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "the service is looked after")
+    cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "the service is looked after")
     cluster.wait_connected()
-    cluster.wait_until(lambda: cluster.status("db-01").keys_refused, WITHIN_S, "what is wrong is told")
+    cluster.wait_until(lambda: cluster.status("db-01").keys_refused, TIMEOUT_S, "what is wrong is told")
     assert f"{KEY_FILE} isn't in force" in cluster.kage_text("db-01", "status").splitlines()[0]
     write(cluster, "db-01", before)
-    cluster.wait_until(lambda: not cluster.status("db-01").keys_refused, WITHIN_S, "it is over")
-    assert cluster.touched() == touched
+    cluster.wait_until(lambda: not cluster.status("db-01").keys_refused, TIMEOUT_S, "it is over")
+    assert cluster.mutations() == touched
 
 
 def key_file(cluster: Cluster, node: str) -> Path:
@@ -125,7 +125,7 @@ def wait_held(cluster: Cluster, node: str, keys: list[str]) -> None:
             for view in cluster.status(seen_by).nodes
             if view.name == node
         ),
-        WITHIN_S,
+        TIMEOUT_S,
         f"{node} holds {keys}",
     )
 
@@ -146,11 +146,11 @@ def forge(cluster: Cluster, key: bytes, dropped_as: str) -> None:
         revision=None,
     )
     before = cluster.status("db-01").counters.dropped.get(dropped_as, 0)
-    sealer = Sealer(Keyring([key]), NodeId("db-02"), incarnation=now_ms())
-    datagram = sealer.seal(node_hash(NodeId("db-01")), path_hash(PathId("eni-0")), encode_heartbeat(frame))
+    sealer = FrameEncryptor(Keyring([key]), NodeId("db-02"), incarnation=now_ms())
+    datagram = sealer.encrypt(node_hash(NodeId("db-01")), path_hash(PathId("eni-0")), encode_heartbeat(frame))
     cluster.vpc.run(sys.executable, "-c", _SEND, datagram.hex(), "10.0.3.4")
     cluster.wait_until(
         lambda: cluster.status("db-01").counters.dropped.get(dropped_as, 0) > before,
-        WITHIN_S,
+        TIMEOUT_S,
         f"dropped as {dropped_as}",
     )

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.aws_server import REGION, Habits, Rule, throttle
-from tests.cluster.cluster import STANDSTILL_S, WITHIN_S, Cluster, now_ms
+from tests.aws_server import REGION, ApiBehavior, Rule, throttle
+from tests.cluster.cluster import MAX_OUTAGE_S, TIMEOUT_S, Cluster, now_ms
 from tests.machines import cloud
 from tests.machines.client import now_s
 from tests.machines.lab import HIERARCHY, NODES
@@ -42,7 +42,7 @@ def _cut_off(cluster: Cluster) -> None:
     cluster.machines["db-01"].run("nft", f"table ip aws {{ chain out {{ {chain}\n}}\n}}")
 
 
-def _end(cluster: Cluster) -> None:
+def _clear_faults(cluster: Cluster) -> None:
     cluster.cloud.set_faults()
     cluster.machines["db-01"].run("nft", "add table ip aws; delete table ip aws")
 
@@ -53,15 +53,19 @@ def test_unavailable_aws_raises_alarm_but_causes_no_failover(
 ) -> None:
     mark, began_s = now_ms(), time.time()
     fault(cluster)
-    alarm = cluster.wait_for(mark, "db-01", "resource-unknown", tag="route-vip")
+    alarm = cluster.wait_for_event(mark, "db-01", "resource-unknown", tag="route-vip")
     assert alarm.severity == "alarm"
     cluster.wait_checked("db-01")
     assert cluster.state("route-vip", "db-01") == "ISU"
-    assert not [event for node in NODES for event in cluster.since(mark, node, *MOVES, "resource-failed")]
+    assert not [
+        event for node in NODES for event in cluster.events_since(mark, node, *MOVES, "resource-failed")
+    ]
 
-    _end(cluster)
-    cluster.wait_for(alarm.at_ms, "db-01", "resource-recovered", tag="route-vip")
-    cluster.wait_until(lambda: cluster.state("route-vip", "db-01") == "ISP", WITHIN_S, "the route is checked")
+    _clear_faults(cluster)
+    cluster.wait_for_event(alarm.at_ms, "db-01", "resource-recovered", tag="route-vip")
+    cluster.wait_until(
+        lambda: cluster.state("route-vip", "db-01") == "ISP", TIMEOUT_S, "the route is checked"
+    )
     calls = [each for each in cluster.cloud.journal() if each.at_s >= began_s]
     changed_by = {each.key for each in calls if each.operation in CHANGES}
     assert changed_by <= {"AKIADB-01"}, "the owner says anew what is so"
@@ -74,10 +78,10 @@ def test_switchover_during_aws_outage_moves_route_when_aws_returns(cluster: Clus
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
     cluster.wait_down("db-01")
     assert not cluster.holds_address("db-01")
-    cluster.wait_for(mark, "db-02", "resource-unknown", tag="route-vip")
+    cluster.wait_for_event(mark, "db-02", "resource-unknown", tag="route-vip")
     assert cluster.routes_lead_to("db-01"), "nobody could move it"
     assert cluster.state("cyss_cbgrn", "db-02") == "ISP"
-    assert not cluster.since(mark, "db-02", "resource-failed", "failover-begun")
+    assert not cluster.events_since(mark, "db-02", "resource-failed", "failover-begun")
 
     cluster.cloud.set_faults()
     cluster.wait_in_service("db-02")
@@ -94,27 +98,30 @@ def test_externally_changed_route_is_detected_and_restored(cluster: Cluster) -> 
     }
     stolen = (world.route_tables[1], world.destination, world.node("db-02").interfaces[0].id)
     cluster.vpc.run(sys.executable, "-c", STEAL, *stolen, env=thief)
-    seen = cluster.wait_for(mark, "db-01", "resource-failed", tag="route-vip")
+    seen = cluster.wait_for_event(mark, "db-01", "resource-failed", tag="route-vip")
     assert world.route_tables[1] in seen.text
     assert world.route_tables[0] not in seen.text
-    cluster.wait_for(seen.at_ms, "db-01", "resource-recovered", tag="route-vip")
+    cluster.wait_for_event(seen.at_ms, "db-01", "resource-recovered", tag="route-vip")
     assert cluster.routes_lead_to("db-01")
-    assert not [event for node in NODES for event in cluster.since(mark, node, *MOVES)]
+    assert not [event for node in NODES for event in cluster.events_since(mark, node, *MOVES)]
 
 
 def test_takeover_serves_clients_while_ec2_lists_stale_routes(cluster: Cluster) -> None:
     """EC2 forwards by a new route at once, but its API may list the old route for minutes."""
     client, mark = cluster.start_client(), now_ms()
     cluster.wait_served(client)
-    cluster.cloud.set_habits(Habits(old_for_s=20.0))
+    cluster.cloud.set_behavior(ApiBehavior(old_for_s=20.0))
     cluster.power_off("db-01")
-    cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), WITHIN_S, "EC2 forwards to db-02")
+    cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), TIMEOUT_S, "EC2 forwards to db-02")
     cluster.wait_served(client)
     served_s = now_s()
-    assert "doesn't show it yet" in cluster.wait_for(mark, "db-02", "resource-unknown", tag="route-vip").text
+    assert (
+        "doesn't show it yet"
+        in cluster.wait_for_event(mark, "db-02", "resource-unknown", tag="route-vip").text
+    )
     shown = "resource-recovered"
-    cluster.wait_until(lambda: cluster.since(mark, "db-02", shown), 20 + WITHIN_S, "the routes show")
-    assert client.outage_s(served_s, now_s()) < STANDSTILL_S, "not until the routes show"
+    cluster.wait_until(lambda: cluster.events_since(mark, "db-02", shown), 20 + TIMEOUT_S, "the routes show")
+    assert client.outage_s(served_s, now_s()) < MAX_OUTAGE_S, "not until the routes show"
     client.stop()
-    assert not cluster.since(mark, "db-02", "resource-failed", "failover-begun", "move-begun")
+    assert not cluster.events_since(mark, "db-02", "resource-failed", "failover-begun", "move-begun")
     assert cluster.in_service("db-02")

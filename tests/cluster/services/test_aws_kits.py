@@ -12,7 +12,7 @@ from tests.aws_server import REGION
 from tests.cluster.cluster import RESOURCE, Cluster
 from tests.machines import cloud
 from tests.machines.lab import HIERARCHY
-from tests.machines.machine import CommandFailed
+from tests.machines.machine import CommandFailedError
 
 pytestmark = pytest.mark.cluster
 
@@ -24,13 +24,13 @@ OPERATOR = {
     "AWS_SECRET_ACCESS_KEY": "secret",
     "AWS_DEFAULT_REGION": REGION,
 }
-MAKE = """
+CREATE_RESOURCES_SCRIPT = """
 import boto3, json
 allocation = boto3.client("ec2").allocate_address(Domain="vpc")["AllocationId"]
 zone = boto3.client("route53").create_hosted_zone(Name="example.com", CallerReference="test")["HostedZone"]
 print(json.dumps([allocation, zone["Id"].rpartition("/")[2]]))
 """
-LOOK = """
+DESCRIBE_TARGETS_SCRIPT = """
 import boto3, json, sys
 (address,) = boto3.client("ec2").describe_addresses(AllocationIds=[sys.argv[1]])["Addresses"]
 records = boto3.client("route53").list_resource_record_sets(HostedZoneId=sys.argv[2])["ResourceRecordSets"]
@@ -50,12 +50,12 @@ def _python(cluster: Cluster, program: str, *arguments: str) -> Any:
 def _healthy(cluster: Cluster, node: str) -> bool:
     try:
         return bool(_python(cluster, GET, f"http://{ADDRESSES[node]}:{HEALTH_PORT}/health") == 200)
-    except CommandFailed:
+    except CommandFailedError:
         return False
 
 
 def test_elastic_ip_dns_record_and_health_check_follow_owner(dark: Cluster) -> None:
-    allocation, zone = _python(dark, MAKE)
+    allocation, zone = _python(dark, CREATE_RESOURCES_SCRIPT)
     dark.configure(
         {
             f"{RESOURCE}.eip": {
@@ -80,7 +80,7 @@ def test_elastic_ip_dns_record_and_health_check_follow_owner(dark: Cluster) -> N
 
     def leads_to(node: str) -> bool:
         eni = dark.world.node(node).interfaces[0].id
-        return bool(_python(dark, LOOK, allocation, zone) == [eni, [ADDRESSES[node]]])
+        return bool(_python(dark, DESCRIBE_TARGETS_SCRIPT, allocation, zone) == [eni, [ADDRESSES[node]]])
 
     dark.start()
     dark.begin_on("db-01")

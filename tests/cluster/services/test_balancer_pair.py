@@ -6,19 +6,19 @@ import sys
 
 import pytest
 
-from tests.cluster.cluster import WITHIN_S, Cluster
-from tests.machines.balanced import BALANCED, WEB_PORT, Members
+from tests.cluster.cluster import TIMEOUT_S, Cluster
 from tests.machines.client import now_s
 from tests.machines.lab import CLIENTS, NODES, VIRTUAL_ADDRESS
+from tests.machines.load_balancers import BALANCER_SETTINGS, WEB_PORT, Backends
 from tests.machines.settings import Settings
-from tests.machines.visitors import Visitors
+from tests.machines.visitors import LoadGenerator
 
 pytestmark = pytest.mark.cluster
 
 OTHER, OTHER_ADDRESS = "other", "10.1.0.11"
-HOMES = dict(zip((VIRTUAL_ADDRESS, OTHER_ADDRESS), NODES, strict=True))
+PREFERRED_NODES = dict(zip((VIRTUAL_ADDRESS, OTHER_ADDRESS), NODES, strict=True))
 # Sends two requests on one connection, the second after the test deletes the file. Writes each result to it.
-KEEPS_OPEN = """
+KEEP_ALIVE_CLIENT = """
 import http.client, pathlib, sys, time
 file = pathlib.Path(sys.argv[1])
 connection = http.client.HTTPConnection(sys.argv[2], source_address=(sys.argv[3], 0))
@@ -34,7 +34,7 @@ for _ in range(2):
 """
 
 
-def other(cluster: Cluster) -> Settings:
+def second_hierarchy_settings(cluster: Cluster) -> Settings:
     """Return the settings of the second hierarchy, whose node priorities are reversed."""
     at = f"{OTHER_ADDRESS}/32"
     route = {"destination": at, "device": "eth0", "route_tables": list(cluster.world.route_tables)}
@@ -47,7 +47,7 @@ def other(cluster: Cluster) -> Settings:
     return {f"hierarchy.{OTHER}.nodes": NODES[::-1], **tables}
 
 
-def holds(cluster: Cluster, node: str, address: str) -> bool:
+def has_address(cluster: Cluster, node: str, address: str) -> bool:
     """Return whether the kernel of `node` has the address. Return False if the node is powered off."""
     try:
         return f"-- {address}\n" in cluster.machines[node].path("/proc/1/net/fib_trie").read_text()
@@ -55,40 +55,40 @@ def holds(cluster: Cluster, node: str, address: str) -> bool:
         return False
 
 
-@pytest.mark.parametrize("dark", [BALANCED], indirect=True)
+@pytest.mark.parametrize("dark", [BALANCER_SETTINGS], indirect=True)
 def test_surviving_balancer_serves_both_addresses_after_peer_releases_its_own(dark: Cluster) -> None:
-    cluster, members = dark, Members(dark.vpc)
-    cluster.configure(other(cluster))
+    cluster, members = dark, Backends(dark.vpc)
+    cluster.configure(second_hierarchy_settings(cluster))
     cluster.start()
     cluster.begin_on("db-01")
     cluster.begin_on("db-02", OTHER)
     cluster.wait_settled("db-01")
-    visitors = [Visitors(cluster.vpc, (each, WEB_PORT), CLIENTS[0], 20.0) for each in HOMES]
+    visitors = [LoadGenerator(cluster.vpc, (each, WEB_PORT), CLIENTS[0], 20.0) for each in PREFERRED_NODES]
 
     def wait_served() -> None:
         since_s = now_s()
         cluster.wait_until(
-            lambda: all(any(visit.status == 200 for visit in each.visits(since_s)) for each in visitors),
-            WITHIN_S,
+            lambda: all(any(visit.status == 200 for visit in each.results(since_s)) for each in visitors),
+            TIMEOUT_S,
             "both addresses answer",
         )
 
     wait_served()
-    for address, home in HOMES.items():
-        assert [node for node in NODES if holds(cluster, node, address)] == [home]
+    for address, home in PREFERRED_NODES.items():
+        assert [node for node in NODES if has_address(cluster, node, address)] == [home]
 
     told = cluster.logs / "kept-open"
     cluster.vpc.spawn(
-        sys.executable, "-c", KEEPS_OPEN, str(told), VIRTUAL_ADDRESS, CLIENTS[0], log="open.log"
+        sys.executable, "-c", KEEP_ALIVE_CLIENT, str(told), VIRTUAL_ADDRESS, CLIENTS[0], log="open.log"
     )
-    cluster.wait_until(lambda: told.exists() and "app-" in told.read_text(), WITHIN_S, "a client stays")
+    cluster.wait_until(lambda: told.exists() and "app-" in told.read_text(), TIMEOUT_S, "a client stays")
 
     cluster.network.cut("db-01")
-    cluster.wait_until(lambda: holds(cluster, "db-02", VIRTUAL_ADDRESS), WITHIN_S, "db-02 takes it")
-    assert not holds(cluster, "db-01", VIRTUAL_ADDRESS)
+    cluster.wait_until(lambda: has_address(cluster, "db-02", VIRTUAL_ADDRESS), TIMEOUT_S, "db-02 takes it")
+    assert not has_address(cluster, "db-01", VIRTUAL_ADDRESS)
     wait_served()
-    assert holds(cluster, "db-02", OTHER_ADDRESS)
+    assert has_address(cluster, "db-02", OTHER_ADDRESS)
     told.unlink()
-    cluster.wait_until(lambda: told.exists() and told.read_text(), WITHIN_S, "it waits for no time limit")
+    cluster.wait_until(lambda: told.exists() and told.read_text(), TIMEOUT_S, "it waits for no time limit")
     assert told.read_text() == "ConnectionResetError"
-    members.end()
+    members.kill_all()

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from agent.api.analysis.event_filter import Wanted
-from tests.cluster.cluster import GRANT_MS, WITHIN_S, Cluster
-from tests.console.windows import launched, opened
+from agent.api.analysis.event_filter import HistoryQuery
+from tests.cluster.cluster import GRANT_MS, TIMEOUT_S, Cluster
+from tests.console.browser_pages import launch_browser, open_page
 from tests.machines.lab import HIERARCHY, NODES
 from tests.machines.reference import RUNTIME
 from tests.support.messages import english
@@ -27,7 +27,7 @@ from tests.support.ports import free_port
 
 pytestmark = pytest.mark.cluster
 
-FIRST_PORT = free_port(in_a_row=len(NODES))
+FIRST_PORT = free_port(consecutive=len(NODES))
 SERVE = (
     "import asyncio, sys; from pathlib import Path; from agent.console import places, server; "
     "places.FIRST_PORT = int(sys.argv[1]); asyncio.run(server.serve(Path(sys.argv[2])))"
@@ -41,7 +41,7 @@ def consoles(cluster: Cluster) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
         started = dict[str, subprocess.Popen[bytes]]()
         for node in NODES:
             path = cluster.machines[node].path(f"{RUNTIME}-console/agent.sock")
-            cluster.wait_until(path.exists, WITHIN_S, f"{node} has a socket for the console")
+            cluster.wait_until(path.exists, TIMEOUT_S, f"{node} has a socket for the console")
             process = subprocess.Popen([sys.executable, "-c", SERVE, str(FIRST_PORT), str(path)])
             started[node] = stack.enter_context(process)
             stack.callback(process.kill)
@@ -53,9 +53,9 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def took_s(what: Callable[[], object]) -> float:
+def duration_s(action: Callable[[], object]) -> float:
     began = time.monotonic()
-    what()
+    action()
     return time.monotonic() - began
 
 
@@ -64,12 +64,12 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
     consoles: dict[str, subprocess.Popen[bytes]],
 ) -> None:
     url = f"http://127.0.0.1:{FIRST_PORT + 1}/"
-    cluster.wait_until(lambda: listens(FIRST_PORT + 1), WITHIN_S, "the console listens")
+    cluster.wait_until(lambda: listens(FIRST_PORT + 1), TIMEOUT_S, "the console listens")
     token = cluster.kage("db-02", "console")["address"].partition("#")[2]
     # The plan's estimates use the times of this drill.
     cluster.kage("db-02", "drill", "in-service", HIERARCHY, "--back", "--yes")
-    with launched() as browser:
-        page = opened(browser, f"{url}#{token}")
+    with launch_browser() as browser:
+        page = open_page(browser, f"{url}#{token}")
         page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01").wait_for()
         since = cluster.status("db-02").time
         with page.expect_response("**/v1/plan") as answer:
@@ -77,7 +77,7 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
         (planned,) = answer.value.json()["hierarchies"]
         page.get_by_text("Move to db-02 now").click()
         page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-02").wait_for()
-        (known,) = cluster.api("db-02").availability(Wanted(since=since)).hierarchies
+        (known,) = cluster.api("db-02").availability(HistoryQuery(since=since)).hierarchies
         measured_ms = 1_000 * known.planned_s
         print(f"planned {planned['out_ms']} ms, measured {measured_ms:.0f} ms")
         names = [step.name for step in cluster.timelines("db-02")[0].steps if "remove" not in step.name]
@@ -87,7 +87,7 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
         consoles["db-02"].send_signal(signal.SIGSTOP)  # Connections hang, as they would with a dead host.
         cluster.power_off("db-02")
         heading = page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01")
-        late_s = took_s(heading.wait_for)
+        late_s = duration_s(heading.wait_for)
         print(f"the headline is right {late_s:.1f} s after a power cut; dead_after is {GRANT_MS} ms")
         page.get_by_text("live from db-01").wait_for()
 
@@ -101,10 +101,10 @@ def test_administrator_runs_node_lost_drill_through_console(
     def ask(target: str, token: str, body: object = None) -> Any:
         content = None if body is None else json.dumps(body).encode()
         asked = urllib.request.Request(f"{url}{target}", content, {"Authorization": f"Bearer {token}"})
-        with urllib.request.urlopen(asked, timeout=10 * WITHIN_S) as answer:
+        with urllib.request.urlopen(asked, timeout=10 * TIMEOUT_S) as answer:
             return json.load(answer)
 
-    cluster.wait_until(lambda: listens(FIRST_PORT + 1), WITHIN_S, "the console listens")
+    cluster.wait_until(lambda: listens(FIRST_PORT + 1), TIMEOUT_S, "the console listens")
     address = cluster.kage("db-02", "console", "--administrator", "--user", "m.sato")["address"]
     session = ask("/v1/session", address.partition("#token=")[2], {})["token"]
     answer = ask("/v1/drills", session, {"event": "node-lost", "name": "db-01"})
@@ -117,6 +117,6 @@ def test_administrator_runs_node_lost_drill_through_console(
     assert planned == measured
     assert (drill["node"], drill["user"]) == ("db-02", "m.sato")
     assert "</svg>" in cluster.machines["db-02"].path(drill["picture"]).read_text()
-    events = cluster.api("db-02").history(Wanted(since=drill["start_time"], here=True)).events
+    events = cluster.api("db-02").history(HistoryQuery(since=drill["start_time"], here=True)).events
     (told,) = [each.text for each in events if each.kind == "drill"]
     assert told.startswith(f"{english('asked-by', what='node-lost db-01', user='m.sato')}: ")

@@ -16,13 +16,13 @@ import psutil
 import pytest
 
 from agent.config.toml.host_port import HostPort
-from tests.kits.haproxy.asking import Visitor, answer
+from tests.kits.haproxy.clients import BackgroundClient, http_request
 from tests.support.control_groups import control_group
 from tests.support.loopback import KAGE, AgentProcess
 from tests.support.messages import find
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from tests.support.workers import WITHIN_S, WORKERS, Workers
+from tests.support.workers import POOL_TIMEOUT_S, WORKERS, WorkerCluster
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
@@ -87,20 +87,20 @@ remove = "{home}/site"
 quick_check = "{home}/site"
 check_interval = "500ms"
 """
-WORN = """
+REQUEST_COUNT_POLICY = """
 [health.worn]
 of = ["shop"]
 requests_above = 10
 mode = "automatic"
 """
-LEAK = """
+MEMORY_POLICY = """
 [health.leak]
 of = ["shop"]
 memory_above = 1
 lasting = "10s"
 mode = "automatic"
 """
-LEAKS = """
+LEAK_SCRIPT = """
 import time
 kept = []
 while len(kept) < 60:
@@ -110,7 +110,7 @@ time.sleep(600)
 """
 
 
-class Shop(Workers):
+class Shop(WorkerCluster):
     """A cluster whose pool runs Apache behind HAProxy. /quick responds quickly, and /slow takes 3 s."""
 
     def __init__(self, home: Path, apps: Path) -> None:
@@ -135,16 +135,16 @@ class Shop(Workers):
         (self.apps / node).mkdir()
         return super().start(node, *options, KAGE_APPS_CGROUP=str(self.apps / node), **environment)
 
-    def up(self) -> set[str]:
+    def active_workers(self) -> set[str]:
         """Return the workers on which Apache is running."""
         return {node for node in WORKERS if (self.home / f"site-{node}/pid").exists()}
 
-    def visit(self, page: str = "/quick") -> str:
+    def send_request(self, page: str = "/quick") -> str:
         """Send a request, and return the responding node and its application version.
 
         The request is a POST, because HAProxy does not retry those on another backend.
         """
-        status, body, headers = answer(self.at, page, method="POST")
+        status, body, headers = http_request(self.at, page, method="POST")
         if status != 200 or len(body) != int(headers["Content-Length"]):
             raise ConnectionError(f"{status}, {len(body)} bytes")
         return body.partition("\n")[0]
@@ -152,35 +152,37 @@ class Shop(Workers):
     def serves(self) -> bool:
         """Return whether a request succeeds."""
         with suppress(OSError):
-            return bool(self.visit())
+            return bool(self.send_request())
         return False
 
     @contextmanager
-    def visited(self) -> Iterator[list[Visitor]]:
+    def under_load(self) -> Iterator[list[BackgroundClient]]:
         """Send requests continuously during the block, and assert that none fails."""
         with ExitStack() as stack:
-            visitors = [stack.enter_context(Visitor(partial(self.visit, page))) for page in PAGES]
+            visitors = [
+                stack.enter_context(BackgroundClient(partial(self.send_request, page))) for page in PAGES
+            ]
             yield visitors
             before = [len(each.answers) for each in visitors]
             wait_until(
                 lambda: all(
                     len(each.answers) > count + 1 for each, count in zip(visitors, before, strict=True)
                 ),
-                WITHIN_S,
+                POOL_TIMEOUT_S,
             )
         assert [error for each in visitors for error in each.errors] == []
 
-    def members_lost(self) -> int:
+    def backend_down_count(self) -> int:
         """Return the number of `member-down` events."""
         return len(self.agents["a"].events("member-down"))
 
-    def turns(self) -> list[str]:
+    def start_stop_log(self) -> list[str]:
         """Return the log of Apache's starts and stops."""
         return (self.home / "turns").read_text().splitlines()
 
-    def kage(self, *words: str) -> None:
+    def kage(self, *arguments: str) -> None:
         """Run a `kage` command on node b, which is not the pool's coordinator."""
-        argv = (*KAGE, *words, "--socket", str(self.home / "b/run/agent.sock"))
+        argv = (*KAGE, *arguments, "--socket", str(self.home / "b/run/agent.sock"))
         subprocess.run(argv, check=True, timeout=20, capture_output=True)
 
     def close(self) -> None:
@@ -195,7 +197,7 @@ class Shop(Workers):
                 with suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
             events = group / "cgroup.events"  # cgroup.procs omits processes that are still exiting.
-            wait_until(lambda events=events: "populated 0" in events.read_text(), WITHIN_S)
+            wait_until(lambda events=events: "populated 0" in events.read_text(), POOL_TIMEOUT_S)
             group.rmdir()
 
 
@@ -211,55 +213,57 @@ def shop() -> Iterator[Shop]:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-shop-"))
         made = Shop(Path(folder), apps)
         try:
-            made.begin("a", "b", *WORKERS)
-            wait_until(made.serves, WITHIN_S)
+            made.start_agents("a", "b", *WORKERS)
+            wait_until(made.serves, POOL_TIMEOUT_S)
             yield made
         finally:
             made.close()
 
 
 def test_rolling_update_causes_no_failed_request(shop: Shop) -> None:
-    upgrade, runs, before = shop.home / "upgrade", shop.up(), shop.members_lost()
+    upgrade, runs, before = shop.home / "upgrade", shop.active_workers(), shop.backend_down_count()
     upgrade.write_text(f"#!/bin/sh\necho 2 > {shop.home}/version\n")
     upgrade.chmod(0o755)
-    with shop.visited() as visitors:
+    with shop.under_load() as visitors:
         shop.kage("pool", "roll", "shop", "--run", str(upgrade), "--settle", "100ms")
-        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
-        wait_until(lambda: shop.up() == runs, WITHIN_S)
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, POOL_TIMEOUT_S)
+        wait_until(lambda: shop.active_workers() == runs, POOL_TIMEOUT_S)
     assert {each.answers[-1] for each in visitors} == {f"{node} 2" for node in runs}
-    assert shop.members_lost() == before, "nobody is alarmed by what is meant"
+    assert shop.backend_down_count() == before, "nobody is alarmed by what is meant"
 
 
 def test_leaking_instance_is_restarted_without_failed_requests(shop: Shop) -> None:
-    (shop.home / "leaks").write_text(LEAKS)
+    (shop.home / "leaks").write_text(LEAK_SCRIPT)
     config = shop.home / "cluster.toml"
     before = config.read_text()
-    with shop.visited():
+    with shop.under_load():
         shop.kage("pool", "roll", "shop", "--settle", "100ms")  # The restarted instance leaks memory.
-        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, POOL_TIMEOUT_S)
         (shop.home / "leaks").unlink()
-        assert shop.agents["a"].api.apply_config(before + LEAK, dry_run=False).accepted
+        assert shop.agents["a"].api.apply_config(before + MEMORY_POLICY, dry_run=False).accepted
         wait_until(
-            lambda: any(find(each, "restarted") for each in shop.agents["a"].events("unwell")), WITHIN_S
+            lambda: any(find(each, "restarted") for each in shop.agents["a"].events("unwell")), POOL_TIMEOUT_S
         )
-        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, POOL_TIMEOUT_S)
     assert shop.agents["a"].api.apply_config(before, dry_run=False).accepted
-    wait_until(lambda: len(shop.up()) == 1, WITHIN_S)
+    wait_until(lambda: len(shop.active_workers()) == 1, POOL_TIMEOUT_S)
 
 
 def test_instances_above_request_limit_restart_one_at_a_time(shop: Shop) -> None:
-    (first,) = shop.up()
+    (first,) = shop.active_workers()
     second = next(node for node in WORKERS if node != first)
     shop.kage("pool", "start", "shop", "--node", second)
-    wait_until(lambda: shop.up() == {first, second}, WITHIN_S)
-    before = len(shop.turns())
-    with shop.visited():
+    wait_until(lambda: shop.active_workers() == {first, second}, POOL_TIMEOUT_S)
+    before = len(shop.start_stop_log())
+    with shop.under_load():
         text = (shop.home / "cluster.toml").read_text()
-        applied = shop.agents["a"].api.apply_config(text + WORN, dry_run=False)
+        applied = shop.agents["a"].api.apply_config(text + REQUEST_COUNT_POLICY, dry_run=False)
         assert applied.accepted, applied.text
-        wait_until(lambda: len(shop.turns()) >= before + 4, WITHIN_S)
+        wait_until(lambda: len(shop.start_stop_log()) >= before + 4, POOL_TIMEOUT_S)
     turns = [[f"{node} has ended", f"{node} begins"] for node in (first, second)]
-    done = shop.turns()[before : before + 4]  # The load continued, so further restarts may have followed.
+    done = shop.start_stop_log()[
+        before : before + 4
+    ]  # The load continued, so further restarts may have followed.
     assert done in (turns[0] + turns[1], turns[1] + turns[0])
     assert shop.agents["a"].api.apply_config(text, dry_run=False).accepted
 
@@ -268,14 +272,14 @@ def test_broken_update_halts_at_first_worker_without_failed_requests(shop: Shop)
     upgrade = shop.home / "upgrade"
     upgrade.write_text(f"#!/bin/sh\ntouch {shop.home}/site-$KAGE_NODE/broken\n")
     upgrade.chmod(0o755)
-    wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
-    with shop.visited():
+    wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, POOL_TIMEOUT_S)
+    with shop.under_load():
         assert shop.agents["b"].api.order_pool("shop", "roll", program=str(upgrade), settle_s=0.1).accepted
-        wait_until(lambda: (pool := shop.pool("a")) is not None and pool.halted, WITHIN_S)
+        wait_until(lambda: (pool := shop.pool("a")) is not None and pool.halted, POOL_TIMEOUT_S)
     (broken,) = (node for node in WORKERS if (shop.home / f"site-{node}/broken").exists())
 
     def told() -> list[str]:
         return [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
 
-    wait_until(told, WITHIN_S)  # The alarm follows the status change, once the halt is on disk.
+    wait_until(told, POOL_TIMEOUT_S)  # The alarm follows the status change, once the halt is on disk.
     assert told() == [f"shop: the rolling change halted: it failed on {broken}"]

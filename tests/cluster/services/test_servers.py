@@ -14,19 +14,21 @@ import psutil
 import pytest
 
 from tests.cluster.cluster import RESOURCE, Cluster, now_ms
-from tests.cluster.conftest import Kept
-from tests.cluster.servers import LAYERS, SERVERS, TREE, Server, prepare
+from tests.cluster.conftest import ClusterCache
+from tests.cluster.servers import OVERLAY_SCRIPT, SERVERS, TREE, Server, prepare
 from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
 from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
-WITHIN_S = 60.0
+SERVER_TIMEOUT_S = 60.0
 ALL = os.environ.get("KAGE_SERVERS") == "all"
-WANTED = list(SERVERS) if ALL else ["redis"]
+SELECTED_SERVERS = list(SERVERS) if ALL else ["redis"]
 DATABASES = ["postgresql", "mariadb"] if ALL else ["postgresql"]
 CLIENTS = 16  # More than either database's connection limit.
-ASKING = 'while :; do if sh -c "$1" >/dev/null 2>&1; then echo served; else echo not; sleep 0.05; fi; done'
+CLIENT_LOOP = (
+    'while :; do if sh -c "$1" >/dev/null 2>&1; then echo served; else echo not; sleep 0.05; fi; done'
+)
 
 
 def processes(cluster: Cluster, node: str, server: Server) -> list[psutil.Process]:
@@ -50,7 +52,7 @@ def kill(cluster: Cluster, node: str, server: Server) -> None:
             each.kill()
 
 
-@pytest.fixture(params=WANTED)
+@pytest.fixture(params=SELECTED_SERVERS)
 def server(request: pytest.FixtureRequest) -> Server:
     if os.geteuid() != 0:
         pytest.skip("needs root, for the servers' users")
@@ -58,10 +60,10 @@ def server(request: pytest.FixtureRequest) -> Server:
 
 
 @pytest.fixture
-def bare(kept: Kept, server: Server, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def bare(kept: ClusterCache, server: Server, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Provide a powered-off cluster in which the server replaces the example's applications."""
     request.node.stash[LOGS] = kept.log_tails
-    cluster = kept.make(
+    cluster = kept.create_stopped(
         {
             f"{RESOURCE}.cyde_5_0": None,
             f"{RESOURCE}.cyss_cbgrn": None,
@@ -76,13 +78,13 @@ def bare(kept: Kept, server: Server, request: pytest.FixtureRequest) -> Iterator
 @pytest.fixture
 def running(bare: Cluster, server: Server) -> Cluster:
     """Provide a cluster in which the server is in service on db-01."""
-    bare.cloud.lead(bare.vpc, VIRTUAL_ADDRESS)
-    bare.vpc.run("sh", "-euc", LAYERS, "layers", str(TREE))
+    bare.cloud.route_local_traffic(bare.vpc, VIRTUAL_ADDRESS)
+    bare.vpc.run("sh", "-euc", OVERLAY_SCRIPT, "layers", str(TREE))
     prepare(server, *(bare.disk(node) / "DIR1/server" for node in NODES))
     bare.boot()
     for node in NODES:
-        if server.folder:
-            bare.machines[node].run("install", "-d", "-o", server.user, f"/run/{server.folder}")
+        if server.run_dir:
+            bare.machines[node].run("install", "-d", "-o", server.user, f"/run/{server.run_dir}")
         bare.agents[node].start()
     bare.begin_on("db-01")
     bare.wait_eligible("db-02")
@@ -94,10 +96,13 @@ def test_server_recovers_locally_switches_over_and_fails_over_on_bad_config(
 ) -> None:
     mark = now_ms()
     kill(running, "db-01", server)
-    running.wait_for(mark, "db-01", "resource-recovered", tag="server", within_s=WITHIN_S)
-    assert not running.since(mark, "db-01", "failover-begun", "move-begun")
+    running.wait_for_event(mark, "db-01", "resource-recovered", tag="server", within_s=SERVER_TIMEOUT_S)
+    assert not running.events_since(mark, "db-01", "failover-begun", "move-begun")
 
-    clients = [running.vpc.spawn("sh", "-c", ASKING, "ask", server.ask, log=f"asking-{n}") for n in range(3)]
+    clients = [
+        running.vpc.spawn("sh", "-c", CLIENT_LOOP, "ask", server.query_command, log=f"asking-{n}")
+        for n in range(3)
+    ]
 
     def wait_served(by: str) -> None:
         """Wait until each client has completed three more requests in a row."""
@@ -107,7 +112,7 @@ def test_server_recovers_locally_switches_over_and_fails_over_on_bad_config(
                 each.log.read_text()[seen:].endswith("served\n" * 3)
                 for each, seen in zip(clients, before, strict=True)
             ),
-            WITHIN_S,
+            SERVER_TIMEOUT_S,
             f"clients are served by {by}",
         )
 
@@ -117,13 +122,13 @@ def test_server_recovers_locally_switches_over_and_fails_over_on_bad_config(
     wait_served("db-02")
 
     with (running.disk("db-02") / "DIR1/server" / server.config).open("a") as config:
-        config.write(f"{server.wrong}\n")
+        config.write(f"{server.invalid_line}\n")
     mark = now_ms()
     kill(running, "db-02", server)
-    begun = running.wait_for(mark, "db-02", "failover-begun", within_s=WITHIN_S)
+    begun = running.wait_for_event(mark, "db-02", "failover-begun", within_s=SERVER_TIMEOUT_S)
     print(begun.text)
-    assert server.said in begun.text
-    running.wait_in_service("db-01", WITHIN_S)
+    assert server.expected_error in begun.text
+    running.wait_in_service("db-01", SERVER_TIMEOUT_S)
     assert processes(running, "db-02", server) == []
     wait_served("db-01")
     for each in clients:
@@ -134,11 +139,11 @@ def test_server_recovers_locally_switches_over_and_fails_over_on_bad_config(
 def test_database_at_connection_limit_raises_alarm_without_failover(running: Cluster, server: Server) -> None:
     mark = now_ms()
     for number in range(CLIENTS):
-        running.vpc.spawn(*server.hold, log=f"holding-{number}")
-    alarm = running.wait_for(mark, "db-01", "resource-unknown", tag="server", within_s=WITHIN_S)
+        running.vpc.spawn(*server.hold_command, log=f"holding-{number}")
+    alarm = running.wait_for_event(mark, "db-01", "resource-unknown", tag="server", within_s=SERVER_TIMEOUT_S)
     assert "it takes connections, but not this one" in alarm.text
     running.wait_past(alarm.at_ms + 5_000)  # Let several more checks run.
-    done = running.since(
+    done = running.events_since(
         mark, "db-01", "resource-failed", "resource-recovered", "failover-begun", "move-begun"
     )
     assert not [each for each in done if each.tag in ("server", None)]

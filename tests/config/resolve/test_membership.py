@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.config.resolve.membership import why_not_one_by_one
+from agent.config.resolve.membership import rolling_restart_blockers
 from tests.config.parsing import parsed
 
 
@@ -19,29 +19,29 @@ from tests.config.parsing import parsed
     ],
 )
 def test_rolling_restart_requires_compatible_heartbeat_and_cluster_name(old: str, new: str, why: str) -> None:
-    (found,) = [*why_not_one_by_one(parsed(), parsed((old, new)))] or [""]
+    (found,) = [*rolling_restart_blockers(parsed(), parsed((old, new)))] or [""]
     assert why in found
     assert bool(why) == bool(found)
 
 
 def test_changing_all_addresses_of_node_requires_node_replacement() -> None:
     moved = [('"10.0.6.4"', '"10.0.6.9"'), ('"10.0.14.4"', '"10.0.14.9"')]
-    (why,) = why_not_one_by_one(parsed(), parsed(*moved))
+    (why,) = rolling_restart_blockers(parsed(), parsed(*moved))
     assert "use kage node replace db-02" in why
     new = parsed(*moved, ('name = "shop"', 'name = "shop"\nreplaced = ["db-02"]'))
-    assert not [*why_not_one_by_one(parsed(), new)]
+    assert not [*rolling_restart_blockers(parsed(), new)]
     assert new.cluster.voters_mark != parsed().cluster.voters_mark
 
 
 def test_renaming_all_comm_paths_at_once_is_rejected() -> None:
     renamed = [(f"[comm_path.{path.name}]", f"[comm_path.new-{path.name}]") for path in parsed().paths]
-    assert not [*why_not_one_by_one(parsed(), parsed(renamed[0]))]
-    (why,) = why_not_one_by_one(parsed(), parsed(*renamed))
+    assert not [*rolling_restart_blockers(parsed(), parsed(renamed[0]))]
+    (why,) = rolling_restart_blockers(parsed(), parsed(*renamed))
     assert "no comm path between db-01 and db-02" in why
 
 
 def test_changing_address_on_every_comm_path_is_rejected() -> None:
     crosswise = zip(parsed().paths, ("db-01", "db-02"), strict=True)
     moved = [(f'"{path.addresses[node]}"', f'"{path.addresses[node]}0"') for path, node in crosswise]
-    (why,) = why_not_one_by_one(parsed(), parsed(*moved))
+    (why,) = rolling_restart_blockers(parsed(), parsed(*moved))
     assert "change one comm path at a time" in why

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.config.toml.positions import Where, find_lines, show_key
+from agent.config.toml.positions import KeyPath, find_lines, show_key
 
 TRICKY = '''\
 # [not.a.table]
@@ -60,18 +60,18 @@ name = "yellow"
 '''
 
 
-def places(value: Any, where: Where = ()) -> set[Where]:
+def key_paths(value: Any, where: KeyPath = ()) -> set[KeyPath]:
     """Return the path of every key and list item of a parsed document."""
     items: list[tuple[str | int, Any]] = []
     if isinstance(value, dict):
         items = list(value.items())
     elif isinstance(value, list):
         items = list(enumerate(value))
-    return {(*where, key) for key, _ in items}.union(*(places(each, (*where, key)) for key, each in items))
+    return {(*where, key) for key, _ in items}.union(*(key_paths(each, (*where, key)) for key, each in items))
 
 
 def test_find_lines_matches_tomllib_keys_for_tricky_document() -> None:
-    assert set(find_lines(TRICKY)) == places(tomllib.loads(TRICKY))
+    assert set(find_lines(TRICKY)) == key_paths(tomllib.loads(TRICKY))
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_find_lines_matches_tomllib_keys_for_tricky_document() -> None:
         (("fruit", 1, "variety", 0), 44),
     ],
 )
-def test_find_lines_returns_correct_lines_for_tricky_document(where: Where, line: int) -> None:
+def test_find_lines_returns_correct_lines_for_tricky_document(where: KeyPath, line: int) -> None:
     assert find_lines(TRICKY)[where] == line
     assert find_lines(TRICKY.replace("\n", "\r\n"))[where] == line
 
@@ -156,7 +156,7 @@ def test_find_lines_matches_tomllib_keys_for_any_valid_document(text: str) -> No
     except tomllib.TOMLDecodeError:
         return  # The generated text has a duplicate key.
     found = find_lines(text)
-    assert set(found) == places(document)
+    assert set(found) == key_paths(document)
     lines = text.split("\n")
     for where, line in found.items():
         last = where[-1]

@@ -6,17 +6,28 @@ from agent.core.effects import Kind
 from agent.core.events import MessageHeard
 from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import AskKit, BringInService, Reply, TakeOutOfService
-from tests.core.reference import FS, GROUPWARE, A, B, C, bring, groupware, recover, running, take_out
-from tests.core.seen import of_kind
+from tests.core.queries import notices_of_kind
+from tests.core.reference import (
+    FS,
+    GROUPWARE,
+    A,
+    B,
+    C,
+    bring_in_service,
+    groupware,
+    recover,
+    running,
+    take_out_of_service,
+)
 from tests.support.messages import english
 
 FOREIGN = Tag("ip-other")
-LIMIT_MS = 5_000 + 500  # The forwarding timeout, plus two heartbeat intervals until the next tick.
+TIMEOUT_MS = 5_000 + 500  # The forwarding timeout, plus two heartbeat intervals until the next tick.
 
 
 def test_command_to_standby_is_executed_and_answered() -> None:
     world = running()
-    request = world.command(B, bring(B))
+    request = world.command(B, bring_in_service(B))
     world.run(3_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
@@ -25,16 +36,16 @@ def test_command_to_standby_is_executed_and_answered() -> None:
 def test_command_notice_names_user_after_forwarding() -> None:
     world = running()
     pause = AskKit(hierarchy=GROUPWARE, tag=FS, node=A, verb="pause")
-    for node, command in ((A, pause), (B, pause), (B, bring(B))):
+    for node, command in ((A, pause), (B, pause), (B, bring_in_service(B))):
         world.command(node, command, user="m.sato")
         world.run(1_000)
-    told = [each.text.partition(": ")[0] for each in of_kind(world, Kind.COMMAND)]
+    told = [each.text.partition(": ")[0] for each in notices_of_kind(world, Kind.COMMAND)]
     assert told == [english("asked-by", what=what, user="m.sato") for what in ("kit", "kit", "in-service")]
 
 
 def test_uninvolved_third_node_forwards_command() -> None:
     world = running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
-    request = world.command(C, bring(B))
+    request = world.command(C, bring_in_service(B))
     world.run(3_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
@@ -42,7 +53,7 @@ def test_uninvolved_third_node_forwards_command() -> None:
 
 def test_node_outside_hierarchy_forwards_command() -> None:
     world = running(groupware(nodes=(A, B)), nodes=(A, B, C))
-    request = world.command(C, take_out())
+    request = world.command(C, take_out_of_service())
     world.run(3_000)
     assert world.answers[request].accepted
     assert world.occupied(GROUPWARE) == []
@@ -51,8 +62,8 @@ def test_node_outside_hierarchy_forwards_command() -> None:
 def test_command_forwarded_to_dead_node_fails_within_timeout() -> None:
     world = running(nodes=(A, B, C))
     world.power_off(A)
-    request = world.command(B, bring(C))
-    world.run(LIMIT_MS)
+    request = world.command(B, bring_in_service(C))
+    world.run(TIMEOUT_MS)
     assert not world.answers[request].accepted
     assert "db-01 didn't answer" in world.answers[request].text
 
@@ -60,8 +71,8 @@ def test_command_forwarded_to_dead_node_fails_within_timeout() -> None:
 def test_reply_after_timeout_is_ignored() -> None:
     world = running()
     world.power_off(A)
-    request = world.command(B, take_out())
-    world.run(LIMIT_MS)
+    request = world.command(B, take_out_of_service())
+    world.run(TIMEOUT_MS)
     first = world.answers[request]
     machine = world.machines[B]
     assert machine.agent is not None
@@ -88,7 +99,7 @@ def test_unknown_hierarchy_node_or_resource_is_rejected_immediately() -> None:
 
 def test_concurrent_commands_get_separate_answers() -> None:
     world = running()
-    first, second = world.command(B, bring(A)), world.command(B, take_out())
+    first, second = world.command(B, bring_in_service(A)), world.command(B, take_out_of_service())
     world.run(3_000)
     assert first != second != RequestId("")
     assert "already" in world.answers[first].text

@@ -10,13 +10,23 @@ import pytest
 
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Quorum
-from agent.core.events import Addressed
+from agent.core.events import AddressChecked
 from agent.core.ids import FOREVER
 from agent.core.messages import ArbiterRecord, Register
 from agent.core.model import Heartbeat
-from tests.core.reference import FS, GROUPWARE, A, B, bring, cluster, groupware, running, take_out
-from tests.core.seen import starts
-from tests.simulated.script import Turn
+from tests.core.queries import start_times
+from tests.core.reference import (
+    FS,
+    GROUPWARE,
+    A,
+    B,
+    bring_in_service,
+    cluster,
+    groupware,
+    running,
+    take_out_of_service,
+)
+from tests.simulated.script import ScriptedResult
 from tests.simulated.world import World
 from tests.support.messages import fields
 
@@ -33,7 +43,7 @@ def world() -> World:
 def test_arbiter_is_not_written_while_peers_form_majority(world: World) -> None:
     writes = world.counts["arbiter writes"]
     world.run(200 * world.grant_ms)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.holders(GROUPWARE) == [B], world.grant_ms)
     world.run(50 * world.grant_ms)
     assert world.holders(GROUPWARE) == [B]
@@ -63,7 +73,7 @@ def test_standby_reports_arbiter_outage_and_recovery_to_owner(world: World) -> N
 def test_edited_arbiter_record_raises_alarm_and_keeps_owner(world: World) -> None:
     told, done = len(world.notices), len(world.actions)
     register = Register(hierarchy=GROUPWARE, term=99, owner=B)
-    world.arbiter.held[GROUPWARE] = ArbiterRecord(register=register, term=99, candidate=B), "edited"
+    world.arbiter.first_store[GROUPWARE] = ArbiterRecord(register=register, term=99, candidate=B), "edited"
     world.run(100_000)
     (alarm,) = (notice for _, _, notice in world.notices[told:] if notice.severity is Severity.ALARM)
     assert fields(alarm, "contradicted")
@@ -95,7 +105,7 @@ def test_lone_owner_tolerates_slow_arbiter(heartbeat: Heartbeat) -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True, heartbeat=heartbeat)
     world.power_off(B)
     world.run(10_000)
-    world.arbiter.least_ms = 1_000
+    world.arbiter.min_latency_ms = 1_000
     world.run(300_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -103,12 +113,12 @@ def test_lone_owner_tolerates_slow_arbiter(heartbeat: Heartbeat) -> None:
 def test_extended_lease_is_shortened_when_peer_returns(world: World) -> None:
     world.power_off(B)
     world.run(20 * world.grant_ms)
-    record, _ = world.arbiter.held[GROUPWARE]
+    record, _ = world.arbiter.first_store[GROUPWARE]
     assert record is not None
     assert record.long
     world.boot(B)
     world.run(3 * world.grant_ms)
-    record, _ = world.arbiter.held[GROUPWARE]
+    record, _ = world.arbiter.first_store[GROUPWARE]
     assert record is not None
     assert not record.long
     world.power_off(A)
@@ -129,15 +139,15 @@ def test_self_fence_deadline_is_cleared_after_goodbye(world: World) -> None:
     consent.
     """
     owner = world.node(A)
-    assert owner.parts.harmless_by() < FOREVER
+    assert owner.context.self_fence_deadline() < FOREVER
     world.stop(A)
     assert world.run_until(lambda: owner.state.said_goodbye, world.grant_ms)
-    assert owner.parts.harmless_by() == FOREVER
+    assert owner.context.self_fence_deadline() == FOREVER
 
 
 def test_single_node_cluster_has_no_self_fence_deadline() -> None:
     made = running(nodes=(A,), quorum=Quorum.MAJORITY)
-    assert made.node(A).parts.harmless_by() >= FOREVER
+    assert made.node(A).context.self_fence_deadline() >= FOREVER
 
 
 def test_takeover_from_lone_owner_waits_for_extended_lease(world: World) -> None:
@@ -155,11 +165,11 @@ def test_takeover_starts_once_lease_and_margin_expire(world: World) -> None:
     world.power_off(A)
     world.run(2 * world.grant_ms)
     bound_ms = world.grant_ms * 1.01 + world.cluster.takeover_margin_ms + 50
-    assert starts(world, Action.RESTORE, B)[0] - killed_at <= bound_ms
+    assert start_times(world, Action.RESTORE, B)[0] - killed_at <= bound_ms
 
 
 def test_returning_node_honours_longer_owner_timeout_from_arbiter(world: World) -> None:
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(1_000)
     world.power_off(B)
     world.stop(A)
@@ -169,9 +179,9 @@ def test_returning_node_honours_longer_owner_timeout_from_arbiter(world: World) 
     world.machines[A].cluster = replace(file, heartbeat=slower)
     world.start(A)
     world.run(1_000)
-    world.command(A, bring(A))
+    world.command(A, bring_in_service(A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], 60_000)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.boot(B)
     world.run(10 * slower.dead_after_ms)  # The invariant checkers verify that db-02 does not take over.
     assert world.holders(GROUPWARE) == [A]
@@ -189,7 +199,7 @@ def test_restarted_owner_without_running_resources_waits_for_votes_without_reset
     assert world.run_until(lambda: world.holders(GROUPWARE) == [B], 10_000)
     world.boot(A)
     world.run(5_000)
-    world.command(A, bring(A))
+    world.command(A, bring_in_service(A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], 10_000)
     told = len(world.notices)
     world.crash(A)
@@ -210,7 +220,7 @@ def test_recent_arbiter_vote_barely_delays_takeover(world: World) -> None:
     `dead_after`.
     """
     writes = world.counts["arbiter writes"]
-    world.network.silence(B, A)
+    world.network.cut_one_way(B, A)
     world.run(world.grant_ms * 3 // 4)
     world.network.heal()
     world.run(world.grant_ms)
@@ -238,14 +248,14 @@ def test_extended_lease_is_reset_after_switchover_during_arbiter_outage(world: W
     world.arbiter.away = True
     world.boot(B)
     world.run(3 * world.grant_ms)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], 5_000)
-    record, _ = world.arbiter.held[GROUPWARE]
+    record, _ = world.arbiter.first_store[GROUPWARE]
     assert record is not None
     assert record.long
     world.arbiter.away = False
     world.run(world.cluster.alone_ms + 60_000)
-    record, _ = world.arbiter.held[GROUPWARE]
+    record, _ = world.arbiter.first_store[GROUPWARE]
     assert record is not None
     assert not record.long
     assert world.in_service(GROUPWARE) == [B]
@@ -253,10 +263,10 @@ def test_extended_lease_is_reset_after_switchover_during_arbiter_outage(world: W
 
 def test_owner_restarts_hierarchy_after_losing_its_addresses_during_move(world: World) -> None:
     owner = world.machines[A]
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
-    world.command(A, bring(B))
-    world.network.part(A, B)
-    world.step(owner, owner.agent, Addressed(owner.clock(world.now), own=False))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=5_000))
+    world.command(A, bring_in_service(B))
+    world.network.partition(A, B)
+    world.step(owner, owner.agent, AddressChecked(owner.clock(world.now), own=False))
     assert world.run_until(lambda: not world.in_service(GROUPWARE), within_ms=1_000)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)
 
@@ -265,16 +275,19 @@ def test_candidate_keeps_newer_register_written_during_its_campaign(world: World
     """The register is a late write of the former owner, which the candidate's slow disk has not yet
     stored.
     """
-    known = world.node(B).parts.authority.register(GROUPWARE)
+    known = world.node(B).context.authority.register(GROUPWARE)
     newer = replace(known, revision=known.revision + 1, owner=None, previous=A)
     seat = world.node(B).state.quorum.seats[GROUPWARE]
     world.power_off(A)
-    world.arbiter.least_ms = 50
+    world.arbiter.min_latency_ms = 50
     assert world.run_until(lambda: seat.arbiter.asked_term, within_ms=10_000)
-    world.arbiter.held[GROUPWARE] = ArbiterRecord(register=newer, term=newer.term, candidate=None), "late"
+    world.arbiter.first_store[GROUPWARE] = (
+        ArbiterRecord(register=newer, term=newer.term, candidate=None),
+        "late",
+    )
     world.machines[B].persist_ms = 5_000
     world.run(2_000)
-    assert world.arbiter.held[GROUPWARE][0].register == newer
+    assert world.arbiter.first_store[GROUPWARE][0].register == newer
     world.machines[B].persist_ms = 1
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=30_000)
 
@@ -284,14 +297,14 @@ def test_hold_at_arbiter_survives_reboot_of_owner_with_full_disk(world: World) -
     world.power_off(B)
     world.run(10_000)
     world.machines[A].disk_full = True
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(20_000)
-    assert world.arbiter.held[GROUPWARE][0].register.held
+    assert world.arbiter.first_store[GROUPWARE][0].register.held
     for persist_ms in (60_000, 1):
         world.power_off(A)
         world.machines[A].disk_full, world.machines[A].persist_ms = False, persist_ms
         world.boot(A)
         world.run(20_000)
     world.run(120_000)
-    assert world.arbiter.held[GROUPWARE][0].register.held
+    assert world.arbiter.first_store[GROUPWARE][0].register.held
     assert world.in_service(GROUPWARE) == []

@@ -7,11 +7,11 @@ from dataclasses import replace
 from agent.core.enums import Quorum
 from agent.core.messages import BringInService
 from agent.core.model import Thing
-from tests.core.reference import GROUPWARE, A, B, cluster, groupware, take_out
+from tests.core.reference import GROUPWARE, A, B, cluster, groupware, take_out_of_service
 from tests.simulated.world import World
 
 
-def without_its_peer() -> World:
+def with_standby_off() -> World:
     """Return a cluster with the hierarchy in service on db-01 while db-02 is powered off."""
     spec = groupware()
     things = tuple(replace(each, touches=(Thing(each.tag),)) for each in spec.resources)
@@ -24,25 +24,25 @@ def without_its_peer() -> World:
     return world
 
 
-def comes_back_alone(world: World) -> None:
+def boot_standby_partitioned(world: World) -> None:
     """Boot db-02 so that it reaches the arbiter but not db-01, and run for two minutes."""
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.boot(B)
     world.run(120_000)
     world.verify()
 
 
 def test_returning_node_keeps_hierarchy_out_of_service() -> None:
-    world = without_its_peer()
-    world.command(A, take_out())
+    world = with_standby_off()
+    world.command(A, take_out_of_service())
     world.run(5_000)
-    comes_back_alone(world)
+    boot_standby_partitioned(world)
     assert not world.occupied(GROUPWARE)
 
 
 def test_returning_node_does_not_start_renamed_hierarchy_under_old_name() -> None:
-    world = without_its_peer()
-    world.command(A, take_out())
+    world = with_standby_off()
+    world.command(A, take_out_of_service())
     world.run(5_000)
     spec = world.cluster.hierarchies[0]
     office = replace(spec, name=type(spec.name)("office"))
@@ -51,5 +51,5 @@ def test_returning_node_does_not_start_renamed_hierarchy_under_old_name() -> Non
     world.command(A, BringInService(hierarchy=office.name, owner_is_off=B))
     world.run(5_000)
     assert world.machines[A].occupied
-    comes_back_alone(world)
+    boot_standby_partitioned(world)
     assert not world.machines[B].occupied

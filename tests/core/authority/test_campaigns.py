@@ -6,7 +6,7 @@ import pytest
 
 from agent.core.enums import Quorum
 from agent.core.ids import NodeId
-from tests.core.reference import GROUPWARE, A, B, C, bring, cluster, groupware
+from tests.core.reference import GROUPWARE, A, B, C, bring_in_service, cluster, groupware
 from tests.simulated.world import World
 
 D, E = NodeId("db-04"), NodeId("db-05")
@@ -32,11 +32,11 @@ def test_switchover_bypasses_campaign_backoff_of_target() -> None:
     world = World(cluster(groupware(nodes=(A, B, C)), nodes=(A, B, C), quorum=Quorum.MAJORITY))
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     seat = world.node(B).state.quorum.seats[GROUPWARE]
     assert world.run_until(lambda: seat.retry_at > world.node(B).state.stepped_at + 4_000, within_ms=120_000)
     world.network.heal()
     world.run(1_000)
     assert seat.retry_at > world.node(B).state.stepped_at + 2_000
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=1_500)

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 
 from agent.core.authority.lease import Lease
-from agent.core.authority.state import LeaseLife, VoterLife
-from agent.core.authority.voter import DRIFT_PERCENT, Voter, binds_ms
+from agent.core.authority.state import LeaseState, VoterState
+from agent.core.authority.voter import DRIFT_PERCENT, Voter, promise_duration_ms
 from agent.core.deadlines import Deadlines
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import VoteRecord
@@ -17,12 +17,12 @@ from agent.core.messages import VoteRecord
 NAME = HierarchyId("h")
 NODES = tuple(NodeId(each) for each in ("a", "b", "c", "d"))
 GRANT_MS, MARGIN_MS = 20, 5
-BINDS_MS = binds_ms(GRANT_MS + MARGIN_MS)
+PROMISE_MS = promise_duration_ms(GRANT_MS + MARGIN_MS)
 WHEN = some.integers(1, 150)
 
 
 @dataclass
-class SlowLease:
+class ReferenceLease:
     """A reference model of `Lease` that stores the set of milliseconds covered by each voter's grants."""
 
     voters: int
@@ -42,7 +42,7 @@ class SlowLease:
 
 
 @dataclass
-class SlowVoter:
+class ReferenceVoter:
     """A reference model of `Voter` that stores its vote and the set of milliseconds in which its promise
     binds.
     """
@@ -52,7 +52,7 @@ class SlowVoter:
     bound: set[int] = field(default_factory=set)
 
     def bind(self, at: int) -> None:
-        self.bound.update(range(at, at + BINDS_MS))
+        self.bound.update(range(at, at + PROMISE_MS))
 
     def heard(self, candidate: NodeId, gave_up: int, at: int) -> None:
         if candidate == self.candidate and gave_up < self.term:
@@ -81,17 +81,17 @@ GRANTS = some.lists(some.tuples(some.sampled_from(["grant", "refuse"]), some.sam
 def test_lease_is_valid_exactly_while_majority_grants_it(
     steps: list[tuple[str, NodeId, int]], asked_at: int, voters: int
 ) -> None:
-    lease, slow = Lease(LeaseLife(term=1), voters, GRANT_MS, Deadlines()), SlowLease(voters)
+    lease, slow = Lease(LeaseState(term=1), voters, GRANT_MS, Deadlines()), ReferenceLease(voters)
     for what, voter, at in steps:
         if what == "grant":
-            lease.granted(voter, Instant(at))
+            lease.add_grant(voter, Instant(at))
             slow.grant(voter, at)
         else:
-            lease.refused(voter)
+            lease.drop_grant(voter)
             slow.refuse(voter)
-    assert lease.holds(Instant(asked_at)) == slow.holds(asked_at)
-    assert lease.holds(Instant(lease.expires_at() - 1)) or lease.expires_at() == 0
-    assert not lease.holds(lease.expires_at())
+    assert lease.is_valid(Instant(asked_at)) == slow.holds(asked_at)
+    assert lease.is_valid(Instant(lease.expires_at() - 1)) or lease.expires_at() == 0
+    assert not lease.is_valid(lease.expires_at())
 
 
 STEPS = some.lists(
@@ -110,15 +110,15 @@ STEPS = some.lists(
 def test_voter_changes_candidate_only_when_no_promise_binds(
     steps: list[tuple[str, NodeId, int, int]],
 ) -> None:
-    life = VoterLife(vote=VoteRecord(hierarchy=NAME), bound_until=Instant(0))
-    voter, slow, at, serial = Voter(life, lambda _candidate: BINDS_MS, Deadlines()), SlowVoter(), 1, 0
+    life = VoterState(vote=VoteRecord(hierarchy=NAME), bound_until=Instant(0))
+    voter, slow, at, serial = Voter(life, lambda _candidate: PROMISE_MS, Deadlines()), ReferenceVoter(), 1, 0
     for what, node, term, later_ms in steps:
         at += later_ms
         if what == "heard":
-            voter.heard(node, term, Instant(at))
+            voter.handle_heartbeat(node, term, Instant(at))
             slow.heard(node, term, at)
         elif what == "gave up":
-            voter.candidate_gave_up(node, term, Instant(at))
+            voter.release_promise(node, term, Instant(at))
             slow.candidate_gave_up(node, term, at)
         elif slow.may_vote(node, term, at):
             assert voter.may_vote(node, term, Instant(at))
@@ -147,5 +147,5 @@ def test_owner_self_fences_before_promise_expires_under_clock_drift(
     """
     harmless = sent + grant_ms + margin_ms
     heard = int((sent + way_ms) * rate)
-    free = (heard + binds_ms(grant_ms + margin_ms)) / rate
+    free = (heard + promise_duration_ms(grant_ms + margin_ms)) / rate
     assert free >= harmless

@@ -9,7 +9,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.authority.joint_arbiter import Held, joined, parted
+from agent.core.authority.joint_arbiter import VersionedRecord, merge_records, split_version
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import ArbiterRecord, Register
 
@@ -25,14 +25,18 @@ RECORDS = st.builds(
     st.integers(0, 3),
     st.integers(0, 2),
 )
-HELD: st.SearchStrategy[Held] = st.tuples(RECORDS, st.sampled_from(('"1-2"', "v3"))) | st.just((None, None))
+HELD: st.SearchStrategy[VersionedRecord] = st.tuples(RECORDS, st.sampled_from(('"1-2"', "v3"))) | st.just(
+    (None, None)
+)
 
 
 @given(HELD, HELD)
-def test_merged_vote_is_taken_if_either_arbiter_votes_for_other_node(one: Held, other: Held) -> None:
-    record, version = joined((one, other), ME)
+def test_merged_vote_is_taken_if_either_arbiter_votes_for_other_node(
+    one: VersionedRecord, other: VersionedRecord
+) -> None:
+    record, version = merge_records((one, other), ME)
     records = [each for each, _ in (one, other) if each is not None]
-    assert parted(version, 2) == [one[1], other[1]]
+    assert split_version(version, 2) == [one[1], other[1]]
     if record is None:
         assert not records
         return
@@ -49,16 +53,16 @@ def test_vote_written_to_only_one_arbiter_can_be_retried_in_same_term() -> None:
         ArbiterRecord(register=register, term=term, candidate=who) for term, who in ((2, None), (3, ME))
     )
     for held in (((new, "2"), (before, "1")), ((before, "1"), (new, "2"))):
-        record, _ = joined(held, ME)
+        record, _ = merge_records(held, ME)
         assert record is not None
         assert (record.term, record.candidate, record.is_whole) == (3, ME, False)
     given_up = replace(new, candidate=None)
-    record, _ = joined(((new, "2"), (given_up, "2")), ME)
+    record, _ = merge_records(((new, "2"), (given_up, "2")), ME)
     assert record is not None
     assert record.candidate is None, "a term that is over isn't asked for again"
 
 
 @given(HELD)
-def test_single_arbiter_record_is_unchanged_by_merge(held: Held) -> None:
-    assert joined((held,), ME) == held
-    assert parted(held[1], 1) == [held[1]]
+def test_single_arbiter_record_is_unchanged_by_merge(held: VersionedRecord) -> None:
+    assert merge_records((held,), ME) == held
+    assert split_version(held[1], 1) == [held[1]]

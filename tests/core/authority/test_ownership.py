@@ -6,28 +6,28 @@ from itertools import pairwise
 
 import pytest
 
-from agent.core.authority.contract import Standing
+from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.liveness_based import LivenessBased
-from agent.core.authority.registers import after_reboot, is_newer, released, taken
+from agent.core.authority.registers import after_reboot, after_release, after_takeover, is_newer
 from agent.core.deadlines import Deadlines
-from agent.core.effects import Durable, Kind, Publish
+from agent.core.effects import DurableState, Kind, Publish
 from agent.core.enums import Action
 from agent.core.events import Persisted
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import Register
-from agent.core.policy.eligibility import why_not_fit
-from agent.core.state import OwnershipLife
+from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.state import OwnershipState
 from tests.core.reference import (
     CYDE,
     FS,
     GROUPWARE,
     A,
     B,
-    bring,
+    bring_in_service,
     cluster,
     groupware,
     running,
-    take_out,
+    take_out_of_service,
 )
 from tests.simulated.script import HANGS
 from tests.simulated.setting import Setting
@@ -35,7 +35,7 @@ from tests.simulated.world import World
 
 
 def owner(world: World, node: NodeId) -> NodeId | None:
-    return world.node(node).parts.authority.register(GROUPWARE).owner
+    return world.node(node).context.authority.register(GROUPWARE).owner
 
 
 def kinds(world: World, node: NodeId) -> list[Kind]:
@@ -49,7 +49,7 @@ def test_takeover_is_persisted_before_it_is_published_or_acted_on() -> None:
     world.power_off(A)
     world.run(10_000)
     assert machine.agent is not None
-    life = machine.agent.life
+    life = machine.agent.history
     told = next(
         event
         for event, effects in life
@@ -84,7 +84,7 @@ def test_returning_former_owner_does_not_take_hierarchy_back() -> None:
 
 def test_split_brain_resolves_to_owner_with_newer_register() -> None:
     world = running(may_part=True)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A, B]  # quorum = "none" cannot prevent this split brain.
     world.network.heal()
@@ -95,8 +95,8 @@ def test_split_brain_resolves_to_owner_with_newer_register() -> None:
 
 
 def test_split_brain_in_same_term_resolves_by_priority() -> None:
-    world = World(cluster(), Setting(may_part=True))
-    world.network.part(A, B)
+    world = World(cluster(), Setting(may_partition=True))
+    world.network.partition(A, B)
     world.start()
     world.run(40_000)
     assert world.in_service(GROUPWARE) == [A, B]
@@ -128,7 +128,7 @@ def test_takeover_proceeds_when_disk_has_space_again() -> None:
 def test_local_recovery_works_with_full_disk() -> None:
     world = running()
     world.machines[A].disk_full = True
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(30_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -136,7 +136,7 @@ def test_local_recovery_works_with_full_disk() -> None:
 def test_failed_write_is_retried_when_disk_has_space_again() -> None:
     world = running()
     world.machines[A].disk_full = True
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(10_000)
     world.machines[A].disk_full = False
     world.run(5_000)
@@ -152,8 +152,8 @@ def test_node_with_full_disk_stays_ineligible() -> None:
     for _ in range(40):  # Check at many different moments.
         world.run(150)
         if Kind.STORE_FAILED in kinds(world, B):
-            assert "state can't be written" in why_not_fit(
-                world.node(B).parts, GROUPWARE, world.machines[B].clock(world.now)
+            assert "state can't be written" in ineligibility_reason(
+                world.node(B).context, GROUPWARE, world.machines[B].clock(world.now)
             )
 
 
@@ -195,7 +195,7 @@ def test_restarted_agent_removes_leftovers_after_hierarchy_moved() -> None:
     # The resources of a dead agent keep running, which quorum = "none" cannot detect.
     world = running(may_part=True)
     world.crash(A)
-    world.breaks(A, CYDE)  # A partly failed hierarchy must be removed as well.
+    world.break_resource(A, CYDE)  # A partly failed hierarchy must be removed as well.
     world.run(10_000)
     assert world.in_service(GROUPWARE) == [B]
     world.start(A)
@@ -205,13 +205,13 @@ def test_restarted_agent_removes_leftovers_after_hierarchy_moved() -> None:
 
 def test_restarted_agent_completes_interrupted_removal_of_lost_hierarchy() -> None:
     world = running(may_part=True)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(5_000)
     world.script.once(A, FS, Action.REMOVE, HANGS)
     world.network.heal()
     world.run(2_000)
     assert world.occupied(GROUPWARE) == [A, B]
-    world.breaks(A, FS)
+    world.break_resource(A, FS)
     world.crash(A)
     world.start(A)
     world.run(2_000)
@@ -231,47 +231,47 @@ def test_each_takeover_increments_term() -> None:
     world = running()
     terms = []
     for node in (B, A, B):
-        world.command(A, bring(node))
+        world.command(A, bring_in_service(node))
         world.run(3_000)
-        terms.append(world.node(A).parts.authority.register(GROUPWARE).term)
+        terms.append(world.node(A).context.authority.register(GROUPWARE).term)
     assert all(later == earlier + 1 for earlier, later in pairwise(terms))
 
 
-ONCE = Register(hierarchy=GROUPWARE)
+INITIAL = Register(hierarchy=GROUPWARE)
 
 
 def test_register_with_later_term_or_revision_is_newer() -> None:
     spec = groupware()
-    mine = taken(ONCE, A, 1)
-    theirs = taken(mine, B, 2)
+    mine = after_takeover(INITIAL, A, 1)
+    theirs = after_takeover(mine, B, 2)
     assert is_newer(theirs, mine, spec)
-    assert is_newer(released(mine, successor=None, held=False), mine, spec)
+    assert is_newer(after_release(mine, successor=None, held=False), mine, spec)
     assert not is_newer(mine, mine, spec)
 
 
 @pytest.mark.parametrize("other", [A, B])
 def test_register_tie_is_broken_consistently(other: NodeId) -> None:
     spec = groupware()
-    one, two = taken(ONCE, A, 1), taken(ONCE, B, 1)
+    one, two = after_takeover(INITIAL, A, 1), after_takeover(INITIAL, B, 1)
     assert is_newer(one, two, spec)
     assert not is_newer(two, one, spec)
-    held = released(ONCE, successor=None, held=True)
-    later = taken(ONCE, other, 1)
+    held = after_release(INITIAL, successor=None, held=True)
+    later = after_takeover(INITIAL, other, 1)
     assert is_newer(held, later, spec)  # An operator's hold wins against a simultaneous takeover.
 
 
 def test_reboot_clears_only_own_ownership() -> None:
-    mine = taken(ONCE, A, 1)
+    mine = after_takeover(INITIAL, A, 1)
     assert after_reboot(mine, B) is mine
     after = after_reboot(mine, A)
     assert (after.owner, after.previous, after.term) == (None, A, mine.term)
 
 
 def test_unpersisted_takeover_yields_to_peer_takeover() -> None:
-    life = OwnershipLife(registers={GROUPWARE: ONCE})
-    authority = LivenessBased(A, life, cluster(), beside=Durable, deadlines=Deadlines())
-    authority.seek(GROUPWARE, Instant(1_000))
-    authority.hear(taken(ONCE, B, 1), Instant(1_001))
+    life = OwnershipState(registers={GROUPWARE: INITIAL})
+    authority = LivenessBased(A, life, cluster(), other_durable=DurableState, deadlines=Deadlines())
+    authority.acquire(GROUPWARE, Instant(1_000))
+    authority.merge_register(after_takeover(INITIAL, B, 1), Instant(1_001))
     authority.step(Persisted(Instant(1_002), 2))
-    assert authority.standing(GROUPWARE, Instant(1_002)) is Standing.NONE
+    assert authority.status(GROUPWARE, Instant(1_002)) is AuthorityStatus.NONE
     assert authority.register(GROUPWARE).owner == B

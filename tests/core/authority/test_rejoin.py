@@ -6,16 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.effects import Durable
+from agent.core.effects import DurableState
 from agent.core.enums import Phase, Quorum
-from agent.core.events import Addressed
+from agent.core.events import AddressChecked
 from agent.core.ids import Instant, NodeId
 from agent.core.initial_state import UNKNOWN_MACHINE
-from agent.core.messages import BringInService, HierarchyReport, Register, Report, Stance, VoteRecord
+from agent.core.messages import BringInService, HierarchyReport, Register, Report, VoteRecord, VoteState
 from agent.core.node import Node
 from tests.core.host import CLUSTER, DB, ME, PEER, Host
+from tests.core.queries import ineligibility
 from tests.core.reference import FS, GROUPWARE, A, B, C, cluster, groupware, running, with_resource
-from tests.core.seen import why_not
 from tests.simulated.world import World
 from tests.support.messages import fields
 
@@ -26,7 +26,7 @@ def owner(term: int) -> Report:
     """Return a report in which the peer owns the hierarchy in this term."""
     hierarchy = HierarchyReport(
         register=Register(hierarchy=DB, term=term, owner=PEER),
-        stance=Stance(claims=term, vote=VoteRecord(hierarchy=DB, term=term, candidate=PEER)),
+        stance=VoteState(claims=term, vote=VoteRecord(hierarchy=DB, term=term, candidate=PEER)),
         phase=Phase.RUNNING,
         probed=True,
         eligible=True,
@@ -45,7 +45,7 @@ def vote(host: Host) -> VoteRecord | None:
 def test_node_with_lost_state_withholds_vote_until_all_voters_report() -> None:
     host = Host(MAJORITY, machine="i-1")
     assert vote(host) is None
-    host.pass_time(60_000)
+    host.advance_time(60_000)
     assert vote(host) is None
     (alarm,) = host.with_message("votes-forgotten")
     assert fields(alarm, "if-voter-is-off")["voter"] == "b"
@@ -55,13 +55,13 @@ def test_node_with_lost_state_withholds_vote_until_all_voters_report() -> None:
 def test_host_listed_as_replaced_rejoins_exactly_once(
     machine: str,
 ) -> None:
-    def starts(replaced: tuple[NodeId, ...], disk: Durable) -> tuple[bool, Durable]:
+    def starts(replaced: tuple[NodeId, ...], disk: DurableState) -> tuple[bool, DurableState]:
         node = Node.starting(
             ME, replace(MAJORITY, replaced=replaced), disk, Instant(1), same_boot=False, machine=machine
         )
         return node.state.quorum.learning is not None, replace(disk, machine=node.state.machine)
 
-    disk = Durable(registers=(Register(hierarchy=DB, term=3),), machine=machine)
+    disk = DurableState(registers=(Register(hierarchy=DB, term=3),), machine=machine)
     assert starts((PEER,), disk) == (False, disk)
     learns, disk = starts((ME,), disk)
     assert learns
@@ -70,20 +70,20 @@ def test_host_listed_as_replaced_rejoins_exactly_once(
 
 def test_rejoined_node_votes_only_in_later_terms() -> None:
     host = Host(MAJORITY, machine="i-1")
-    host.peer_says(owner(7))
-    host.pass_time(1_000)
+    host.receive_peer_report(owner(7))
+    host.advance_time(1_000)
     known = vote(host)
     assert known is None or known.term >= 7
-    host.pass_time(5_000)
+    host.advance_time(5_000)
     assert vote(host) == VoteRecord(hierarchy=DB, term=7)
     assert not host.disk.learning
 
 
 def test_state_from_another_host_requires_rejoin() -> None:
     first = Host(MAJORITY, machine="i-1")
-    first.peer_says(owner(7))
-    first.pass_time(5_000)
-    first.begin(same_boot=False)
+    first.receive_peer_report(owner(7))
+    first.advance_time(5_000)
+    first.start_agent(same_boot=False)
     assert vote(first) is not None, "the same machine remembers"
     copy = Host(MAJORITY, machine="i-2", disk=first.disk)
     assert vote(copy) is None
@@ -92,7 +92,7 @@ def test_state_from_another_host_requires_rejoin() -> None:
 def test_agent_restart_does_not_complete_rejoin() -> None:
     host = Host(MAJORITY, machine="i-1")
     host.disk = replace(host.disk, learning=True, registers=(Register(hierarchy=DB),))
-    host.begin(same_boot=True)
+    host.start_agent(same_boot=True)
     assert vote(host) is None
 
 
@@ -100,20 +100,22 @@ def test_rejoining_node_claims_nothing_from_earlier_vote() -> None:
     # This register came from the arbiter and may be outdated.
     known = Register(hierarchy=DB, term=1, owner=ME)
     forgotten = VoteRecord(hierarchy=DB, term=1, candidate=ME)
-    disk = Durable(learning=True, machine="i-1", registers=(known,), votes=(forgotten,))
+    disk = DurableState(learning=True, machine="i-1", registers=(known,), votes=(forgotten,))
     node = Node.starting(ME, MAJORITY, disk, Instant(1_000), same_boot=True, machine="i-1")
     assert node.state.quorum.seats[DB].claim is None
 
 
 def test_state_without_host_id_from_first_release_is_trusted() -> None:
-    disk = Durable(registers=(Register(hierarchy=DB, term=3),), votes=(VoteRecord(hierarchy=DB, term=3),))
+    disk = DurableState(
+        registers=(Register(hierarchy=DB, term=3),), votes=(VoteRecord(hierarchy=DB, term=3),)
+    )
     assert vote(Host(MAJORITY, machine="i-1", disk=disk)) == VoteRecord(hierarchy=DB, term=3)
 
 
 def test_owner_is_off_completes_rejoin_without_absent_voter() -> None:
     host = Host(MAJORITY, machine="i-1")
-    host.asks(BringInService(hierarchy=DB, node=ME, owner_is_off=PEER))
-    host.pass_time(5_000)
+    host.send_command(BringInService(hierarchy=DB, node=ME, owner_is_off=PEER))
+    host.advance_time(5_000)
     assert vote(host) is not None
 
 
@@ -128,7 +130,7 @@ def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
         assert world.in_service(GROUPWARE) == []
         word = f"if db-03 is off permanently, run on {node}: kage in-service groupware --owner-is-off db-03"
         assert (
-            why_not(world, node)
+            ineligibility(world, node)
             == f"its stored state is new or lost, so it must first hear from db-03; {word}"
         )
         world.command(node, BringInService(hierarchy=GROUPWARE, owner_is_off=C))
@@ -138,13 +140,13 @@ def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
 
 def test_clone_without_node_addresses_takes_nothing_over() -> None:
     host = Host(replace(CLUSTER, startup_grace_ms=10_000))
-    host.happens(Addressed(Instant(host.now), own=False))
-    host.pass_time(30_000)
+    host.handle_event(AddressChecked(Instant(host.now), own=False))
+    host.advance_time(30_000)
     assert not host.runs
     (alarm,) = host.with_message("not-addressed")
     assert fields(alarm, "not-addressed") == {"node": "a"}
-    host.happens(Addressed(Instant(host.now), own=True))
-    host.pass_time(5_000)
+    host.handle_event(AddressChecked(Instant(host.now), own=True))
+    host.advance_time(5_000)
     assert host.runs
 
 
@@ -153,18 +155,18 @@ def test_last_owner_with_new_disk_yields_to_in_sync_node() -> None:
     world = World(cluster(spec, quorum=Quorum.MAJORITY, arbiter=True))
     register = Register(hierarchy=GROUPWARE, term=5, revision=9, owner=A, in_sync=(B,))
     vote_for_a = VoteRecord(hierarchy=GROUPWARE, term=5, candidate=A)
-    world.machines[B].disk = Durable(registers=(register,), votes=(vote_for_a,))
-    world.machines[A].disk = Durable(learning=True)
+    world.machines[B].disk = DurableState(registers=(register,), votes=(vote_for_a,))
+    world.machines[A].disk = DurableState(learning=True)
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)
-    assert world.node(B).parts.authority.register(GROUPWARE).in_sync == (B,)
+    assert world.node(B).context.authority.register(GROUPWARE).in_sync == (B,)
 
 
 def test_partitioned_owner_with_lost_state_self_fences_before_takeover() -> None:
     world = running(quorum=Quorum.MAJORITY, arbiter=True)
     world.crash(A)
-    world.machines[A].disk, world.machines[A].disk_boot = Durable(learning=True), 0
-    world.network.part(A, B)
+    world.machines[A].disk, world.machines[A].disk_boot = DurableState(learning=True), 0
+    world.network.partition(A, B)
     world.start(A)
     # The checkers verify that it never runs on both nodes.
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)
@@ -173,7 +175,7 @@ def test_partitioned_owner_with_lost_state_self_fences_before_takeover() -> None
 def test_clone_of_owner_starts_nothing() -> None:
     owner = Host()
     copy = Host(disk=owner.disk, starts=False)
-    copy.begin(same_boot=True, addressed=False)
-    copy.pass_time(30_000)
+    copy.start_agent(same_boot=True, addressed=False)
+    copy.advance_time(30_000)
     assert owner.runs
     assert not copy.runs

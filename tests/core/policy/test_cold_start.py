@@ -18,12 +18,12 @@ from tests.core.reference import (
     A,
     B,
     C,
-    bring,
+    bring_in_service,
     cluster,
     groupware,
     running,
 )
-from tests.simulated.script import FAILS, HANGS, Turn
+from tests.simulated.script import FAILS, HANGS, ScriptedResult
 from tests.simulated.world import World
 
 GRACE_MS = 30_000
@@ -52,7 +52,7 @@ def test_only_highest_priority_node_campaigns_even_if_it_starts_late(count: int,
 
 def test_cold_start_prefers_last_owner() -> None:
     world = running()
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(3_000)
     world.power_off(A)
     world.power_off(B)
@@ -67,7 +67,7 @@ def test_cold_start_prefers_last_owner() -> None:
 
 def test_wait_for_last_owner_ends_after_startup_grace() -> None:
     world = running()
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(3_000)
     world.power_off(A)
     world.power_off(B)
@@ -89,7 +89,7 @@ def test_first_start_of_lone_node_waits_for_startup_grace() -> None:
 
 def test_standby_waits_for_slow_probe_of_preferred_node() -> None:
     world = World(cluster())
-    world.script.once(A, FS, Action.CHECK, Turn(Outcome.FAILED, takes_ms=5_000))
+    world.script.once(A, FS, Action.CHECK, ScriptedResult(Outcome.FAILED, takes_ms=5_000))
     world.start()
     world.run(4_000)
     assert world.occupied(GROUPWARE) == []
@@ -131,7 +131,7 @@ def test_in_service_command_skips_startup_grace() -> None:
     world = World(cluster())
     world.start(A)
     world.run(1_000)
-    request = world.command(A, bring(A))
+    request = world.command(A, bring_in_service(A))
     world.run(1_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [A]
@@ -140,12 +140,12 @@ def test_in_service_command_skips_startup_grace() -> None:
 # Three nodes
 
 
-def three() -> World:
+def running_on_three_nodes() -> World:
     return running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
 
 
 def test_next_node_by_priority_takes_over() -> None:
-    world = three()
+    world = running_on_three_nodes()
     world.power_off(A)
     world.run(3_000)
     assert world.in_service(GROUPWARE) == [B]
@@ -155,7 +155,7 @@ def test_next_node_by_priority_takes_over() -> None:
 
 
 def test_third_node_takes_over_when_first_two_fail_together() -> None:
-    world = three()
+    world = running_on_three_nodes()
     world.power_off(A)
     world.power_off(B)
     world.run(5_000)
@@ -163,7 +163,7 @@ def test_third_node_takes_over_when_first_two_fail_together() -> None:
 
 
 def test_next_node_takes_over_one_dead_after_after_stalled_candidate() -> None:
-    world = three()
+    world = running_on_three_nodes()
     world.machines[B].persist_ms = 3_600_000  # db-02 appears eligible, but its disk writes never finish.
     world.power_off(A)
     world.run(3_000)
@@ -173,7 +173,7 @@ def test_next_node_takes_over_one_dead_after_after_stalled_candidate() -> None:
 
 
 def test_failover_skips_node_whose_restore_failed() -> None:
-    world = three()
+    world = running_on_three_nodes()
     world.script.always(B, FS, Action.RESTORE, FAILS)
     world.power_off(A)
     world.run(5_000)
@@ -207,4 +207,4 @@ def test_only_preferred_node_campaigns_after_initial_rejoin() -> None:
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], 2 * world.grant_ms)
     assert {node for _, node, each in world.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {A}
-    assert world.node(A).parts.authority.register(GROUPWARE).term == 1
+    assert world.node(A).context.authority.register(GROUPWARE).term == 1

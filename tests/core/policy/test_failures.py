@@ -9,8 +9,9 @@ import itertools
 from agent.core.effects import Kind
 from agent.core.enums import Action, ResourceState
 from agent.core.events import Suspected
-from agent.core.messages import MOST_WHY, brief
+from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.model import Heartbeat
+from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,
     CYSS,
@@ -19,15 +20,14 @@ from tests.core.reference import (
     ROUTE,
     A,
     B,
-    bring,
+    bring_in_service,
     cluster,
     groupware,
     recover,
     running,
-    take_out,
+    take_out_of_service,
     with_resource,
 )
-from tests.core.seen import of_kind, starts, state, why_not
 from tests.simulated.script import ACCEPTED, FAILS, HANGS, NOT_SHOWN, UNANSWERED, WORKS
 from tests.simulated.world import World
 from tests.support.messages import fields
@@ -35,14 +35,14 @@ from tests.support.messages import fields
 
 def test_long_reason_is_shortened_in_middle_at_word_boundaries() -> None:
     why = "restore exited with 1: Traceback " + 'File "start.py", line 12, in main ' * 8 + "KeyError: 'port'"
-    told = brief(why)
+    told = shorten_reason(why)
     head, tail = told.split(" … ")
-    assert len(told) <= MOST_WHY
+    assert len(told) <= MAX_REASON_LENGTH
     assert head.startswith("restore exited with 1: ")
     assert tail.endswith("KeyError: 'port'")
     assert {*head.split(), *tail.split()} <= set(why.split())
-    assert brief(why[:MOST_WHY]) == why[:MOST_WHY]
-    assert len(brief("x" * 300)) == MOST_WHY
+    assert shorten_reason(why[:MAX_REASON_LENGTH]) == why[:MAX_REASON_LENGTH]
+    assert len(shorten_reason("x" * 300)) == MAX_REASON_LENGTH
 
 
 def test_restore_with_unknown_result_is_retried_at_least_every_5_s() -> None:
@@ -50,14 +50,14 @@ def test_restore_with_unknown_result_is_retried_at_least_every_5_s() -> None:
     world.script.always(A, ROUTE, Action.RESTORE, UNANSWERED)
     world.start()
     world.run(300_000)
-    tries = starts(world, Action.RESTORE, tag=ROUTE)
+    tries = start_times(world, Action.RESTORE, tag=ROUTE)
     gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
     assert gaps == sorted(gaps)
     assert gaps[0] < 2_000
     assert max(gaps) < 5_000
     assert world.occupied(GROUPWARE) == [A]
-    assert len(of_kind(world, Kind.RESOURCE_UNKNOWN)) == 1
-    world.script.well()
+    assert len(notices_of_kind(world, Kind.RESOURCE_UNKNOWN)) == 1
+    world.script.clear()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -74,17 +74,17 @@ def test_accepted_but_invisible_restore_is_in_service_and_reasserted() -> None:
     world.start()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
-    (alarm,) = of_kind(world, Kind.RESOURCE_UNKNOWN)
+    (alarm,) = notices_of_kind(world, Kind.RESOURCE_UNKNOWN)
     assert "not shown yet" in alarm.text
-    checks, said = (len(starts(world, each, tag=ROUTE)) for each in (Action.CHECK, Action.REASSERT))
+    checks, said = (len(start_times(world, each, tag=ROUTE)) for each in (Action.CHECK, Action.REASSERT))
     world.run(60_000)
-    more = len(starts(world, Action.CHECK, tag=ROUTE)) - checks
-    assert len(starts(world, Action.REASSERT, tag=ROUTE)) - said >= more > 1
-    world.script.well()
+    more = len(start_times(world, Action.CHECK, tag=ROUTE)) - checks
+    assert len(start_times(world, Action.REASSERT, tag=ROUTE)) - said >= more > 1
+    world.script.clear()
     world.run(20_000)
-    assert state(world, A, ROUTE) is ResourceState.ISP
-    assert not of_kind(world, Kind.RESOURCE_FAILED)
-    assert len(of_kind(world, Kind.RESOURCE_RECOVERED)) == 1
+    assert resource_state(world, A, ROUTE) is ResourceState.ISP
+    assert not notices_of_kind(world, Kind.RESOURCE_FAILED)
+    assert len(notices_of_kind(world, Kind.RESOURCE_RECOVERED)) == 1
     assert world.in_service(GROUPWARE) == [A]
 
 
@@ -95,8 +95,8 @@ def test_failed_restore_is_rolled_back_and_fails_over() -> None:
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [B]
     assert world.occupied(GROUPWARE) == [B]
-    assert state(world, A, CYSS) is ResourceState.OSF
-    assert state(world, A, FS) is ResourceState.OSU
+    assert resource_state(world, A, CYSS) is ResourceState.OSF
+    assert resource_state(world, A, FS) is ResourceState.OSU
 
 
 def test_failed_node_is_not_retried_before_failure_timeout() -> None:
@@ -104,11 +104,11 @@ def test_failed_node_is_not_retried_before_failure_timeout() -> None:
     world.script.always(A, CYSS, Action.RESTORE, FAILS)
     world.start()
     world.run(5_000)
-    tried = len(starts(world, Action.RESTORE, tag=CYSS))
+    tried = len(start_times(world, Action.RESTORE, tag=CYSS))
     world.script.always(B, CYSS, Action.RECOVER, FAILS)
-    world.breaks(B, CYSS)
+    world.break_resource(B, CYSS)
     world.run(80_000)  # db-02 has no node to fail over to.
-    assert len(starts(world, Action.RESTORE, tag=CYSS)) == tried
+    assert len(start_times(world, Action.RESTORE, tag=CYSS)) == tried
     assert world.occupied(GROUPWARE) == [B]
 
 
@@ -118,10 +118,10 @@ def test_failed_node_is_eligible_again_after_failure_timeout() -> None:
     world.start()
     world.run(5_000)
     world.script.always(B, CYSS, Action.RECOVER, FAILS)
-    world.breaks(B, CYSS)
+    world.break_resource(B, CYSS)
     world.run(110_000)
     assert world.in_service(GROUPWARE) == [A]
-    assert of_kind(world, Kind.FAILURES_CLEARED)
+    assert notices_of_kind(world, Kind.FAILURES_CLEARED)
 
 
 def test_failure_record_survives_agent_restart() -> None:
@@ -132,7 +132,7 @@ def test_failure_record_survives_agent_restart() -> None:
     world.crash(A)
     world.start(A)
     world.run(2_000)
-    assert "cyss_cbgrn failed there" in why_not(world, A)
+    assert "cyss_cbgrn failed there" in ineligibility(world, A)
 
 
 def test_recover_command_clears_failures_immediately() -> None:
@@ -142,8 +142,8 @@ def test_recover_command_clears_failures_immediately() -> None:
     world.run(5_000)
     world.command(A, recover(CYSS))
     world.run(100)
-    assert why_not(world, A) == ""
-    assert state(world, A, CYSS) is ResourceState.OSU
+    assert ineligibility(world, A) == ""
+    assert resource_state(world, A, CYSS) is ResourceState.OSU
 
 
 def test_failed_dependency_is_recovered_before_its_dependent() -> None:
@@ -154,8 +154,8 @@ def test_failed_dependency_is_recovered_before_its_dependent() -> None:
     world = World(cluster(seldom))
     world.start()
     world.run(5_000)
-    world.breaks(A, CYDE)
-    world.breaks(A, CYSS)
+    world.break_resource(A, CYDE)
+    world.break_resource(A, CYSS)
     world.run(10_000)
     repairs = [start.tag for _, _, start in world.actions if start.action is Action.RECOVER]
     assert repairs == [CYDE, CYSS]
@@ -168,12 +168,14 @@ def test_hierarchy_failing_everywhere_retries_on_last_node_with_backoff() -> Non
         world.script.always(node, CYSS, Action.RESTORE, FAILS)
     world.start()
     world.run(200_000)
-    tries = starts(world, Action.RESTORE, B, CYSS)
-    assert len(starts(world, Action.RESTORE, A, CYSS)) == 1  # The hierarchy does not move back and forth.
+    tries = start_times(world, Action.RESTORE, B, CYSS)
+    assert (
+        len(start_times(world, Action.RESTORE, A, CYSS)) == 1
+    )  # The hierarchy does not move back and forth.
     assert 2 <= len(tries) <= 6
     gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
     assert gaps == sorted(gaps)
-    world.script.well()
+    world.script.clear()
     world.run(300_000)
     assert world.in_service(GROUPWARE) == [B]
 
@@ -181,11 +183,11 @@ def test_hierarchy_failing_everywhere_retries_on_last_node_with_backoff() -> Non
 def test_failure_is_retried_locally_when_failover_is_disabled() -> None:
     world = running(with_resource(groupware(), CYDE, failover=False))
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(20_000)
     assert world.occupied(GROUPWARE) == [A]
-    assert "failover is disabled" in of_kind(world, Kind.NOWHERE_TO_GO)[0].text
-    world.script.well()
+    assert "failover is disabled" in notices_of_kind(world, Kind.NOWHERE_TO_GO)[0].text
+    world.script.clear()
     world.run(30_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -194,26 +196,26 @@ def test_missing_failover_target_alarms_once_per_attempt() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(200_000)
-    alarms, tries = of_kind(world, Kind.NOWHERE_TO_GO), starts(world, Action.RECOVER, tag=CYDE)
+    alarms, tries = notices_of_kind(world, Kind.NOWHERE_TO_GO), start_times(world, Action.RECOVER, tag=CYDE)
     assert len(alarms) == len(tries) <= 5
 
 
 def test_resource_without_local_recovery_is_restored_if_no_target_exists() -> None:
     world = running(with_resource(groupware(), CYDE, local_recovery=False))
     world.power_off(B)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(60_000)
     assert world.in_service(GROUPWARE) == [A]
-    assert not starts(world, Action.RECOVER)
+    assert not start_times(world, Action.RECOVER)
 
 
 def test_failed_hierarchy_fails_over_once_peer_becomes_eligible() -> None:
     world = running()
     world.power_off(B)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(20_000)
     assert world.occupied(GROUPWARE) == [A]
     world.boot(B)
@@ -224,9 +226,9 @@ def test_failed_hierarchy_fails_over_once_peer_becomes_eligible() -> None:
 def test_failed_remove_escalates_to_force_remove() -> None:
     world = running()
     world.script.always(A, FS, Action.REMOVE, FAILS)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(5_000)
-    assert starts(world, Action.FORCE_REMOVE, tag=FS)
+    assert start_times(world, Action.FORCE_REMOVE, tag=FS)
     assert world.in_service(GROUPWARE) == [B]
     assert not world.fenced
 
@@ -235,7 +237,7 @@ def test_failed_force_remove_self_fences_and_standby_takes_over() -> None:
     world = running()
     world.script.always(A, FS, Action.REMOVE, HANGS)
     world.script.always(A, FS, Action.FORCE_REMOVE, FAILS)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(120_000 + 10_000)
     assert world.fenced == [A]
     assert world.in_service(GROUPWARE) == [B]
@@ -246,9 +248,9 @@ def test_self_fencing_node_rejects_out_of_service_command() -> None:
     setattr(world, "power_off", lambda _name: None)  # noqa: B010 (keeps the self-fence from taking effect)
     for action in (Action.REMOVE, Action.FORCE_REMOVE):
         world.script.always(A, CYSS, action, FAILS)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(1_000)
-    asked = world.command(A, take_out())
+    asked = world.command(A, take_out_of_service())
     assert not world.answers[asked].accepted
     assert "fences itself" in world.answers[asked].text
 
@@ -259,23 +261,23 @@ def test_retry_backoff_resets_after_one_healthy_hour() -> None:
     world.start(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=30_000)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(200_000)
-    waits = [fields(each, "stays-here")["seconds"] for each in of_kind(world, Kind.NOWHERE_TO_GO)]
+    waits = [fields(each, "stays-here")["seconds"] for each in notices_of_kind(world, Kind.NOWHERE_TO_GO)]
     assert waits[:3] == [30, 60, 120]
-    world.script.well()
+    world.script.clear()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=700_000)
     world.run(3_700_000)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(30_000)
-    assert fields(of_kind(world, Kind.NOWHERE_TO_GO)[-1], "stays-here")["seconds"] == 30
+    assert fields(notices_of_kind(world, Kind.NOWHERE_TO_GO)[-1], "stays-here")["seconds"] == 30
 
 
 def test_last_surviving_node_takes_over_despite_earlier_failure() -> None:
     world = running()
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == [B]
     world.power_off(B)
@@ -285,12 +287,12 @@ def test_last_surviving_node_takes_over_despite_earlier_failure() -> None:
 
 def test_suspected_resource_is_checked_immediately_on_owner() -> None:
     world = running()
-    checks = len(starts(world, Action.CHECK, tag=CYDE))
+    checks = len(start_times(world, Action.CHECK, tag=CYDE))
     for node in (A, B):
         machine = world.machines[node]
         assert machine.agent is not None
         world.step(machine, machine.agent, Suspected(machine.clock(world.now), CYDE))
-    assert len(starts(world, Action.CHECK, tag=CYDE)) == checks + 1
+    assert len(start_times(world, Action.CHECK, tag=CYDE)) == checks + 1
     world.run(1_000)
     assert world.in_service(GROUPWARE) == [A], "it works"
-    assert not of_kind(world, Kind.RESOURCE_FAILED)
+    assert not notices_of_kind(world, Kind.RESOURCE_FAILED)

@@ -13,66 +13,74 @@ from agent.core.enums import Action, Quorum
 from agent.core.messages import BringInService
 from agent.core.policy import in_sync_set
 from agent.core.state import Goal
-from tests.core.reference import CYDE, FS, GROUPWARE, A, B, C, bring, cluster, take_out
-from tests.core.replicated import OTHER, beginning, begun, in_sync, replicated, say, trust
-from tests.core.seen import of_kind, starts, why_not
-from tests.simulated.script import Turn
+from tests.core.queries import ineligibility, notices_of_kind, start_times
+from tests.core.reference import CYDE, FS, GROUPWARE, A, B, C, bring_in_service, cluster, take_out_of_service
+from tests.core.replicated import (
+    OTHER,
+    in_sync,
+    replicated,
+    report_in_sync,
+    running_mirror,
+    trust_replica,
+    uninitialized_mirror,
+)
+from tests.simulated.script import ScriptedResult
 from tests.simulated.world import World
 from tests.support.messages import english, fields
 
 
 def test_hierarchy_without_in_sync_replica_stays_down_with_reason() -> None:
-    world = beginning()
+    world = uninitialized_mirror()
     assert world.in_service(GROUPWARE) == []
-    assert starts(world, Action.RESTORE) == []
-    assert why_not(world, A) == why_not(world, B) == "no node's copy of fs-dir1 is in sync yet"
+    assert start_times(world, Action.RESTORE) == []
+    assert ineligibility(world, A) == ineligibility(world, B) == "no node's copy of fs-dir1 is in sync yet"
 
 
 def test_first_replica_chosen_by_operator_is_recorded_in_register() -> None:
-    world = beginning()
-    answer = trust(world, B, first=True, asked=A)
+    world = uninitialized_mirror()
+    answer = trust_replica(world, B, first=True, receiver=A)
     assert answer.accepted
     assert "the copy of db-02 is the valid one from now on" in answer.text
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
     world.run(1_000)
     assert in_sync(world, A) == in_sync(world, B) == (B,)
-    assert why_not(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"
 
 
 def test_create_is_rejected_when_replica_is_already_in_sync() -> None:
-    world = begun(copies=(A,))
-    world.command(A, take_out())
+    world = running_mirror(replicas=(A,))
+    world.command(A, take_out_of_service())
     world.run(2_000)
-    answer = trust(world, B, first=True)
+    answer = trust_replica(world, B, first=True)
     assert not answer.accepted
     assert "the copy of db-01 is in sync already" in answer.text
 
 
 def test_node_with_stale_replica_never_takes_over() -> None:
-    world = begun(copies=(A,))
+    world = running_mirror(replicas=(A,))
     world.power_off(A)
     world.run(120_000)
     assert world.in_service(GROUPWARE) == []
-    assert starts(world, Action.RESTORE, B) == []
+    assert start_times(world, Action.RESTORE, B) == []
 
 
 def test_lost_owner_stays_in_sync_set_until_new_owner_drops_it() -> None:
-    world = begun()
+    world = running_mirror()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
     assert in_sync(world, B) == (A, B)
-    say(world, B, B)
+    report_in_sync(world, B, B)
     assert in_sync(world, B) == (B,)
     world.boot(A)
     world.run(5_000)
-    assert why_not(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"
 
 
 def test_dropped_replica_alarms_and_resynced_replica_emits_info() -> None:
-    world = begun()
-    say(world, A, A)
-    say(world, A, A, B)
-    dropped, added = of_kind(world, Kind.REPLICAS_CHANGED)[-2:]
+    world = running_mirror()
+    report_in_sync(world, A, A)
+    report_in_sync(world, A, A, B)
+    dropped, added = notices_of_kind(world, Kind.REPLICAS_CHANGED)[-2:]
     assert (fields(dropped, "clauses")["clauses"], dropped.severity) == (
         [{"id": "dropped", "node": B}],
         Severity.ALARM,
@@ -84,11 +92,11 @@ def test_dropped_replica_alarms_and_resynced_replica_emits_info() -> None:
 
 
 def test_dropping_replica_of_deconfigured_node_raises_no_alarm() -> None:
-    world = begun()
+    world = running_mirror()
     (spec,) = world.cluster.hierarchies
     world.reload(replace(world.cluster, hierarchies=(replace(spec, nodes=(A,)),)), A, B)
-    say(world, A, A)
-    (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
+    report_in_sync(world, A, A)
+    (told,) = notices_of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
     assert (fields(told, "clauses")["clauses"], told.severity) == (
         [{"id": "no-copy", "node": B}],
         Severity.INFO,
@@ -97,18 +105,18 @@ def test_dropping_replica_of_deconfigured_node_raises_no_alarm() -> None:
 
 @pytest.mark.parametrize("lost", [True, False])
 def test_possible_data_loss_is_reported_on_failover_but_not_switchover(lost: bool) -> None:
-    world = begun(may_lose="the last 5 s")
+    world = running_mirror(may_lose="the last 5 s")
     # The kit reports the replicas during this restore.
-    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))
+    world.script.once(B, FS, Action.RESTORE, ScriptedResult(takes_ms=5_000))
     if lost:
         world.power_off(A)
     else:
-        world.command(A, bring(B))
-    taken_up = world.node(B).parts.machines[GROUPWARE].life
+        world.command(A, bring_in_service(B))
+    taken_up = world.node(B).context.machines[GROUPWARE].state
     assert world.run_until(lambda: taken_up.goal is Goal.UP, within_ms=20_000)
     assert not taken_up.arrived
-    say(world, B, B)
-    (told,) = of_kind(world, Kind.REPLICAS_CHANGED, B)[-1:]
+    report_in_sync(world, B, B)
+    (told,) = notices_of_kind(world, Kind.REPLICAS_CHANGED, B)[-1:]
     assert told.text.endswith("db-01; fs-dir1: the last 5 s") is lost
     assert told.severity is (Severity.ALARM if lost else Severity.INFO)
 
@@ -118,15 +126,15 @@ def test_possible_data_loss_is_reported_on_failover_but_not_switchover(lost: boo
 def test_switchover_alarms_only_if_replica_is_not_resynced_within_one_minute(
     is_back: bool, restarts: bool
 ) -> None:
-    world = begun()
+    world = running_mirror()
     # The kit reports the replicas during this restore.
-    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))
-    world.command(A, bring(B))
-    assert world.run_until(lambda: world.node(B).parts.machines[GROUPWARE].life.goal is Goal.UP, 20_000)
-    say(world, B, B)
+    world.script.once(B, FS, Action.RESTORE, ScriptedResult(takes_ms=5_000))
+    world.command(A, bring_in_service(B))
+    assert world.run_until(lambda: world.node(B).context.machines[GROUPWARE].state.goal is Goal.UP, 20_000)
+    report_in_sync(world, B, B)
 
     def alarms() -> list[str]:
-        told = of_kind(world, Kind.REPLICAS_CHANGED, B)
+        told = notices_of_kind(world, Kind.REPLICAS_CHANGED, B)
         return [each.text for each in told if each.severity is Severity.ALARM]
 
     world.run(50_000)
@@ -135,20 +143,20 @@ def test_switchover_alarms_only_if_replica_is_not_resynced_within_one_minute(
         world.crash(B)
         world.start(B)
         world.run(3_000)
-        say(world, B, B)
+        report_in_sync(world, B, B)
     if is_back:
-        say(world, B, A, B)
+        report_in_sync(world, B, A, B)
     world.run(120_000)
     assert alarms() == ([] if is_back else [english("dropped", node=A)])
 
 
 def test_replica_dropped_during_stop_alarms_immediately() -> None:
-    world = begun()
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
-    world.command(A, take_out())
+    world = running_mirror()
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=5_000))
+    world.command(A, take_out_of_service())
     world.run(1_000)
-    say(world, A, A)
-    (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
+    report_in_sync(world, A, A)
+    (told,) = notices_of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
     assert (fields(told, "clauses")["clauses"], told.severity) == (
         [{"id": "dropped", "node": B}],
         Severity.ALARM,
@@ -156,27 +164,27 @@ def test_replica_dropped_during_stop_alarms_immediately() -> None:
 
 
 def test_in_sync_report_from_standby_is_ignored() -> None:
-    world = begun()
-    say(world, B, B)
+    world = running_mirror()
+    report_in_sync(world, B, B)
     world.run(1_000)
     assert in_sync(world, A) == in_sync(world, B) == (A, B)
 
 
 def test_last_in_sync_replica_is_never_dropped() -> None:
-    world = begun(copies=(A,))
-    say(world, A)
+    world = running_mirror(replicas=(A,))
+    report_in_sync(world, A)
     assert in_sync(world, A) == (A,)
 
 
 def test_in_sync_set_is_not_committed_before_it_is_persisted() -> None:
-    world = begun()
-    parts, at = world.node(A).parts, world.machines[A].clock(world.now)
-    assert in_sync_set.agreed(parts, GROUPWARE, (A, B), at)
-    assert not in_sync_set.agreed(parts, GROUPWARE, (A,), at)
-    say(world, A, A)
-    assert not in_sync_set.agreed(parts, GROUPWARE, (A,), at)
+    world = running_mirror()
+    node_context, at = world.node(A).context, world.machines[A].clock(world.now)
+    assert in_sync_set.is_committed(node_context, GROUPWARE, (A, B), at)
+    assert not in_sync_set.is_committed(node_context, GROUPWARE, (A,), at)
+    report_in_sync(world, A, A)
+    assert not in_sync_set.is_committed(node_context, GROUPWARE, (A,), at)
     world.run(100)
-    assert in_sync_set.agreed(parts, GROUPWARE, (A,), world.machines[A].clock(world.now))
+    assert in_sync_set.is_committed(node_context, GROUPWARE, (A,), world.machines[A].clock(world.now))
 
 
 def test_node_is_in_sync_only_if_all_its_replicas_are() -> None:
@@ -185,44 +193,44 @@ def test_node_is_in_sync_only_if_all_its_replicas_are() -> None:
     world = World(cluster(replace(spec, resources=(second, *spec.resources))))
     world.start()
     world.run(1_000)
-    assert trust(world, A, first=True).accepted
+    assert trust_replica(world, A, first=True).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
-    say(world, A, A, B)
+    report_in_sync(world, A, A, B)
     assert in_sync(world, A) == (A,)  # The second resource has not reported yet.
-    say(world, A, A, B, tag=OTHER)
+    report_in_sync(world, A, A, B, tag=OTHER)
     assert in_sync(world, A) == (A, B)
-    say(world, A, A)
+    report_in_sync(world, A, A)
     assert in_sync(world, A) == (A,)
 
 
 def test_kit_replica_reports_are_cleared_when_ownership_ends() -> None:
-    world = begun()
-    say(world, A, A, B)
-    world.command(A, bring(B))
+    world = running_mirror()
+    report_in_sync(world, A, A, B)
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
-    say(world, B, B)
+    report_in_sync(world, B, B)
     world.run(1_000)
-    assert world.node(A).parts.machines[GROUPWARE].life.replicas == {}
+    assert world.node(A).context.machines[GROUPWARE].state.replicas == {}
 
 
 @pytest.mark.parametrize("first", [True, False])
 def test_create_and_force_are_rejected_while_other_node_runs_hierarchy(first: bool) -> None:
-    world = begun(copies=(A,))
-    answer = trust(world, B, first=first)
+    world = running_mirror(replicas=(A,))
+    answer = trust_replica(world, B, first=first)
     assert not answer.accepted
     assert "db-01 runs it" in answer.text
     assert in_sync(world, B) == (A,)
 
 
 def test_forced_replica_goes_in_service_and_reports_data_loss() -> None:
-    world = begun(copies=(A,))
+    world = running_mirror(replicas=(A,))
     world.power_off(A)
     world.run(5_000)
-    answer = trust(world, B, first=False)
+    answer = trust_replica(world, B, first=False)
     assert answer.accepted
     assert "what only db-01 has is lost" in answer.text
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
-    (told,) = of_kind(world, Kind.REPLICA_TRUSTED, B)
+    (told,) = notices_of_kind(world, Kind.REPLICA_TRUSTED, B)
     assert told.severity is Severity.ALARM
     world.boot(A)
     world.run(5_000)
@@ -231,62 +239,62 @@ def test_forced_replica_goes_in_service_and_reports_data_loss() -> None:
 
 
 def test_freshly_booted_node_accepts_force_only_after_startup_grace() -> None:
-    world = begun(copies=(A,))
+    world = running_mirror(replicas=(A,))
     for node in (A, B):
         world.power_off(node)
     world.boot(B)
     world.run(1_000)
-    assert "may still run it" in trust(world, B, first=False).text
+    assert "may still run it" in trust_replica(world, B, first=False).text
     world.run(60_000)  # This is longer than the startup grace.
-    assert trust(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
 def test_force_requires_owner_is_off_when_owner_agent_was_stopped() -> None:
-    world = begun(copies=(A,))
+    world = running_mirror(replicas=(A,))
     world.stop(A)
     world.run(3_000)
     world.power_off(A)
     world.run(5_000)
-    assert "kage in-service groupware --owner-is-off db-01" in trust(world, B, first=False).text
+    assert "kage in-service groupware --owner-is-off db-01" in trust_replica(world, B, first=False).text
     request = world.command(B, BringInService(hierarchy=GROUPWARE, node=None, owner_is_off=A))
     assert world.run_until(lambda: request in world.answers, within_ms=1_000)
     assert world.answers[request].text == (
         "db-02 has recorded that db-01 is off, but no node can run it; `kage mirror status` shows why"
     )
-    assert trust(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
 def test_force_is_rejected_for_in_sync_replica_or_unreplicated_hierarchy() -> None:
-    world = begun()
-    world.command(A, take_out())
+    world = running_mirror()
+    world.command(A, take_out_of_service())
     world.run(2_000)
-    assert "is in sync; to use it: kage in-service groupware" in trust(world, B, first=False).text
+    assert "is in sync; to use it: kage in-service groupware" in trust_replica(world, B, first=False).text
     unreplicated = World(cluster())
     unreplicated.start()
     unreplicated.run(3_000)
-    assert "has no replicated resource" in trust(unreplicated, B, first=False).text
+    assert "has no replicated resource" in trust_replica(unreplicated, B, first=False).text
 
 
 def test_unexecuted_force_expires() -> None:
-    world = begun(nodes=(A, B, C), copies=(A,))
+    world = running_mirror(nodes=(A, B, C), replicas=(A,))
     world.power_off(A)
     world.run(5_000)
     world.machines[B].disk_full = True  # The takeover cannot be persisted.
-    assert trust(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False).accepted
     world.run(70_000)
     world.machines[B].disk_full = False
     world.run(70_000)
     assert world.in_service(GROUPWARE) == []
-    assert why_not(world, B) == "its copy lacks writes that db-01 may have"
+    assert ineligibility(world, B) == "its copy lacks writes that db-01 may have"
 
 
 def test_former_owner_with_failed_disk_does_not_take_hierarchy_back() -> None:
-    world = begun()
-    say(world, A, B)  # The owner's own disk has failed, and md continues with only the remote leg.
-    world.breaks(A, CYDE)
-    world.command(A, bring(B))
+    world = running_mirror()
+    report_in_sync(world, A, B)  # The owner's own disk has failed, and md continues with only the remote leg.
+    world.break_resource(A, CYDE)
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
     world.power_off(B)
     world.run(60_000)
@@ -294,51 +302,51 @@ def test_former_owner_with_failed_disk_does_not_take_hierarchy_back() -> None:
 
 
 def test_owner_with_stale_replica_does_not_restart_after_aborted_switchover() -> None:
-    world = begun()
-    say(world, A, B)
-    restored = starts(world, Action.RESTORE, A)
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=1_000))
-    request = world.command(A, bring(B))
+    world = running_mirror()
+    report_in_sync(world, A, B)
+    restored = start_times(world, Action.RESTORE, A)
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=1_000))
+    request = world.command(A, bring_in_service(B))
     world.shut_down(B)
     world.run(10_000)
     assert world.answers[request].accepted
-    assert starts(world, Action.RESTORE, A) == restored
+    assert start_times(world, Action.RESTORE, A) == restored
     world.boot(B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
 
 
-def with_an_arbiter() -> World:
+def running_mirror_with_arbiter() -> World:
     """Return a cluster with an arbiter, in which db-01 has the hierarchy in service and both replicas are in
     sync.
     """
     world = World(cluster(replicated(), quorum=Quorum.MAJORITY, arbiter=True))
     world.start()
     world.run(40_000)
-    assert trust(world, A, first=True).accepted
+    assert trust_replica(world, A, first=True).accepted
     world.run(5_000)
-    say(world, A, A, B)
+    report_in_sync(world, A, A, B)
     world.run(2_000)
     return world
 
 
 def test_release_keeps_unpersisted_removal_of_owner_from_in_sync_set() -> None:
-    world = with_an_arbiter()
-    restored = starts(world, Action.RESTORE, A)
+    world = running_mirror_with_arbiter()
+    restored = start_times(world, Action.RESTORE, A)
     world.machines[A].persist_ms = 5_000
-    say(world, A, B)
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=1_000))
-    world.command(A, bring(B))
+    report_in_sync(world, A, B)
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=1_000))
+    world.command(A, bring_in_service(B))
     world.depart(B)
     world.run(120_000)
     assert in_sync(world, A) == (B,)
-    assert starts(world, Action.RESTORE, A) == restored
+    assert start_times(world, Action.RESTORE, A) == restored
 
 
 def test_stale_node_with_hung_disk_preserves_newer_in_sync_set_at_arbiter() -> None:
-    world = with_an_arbiter()
+    world = running_mirror_with_arbiter()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
-    say(world, B, B)
+    report_in_sync(world, B, B)
     world.run(2_000)
     world.shut_down(B)
     world.machines[A].persist_ms = 60_000
@@ -349,4 +357,4 @@ def test_stale_node_with_hung_disk_preserves_newer_in_sync_set_at_arbiter() -> N
     world.boot(A)
     world.run(120_000)
     assert world.in_service(GROUPWARE) == []
-    assert why_not(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"

@@ -12,24 +12,35 @@ from agent.core.enums import Action, Quorum, ResourceState, Switchback
 from agent.core.events import ClockRead
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
-from agent.core.phrases import say
+from agent.core.phrases import message
 from agent.core.policy.explanation import explain
-from agent.core.protocol_version import FIRST
-from tests.core.reference import CYDE, GROUPWARE, A, B, C, bring, cluster, groupware, running, take_out
-from tests.core.seen import of_kind, starts, state
+from agent.core.protocol_version import FIRST_VERSION
+from tests.core.queries import notices_of_kind, resource_state, start_times
+from tests.core.reference import (
+    CYDE,
+    GROUPWARE,
+    A,
+    B,
+    C,
+    bring_in_service,
+    cluster,
+    groupware,
+    running,
+    take_out_of_service,
+)
 from tests.simulated.world import World
 
 LONG_MS = 60_000
 
 
-def maintain(world: World, at: Any = A, *, lasts_ms: int = LONG_MS, **word: Any) -> bool:
+def maintain(world: World, at: Any = A, *, lasts_ms: int = LONG_MS, **options: Any) -> bool:
     """Start maintenance for the given `node`, or otherwise for the reference hierarchy. Return whether it was
     accepted.
 
     `lasts_ms=0` ends the maintenance instead.
     """
     until_ms = world.now + lasts_ms if lasts_ms else 0
-    about = word if "node" in word else {"hierarchy": GROUPWARE, **word}
+    about = options if "node" in options else {"hierarchy": GROUPWARE, **options}
     request = world.command(at, Maintain(word=Maintenance(since_ms=world.now, until_ms=until_ms, **about)))
     world.run(1_000)
     return world.answers[request].accepted
@@ -41,9 +52,11 @@ def test_failover_from_lost_owner_waits_until_maintenance_ends() -> None:
     world.power_off(A)
     world.run(20_000)
     assert world.in_service(GROUPWARE) == []
-    alarms = [each for each in of_kind(world, Kind.MAINTENANCE, B) if each.severity is Severity.ALARM]
-    state = say("node-lost", node=A)
-    assert [each.phrase for each in alarms] == [say("left-in-maintenance", state=state, hierarchy=GROUPWARE)]
+    alarms = [each for each in notices_of_kind(world, Kind.MAINTENANCE, B) if each.severity is Severity.ALARM]
+    state = message("node-lost", node=A)
+    assert [each.phrase for each in alarms] == [
+        message("left-in-maintenance", state=state, hierarchy=GROUPWARE)
+    ]
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=11_000)
 
 
@@ -59,40 +72,40 @@ def test_standby_can_end_maintenance_while_owner_is_lost() -> None:
 def test_failure_in_maintenance_is_reported_and_recovered_afterwards() -> None:
     world = running()
     maintain(world)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(30_000)
-    assert state(world, A, CYDE) is ResourceState.OSF
-    assert starts(world, Action.RECOVER) == []
-    assert len(of_kind(world, Kind.RESOURCE_FAILED)) == 1
-    owns, failed, left = explain(world.node(A).parts, GROUPWARE, Instant(world.now)).text.split("; ")
+    assert resource_state(world, A, CYDE) is ResourceState.OSF
+    assert start_times(world, Action.RECOVER) == []
+    assert len(notices_of_kind(world, Kind.RESOURCE_FAILED)) == 1
+    owns, failed, left = explain(world.node(A).context, GROUPWARE, Instant(world.now)).text.split("; ")
     assert (owns, left) == ("this node owns it", "it is in maintenance, so nothing is repaired or moved")
     assert failed.startswith(f"{CYDE} failed: ")
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
-    assert len(starts(world, Action.RECOVER)) == 1
+    assert len(start_times(world, Action.RECOVER)) == 1
 
 
 def test_resource_restarted_by_hand_in_maintenance_is_not_recovered() -> None:
     world = running()
     maintain(world)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(30_000)
     world.machines[A].working.add(CYDE)
     world.run(60_000)
-    assert state(world, A, CYDE) is ResourceState.ISP
-    assert starts(world, Action.RECOVER) == []
+    assert resource_state(world, A, CYDE) is ResourceState.ISP
+    assert start_times(world, Action.RECOVER) == []
 
 
 def test_agent_started_in_maintenance_restores_nothing() -> None:
     world = running()
     maintain(world)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.crash(A)
     world.run(500)
     world.start(A)
-    begun = len(starts(world, Action.RESTORE))
+    begun = len(start_times(world, Action.RESTORE))
     world.run(30_000)
-    assert state(world, A, CYDE) is ResourceState.OSF
-    assert len(starts(world, Action.RESTORE)) == begun
+    assert resource_state(world, A, CYDE) is ResourceState.OSF
+    assert len(start_times(world, Action.RESTORE)) == begun
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
@@ -126,7 +139,7 @@ def test_returning_node_learns_of_maintenance_from_arbiter() -> None:
 def test_switchover_command_works_in_maintenance() -> None:
     world = running()
     maintain(world)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=3_000)
 
 
@@ -144,7 +157,7 @@ def test_stopping_maintenance_keeps_hierarchy_down_until_it_ends() -> None:
     maintain(world, B, lasts_ms=20_000, stops=True)
     world.run(10_000)
     assert world.occupied(GROUPWARE) == []
-    request = world.command(B, bring())
+    request = world.command(B, bring_in_service())
     world.run(1_000)
     assert not world.answers[request].accepted
     assert "kage maintenance off groupware" in world.answers[request].text
@@ -159,7 +172,7 @@ def test_only_one_node_campaigns_when_maintenance_ends() -> None:
     maintain(world, C, lasts_ms=0)
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [B]
-    assert len(of_kind(world, Kind.OWNERSHIP_SOUGHT, C)) == 0
+    assert len(notices_of_kind(world, Kind.OWNERSHIP_SOUGHT, C)) == 0
     alarms = [each for _, _, each in world.notices if each.kind is Kind.MAINTENANCE]
     assert Severity.ALARM not in {each.severity for each in alarms}
 
@@ -185,7 +198,7 @@ def test_node_maintenance_moves_hierarchy_away_and_switchback_returns_it() -> No
 def test_switchover_to_node_in_maintenance_suggests_ending_maintenance() -> None:
     world = running()
     maintain(world, node=B)
-    request = world.command(A, bring(B))
+    request = world.command(A, bring_in_service(B))
     world.run(1_000)
     assert world.answers[request].text == (
         "db-02 can't take it: it is in maintenance; to end that: kage maintenance off db-02"
@@ -199,14 +212,14 @@ def test_explanation_names_maintenance_instead_of_takeover_order() -> None:
     world.run(5_000)
     world.boot(A)
     world.run(12_000)
-    found = explain(world.node(B).parts, GROUPWARE, Instant(world.now))
+    found = explain(world.node(B).context, GROUPWARE, Instant(world.now))
     assert (found.text, found.until) == ("it is in maintenance", FOREVER)
 
 
 def test_stop_for_maintenance_is_reported_as_out_of_service() -> None:
     world = running()
     maintain(world, stops=True)
-    assert [each.text for each in of_kind(world, Kind.MOVE_BEGUN)] == [
+    assert [each.text for each in notices_of_kind(world, Kind.MOVE_BEGUN)] == [
         "taking it out of service: it is stopped for maintenance"
     ]
 
@@ -221,7 +234,7 @@ def test_start_and_end_of_maintenance_are_each_reported_once() -> None:
 
 def test_maintenance_is_rejected_while_peer_runs_first_release() -> None:
     world = World(cluster())
-    world.machines[B].speaks = FIRST
+    world.machines[B].protocol_version = FIRST_VERSION
     world.start()
     world.run(5_000)
     assert not maintain(world)
@@ -231,10 +244,10 @@ def test_maintenance_can_end_after_peer_is_downgraded() -> None:
     world = running(nodes=(A, B, C))
     maintain(world)
     world.crash(B)
-    world.machines[B].speaks = FIRST
+    world.machines[B].protocol_version = FIRST_VERSION
     world.start(B)
     world.run(5_000)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     assert maintain(world, C, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
 
@@ -272,7 +285,7 @@ def test_stopped_hierarchy_stays_stopped_after_rename(quorum: Quorum, stopped: s
     if stopped == "for maintenance":
         assert maintain(world, stops=True)
     else:
-        world.command(A, take_out())
+        world.command(A, take_out_of_service())
     world.run(5_000)
     world.reload(cluster(replace(groupware(), name=other), quorum=quorum))
     world.run(30_000)

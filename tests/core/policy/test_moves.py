@@ -18,18 +18,18 @@ from tests.core.reference import (
     A,
     B,
     C,
-    bring,
+    bring_in_service,
     groupware,
     recover,
     running,
-    take_out,
+    take_out_of_service,
     with_resource,
 )
-from tests.simulated.script import FAILS, HANGS, UNANSWERED, Turn
+from tests.simulated.script import FAILS, HANGS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
 
 
-def order(world: World, node: NodeId, action: Action) -> list[str]:
+def action_order(world: World, node: NodeId, action: Action) -> list[str]:
     return [start.tag for _, at, start in world.actions if at == node and start.action is action]
 
 
@@ -39,19 +39,19 @@ def kinds(world: World) -> list[Kind]:
 
 def test_switchover_stops_source_before_starting_target() -> None:
     world = running()
-    request = world.command(A, bring(B))
+    request = world.command(A, bring_in_service(B))
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
-    assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
+    assert action_order(world, A, Action.REMOVE) == list(reversed(CHAIN))
     # The checkers also verify that no resource ran on both nodes.
-    assert order(world, B, Action.RESTORE) == list(CHAIN)
+    assert action_order(world, B, Action.RESTORE) == list(CHAIN)
 
 
 def test_switchover_adds_no_delay_to_resource_actions() -> None:
     world = running()
     began = world.now
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
     assert world.now - began <= 200
 
@@ -59,7 +59,7 @@ def test_switchover_adds_no_delay_to_resource_actions() -> None:
 def test_switchover_to_current_owner_does_nothing() -> None:
     world = running()
     seen = len(world.actions)
-    request = world.command(B, bring(A))
+    request = world.command(B, bring_in_service(A))
     world.run(500)
     assert world.answers[request].accepted
     assert "db-01 owns groupware already" in world.answers[request].text
@@ -68,11 +68,11 @@ def test_switchover_to_current_owner_does_nothing() -> None:
 
 def test_switchover_to_ineligible_node_is_rejected_with_reason() -> None:
     world = running()
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == [B]
-    request = world.command(B, bring(A))
+    request = world.command(B, bring_in_service(A))
     world.run(100)
     assert not world.answers[request].accepted
     assert "db-01 can't take it: cyde_5_0 failed there" in world.answers[request].text
@@ -83,7 +83,7 @@ def test_switchover_to_lost_node_is_rejected() -> None:
     world = running()
     world.power_off(B)
     world.run(5_000)
-    request = world.command(A, bring(B))
+    request = world.command(A, bring_in_service(B))
     assert not world.answers[request].accepted
     assert "db-02 doesn't answer: it is lost" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
@@ -91,8 +91,8 @@ def test_switchover_to_lost_node_is_rejected() -> None:
 
 def test_source_restarts_hierarchy_if_target_dies_during_stop() -> None:
     world = running()
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
-    world.command(A, bring(B))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=5_000))
+    world.command(A, bring_in_service(B))
     world.run(500)
     world.power_off(B)
     world.run(10_000)
@@ -102,7 +102,7 @@ def test_source_restarts_hierarchy_if_target_dies_during_stop() -> None:
 def test_source_takes_hierarchy_back_if_target_dies_after_handover() -> None:
     world = running()
     world.script.once(B, CYDE, Action.RESTORE, HANGS)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(2_000)
     world.power_off(B)
     world.run(5_000)
@@ -111,9 +111,9 @@ def test_source_takes_hierarchy_back_if_target_dies_after_handover() -> None:
 
 def test_failed_owner_retries_if_failover_target_dies() -> None:
     world = running()
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=8_000))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=8_000))
     world.run_until(lambda: Kind.FAILOVER_BEGUN in kinds(world), within_ms=15_000)
     world.power_off(B)
     world.run(30_000)
@@ -122,10 +122,10 @@ def test_failed_owner_retries_if_failover_target_dies() -> None:
 
 def test_second_switchover_command_redirects_move() -> None:
     world = running(groupware(nodes=(A, B, C)), nodes=(A, B, C))
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
-    first = world.command(A, bring(B))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=2_000))
+    first = world.command(A, bring_in_service(B))
     world.run(500)
-    second = world.command(A, bring(C))
+    second = world.command(A, bring_in_service(C))
     world.run(10_000)
     assert world.answers[first].accepted
     assert world.answers[second].accepted
@@ -134,10 +134,10 @@ def test_second_switchover_command_redirects_move() -> None:
 
 def test_in_service_command_for_source_cancels_move() -> None:
     world = running()
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
-    world.command(A, bring(B))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=2_000))
+    world.command(A, bring_in_service(B))
     world.run(500)
-    request = world.command(A, bring(A))
+    request = world.command(A, bring_in_service(A))
     world.run(10_000)
     assert world.answers[request].accepted
     assert "already" not in world.answers[request].text
@@ -146,10 +146,10 @@ def test_in_service_command_for_source_cancels_move() -> None:
 
 def test_out_of_service_during_move_holds_hierarchy() -> None:
     world = running()
-    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=2_000))
-    world.command(A, bring(B))
+    world.script.once(A, FS, Action.REMOVE, ScriptedResult(takes_ms=2_000))
+    world.command(A, bring_in_service(B))
     world.run(500)
-    world.command(B, take_out())
+    world.command(B, take_out_of_service())
     world.run(60_000)
     assert world.occupied(GROUPWARE) == []
 
@@ -157,9 +157,9 @@ def test_out_of_service_during_move_holds_hierarchy() -> None:
 def test_out_of_service_during_unpersisted_takeover_holds_hierarchy() -> None:
     world = running()
     world.machines[B].persist_ms = 1_000
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     assert world.run_until(lambda: kinds(world).count(Kind.OWNERSHIP_SOUGHT) == 2, within_ms=2_000)
-    request = world.command(B, take_out())
+    request = world.command(B, take_out_of_service())
     world.run(20_000)
     assert world.answers[request].accepted
     assert world.occupied(GROUPWARE) == []
@@ -167,7 +167,7 @@ def test_out_of_service_during_unpersisted_takeover_holds_hierarchy() -> None:
 
 def test_intelligent_switchback_keeps_hierarchy_on_current_owner() -> None:
     world = running()
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(120_000)
     assert world.in_service(GROUPWARE) == [B]
 
@@ -186,7 +186,7 @@ def test_automatic_switchback_waits_until_preferred_node_is_stably_eligible() ->
 def test_automatic_switchback_waits_for_failure_timeout_of_preferred_node() -> None:
     spec = groupware(switchback=Switchback.AUTOMATIC, failure_timeout_ms=60_000)
     world = running(spec)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=20_000)
     world.run(50_000)
@@ -196,7 +196,7 @@ def test_automatic_switchback_waits_for_failure_timeout_of_preferred_node() -> N
 
 def test_out_of_service_survives_restarts_and_reboots() -> None:
     world = running()
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(5_000)
     assert world.occupied(GROUPWARE) == []
     world.crash(A)
@@ -214,7 +214,7 @@ def test_out_of_service_survives_restarts_and_reboots() -> None:
 
 def test_out_of_service_survives_loss_of_last_owner() -> None:
     world = running()
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(5_000)
     world.power_off(A)
     world.run(60_000)
@@ -223,9 +223,9 @@ def test_out_of_service_survives_loss_of_last_owner() -> None:
 
 def test_held_hierarchy_starts_on_requested_node() -> None:
     world = running()
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(5_000)
-    request = world.command(A, bring(B))
+    request = world.command(A, bring_in_service(B))
     world.run(5_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
@@ -233,9 +233,9 @@ def test_held_hierarchy_starts_on_requested_node() -> None:
 
 def test_held_hierarchy_starts_on_highest_priority_node_by_default() -> None:
     world = running()
-    world.command(A, take_out())
+    world.command(A, take_out_of_service())
     world.run(5_000)
-    world.command(B, bring())
+    world.command(B, bring_in_service())
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -244,7 +244,7 @@ def test_in_service_is_rejected_while_owner_agent_is_stopped() -> None:
     world = running()
     world.stop(A)
     world.run(5_000)
-    request = world.command(B, bring(B))
+    request = world.command(B, bring_in_service(B))
     assert not world.answers[request].accepted
     assert "db-01 owns it and may still run it" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
@@ -253,14 +253,14 @@ def test_in_service_is_rejected_while_owner_agent_is_stopped() -> None:
 def test_in_service_starts_on_failed_node_when_owner_is_lost() -> None:
     world = running()
     world.script.always(B, FS, Action.RESTORE, FAILS)
-    world.command(A, bring(B))
+    world.command(A, bring_in_service(B))
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
     world.power_off(A)
     world.run(10_000)
     assert world.in_service(GROUPWARE) == []  # The earlier restore on db-02 failed.
-    world.script.well()
-    request = world.command(B, bring(B))
+    world.script.clear()
+    request = world.command(B, bring_in_service(B))
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
@@ -268,12 +268,12 @@ def test_in_service_starts_on_failed_node_when_owner_is_lost() -> None:
 
 def test_recover_makes_failed_node_eligible_for_switchover() -> None:
     world = running()
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=20_000)
     world.command(B, recover(CYDE))
     world.run(1_000)
-    request = world.command(B, bring(A))
+    request = world.command(B, bring_in_service(A))
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [A]
@@ -282,7 +282,7 @@ def test_recover_makes_failed_node_eligible_for_switchover() -> None:
 def test_recover_of_any_resource_retries_all_failed_resources() -> None:
     spec = with_resource(groupware(), CYDE, failover=False)
     world = running(spec)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.script.once(A, CYDE, Action.RECOVER, FAILS)
     world.run_until(lambda: Kind.NOWHERE_TO_GO in kinds(world), within_ms=15_000)
     world.command(A, recover(IP))
@@ -292,8 +292,8 @@ def test_recover_of_any_resource_retries_all_failed_resources() -> None:
 
 def test_recover_during_recovery_with_unknown_result_still_retries() -> None:
     world = running()
-    world.breaks(A, CYDE)
-    world.script.once(A, CYDE, Action.RECOVER, Turn(outcome=UNANSWERED.outcome, takes_ms=1_000))
+    world.break_resource(A, CYDE)
+    world.script.once(A, CYDE, Action.RECOVER, ScriptedResult(outcome=UNANSWERED.outcome, takes_ms=1_000))
     world.run_until(lambda: Action.RECOVER in {s.action for _, _, s in world.actions}, within_ms=15_000)
     world.command(A, recover(CYDE))
     world.run(10_000)
@@ -306,16 +306,16 @@ def test_concurrent_recover_and_in_service_start_hierarchy_on_one_node() -> None
     for node in (A, B):
         world.script.always(node, CYDE, Action.RESTORE, FAILS)
         world.script.always(node, CYDE, Action.RECOVER, FAILS)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(20_000)
-    world.command(B, take_out())
+    world.command(B, take_out_of_service())
     world.run(1_000)
-    world.script.well()
+    world.script.clear()
     world.power_off(A)
     world.boot(A)
     world.run(5_000)
     world.command(A, recover(CYDE))
-    world.command(B, bring())
+    world.command(B, bring_in_service())
     world.run(5_000)
     assert len(world.in_service(GROUPWARE)) == 1
 
@@ -327,11 +327,11 @@ def test_takeover_from_stopped_owner_requires_owner_is_off() -> None:
     world.power_off(A)
     world.run(60_000)
     assert world.in_service(GROUPWARE) == []  # db-02 cannot determine that the host is off.
-    asked = world.command(B, bring())
+    asked = world.command(B, bring_in_service())
     world.run(1_000)
     assert not world.answers[asked].accepted
     assert "--owner-is-off db-01" in world.answers[asked].text
-    asked = world.command(B, replace(bring(), owner_is_off=A))
+    asked = world.command(B, replace(bring_in_service(), owner_is_off=A))
     assert world.answers[asked].accepted
     world.run(1_000)
     assert world.in_service(GROUPWARE) == [B]
@@ -342,8 +342,8 @@ def test_takeover_from_stopped_owner_requires_owner_is_off() -> None:
 
 def test_owner_is_off_is_rejected_for_reachable_node_or_non_owner() -> None:
     world = running()
-    off = world.command(B, replace(bring(B), owner_is_off=A))
-    other = world.command(A, replace(bring(B), owner_is_off=B))
+    off = world.command(B, replace(bring_in_service(B), owner_is_off=A))
+    other = world.command(A, replace(bring_in_service(B), owner_is_off=B))
     world.run(1_000)
     assert "its agent answers" in world.answers[off].text
     assert "db-01 does" in world.answers[other].text

@@ -20,20 +20,20 @@ ALONE = replace(CLUSTER, nodes=(ME,), quorum=Quorum.NONE, hierarchies=(INSTANCE,
 def worker(*runs: Tag) -> Host:
     """Return a worker whose first agent has just started and found these resources already running."""
     host = Host(ALONE, starts=False)
-    host.comes_up = set(runs)
-    host.begin(same_boot=False)
-    host.pass_time(5_000)
+    host.starts_at_boot = set(runs)
+    host.start_agent(same_boot=False)
+    host.advance_time(5_000)
     return host
 
 
 def phase(host: Host) -> Phase:
-    return host.node.parts.machines[DB].phase
+    return host.node.context.machines[DB].phase
 
 
 def test_instance_starts_only_on_request() -> None:
     host = worker()
     assert (phase(host), host.runs) == (Phase.STOPPED, set())
-    host.asks(BringInService(hierarchy=DB, node=ME))
+    host.send_command(BringInService(hierarchy=DB, node=ME))
     assert phase(host) is Phase.RUNNING
 
 
@@ -53,7 +53,7 @@ def test_mount_or_address_without_application_starts_no_instance(runs: tuple[Tag
 
 def test_out_of_service_instance_started_at_boot_is_stopped_again() -> None:
     host = worker(DISK, APP, ADDRESS)
-    host.asks(TakeOutOfService(hierarchy=DB))
-    host.begin(same_boot=False)
-    host.pass_time(5_000)
+    host.send_command(TakeOutOfService(hierarchy=DB))
+    host.start_agent(same_boot=False)
+    host.advance_time(5_000)
     assert (phase(host), host.runs) == (Phase.STOPPED, set())

@@ -11,25 +11,25 @@ from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, Confirm
 from agent.core.model import Confirmation
+from tests.core.queries import start_times
 from tests.core.reference import (
     FS,
     GROUPWARE,
     A,
     B,
     C,
-    bring,
+    bring_in_service,
     cluster,
     groupware,
     running,
 )
-from tests.core.seen import starts
-from tests.simulated.script import UNANSWERED, Turn
-from tests.simulated.world import OUTSIDE, World
+from tests.simulated.script import UNANSWERED, ScriptedResult
+from tests.simulated.world import ISOLATION_ADDRESSES, World
 
 DEAD_AFTER_MS, MINUTE_MS = 2_000, 60_000
 
 
-def told(world: World, kind: Kind) -> list[Notice]:
+def all_notices_of_kind(world: World, kind: Kind) -> list[Notice]:
     return [notice for _, _, notice in world.notices if notice.kind is kind]
 
 
@@ -45,32 +45,32 @@ def waits_for(world: World, node: NodeId) -> Reason | None:
 def test_lost_owner_is_fenced_before_takeover_without_quorum() -> None:
     # The checkers verify that the hierarchy never runs on two nodes.
     world = running(fencing=Fencing.REQUIRED)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
-    assert world.shots == [(B, A)]
+    assert world.fence_attempts == [(B, A)]
     assert not world.machines[A].powered
 
 
 def test_failed_fencing_blocks_takeover_and_alarms_once() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(MINUTE_MS)
     assert world.in_service(GROUPWARE) == [A]
     assert waits_for(world, B) is Reason.FENCING
-    assert len(world.shots) >= 5, "it is tried again and again"
-    assert len(told(world, Kind.FENCING_FAILED)) == 1
+    assert len(world.fence_attempts) >= 5, "it is tried again and again"
+    assert len(all_notices_of_kind(world, Kind.FENCING_FAILED)) == 1
 
 
 def test_owner_returning_before_fencing_succeeds_keeps_hierarchy() -> None:
     world = running(fencing=Fencing.REQUIRED)
     world.script.fence_works = False
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(10_000)
     world.network.heal()
     world.run(MINUTE_MS)
     assert world.in_service(GROUPWARE) == [A]
-    assert not told(world, Kind.OWNERSHIP_TAKEN)[1:], "nobody else ever took it"
+    assert not all_notices_of_kind(world, Kind.OWNERSHIP_TAKEN)[1:], "nobody else ever took it"
 
 
 def test_owner_is_off_substitutes_for_fencing() -> None:
@@ -100,7 +100,7 @@ def test_cold_start_fences_nodes_never_seen() -> None:
     world = World(cluster(fencing=Fencing.REQUIRED, startup_grace_ms=5_000))
     world.start(B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=15_000)
-    assert world.shots == [(B, A)]
+    assert world.fence_attempts == [(B, A)]
 
 
 def test_owner_with_stopped_agent_is_not_fenced() -> None:
@@ -108,7 +108,7 @@ def test_owner_with_stopped_agent_is_not_fenced() -> None:
     world.stop(A)
     world.run(MINUTE_MS)
     assert world.occupied(GROUPWARE) == [A]
-    assert not world.shots
+    assert not world.fence_attempts
 
 
 THREE = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
@@ -119,7 +119,7 @@ def test_optional_fencing_does_not_delay_takeover_with_majority() -> None:
     world.script.fence_works = False
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
-    assert world.shots == [(B, A)]
+    assert world.fence_attempts == [(B, A)]
 
 
 def test_required_fencing_delays_takeover_with_majority() -> None:
@@ -145,7 +145,7 @@ def test_owner_is_off_reaches_election_winner_from_any_node(asked_at: NodeId) ->
     assert world.in_service(GROUPWARE) == [B]
 
 
-def restarted_winner(first_check: Turn) -> World:
+def restarted_winner(first_check: ScriptedResult) -> World:
     """Return a cluster in which db-02 has won, cannot fence db-01, and has then restarted its agent.
 
     `first_check` is the result of the new agent's first probe of the filesystem.
@@ -161,47 +161,47 @@ def restarted_winner(first_check: Turn) -> World:
     return world
 
 
-def assert_it_waits_and_starts_with_evidence(world: World) -> None:
-    assert starts(world, Action.RESTORE, B) == []
+def assert_starts_only_after_fencing(world: World) -> None:
+    assert start_times(world, Action.RESTORE, B) == []
     assert waits_for(world, B) is Reason.FENCING
     world.script.fence_works = True
-    assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B)), within_ms=15_000)
+    assert world.run_until(lambda: bool(start_times(world, Action.RESTORE, B)), within_ms=15_000)
 
 
 def test_winner_still_waits_for_fencing_after_aborted_switchover() -> None:
     world = restarted_winner(UNANSWERED)
-    world.script.once(B, FS, Action.REMOVE, Turn(takes_ms=1_000))
-    request = world.command(B, bring(C))
+    world.script.once(B, FS, Action.REMOVE, ScriptedResult(takes_ms=1_000))
+    request = world.command(B, bring_in_service(C))
     world.depart(C)
     world.run(5_000)
     assert world.answers[request].accepted
-    assert_it_waits_and_starts_with_evidence(world)
+    assert_starts_only_after_fencing(world)
 
 
 def test_winner_with_one_running_resource_restores_nothing_before_fencing() -> None:
-    assert_it_waits_and_starts_with_evidence(restarted_winner(Turn(Outcome.OK)))
+    assert_starts_only_after_fencing(restarted_winner(ScriptedResult(Outcome.OK)))
 
 
 def test_node_without_majority_does_not_fence() -> None:
     world = running(groupware(nodes=(A, B)), fencing=Fencing.REQUIRED, **THREE)
-    world.network.part(A, B)
-    world.network.part(B, C)
+    world.network.partition(A, B)
+    world.network.partition(B, C)
     world.run(MINUTE_MS)
-    assert not world.shots
+    assert not world.fence_attempts
     assert world.in_service(GROUPWARE) == [A]
 
 
 # isolation_check
 
 
-@pytest.mark.parametrize(("reached", "owners"), [(0, []), (1, []), (2, [B]), (OUTSIDE, [B])])
+@pytest.mark.parametrize(("reached", "owners"), [(0, []), (1, []), (2, [B]), (ISOLATION_ADDRESSES, [B])])
 def test_takeover_requires_reaching_half_of_isolation_addresses(reached: int, owners: list[str]) -> None:
     world = running(isolation_check=True)
     world.reached[B] = reached
     world.power_off(A)
     world.run(10_000)
     assert world.in_service(GROUPWARE) == owners
-    assert bool(told(world, Kind.ISOLATED)) == (not owners)
+    assert bool(all_notices_of_kind(world, Kind.ISOLATED)) == (not owners)
 
 
 def test_isolation_check_is_retried_until_it_passes() -> None:
@@ -209,22 +209,25 @@ def test_isolation_check_is_retried_until_it_passes() -> None:
     world.reached[B] = 0
     world.power_off(A)
     world.run(10_000)
-    world.reached[B] = OUTSIDE
+    world.reached[B] = ISOLATION_ADDRESSES
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=2 * DEAD_AFTER_MS)
-    assert len(told(world, Kind.ISOLATED)) == 2, "cut off, and back"
+    assert len(all_notices_of_kind(world, Kind.ISOLATED)) == 2, "cut off, and back"
 
 
 @pytest.mark.parametrize("heals_ms", range(10_000, 12_200, 100))
 def test_reconnected_node_does_not_take_over_from_live_owner(heals_ms: int) -> None:
     world = running(isolation_check=True, may_part=True)
     world.reached[B] = 0
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(heals_ms)
     world.network.heal()
-    world.reached[B] = OUTSIDE
+    world.reached[B] = ISOLATION_ADDRESSES
     world.run(10_000)
     assert [node for _, node, each in world.notices if each.kind is Kind.OWNERSHIP_SOUGHT] == [A]
-    assert [each.severity for each in told(world, Kind.ISOLATED)] == [Severity.ALARM, Severity.INFO]
+    assert [each.severity for each in all_notices_of_kind(world, Kind.ISOLATED)] == [
+        Severity.ALARM,
+        Severity.INFO,
+    ]
     asked = len(world.probes)
     world.run(MINUTE_MS)
     assert len(world.probes) == asked
@@ -240,7 +243,7 @@ def test_healthy_cluster_runs_no_isolation_probes() -> None:
 # confirm_failover
 
 
-def asking(*, default: bool) -> World:
+def awaiting_confirmation(*, default: bool) -> World:
     """Return a cluster in which db-01 is powered off and db-02 waits for an operator to confirm the
     failover.
     """
@@ -249,13 +252,13 @@ def asking(*, default: bool) -> World:
     world.power_off(A)
     world.run(5_000)
     assert waits_for(world, B) is Reason.CONFIRMING
-    assert len(told(world, Kind.CONFIRMATION)) == 1
+    assert len(all_notices_of_kind(world, Kind.CONFIRMATION)) == 1
     return world
 
 
 @pytest.mark.parametrize("default", [True, False])
 def test_confirmation_timeout_applies_default_answer(default: bool) -> None:
-    world = asking(default=default)
+    world = awaiting_confirmation(default=default)
     world.run(MINUTE_MS - 10_000)
     assert world.in_service(GROUPWARE) == []
     world.run(10_000)
@@ -263,7 +266,7 @@ def test_confirmation_timeout_applies_default_answer(default: bool) -> None:
 
 
 def test_declined_failover_waits_until_it_is_confirmed() -> None:
-    world = asking(default=True)
+    world = awaiting_confirmation(default=True)
     world.command(B, Confirm(hierarchy=GROUPWARE, take=False))
     world.run(10 * MINUTE_MS)
     assert world.in_service(GROUPWARE) == []
@@ -273,7 +276,7 @@ def test_declined_failover_waits_until_it_is_confirmed() -> None:
 
 
 def test_returning_owner_cancels_pending_confirmation() -> None:
-    world = asking(default=True)
+    world = awaiting_confirmation(default=True)
     world.boot(A)
     world.run(10_000)
     request = world.command(B, Confirm(hierarchy=GROUPWARE, take=True))

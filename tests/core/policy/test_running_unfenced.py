@@ -11,9 +11,10 @@ import pytest
 
 from agent.core.effects import Kind
 from agent.core.enums import Action, Fencing, Quorum, Switchback
-from agent.core.events import BeginningAnew
+from agent.core.events import RestartRequested
 from agent.core.messages import AskKit, BringInService, Maintain, Maintenance
 from agent.core.model import Hierarchy
+from tests.core.queries import notices_of_kind, start_times
 from tests.core.reference import (
     CYDE,
     FS,
@@ -22,21 +23,22 @@ from tests.core.reference import (
     A,
     B,
     C,
-    bring,
+    bring_in_service,
     groupware,
     running,
-    take_out,
+    take_out_of_service,
     with_resource,
 )
-from tests.core.seen import of_kind, starts
-from tests.simulated.script import HANGS, UNANSWERED, Turn
+from tests.simulated.script import HANGS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
 
 MINUTE_MS = 60_000
 ON_THREE = groupware(nodes=(A, B, C))
 
 
-def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> World:
+def running_with_fencing_outstanding(
+    hierarchy: Hierarchy, first_check: ScriptedResult | None = None
+) -> World:
     """Return a cluster in which db-02 took over from the unfenceable db-01 before fencing became required."""
     world = running(hierarchy, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.BESIDE)
     world.script.fence_works = False
@@ -54,24 +56,24 @@ def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> Wor
 
 
 def test_restart_is_not_started_while_fencing_is_outstanding() -> None:
-    world = required_later(ON_THREE)
-    owner, removed = world.machines[B], starts(world, Action.REMOVE, B)
-    world.step(owner, owner.agent, BeginningAnew(owner.clock(world.now), GROUPWARE, "it is slow"))
+    world = running_with_fencing_outstanding(ON_THREE)
+    owner, removed = world.machines[B], start_times(world, Action.REMOVE, B)
+    world.step(owner, owner.agent, RestartRequested(owner.clock(world.now), GROUPWARE, "it is slow"))
     world.run(MINUTE_MS)
     assert world.in_service(GROUPWARE) == [B]
-    assert starts(world, Action.REMOVE, B) == removed
+    assert start_times(world, Action.REMOVE, B) == removed
 
 
 def test_switchover_is_rejected_while_fencing_is_outstanding() -> None:
-    world = required_later(ON_THREE)
-    removed, request = starts(world, Action.REMOVE, B), world.command(B, bring(C))
+    world = running_with_fencing_outstanding(ON_THREE)
+    removed, request = start_times(world, Action.REMOVE, B), world.command(B, bring_in_service(C))
     world.run(MINUTE_MS)
     assert "kage in-service groupware --owner-is-off db-01" in world.answers[request].text
-    assert starts(world, Action.REMOVE, B) == removed
+    assert start_times(world, Action.REMOVE, B) == removed
 
 
 def test_automatic_switchback_waits_for_outstanding_fencing() -> None:
-    world = required_later(ON_THREE)
+    world = running_with_fencing_outstanding(ON_THREE)
     back = groupware(nodes=(A, C, B), switchback=Switchback.AUTOMATIC, switchback_after_ms=1_000)
     for node in (C, B):
         world.stop(node)
@@ -86,26 +88,28 @@ def test_automatic_switchback_waits_for_outstanding_fencing() -> None:
 
 @pytest.mark.parametrize("interval_ms", [0, 2_000])
 def test_hierarchy_is_monitored_after_probe_with_unknown_result(interval_ms: int) -> None:
-    world = required_later(with_resource(ON_THREE, FS, check_interval_ms=interval_ms), UNANSWERED)
-    world.breaks(B, CYDE)
-    assert world.run_until(lambda: bool(of_kind(world, Kind.RESOURCE_FAILED, B)), within_ms=MINUTE_MS)
+    world = running_with_fencing_outstanding(
+        with_resource(ON_THREE, FS, check_interval_ms=interval_ms), UNANSWERED
+    )
+    world.break_resource(B, CYDE)
+    assert world.run_until(lambda: bool(notices_of_kind(world, Kind.RESOURCE_FAILED, B)), within_ms=MINUTE_MS)
 
 
 def test_switchover_with_owner_is_off_succeeds_despite_outstanding_fencing() -> None:
-    world = required_later(ON_THREE)
+    world = running_with_fencing_outstanding(ON_THREE)
     world.command(B, BringInService(hierarchy=GROUPWARE, node=C, owner_is_off=A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=MINUTE_MS)
 
 
 def test_resource_being_removed_is_not_assumed_running() -> None:
-    world = required_later(with_resource(ON_THREE, IP, check_interval_ms=0))
-    restored = starts(world, Action.RESTORE, B)
-    world.script.once(B, IP, Action.REMOVE, Turn(takes_ms=2_000))
-    world.command(B, take_out())
+    world = running_with_fencing_outstanding(with_resource(ON_THREE, IP, check_interval_ms=0))
+    restored = start_times(world, Action.RESTORE, B)
+    world.script.once(B, IP, Action.REMOVE, ScriptedResult(takes_ms=2_000))
+    world.command(B, take_out_of_service())
     world.run(500)
-    world.command(B, bring(B))
+    world.command(B, bring_in_service(B))
     world.run(MINUTE_MS)
-    assert starts(world, Action.RESTORE, B) == restored
+    assert start_times(world, Action.RESTORE, B) == restored
 
 
 def restart_owner(world: World) -> None:
@@ -116,41 +120,41 @@ def restart_owner(world: World) -> None:
 
 
 def test_switchover_is_rejected_while_probe_result_is_unknown() -> None:
-    world = required_later(ON_THREE)
+    world = running_with_fencing_outstanding(ON_THREE)
     world.script.always(B, FS, Action.CHECK, UNANSWERED)
     restart_owner(world)
-    request = world.command(B, bring(C))
+    request = world.command(B, bring_in_service(C))
     world.run(MINUTE_MS)
     assert "--owner-is-off db-01" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [B]
 
 
 def test_manually_stopped_resource_is_probed_only_once() -> None:
-    world = required_later(ON_THREE)
+    world = running_with_fencing_outstanding(ON_THREE)
     world.command(B, AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="stop"))
     world.run(5_000)
-    checks = len(starts(world, Action.CHECK, B, IP))
+    checks = len(start_times(world, Action.CHECK, B, IP))
     world.script.once(B, IP, Action.CHECK, UNANSWERED)
     world.script.always(B, FS, Action.CHECK, UNANSWERED)
     restart_owner(world)
-    assert len(starts(world, Action.CHECK, B, IP)) == checks + 1
+    assert len(start_times(world, Action.CHECK, B, IP)) == checks + 1
 
 
 def test_hung_check_does_not_delay_start_after_owner_is_off() -> None:
-    world = required_later(ON_THREE)
+    world = running_with_fencing_outstanding(ON_THREE)
     world.script.always(B, FS, Action.CHECK, HANGS)
     restart_owner(world)
-    checks = starts(world, Action.CHECK, B, FS)
-    assert world.run_until(lambda: starts(world, Action.CHECK, B, FS) != checks, within_ms=MINUTE_MS)
+    checks = start_times(world, Action.CHECK, B, FS)
+    assert world.run_until(lambda: start_times(world, Action.CHECK, B, FS) != checks, within_ms=MINUTE_MS)
     world.command(B, BringInService(hierarchy=GROUPWARE, owner_is_off=A))
-    assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B, FS)[1:]), within_ms=1_000)
+    assert world.run_until(lambda: bool(start_times(world, Action.RESTORE, B, FS)[1:]), within_ms=1_000)
 
 
 def test_node_maintenance_does_not_stop_hierarchy_after_agent_restart() -> None:
-    world = required_later(ON_THREE)
-    removed = starts(world, Action.REMOVE, B)
+    world = running_with_fencing_outstanding(ON_THREE)
+    removed = start_times(world, Action.REMOVE, B)
     word = Maintenance(node=B, moves=True, since_ms=world.now, until_ms=world.now + 10 * MINUTE_MS)
     world.command(B, Maintain(word=word))
     world.run(5_000)
     restart_owner(world)
-    assert starts(world, Action.REMOVE, B) == removed
+    assert start_times(world, Action.REMOVE, B) == removed

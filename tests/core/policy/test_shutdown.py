@@ -7,16 +7,26 @@ import pytest
 from agent.core.effects import Kind
 from agent.core.enums import Action, OnShutdown
 from agent.core.ids import NodeId
-from tests.core.reference import CHAIN, CYDE, GROUPWARE, A, B, bring, groupware, running, take_out
+from tests.core.reference import (
+    CHAIN,
+    CYDE,
+    GROUPWARE,
+    A,
+    B,
+    bring_in_service,
+    groupware,
+    running,
+    take_out_of_service,
+)
 from tests.simulated.script import FAILS
 from tests.simulated.world import World
 
 
-def order(world: World, node: NodeId, action: Action) -> list[str]:
+def action_order(world: World, node: NodeId, action: Action) -> list[str]:
     return [start.tag for _, at, start in world.actions if at == node and start.action is action]
 
 
-def running_and_staying() -> World:
+def running_with_stop_policy() -> World:
     """Return a cluster in service on db-01, whose hierarchy stops instead of moving when its host shuts
     down.
     """
@@ -27,7 +37,7 @@ def test_shutdown_switches_over_before_host_is_off() -> None:
     world = running()
     world.depart(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=1_000)
-    assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
+    assert action_order(world, A, Action.REMOVE) == list(reversed(CHAIN))
     assert any(each.kind is Kind.DEPARTING for _, _, each in world.notices)
     world.stop(A)
     world.run(2_000)
@@ -44,15 +54,15 @@ def test_shutdown_without_peer_stops_in_order_and_restarts_after_boot() -> None:
     world.power_off(B)
     world.run(5_000)
     world.shut_down(A)
-    assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
+    assert action_order(world, A, Action.REMOVE) == list(reversed(CHAIN))
     world.boot(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
 def test_stop_policy_stops_in_order_without_takeover() -> None:
-    world = running_and_staying()
+    world = running_with_stop_policy()
     world.shut_down(A)
-    assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
+    assert action_order(world, A, Action.REMOVE) == list(reversed(CHAIN))
     world.run(20_000)
     assert world.occupied(GROUPWARE) == []
     world.boot(A)
@@ -60,7 +70,7 @@ def test_stop_policy_stops_in_order_without_takeover() -> None:
 
 
 def test_stop_policy_prevents_takeover_by_rebooted_peer() -> None:
-    world = running_and_staying()
+    world = running_with_stop_policy()
     world.shut_down(A)
     world.power_off(B)
     world.run(1_000)
@@ -70,12 +80,12 @@ def test_stop_policy_prevents_takeover_by_rebooted_peer() -> None:
 
 
 def test_stop_policy_allows_takeover_with_owner_is_off() -> None:
-    world = running_and_staying()
+    world = running_with_stop_policy()
     world.shut_down(A)
-    world.command(B, bring(B))
+    world.command(B, bring_in_service(B))
     world.run(1_000)
     assert world.occupied(GROUPWARE) == []
-    world.command(B, type(bring())(hierarchy=GROUPWARE, owner_is_off=A))
+    world.command(B, type(bring_in_service())(hierarchy=GROUPWARE, owner_is_off=A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
@@ -83,7 +93,7 @@ def test_node_shutting_down_accepts_no_switchover_or_failover() -> None:
     world = running()
     world.depart(B)
     world.run(500)  # Let the peer learn of the shutdown.
-    request = world.command(A, bring(B))
+    request = world.command(A, bring_in_service(B))
     world.run(500)
     assert not world.answers[request].accepted
     assert world.answers[request].text == (
@@ -101,16 +111,16 @@ def test_shutdown_during_takeover_removes_started_resources() -> None:
     world.depart(B)  # Its restores are still in progress.
     world.run(2_000)
     assert world.occupied(GROUPWARE) == []
-    assert order(world, B, Action.REMOVE)[-1] == CHAIN[0]
+    assert action_order(world, B, Action.REMOVE)[-1] == CHAIN[0]
 
 
 def test_shutdown_completes_pending_out_of_service_command() -> None:
-    world = running_and_staying()
-    world.command(A, take_out())
+    world = running_with_stop_policy()
+    world.command(A, take_out_of_service())
     world.depart(A)
     world.run(2_000)
     assert world.occupied(GROUPWARE) == []
-    assert world.node(B).parts.authority.register(GROUPWARE).held
+    assert world.node(B).context.authority.register(GROUPWARE).held
 
 
 def test_failed_successor_does_not_fail_back_to_node_shutting_down() -> None:
@@ -119,11 +129,13 @@ def test_failed_successor_does_not_fail_back_to_node_shutting_down() -> None:
     world.depart(A)
     world.run(5_000)
     assert A not in world.occupied(GROUPWARE)
-    assert order(world, A, Action.RESTORE) == list(CHAIN)  # These are only the restores of the first start.
+    assert action_order(world, A, Action.RESTORE) == list(
+        CHAIN
+    )  # These are only the restores of the first start.
 
 
 def test_agent_restart_after_aborted_shutdown_restores_hierarchy() -> None:
-    world = running_and_staying()
+    world = running_with_stop_policy()
     world.depart(A)
     world.run(2_000)
     world.stop(A)
@@ -140,4 +152,4 @@ def test_repeated_shutdown_announcement_is_idempotent(on_shutdown: OnShutdown) -
     world.run(2_000)
     world.depart(A)
     world.run(2_000)
-    assert order(world, A, Action.REMOVE) == list(reversed(CHAIN))
+    assert action_order(world, A, Action.REMOVE) == list(reversed(CHAIN))

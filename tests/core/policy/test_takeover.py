@@ -12,14 +12,14 @@ from agent.core.blocker import Blocker
 from agent.core.enums import Quorum, Reason
 from agent.core.ids import FOREVER, NodeId
 from agent.core.model import Confirmation
-from agent.core.policy.takeover import look
-from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running, take_out
+from agent.core.policy.takeover import evaluate
+from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running, take_out_of_service
 from tests.simulated.world import World
 
 NODES = (A, B, C)
 
 
-def voting() -> World:
+def running_with_majority() -> World:
     """Return a three-node cluster with majority quorum and the hierarchy in service on db-01."""
     world = World(cluster(groupware(nodes=NODES), nodes=NODES, quorum=Quorum.MAJORITY))
     world.start()
@@ -28,12 +28,12 @@ def voting() -> World:
     return world
 
 
-def wait(world: World, node: NodeId) -> Blocker | None:
-    return look(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now)).wait
+def takeover_blocker(world: World, node: NodeId) -> Blocker | None:
+    return evaluate(world.node(node).context, GROUPWARE, world.machines[node].clock(world.now)).blocker
 
 
 def test_node_bound_by_promise_reports_only_promised() -> None:
-    world, told = voting(), list[Reason | None]()
+    world, told = running_with_majority(), list[Reason | None]()
 
     def taken() -> bool:
         told.append(world.node(B).state.hierarchies[GROUPWARE].candidacy.waits_for)
@@ -45,11 +45,13 @@ def test_node_bound_by_promise_reports_only_promised() -> None:
 
 
 def test_blocker_names_first_reason_and_its_expiry() -> None:
-    world = voting()
-    assert wait(world, B) == Blocker(Reason.OWNER_RUNS_IT)
+    world = running_with_majority()
+    assert takeover_blocker(world, B) == Blocker(Reason.OWNER_RUNS_IT)
     world.power_off(A)
-    assert world.run_until(lambda: wait(world, B) != Blocker(Reason.OWNER_RUNS_IT), within_ms=10_000)
-    bound, third = wait(world, B), wait(world, C)
+    assert world.run_until(
+        lambda: takeover_blocker(world, B) != Blocker(Reason.OWNER_RUNS_IT), within_ms=10_000
+    )
+    bound, third = takeover_blocker(world, B), takeover_blocker(world, C)
     assert bound is not None
     assert bound.reason is Reason.PROMISED
     assert world.machines[B].clock(world.now) < bound.until < FOREVER
@@ -57,17 +59,17 @@ def test_blocker_names_first_reason_and_its_expiry() -> None:
     assert third.reason is Reason.NOT_FIRST
     assert third.until > bound.until
     world.run(5_000)
-    world.command(B, take_out())
+    world.command(B, take_out_of_service())
     world.run(5_000)
-    assert wait(world, B) == wait(world, C) == Blocker(Reason.HELD)
+    assert takeover_blocker(world, B) == takeover_blocker(world, C) == Blocker(Reason.HELD)
 
 
 def test_missing_voters_are_reported_as_unreached_not_refusing() -> None:
-    world = voting()
+    world = running_with_majority()
     world.power_off(A)
     world.power_off(C)
     world.run(10_000)
-    assert wait(world, B) == Blocker(Reason.UNREACHED)
+    assert takeover_blocker(world, B) == Blocker(Reason.UNREACHED)
     assert world.node(B).state.hierarchies[GROUPWARE].candidacy.waits_for is Reason.UNREACHED
 
 
@@ -75,7 +77,7 @@ def test_cold_start_blocker_expires_with_startup_grace() -> None:
     world = World(cluster(startup_grace_ms=20_000))
     world.start(B)
     world.run(10_000)
-    found = wait(world, B)
+    found = takeover_blocker(world, B)
     assert found is not None
     assert found.reason is Reason.WAITING
     left_ms = found.until - world.machines[B].clock(world.now)
@@ -89,7 +91,7 @@ def test_confirmation_blocker_has_expiry_only_if_default_is_yes(default: bool) -
     world = running(replace(groupware(), confirm=Confirmation(within_ms=60_000, default=default)))
     world.power_off(A)
     world.run(10_000)
-    found = wait(world, B)
+    found = takeover_blocker(world, B)
     assert found is not None
     assert found.reason is Reason.CONFIRMING
     if not default:
@@ -106,11 +108,11 @@ def test_arbiter_blocker_reports_expiry_of_extended_lease() -> None:
     world = World(cluster(groupware(), quorum=Quorum.MAJORITY, arbiter=True))
     world.start()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
-    world.network.part(A, B)
+    world.network.partition(A, B)
     world.run(20_000)  # The owner is alone and obtains an extended lease from the arbiter.
     world.power_off(A)
     world.run(5_000)
-    bound = wait(world, B)
+    bound = takeover_blocker(world, B)
     assert bound is not None
     assert bound.reason is Reason.ARBITER_BOUND
     now = world.machines[B].clock(world.now)

@@ -12,6 +12,7 @@ from agent.core.enums import Action, ResourceState
 from agent.core.ids import HierarchyId, Instant, Tag
 from agent.core.model import Hierarchy, Limits, Resource
 from agent.core.node import Node
+from tests.core.queries import notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CHAIN,
     CYDE,
@@ -22,15 +23,14 @@ from tests.core.reference import (
     ROUTE,
     A,
     B,
-    bring,
+    bring_in_service,
     chain,
     cluster,
     groupware,
     running,
     with_resource,
 )
-from tests.core.seen import of_kind, starts, state
-from tests.simulated.script import FAILS, HANGS, UNANSWERED, Turn
+from tests.simulated.script import FAILS, HANGS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
 
 # Order
@@ -54,11 +54,11 @@ def test_independent_branches_are_restored_in_parallel() -> None:
         ),
     )
     world = World(cluster(tree))
-    world.script.once(A, left, Action.RESTORE, Turn(takes_ms=300))
-    world.script.once(A, right, Action.RESTORE, Turn(takes_ms=500))
+    world.script.once(A, left, Action.RESTORE, ScriptedResult(takes_ms=300))
+    world.script.once(A, right, Action.RESTORE, ScriptedResult(takes_ms=500))
     world.start()
     world.run(3_000)
-    (one,), (two,), (three,) = (starts(world, Action.RESTORE, tag=tag) for tag in (left, right, top))
+    (one,), (two,), (three,) = (start_times(world, Action.RESTORE, tag=tag) for tag in (left, right, top))
     assert one == two
     assert three == one + 500
 
@@ -77,20 +77,20 @@ def test_unknown_check_result_alarms_without_recovery_or_failover() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.CHECK, UNANSWERED)
     world.run(120_000)
-    assert [notice.severity for notice in of_kind(world, Kind.RESOURCE_UNKNOWN)] == [Severity.ALARM]
+    assert [notice.severity for notice in notices_of_kind(world, Kind.RESOURCE_UNKNOWN)] == [Severity.ALARM]
     assert world.in_service(GROUPWARE) == [A]
-    assert not starts(world, Action.RECOVER)
-    assert state(world, A, ROUTE) is ResourceState.ISU
+    assert not start_times(world, Action.RECOVER)
+    assert resource_state(world, A, ROUTE) is ResourceState.ISU
 
 
 def test_successful_check_clears_unknown_state() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.CHECK, UNANSWERED)
     world.run(30_000)
-    world.script.well()
+    world.script.clear()
     world.run(15_000)
-    assert len(of_kind(world, Kind.RESOURCE_RECOVERED)) == 1
-    assert state(world, A, ROUTE) is ResourceState.ISP
+    assert len(notices_of_kind(world, Kind.RESOURCE_RECOVERED)) == 1
+    assert resource_state(world, A, ROUTE) is ResourceState.ISP
 
 
 def test_check_timeouts_fail_resource_only_after_check_failures_in_row() -> None:
@@ -98,21 +98,21 @@ def test_check_timeouts_fail_resource_only_after_check_failures_in_row() -> None
     world = running(spec)
     world.script.once(A, CYDE, Action.CHECK, HANGS, HANGS)
     world.run(30_000)
-    assert not starts(world, Action.RECOVER)
+    assert not start_times(world, Action.RECOVER)
     world.script.once(A, CYDE, Action.CHECK, HANGS, HANGS, HANGS)
     world.run(30_000)
-    assert len(starts(world, Action.RECOVER)) == 1
-    assert "timed out 3 times" in of_kind(world, Kind.RESOURCE_FAILED)[0].text
+    assert len(start_times(world, Action.RECOVER)) == 1
+    assert "timed out 3 times" in notices_of_kind(world, Kind.RESOURCE_FAILED)[0].text
 
 
 def test_switchover_cancels_running_check_and_ignores_its_result() -> None:
     world = running()
     world.script.once(A, CYDE, Action.CHECK, HANGS)
-    assert world.run_until(lambda: len(starts(world, Action.CHECK, tag=CYDE)) == 2, within_ms=15_000)
-    world.command(A, bring(B))
+    assert world.run_until(lambda: len(start_times(world, Action.CHECK, tag=CYDE)) == 2, within_ms=15_000)
+    world.command(A, bring_in_service(B))
     world.run(2_000)
     assert world.in_service(GROUPWARE) == [B]
-    assert not of_kind(world, Kind.RESOURCE_FAILED)
+    assert not notices_of_kind(world, Kind.RESOURCE_FAILED)
 
 
 def test_resource_with_zero_check_interval_is_never_checked_in_service() -> None:
@@ -120,7 +120,7 @@ def test_resource_with_zero_check_interval_is_never_checked_in_service() -> None
     seen = len(world.actions)
     world.run(60_000)
     assert CYDE not in {start.tag for _, _, start in world.actions[seen:]}
-    assert state(world, A, CYDE) is ResourceState.ISP
+    assert resource_state(world, A, CYDE) is ResourceState.ISP
 
 
 # Local recovery
@@ -129,18 +129,18 @@ def test_resource_with_zero_check_interval_is_never_checked_in_service() -> None
 def test_local_recovery_affects_only_failed_resource() -> None:
     world = running()
     seen = len(world.actions)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(15_000)
     changes = [(s.tag, s.action) for _, _, s in world.actions[seen:] if s.action is not Action.CHECK]
     assert changes == [(CYDE, Action.RECOVER)]
     assert world.in_service(GROUPWARE) == [A]
-    assert of_kind(world, Kind.RESOURCE_RECOVERED)
+    assert notices_of_kind(world, Kind.RESOURCE_RECOVERED)
 
 
 def test_failed_resources_are_recovered_in_dependency_order() -> None:
     world = running()
     for tag in (IP, FS, CYSS):
-        world.breaks(A, tag)
+        world.break_resource(A, tag)
     world.run(15_000)
     order = [start.tag for _, _, start in world.actions if start.action is Action.RECOVER]
     assert order == [FS, CYSS, IP]
@@ -149,8 +149,8 @@ def test_failed_resources_are_recovered_in_dependency_order() -> None:
 
 def test_dependents_are_checked_immediately_after_recovery() -> None:
     world = running()
-    world.breaks(A, CYDE)
-    assert world.run_until(lambda: bool(of_kind(world, Kind.RESOURCE_RECOVERED)), within_ms=15_000)
+    world.break_resource(A, CYDE)
+    assert world.run_until(lambda: bool(notices_of_kind(world, Kind.RESOURCE_RECOVERED)), within_ms=15_000)
     mended = world.now
     world.run(100)
     recent = [
@@ -162,37 +162,37 @@ def test_dependents_are_checked_immediately_after_recovery() -> None:
 def test_exceeding_max_recoveries_within_window_causes_failover() -> None:
     world = running(with_resource(groupware(), CYDE, max_recoveries=2))
     for _ in range(2):
-        world.breaks(A, CYDE)
+        world.break_resource(A, CYDE)
         world.run(15_000)
         assert world.in_service(GROUPWARE) == [A]
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == [B]
-    assert "2 local recoveries" in of_kind(world, Kind.FAILOVER_BEGUN)[0].text
+    assert "2 local recoveries" in notices_of_kind(world, Kind.FAILOVER_BEGUN)[0].text
 
 
 def test_recoveries_outside_window_are_not_counted() -> None:
     world = running(with_resource(groupware(), CYDE, max_recoveries=1, recovery_window_ms=30_000))
     for _ in range(4):
-        world.breaks(A, CYDE)
+        world.break_resource(A, CYDE)
         world.run(45_000)
     assert world.in_service(GROUPWARE) == [A]
 
 
 def test_failure_without_local_recovery_causes_immediate_failover() -> None:
     world = running(with_resource(groupware(), CYDE, local_recovery=False))
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == [B]
-    assert not starts(world, Action.RECOVER)
+    assert not start_times(world, Action.RECOVER)
 
 
 @pytest.mark.parametrize("turn", [FAILS, HANGS])
-def test_failed_or_hung_recovery_causes_failover(turn: Turn) -> None:
+def test_failed_or_hung_recovery_causes_failover(turn: ScriptedResult) -> None:
     spec = with_resource(groupware(), CYDE, limits=Limits(recover_ms=5_000))
     world = running(spec)
     world.script.always(A, CYDE, Action.RECOVER, turn)
-    world.breaks(A, CYDE)
+    world.break_resource(A, CYDE)
     world.run(20_000)
     assert world.in_service(GROUPWARE) == [B]
 
@@ -200,10 +200,10 @@ def test_failed_or_hung_recovery_causes_failover(turn: Turn) -> None:
 def test_recovery_with_unknown_result_is_retried_without_failover() -> None:
     world = running()
     world.script.always(A, ROUTE, Action.RECOVER, UNANSWERED)
-    world.breaks(A, ROUTE)
+    world.break_resource(A, ROUTE)
     world.run(60_000)
     assert world.occupied(GROUPWARE) == [A]
-    world.script.well()
+    world.script.clear()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
 
@@ -231,10 +231,10 @@ def test_successful_routine_check_skips_full_reconciliation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # All checks start together, so that their results arrive back to back.
-    monkeypatch.setattr("agent.core.resources.machine.TURNS", 1)
+    monkeypatch.setattr("agent.core.resources.machine.CHECK_SLOTS", 1)
     world = running(groupware(resources=chain(*(Tag(f"r{number}") for number in range(20)))))
     world.run(20_000)
-    looks, before = Counter[str](), len(starts(world, Action.CHECK))
+    looks, before = Counter[str](), len(start_times(world, Action.CHECK))
     look_at_everything = Node._reconcile
 
     def counted(node: Node, at: Instant) -> list[Effect]:
@@ -243,6 +243,6 @@ def test_successful_routine_check_skips_full_reconciliation(
 
     monkeypatch.setattr(Node, "_reconcile", counted)
     world.run(100_000)
-    checks = len(starts(world, Action.CHECK)) - before
+    checks = len(start_times(world, Action.CHECK)) - before
     assert checks == 200
     assert looks[A] < checks / 2

@@ -17,18 +17,18 @@ from recovery_kits.contract import ALWAYS, Authority, Check, Finding, Kit, Run, 
 from tests.aws_server import REGION, AwsServer, World
 from tests.aws_server.fixtures import KEY
 from tests.aws_server.world import IMAGE
-from tests.kits.acting import Agent, Known
+from tests.kits.aws_harness import Agent, FixedIdentitySession
 
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
 
 T = TypeVar("T")
 ADDRESSES = {"db-01": "10.0.3.4", "db-03": "10.0.3.5"}  # The cluster nodes, both in zone a.
-STRANGER = "10.0.3.99"  # An instance in the same subnet that is not a cluster node.
+NON_NODE_ADDRESS = "10.0.3.99"  # An instance in the same subnet that is not a cluster node.
 
 
 @dataclass
-class NodeAws(Known):
+class NodeAws(FixedIdentitySession):
     """The AWS session of one node. Its identity is fixed, because all nodes of a test share one fake IMDS."""
 
     away: AwsError | None = None  # If set, the instance metadata lookup fails with this error.
@@ -66,7 +66,7 @@ class Zone:
         return Tools(tag="res", node=node, run=run, aws=aws, authority=authority, site=site, log=log)
 
     @contextmanager
-    def scene(self) -> Iterator[EC2Client]:
+    def ec2_client(self) -> Iterator[EC2Client]:
         """Clear all injected faults, and yield an EC2 client for setting up or inspecting the test's
         state.
         """
@@ -75,19 +75,19 @@ class Zone:
             yield client
 
     @contextmanager
-    def told(self, operation: str, answer: dict[str, Any]) -> Iterator[None]:
+    def stub_response(self, operation: str, response: dict[str, Any]) -> Iterator[None]:
         """Stub the response that the kits get for an EC2 operation, for states that moto cannot produce."""
         real_ec2 = self.agent.aws.ec2
 
         async def stub(called: str, **parameters: Any) -> dict[str, Any]:
-            return answer if called == operation else await real_ec2(called, **parameters)
+            return response if called == operation else await real_ec2(called, **parameters)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(self.agent.aws, "ec2", stub)
             yield
 
     @contextmanager
-    def heard(self) -> Iterator[list[dict[str, Any]]]:
+    def record_calls(self) -> Iterator[list[dict[str, Any]]]:
         """Yield a list that records the kits' EC2 calls with their parameters, except for Describe calls."""
         real_ec2, calls = self.agent.aws.ec2, list[dict[str, Any]]()
 
@@ -102,7 +102,7 @@ class Zone:
 
     def stop(self, node: str) -> None:
         """Stop the node's EC2 instance."""
-        with self.scene() as client:
+        with self.ec2_client() as client:
             client.stop_instances(InstanceIds=[self.instances[node]])
 
     def operations(self) -> list[str]:
@@ -115,20 +115,20 @@ class Zone:
         return [name for name in self.operations() if not name.startswith("Describe")]
 
 
-class Thing(ABC):
+class FakeAttachable(ABC):
     """A volume or network interface that the kits move between nodes. Each node has a separate fake root."""
 
     key: ClassVar[str]  # The kit parameter that holds the object's id.
-    look: ClassVar[str]  # The EC2 operations that describe, attach and detach the object.
-    attaching: ClassVar[str]
-    detaching: ClassVar[str]
-    answers: ClassVar[str]  # The key of the list in the Describe response.
+    describe_operation: ClassVar[str]  # The EC2 operations that describe, attach and detach the object.
+    attach_operation: ClassVar[str]
+    detach_operation: ClassVar[str]
+    response_key: ClassVar[str]  # The key of the list in the Describe response.
     state: ClassVar[str]  # The key of the state in an attachment.
-    missing: ClassVar[str]  # A well-formed id that does not exist.
-    by_hand: ClassVar[str]  # The start of the AWS CLI command that detaches the object.
-    elsewhere: ClassVar[str]  # The kit to recommend when the nodes are in different zones.
+    missing_id: ClassVar[str]  # A well-formed id that does not exist.
+    detach_command: ClassVar[str]  # The start of the AWS CLI command that detaches the object.
+    multi_zone_kit: ClassVar[str]  # The kit to recommend when the nodes are in different zones.
     program: ClassVar[str]  # The program that `remove` runs.
-    keeping: ClassVar[str]  # The end of the AWS CLI command that disables DeleteOnTermination.
+    retain_command_suffix: ClassVar[str]  # The end of the AWS CLI command that disables DeleteOnTermination.
 
     id: str
     name: str  # The device name that the kit displays.
@@ -153,7 +153,7 @@ class Thing(ABC):
         """Make the device disappear from the node."""
 
     @abstractmethod
-    def commands(self, node: str) -> int:
+    def command_count(self, node: str) -> int:
         """Return how many commands the node's kit has run."""
 
     @abstractmethod
@@ -161,29 +161,31 @@ class Thing(ABC):
         """Attach the object to the node's instance directly, without the kit."""
 
     @abstractmethod
-    def attachment(self, told: dict[str, Any]) -> dict[str, Any]:
+    def attachment(self, description: dict[str, Any]) -> dict[str, Any]:
         """Return the attachment in the object's EC2 description, or {} if there is none."""
 
     @abstractmethod
-    def absent(self, node: str) -> str:
+    def missing_device_message(self, node: str) -> str:
         """Return the message that the kit reports when the device is missing on the node."""
 
-    def described(self, **changes: Any) -> dict[str, Any]:
+    def describe_response(self, **changes: Any) -> dict[str, Any]:
         """Return the object's Describe response with `changes` applied.
 
         The keyword `attachment` holds changes to the attachment instead of the object.
         """
         attachment_changes = changes.pop("attachment", {})
-        with self.zone.scene() as client:
-            response = getattr(client, in_python(self.look))(**{f"{self.answers[:-1]}Ids": [self.id]})
-        (description,) = response[self.answers]
+        with self.zone.ec2_client() as client:
+            response = getattr(client, snake_case(self.describe_operation))(
+                **{f"{self.response_key[:-1]}Ids": [self.id]}
+            )
+        (description,) = response[self.response_key]
         description.update(changes)
         self.attachment(description).update(attachment_changes)
         return dict(response)
 
-    def at(self) -> str | None:
+    def attached_to(self) -> str | None:
         """Return the name of the instance that the object is attached to. Also clear all injected faults."""
-        (description,) = self.described()[self.answers]
+        (description,) = self.describe_response()[self.response_key]
         names = {instance: name for name, instance in self.zone.instances.items()}
         return names.get(self.attachment(description).get("InstanceId", ""))
 
@@ -214,7 +216,7 @@ class Thing(ABC):
         return self.zone.agent.run(self.kit(node, **changes).validate())
 
 
-def in_python(operation: str) -> str:
+def snake_case(operation: str) -> str:
     """Convert an AWS operation name to boto3's spelling, such as DescribeVolumes to describe_volumes."""
     return "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in operation).lstrip("_")
 
@@ -222,8 +224,8 @@ def in_python(operation: str) -> str:
 def make_zone(server: AwsServer, world: World, agent: Agent) -> Zone:
     """Launch db-03 and an unrelated instance in the subnet of the reference cluster's db-01."""
     zone = Zone(server, world, agent, {"db-01": world.node("db-01").instance_id})
-    with zone.scene() as client:
-        for name, address in (("db-03", ADDRESSES["db-03"]), ("stranger", STRANGER)):
+    with zone.ec2_client() as client:
+        for name, address in (("db-03", ADDRESSES["db-03"]), ("stranger", NON_NODE_ADDRESS)):
             zone.instances[name] = client.run_instances(
                 ImageId=IMAGE,
                 InstanceType="t3.medium",

@@ -10,14 +10,14 @@ from agent.config.errors import BadParameter
 from recovery_kits.contract import KitError
 from recovery_kits.ebs import EbsParameters
 from tests.aws_server import Rule
-from tests.kits.acting import Brief
-from tests.kits.attachment.disk import CLAIM, Disk
+from tests.kits.attachment.fake_volume import CLAIM, FakeVolume
 from tests.kits.attachment.harness import Zone
-from tests.kits.fakes import failed
+from tests.kits.aws_harness import ExpiringAuthority
+from tests.kits.fakes import command_failure
 
 
 def test_multi_attach_volume_is_rejected_with_reason(zone: Zone, tmp_path: Path) -> None:
-    shared = Disk(zone, tmp_path, VolumeType="io2", Iops=100, MultiAttachEnabled=True)
+    shared = FakeVolume(zone, tmp_path, VolumeType="io2", Iops=100, MultiAttachEnabled=True)
     with pytest.raises(KitError, match="keeps no other node from writing"):
         shared.restore("db-03")
     assert zone.changes() == []
@@ -25,7 +25,7 @@ def test_multi_attach_volume_is_rejected_with_reason(zone: Zone, tmp_path: Path)
     assert "multi-attach" in finding.problem
 
 
-def test_device_link_accepts_only_paths_under_dev(disk: Disk) -> None:
+def test_device_link_accepts_only_paths_under_dev(disk: FakeVolume) -> None:
     disk.hide("db-03")
     (disk.root("db-03") / "dev/xvdf").touch()
     disk.restore("db-03", device_link=Path("/dev/xvdf"))
@@ -34,7 +34,7 @@ def test_device_link_accepts_only_paths_under_dev(disk: Disk) -> None:
             EbsParameters(volume=disk.id, device_link=Path(outside))
 
 
-def test_remove_flushes_unused_device_and_leaves_it_attached(disk: Disk, zone: Zone) -> None:
+def test_remove_flushes_unused_device_and_leaves_it_attached(disk: FakeVolume, zone: Zone) -> None:
     disk.attach("db-01")
     for _ in range(2):
         disk.remove("db-01")
@@ -42,37 +42,39 @@ def test_remove_flushes_unused_device_and_leaves_it_attached(disk: Disk, zone: Z
     commands = [call[-2:] if call[0] == "blockdev" else call[-1:] for call in disk.run.calls]
     assert commands == [(device,), ("--flushbufs", device)] * 2
     assert zone.operations() == []
-    assert disk.at() == "db-01"
+    assert disk.attached_to() == "db-01"
 
 
-def test_remove_fails_while_device_is_in_use(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remove_fails_while_device_is_in_use(disk: FakeVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recovery_kits.ebs.kit.CLAIM_GRACE_S", 0.0)
-    disk.run.answer(*CLAIM, by=failed("python", output="Device or resource busy"))
+    disk.run.respond(*CLAIM, response=command_failure("python", output="Device or resource busy"))
     with pytest.raises(KitError, match=r"still uses .*Device or resource busy"):
         disk.remove("db-01")
     assert not [call for call in disk.run.calls if call[0] == "blockdev"]
 
 
-def test_remove_fails_when_flush_fails(disk: Disk) -> None:
-    disk.run.answer("blockdev", "--flushbufs", by=failed("blockdev", output="Input/output error"))
+def test_remove_fails_when_flush_fails(disk: FakeVolume) -> None:
+    disk.run.respond(
+        "blockdev", "--flushbufs", response=command_failure("blockdev", output="Input/output error")
+    )
     with pytest.raises(KitError, match="Input/output error"):
         disk.remove("db-01")
 
 
-def test_detach_on_remove_detaches_only_from_local_node(disk: Disk, zone: Zone) -> None:
+def test_detach_on_remove_detaches_only_from_local_node(disk: FakeVolume, zone: Zone) -> None:
     disk.attach("db-01")
     disk.remove("db-01", detach_on_remove=True)
     assert zone.operations() == ["DetachVolume"]
-    assert disk.at() is None
+    assert disk.attached_to() is None
     disk.attach("db-03")
     disk.remove("db-01", detach_on_remove=True)  # db-03 has already taken the volume.
-    assert disk.at() == "db-03"
+    assert disk.attached_to() == "db-03"
     assert "stays attached for now: DetachVolume: InvalidAttachment.NotFound" in zone.logged[-1]
 
 
-def test_detach_on_remove_is_best_effort_and_needs_authority(disk: Disk, zone: Zone) -> None:
+def test_detach_on_remove_is_best_effort_and_needs_authority(disk: FakeVolume, zone: Zone) -> None:
     disk.attach("db-01")
-    disk.remove("db-01", authority=Brief(0), detach_on_remove=True)
+    disk.remove("db-01", authority=ExpiringAuthority(0), detach_on_remove=True)
     assert zone.changes() == []
     assert "NoAuthority" in zone.logged[-1]
     rules = Rule(fault="error"), Rule(fault="hang"), Rule(fault="drop-before"), Rule(fault="drop-after")
@@ -83,17 +85,17 @@ def test_detach_on_remove_is_best_effort_and_needs_authority(disk: Disk, zone: Z
         assert zone.operations() == ["DetachVolume"] * number
 
 
-def test_validate_reports_device_name_in_use(disk: Disk, zone: Zone, tmp_path: Path) -> None:
-    other = Disk(zone, tmp_path / "other")
+def test_validate_reports_device_name_in_use(disk: FakeVolume, zone: Zone, tmp_path: Path) -> None:
+    other = FakeVolume(zone, tmp_path / "other")
     other.attach("db-03")
     (finding,) = disk.validate("db-03")
     assert finding.problem == f"{other.id} has the device name /dev/sdf on {zone.instances['db-03']}"
     assert disk.validate("db-03", device_name="/dev/sdg") == []
 
 
-def test_restore_rejects_volume_in_error_state(disk: Disk, zone: Zone) -> None:
+def test_restore_rejects_volume_in_error_state(disk: FakeVolume, zone: Zone) -> None:
     with (
-        zone.told("describe_volumes", disk.described(State="error")),
+        zone.stub_response("describe_volumes", disk.describe_response(State="error")),
         pytest.raises(KitError, match="is in the state error"),
     ):
         disk.restore("db-03")

@@ -9,19 +9,19 @@ import pytest
 
 from recovery_kits.contract import KitError
 from recovery_kits.eni.link import EniDevice, find_link
-from tests.kits.attachment.card import DOWN, UP, Card, make_link
+from tests.kits.attachment.fake_interface import DOWN, UP, FakeInterface, make_link
 from tests.kits.attachment.harness import Zone
-from tests.kits.fakes import failed
+from tests.kits.fakes import command_failure
 
 
-def test_restore_sets_the_link_up_once(card: Card) -> None:
+def test_restore_sets_the_link_up_once(card: FakeInterface) -> None:
     for _ in range(2):
         card.restore("db-03")
     assert card.is_up("db-03")
     assert card.ip["db-03"].calls == ["eth2 up"]
 
 
-def test_restore_rejects_wrong_mac_before_detaching(card: Card, zone: Zone) -> None:
+def test_restore_rejects_wrong_mac_before_detaching(card: FakeInterface, zone: Zone) -> None:
     card.attach("db-01")
     says = f'has the MAC address {card.mac}, not 0a:1b:2c:3d:4e:5f; set mac = "{card.mac}"'
     with pytest.raises(KitError, match=says):
@@ -29,12 +29,12 @@ def test_restore_rejects_wrong_mac_before_detaching(card: Card, zone: Zone) -> N
     assert zone.changes() == []
 
 
-def test_check_fails_when_link_is_down(card: Card) -> None:
+def test_check_fails_when_link_is_down(card: FakeInterface) -> None:
     card.attach("db-01")
     assert card.check("db-01").why == "eth2 is down"
 
 
-def test_validate_rejects_primary_interface(card: Card, zone: Zone) -> None:
+def test_validate_rejects_primary_interface(card: FakeInterface, zone: Zone) -> None:
     primary = zone.world.node("db-01").interfaces[0]
     (finding,) = card.validate("db-03", interface=primary.id, mac=primary.mac)
     assert finding.problem.endswith(
@@ -43,9 +43,9 @@ def test_validate_rejects_primary_interface(card: Card, zone: Zone) -> None:
 
 
 @pytest.mark.parametrize("idle", [True, False])
-def test_actions_fail_when_link_state_cannot_be_set(card: Card, idle: bool) -> None:
+def test_actions_fail_when_link_state_cannot_be_set(card: FakeInterface, idle: bool) -> None:
     for ip in card.ip.values():
-        ip.idle, ip.fails = idle, None if idle else failed("ip", output="Operation not permitted")
+        ip.idle, ip.fails = idle, None if idle else command_failure("ip", output="Operation not permitted")
     with pytest.raises(KitError, match="eth2 is down" if idle else "Operation not permitted"):
         card.restore("db-03")
     card.show("db-01", UP)
@@ -53,7 +53,7 @@ def test_actions_fail_when_link_state_cannot_be_set(card: Card, idle: bool) -> N
         card.remove("db-01")
 
 
-def test_remove_sets_link_down_without_calling_aws(card: Card, zone: Zone) -> None:
+def test_remove_sets_link_down_without_calling_aws(card: FakeInterface, zone: Zone) -> None:
     card.attach("db-01")
     card.show("db-01", UP)
     for _ in range(2):
@@ -61,19 +61,21 @@ def test_remove_sets_link_down_without_calling_aws(card: Card, zone: Zone) -> No
     assert not card.is_up("db-01")
     assert card.ip["db-01"].calls == ["eth2 down"]
     assert zone.operations() == []
-    assert card.at() == "db-01"
+    assert card.attached_to() == "db-01"
 
 
-def test_validate_reports_device_index_in_use(card: Card, zone: Zone) -> None:
+def test_validate_reports_device_index_in_use(card: FakeInterface, zone: Zone) -> None:
     (finding,) = card.validate("db-01", device_index=1)
     taken = zone.world.node("db-01").interfaces[1].id
     assert finding.problem == f"{taken} has the device index 1 on {zone.instances['db-01']}"
 
 
 @pytest.mark.parametrize("changes", [{"RequesterManaged": True}, {"InterfaceType": "nat_gateway"}])
-def test_restore_rejects_aws_managed_interface(card: Card, zone: Zone, changes: dict[str, Any]) -> None:
+def test_restore_rejects_aws_managed_interface(
+    card: FakeInterface, zone: Zone, changes: dict[str, Any]
+) -> None:
     with (
-        zone.told("describe_network_interfaces", card.described(**changes)),
+        zone.stub_response("describe_network_interfaces", card.describe_response(**changes)),
         pytest.raises(KitError, match=r"interface of AWS's own; create one for the cluster"),
     ):
         card.restore("db-03")

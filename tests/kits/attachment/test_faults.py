@@ -13,13 +13,13 @@ from agent.aws import AwsError, AwsFault
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.aws_server import Rule
-from tests.kits.acting import Brief
-from tests.kits.attachment.harness import Thing, Zone
+from tests.kits.attachment.harness import FakeAttachable, Zone
+from tests.kits.aws_harness import ExpiringAuthority
 
-LOOK, ATTACH, DETACH, INSTANCES = "look", "attaching", "detaching", "DescribeInstances"
+DESCRIBE, ATTACH, DETACH, INSTANCES = "look", "attaching", "detaching", "DescribeInstances"
 
 
-def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -> None:
+def inject_fault(thing: FakeAttachable, operation: str = "", fault: Any = "error", **more: Any) -> None:
     """Inject a fault into `operation`: DESCRIBE, ATTACH, DETACH, INSTANCES, or "" for all operations."""
     name = f"ec2:{getattr(thing, operation, operation)}" if operation else "*"
     thing.zone.server.control.set_faults(Rule(operation=name, fault=fault, **more))
@@ -28,7 +28,7 @@ def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -
 @pytest.mark.parametrize(
     ("operation", "fault", "more"),
     [
-        (LOOK, "error", {"left": 2}),
+        (DESCRIBE, "error", {"left": 2}),
         (INSTANCES, "error", {"left": 2}),
         (DETACH, "error", {"left": 2}),
         (ATTACH, "error", {"left": 2}),
@@ -42,39 +42,39 @@ def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -
     ],
 )
 def test_restore_succeeds_despite_transient_fault(
-    thing: Thing, operation: str, fault: str, more: dict[str, Any]
+    thing: FakeAttachable, operation: str, fault: str, more: dict[str, Any]
 ) -> None:
     thing.attach("db-01")
-    meet(thing, operation, fault, **more)
+    inject_fault(thing, operation, fault, **more)
     thing.restore("db-03")
-    assert thing.at() == "db-03"
+    assert thing.attached_to() == "db-03"
 
 
 @pytest.mark.parametrize(
     ("operation", "fault", "more"),
     [
-        *((each, "error", {}) for each in (LOOK, INSTANCES, DETACH, ATTACH)),
+        *((each, "error", {}) for each in (DESCRIBE, INSTANCES, DETACH, ATTACH)),
         *((each, "drop-before", {}) for each in (INSTANCES, DETACH)),
         (ATTACH, "hang", {}),
         (ATTACH, "error", {"status": 500, "code": "InternalError"}),
     ],
 )
 def test_restore_raises_unanswered_on_persistent_fault(
-    thing: Thing, operation: str, fault: str, more: dict[str, Any]
+    thing: FakeAttachable, operation: str, fault: str, more: dict[str, Any]
 ) -> None:
     thing.attach("db-01")
-    meet(thing, operation, fault, **more)
+    inject_fault(thing, operation, fault, **more)
     with pytest.raises(Unanswered, match="res: restore: "):
         thing.restore("db-03")
     thing.zone.server.control.set_faults()
     thing.restore("db-03")
-    assert thing.at() == "db-03"
+    assert thing.attached_to() == "db-03"
 
 
-@pytest.mark.parametrize("operation", [LOOK, INSTANCES, DETACH, ATTACH])
-def test_restore_fails_and_names_missing_permission(thing: Thing, operation: str) -> None:
+@pytest.mark.parametrize("operation", [DESCRIBE, INSTANCES, DETACH, ATTACH])
+def test_restore_fails_and_names_missing_permission(thing: FakeAttachable, operation: str) -> None:
     thing.attach("db-01")
-    meet(thing, operation, status=403, code="UnauthorizedOperation")
+    inject_fault(thing, operation, status=403, code="UnauthorizedOperation")
     remedy = f"give the node's role ec2:{getattr(thing, operation, operation)}"
     with pytest.raises(KitError, match=remedy) as caught:
         thing.restore("db-03")
@@ -83,13 +83,13 @@ def test_restore_fails_and_names_missing_permission(thing: Thing, operation: str
 
 
 @pytest.mark.parametrize("was_at", ["db-01", ""])
-def test_restore_without_authority_changes_nothing(thing: Thing, zone: Zone, was_at: str) -> None:
+def test_restore_without_authority_changes_nothing(thing: FakeAttachable, zone: Zone, was_at: str) -> None:
     if was_at:
         thing.attach(was_at)
     with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
-        thing.restore("db-03", authority=Brief(0))
+        thing.restore("db-03", authority=ExpiringAuthority(0))
     assert zone.changes() == []
-    assert thing.commands("db-03") == 0
+    assert thing.command_count("db-03") == 0
 
 
 @pytest.mark.parametrize(
@@ -103,21 +103,21 @@ def test_restore_without_authority_changes_nothing(thing: Thing, zone: Zone, was
     ],
 )
 def test_unanswered_check_is_unknown_unless_device_is_missing(
-    thing: Thing, zone: Zone, fault: str, more: dict[str, Any]
+    thing: FakeAttachable, zone: Zone, fault: str, more: dict[str, Any]
 ) -> None:
     thing.attach("db-01")
     thing.serve("db-01")
-    meet(thing, fault=fault, **more)
+    inject_fault(thing, fault=fault, **more)
     check = thing.check("db-01")
     assert check.health is Health.UNKNOWN
-    assert check.why.startswith(f"{thing.look}: ")
-    assert (f"give the node's role ec2:{thing.look}" in check.why) == ("code" in more)
+    assert check.why.startswith(f"{thing.describe_operation}: ")
+    assert (f"give the node's role ec2:{thing.describe_operation}" in check.why) == ("code" in more)
     thing.hide("db-01")
     assert thing.health("db-01") is Health.FAILED
     assert len(zone.operations()) == 2
 
 
-def test_metadata_outage_is_inconclusive_but_remove_succeeds(thing: Thing, zone: Zone) -> None:
+def test_metadata_outage_is_inconclusive_but_remove_succeeds(thing: FakeAttachable, zone: Zone) -> None:
     thing.serve("db-01")
     kit = thing.kit("db-01")
     aws: Any = kit.tools.aws
@@ -128,52 +128,52 @@ def test_metadata_outage_is_inconclusive_but_remove_succeeds(thing: Thing, zone:
     (finding,) = zone.agent.run(kit.validate())
     assert not finding.certain
     zone.agent.run(kit.remove())
-    assert thing.commands("db-01") > 0  # Remove still ran its local commands.
+    assert thing.command_count("db-01") > 0  # Remove still ran its local commands.
     assert zone.operations() == []
 
 
-@pytest.mark.parametrize("operation", [LOOK, INSTANCES, ATTACH, DETACH])
-def test_validate_reports_unanswered_call_as_uncertain(thing: Thing, operation: str) -> None:
+@pytest.mark.parametrize("operation", [DESCRIBE, INSTANCES, ATTACH, DETACH])
+def test_validate_reports_unanswered_call_as_uncertain(thing: FakeAttachable, operation: str) -> None:
     thing.attach("db-01")
-    meet(thing, operation)
+    inject_fault(thing, operation)
     (finding,) = thing.validate("db-03")
     assert not finding.certain
-    assert thing.at() == "db-01"
+    assert thing.attached_to() == "db-01"
 
 
-def test_validate_reports_rejected_call_as_certain(thing: Thing) -> None:
+def test_validate_reports_rejected_call_as_certain(thing: FakeAttachable) -> None:
     """AWS gave a definite response, so advising a later retry would be wrong."""
-    meet(thing, LOOK, status=400, code="InvalidParameterValue")
+    inject_fault(thing, DESCRIBE, status=400, code="InvalidParameterValue")
     (finding,) = thing.validate("db-03")
     assert finding.certain
     assert finding.remedy in {"correct `volume`", "correct `interface`"}
 
 
 @pytest.mark.parametrize("node", ["db-01", "db-03"])
-def test_validate_sends_mutating_calls_only_as_dry_runs(thing: Thing, zone: Zone, node: str) -> None:
+def test_validate_sends_mutating_calls_only_as_dry_runs(thing: FakeAttachable, zone: Zone, node: str) -> None:
     """Validation bypasses the authority check, so every mutating call that it makes must be a dry run."""
     thing.attach("db-01")
-    with zone.heard() as heard:
-        thing.validate(node, authority=Brief(0))
+    with zone.record_calls() as heard:
+        thing.validate(node, authority=ExpiringAuthority(0))
     assert sorted(each["operation"].replace("_", "") for each in heard) == [
-        thing.attaching.lower(),
-        thing.detaching.lower(),
+        thing.attach_operation.lower(),
+        thing.detach_operation.lower(),
     ]
     assert all(each["DryRun"] is True for each in heard)
-    assert thing.at() == "db-01"
+    assert thing.attached_to() == "db-01"
 
 
-def test_next_restore_completes_cancelled_restore(thing: Thing, zone: Zone) -> None:
+def test_next_restore_completes_cancelled_restore(thing: FakeAttachable, zone: Zone) -> None:
     thing.attach("db-01")
-    meet(thing, ATTACH, "hang", left=1)
+    inject_fault(thing, ATTACH, "hang", left=1)
 
     async def cut_short() -> None:
         restoring = asyncio.create_task(thing.kit("db-03").restore())
-        while thing.attaching not in zone.operations():  # noqa: ASYNC110
+        while thing.attach_operation not in zone.operations():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         restoring.cancel()
         await asyncio.gather(restoring, return_exceptions=True)
 
     zone.agent.run(cut_short())
     thing.restore("db-03")
-    assert thing.at() == "db-03"
+    assert thing.attached_to() == "db-03"

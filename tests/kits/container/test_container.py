@@ -16,12 +16,12 @@ from recovery_kits.container import ContainerKit
 from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.testing import KitContract, tools
-from tests.kits.fakes import Table, failed
+from tests.kits.fakes import ScriptedRunner, command_failure
 
 SHOP = ContainerParameters(name="shop", image="localhost/shop:7.1", check=("works",))
 
 
-class Engine:
+class FakeEngine:
     """A fake container engine, used as the kit's `run` tool.
 
     If `ends` is set, a new container exits immediately with that code. `works` is the exit code of `exec`.
@@ -82,16 +82,16 @@ class TestContainer(KitContract):
         return SHOP
 
     @pytest.fixture
-    def run(self) -> Engine:
-        return Engine()
+    def run(self) -> FakeEngine:
+        return FakeEngine()
 
 
-def kit(run: Engine | Table, **changes: object) -> ContainerKit:
+def kit(run: FakeEngine | ScriptedRunner, **changes: object) -> ContainerKit:
     return ContainerKit(replace(SHOP, **changes), tools(run))  # type: ignore[arg-type]
 
 
 def test_restore_runs_container_once_without_pull_or_restart_policy() -> None:
-    engine = Engine()
+    engine = FakeEngine()
     shop = kit(engine, options=("--network=host",), command=("serve", "--all"))
     for _ in range(2):
         asyncio.run(shop.restore())
@@ -109,7 +109,7 @@ def test_restore_runs_container_once_without_pull_or_restart_policy() -> None:
     ],
 )
 def test_unhealthy_container_fails_check_and_is_recreated(state: dict[str, object], why: str) -> None:
-    engine = Engine()
+    engine = FakeEngine()
     shop = kit(engine)
     asyncio.run(shop.restore())
     engine.change("shop", **state)
@@ -120,7 +120,7 @@ def test_unhealthy_container_fails_check_and_is_recreated(state: dict[str, objec
 
 
 def test_processes_reports_main_pid_only_while_running() -> None:
-    shop = kit(Engine())
+    shop = kit(FakeEngine())
     assert shop.processes() == ()
     asyncio.run(shop.restore())
     assert shop.processes() == (os.getpid(),)
@@ -129,7 +129,7 @@ def test_processes_reports_main_pid_only_while_running() -> None:
 
 
 def test_restore_reports_exit_code_and_log_of_immediate_exit() -> None:
-    engine = Engine()
+    engine = FakeEngine()
     engine.ends = 3
     with pytest.raises(KitError, match="res: restore: it has ended with code 3; no such table"):
         asyncio.run(kit(engine).restore())
@@ -137,15 +137,17 @@ def test_restore_reports_exit_code_and_log_of_immediate_exit() -> None:
 
 @pytest.mark.parametrize(("code", "health"), [(1, Health.FAILED), (125, Health.UNKNOWN)])
 def test_check_distinguishes_command_failure_from_engine_error(code: int, health: Health) -> None:
-    engine = Engine()
+    engine = FakeEngine()
     asyncio.run(kit(engine).restore())
     engine.works = code
     assert asyncio.run(kit(engine).quick_check()).health is health
 
 
-def test_check_is_unknown_when_docker_stops_during_exec(table: Table) -> None:
-    table.answer("docker", by=failed("docker", code=1, output="Cannot connect to the Docker daemon"))
-    engine = Engine()
+def test_check_is_unknown_when_docker_stops_during_exec(table: ScriptedRunner) -> None:
+    table.respond(
+        "docker", response=command_failure("docker", code=1, output="Cannot connect to the Docker daemon")
+    )
+    engine = FakeEngine()
     engine.change("shop", Running=True, Pid=os.getpid())
     answers = iter([engine])
 
@@ -158,10 +160,12 @@ def test_check_is_unknown_when_docker_stops_during_exec(table: Table) -> None:
 
 
 @pytest.mark.parametrize(
-    "problem", [failed("docker", code=1), FileNotFoundError(2, "No such file", "docker")]
+    "problem", [command_failure("docker", code=1), FileNotFoundError(2, "No such file", "docker")]
 )
-def test_unavailable_engine_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
-    table.answer("docker", by=problem)
+def test_unavailable_engine_makes_check_unknown_and_actions_fail(
+    table: ScriptedRunner, problem: Exception
+) -> None:
+    table.respond("docker", response=problem)
     shop = kit(table, engine="docker")
     assert asyncio.run(shop.quick_check()).health is Health.UNKNOWN
     for action in (shop.restore, shop.remove, shop.force_remove):
@@ -169,18 +173,20 @@ def test_unavailable_engine_makes_check_unknown_and_actions_fail(table: Table, p
             asyncio.run(action())
 
 
-def test_validate_suggests_remedy_for_each_problem(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_suggests_remedy_for_each_problem(
+    table: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def remedies() -> list[str]:
         return [each.remedy for each in asyncio.run(kit(table, engine="docker").validate())]
 
     monkeypatch.setattr("shutil.which", lambda _name, path: None)
     assert remedies() == ["install it (Debian: podman, docker.io), or correct `engine`"]
     monkeypatch.setattr("shutil.which", lambda name, path: name)
-    table.answer("docker", by=failed("docker"))
+    table.respond("docker", response=command_failure("docker"))
     assert remedies() == ["systemctl enable --now docker"]
-    table.answer("docker", "ps")
+    table.respond("docker", "ps")
     assert remedies() == ["docker pull localhost/shop:7.1"]
-    table.answer("docker", "image")
+    table.respond("docker", "image")
     assert remedies() == []
 
 

@@ -19,11 +19,11 @@ import pytest
 from agent.core.enums import Health
 from agent.process.runner import Runner
 from recovery_kits.container import ContainerKit
-from recovery_kits.container.engine import look
+from recovery_kits.container.engine import inspect_container
 from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.contract import KitError
 from recovery_kits.testing import tools
-from tests.support.commands import lives
+from tests.support.commands import is_process_running
 from tests.support.waiting import wait_until
 
 # Podman rejects a host that mounts both cgroup v1 and v2, so the namespace mounts only v2.
@@ -107,7 +107,7 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
         return ContainerKit(parameters, tools(podman))
 
     def pid() -> int:
-        state = asyncio.run(look(podman, "podman", "shop"))
+        state = asyncio.run(inspect_container(podman, "podman", "shop"))
         return state.pid if state else 0
 
     assert asyncio.run(kit().quick_check()).why == "there is no container shop"
@@ -119,7 +119,7 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
     told = asyncio.run(podman("podman", "inspect", "--format", "{{.State.ConmonPid}}", "shop"))
     os.kill(int(told), signal.SIGKILL)  # Without conmon, Podman does not learn that the container exited.
     os.kill(first, signal.SIGKILL)
-    wait_until(lambda: not lives(first))
+    wait_until(lambda: not is_process_running(first))
     assert asyncio.run(kit().quick_check()).why == "shop: it is said to run, and its process is gone"
     asyncio.run(kit().recover())
     assert pid() not in {0, first}

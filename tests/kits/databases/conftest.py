@@ -18,8 +18,8 @@ from recovery_kits.databases.server import as_user
 from tests.kits.databases.servers import Database, Mariadb, Postgresql
 
 # The data is kept on tmpfs if possible, because fsync can take seconds on the test host's disk.
-MEMORY = next((path for path in ("/dev/shm",) if os.access(path, os.W_OK)), None)
-Make = Callable[[type[Database]], Database]
+TMPFS_DIR = next((path for path in ("/dev/shm",) if os.access(path, os.W_OK)), None)
+DatabaseFactory = Callable[[type[Database]], Database]
 
 
 @pytest.fixture(scope="session")
@@ -31,7 +31,7 @@ def template() -> Iterator[Callable[[type[Database]], Path]]:
 
     def make(kind: type[Database]) -> Path:
         if kind not in folders:
-            folders[kind] = folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=MEMORY))
+            folders[kind] = folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=TMPFS_DIR))
             if os.geteuid() == 0:
                 shutil.chown(folder, kind.user)
             install = [*as_user(kind.user), *kind.install(folder / "data")]
@@ -46,13 +46,13 @@ def template() -> Iterator[Callable[[type[Database]], Path]]:
 @pytest.fixture
 def make_database(
     template: Callable[[type[Database]], Path], real_run: Runner, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Make]:
+) -> Iterator[DatabaseFactory]:
     """Yield a factory for database servers that are not yet running."""
     databases = list[Database]()
 
     def make(kind: type[Database]) -> Database:
         monkeypatch.setattr(kind.kit_type, "logs", Path("/nonexistent"))
-        folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=MEMORY))
+        folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=TMPFS_DIR))
         folder.chmod(0o755)
         monkeypatch.setattr("recovery_kits.databases.kit.UNITS", folder / "units")
         subprocess.run(["cp", "-a", template(kind), folder / "data"], check=True, timeout=60)
@@ -66,18 +66,18 @@ def make_database(
 
 
 @pytest.fixture
-def postgresql(make_database: Make) -> Postgresql:
+def postgresql(make_database: DatabaseFactory) -> Postgresql:
     database = make_database(Postgresql)
     assert isinstance(database, Postgresql)
     return database
 
 
 @pytest.fixture
-def mariadb(make_database: Make) -> Database:
+def mariadb(make_database: DatabaseFactory) -> Database:
     return make_database(Mariadb)
 
 
 @pytest.fixture(params=[Postgresql, Mariadb])
-def database(request: pytest.FixtureRequest, make_database: Make) -> Database:
+def database(request: pytest.FixtureRequest, make_database: DatabaseFactory) -> Database:
     """Return a PostgreSQL or a MariaDB server, so that the test runs once for each."""
     return make_database(request.param)

@@ -40,7 +40,7 @@ class Database(ABC):
     user: ClassVar[str]
     config: ClassVar[str]  # The name of the configuration file in the data directory.
     settings: ClassVar[str]
-    wrong: ClassVar[tuple[str, str]]  # An invalid setting, and the server's error message for it.
+    invalid_setting: ClassVar[tuple[str, str]]  # An invalid setting, and the server's error message for it.
     sleep: ClassVar[str]  # A query that takes minutes.
     clients: ClassVar[int]  # One more client than the server accepts.
     make_table: ClassVar[str]  # SQL that creates the table d.t.
@@ -58,11 +58,11 @@ class Database(ABC):
         """Return the command that initializes a new data directory."""
 
     @abstractmethod
-    def recovering(self) -> int:
+    def recovery_pid(self) -> int:
         """Return the PID of the process that replays the log, or 0 if there is none."""
 
     @abstractmethod
-    def ask(self, text: str) -> Sequence[str]:
+    def client_command(self, text: str) -> Sequence[str]:
         """Return the client command that runs the SQL `text`."""
 
     def configure(self, text: str) -> None:
@@ -103,10 +103,10 @@ class Database(ABC):
 
     def client(self, text: str) -> subprocess.Popen[str]:
         """Start a client process that runs the SQL `text`, without waiting for it."""
-        command = [*as_user(self.user), *self.ask(text)]
+        command = [*as_user(self.user), *self.client_command(text)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd="/")
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to all of the server's processes."""
         for pid in self.processes():
             with suppress(ProcessLookupError):  # The process exited together with an earlier one.
@@ -114,7 +114,7 @@ class Database(ABC):
 
     def crash(self) -> None:
         """Kill all of the server's processes. Unlike in a power loss, unsynced writes survive."""
-        self.send(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         wait_until(lambda: not self.processes())
 
 
@@ -130,7 +130,7 @@ unix_socket_directories = '{folder}/run'
 shared_buffers = 16MB
 max_connections = 8
 """
-    wrong = "shared_buffers = lots", 'invalid value for parameter "shared_buffers": "lots"'
+    invalid_setting = "shared_buffers = lots", 'invalid value for parameter "shared_buffers": "lots"'
     sleep, clients = "SELECT pg_sleep(600)", 9
     make_table = "CREATE SCHEMA d; CREATE TABLE d.t (n int)"
     fill_table = "INSERT INTO d.t SELECT generate_series(1, 400000)"
@@ -141,13 +141,13 @@ max_connections = 8
         initdb = (str(cls.programs / "initdb"), "-D", str(data))
         return (*initdb, "-A", "trust", "--no-sync", "-U", cls.user, "--wal-segsize=1")
 
-    def ask(self, text: str) -> Sequence[str]:
+    def client_command(self, text: str) -> Sequence[str]:
         where = ("-h", f"{self.folder}/run", "-U", self.user, "-d", "postgres")
         return (str(self.programs / "psql"), *where, "-XwAtqc", text)
 
-    def recovering(self) -> int:
+    def recovery_pid(self) -> int:
         """Return the PID of the server process whose title shows that it is recovering, or 0."""
-        found = [process for _, process in self.kit().server._found()]
+        found = [process for _, process in self.kit().server._scan()]
         # A process that is exiting has no arguments.
         return next((process.pid for process in found if "recovering" in "".join(process.argv[:1])), 0)
 
@@ -165,7 +165,7 @@ innodb-log-file-size = 64M
 innodb-buffer-pool-size = 32M
 max-connections = 10
 """
-    wrong = "no-such-thing = 1", "unknown variable 'no-such-thing=1'"
+    invalid_setting = "no-such-thing = 1", "unknown variable 'no-such-thing=1'"
     sleep, clients = "SELECT sleep(600)", 12
     make_table = "CREATE DATABASE d; CREATE TABLE d.t (n int)"
     fill_table = "USE d; INSERT INTO t SELECT seq FROM seq_1_to_400000"
@@ -176,11 +176,11 @@ max-connections = 10
         how = ("--no-defaults", "--skip-test-db", "--innodb-log-file-size=64M")
         return ("mariadb-install-db", *how, f"--datadir={data}", *login)
 
-    def recovering(self) -> int:
+    def recovery_pid(self) -> int:
         """Return the PID of the single server process, even if its recovery has finished, or 0."""
-        found = [process for _, process in self.kit().server._found()]
+        found = [process for _, process in self.kit().server._scan()]
         return next((process.pid for process in found if "--help" not in process.argv), 0)
 
-    def ask(self, text: str) -> Sequence[str]:
+    def client_command(self, text: str) -> Sequence[str]:
         where = (f"--socket={self.folder}/run/db.sock", f"--user={self.user}")
         return ("mariadb", "--no-defaults", *where, "-NBe", text)

@@ -14,7 +14,7 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Same, WorksInPart
 from recovery_kits.databases.server import DatabaseServer
 from recovery_kits.linux.processes import Process
-from tests.kits.databases.conftest import Make
+from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database
 from tests.support.waiting import wait_until
 
@@ -44,7 +44,9 @@ def test_remove_kills_launcher_of_starting_server(database: Database, tmp_path: 
         assert beginning.wait(10) < 0
 
 
-def test_pid_file_naming_other_server_affects_neither_server(database: Database, make_database: Make) -> None:
+def test_pid_file_naming_other_server_affects_neither_server(
+    database: Database, make_database: DatabaseFactory
+) -> None:
     other = make_database(type(database))
     for each in (database, other):
         each.restore()
@@ -80,7 +82,7 @@ def test_check_is_unknown_when_running_server_cannot_be_queried(database: Databa
 
 
 def test_restore_reports_server_error_for_invalid_configuration(database: Database) -> None:
-    setting, said = database.wrong
+    setting, said = database.invalid_setting
     database.configure(setting)
     with pytest.raises(KitError, match=re.escape(said)):
         database.restore()
@@ -137,5 +139,5 @@ def test_exit_polling_backs_off_when_process_scan_is_expensive(
         return [("postgres", Process(1, ("postgres",)))]
 
     monkeypatch.setattr("recovery_kits.linux.processes.running_as", among_thousands)
-    assert not asyncio.run(DatabaseServer((), tmp_path, tmp_path / "log").gone_within(1.0))
+    assert not asyncio.run(DatabaseServer((), tmp_path, tmp_path / "log").wait_for_exit(1.0))
     assert len(looks) <= 3

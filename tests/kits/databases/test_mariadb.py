@@ -13,7 +13,7 @@ from agent.core.enums import Health
 from agent.core.model import Limits
 from recovery_kits.contract import KitError, WorksInPart
 from recovery_kits.mariadb.validation import findings
-from tests.kits.databases.conftest import Make
+from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database, Mariadb
 from tests.support.waiting import until
 
@@ -27,7 +27,7 @@ def test_committed_rows_survive_crash_and_interrupted_recovery(
 
     async def stop_halfway() -> None:
         restoring = asyncio.create_task(mariadb.kit().restore())
-        await until(mariadb.kit().server._found)
+        await until(mariadb.kit().server._scan)
         restoring.cancel()
         await asyncio.gather(restoring, return_exceptions=True)
         await mariadb.kit().remove()
@@ -43,7 +43,7 @@ def test_remove_stops_busy_or_hung_server_within_timeout(mariadb: Database, stop
     mariadb.restore()
     client = mariadb.client(mariadb.sleep)
     if stopped:
-        mariadb.send(signal.SIGSTOP)
+        mariadb.send_signal(signal.SIGSTOP)
     began = time.monotonic()
     asyncio.run(mariadb.kit(Limits(remove_ms=30_000), fast_within_ms=5_000).remove())
     assert time.monotonic() - began < 30
@@ -79,7 +79,9 @@ def test_validate_reports_data_from_other_release_series(
     assert found.note is only_a_note
 
 
-def test_restore_does_not_mistake_other_server_on_same_socket(mariadb: Database, make_database: Make) -> None:
+def test_restore_does_not_mistake_other_server_on_same_socket(
+    mariadb: Database, make_database: DatabaseFactory
+) -> None:
     """An example is the distribution's default server, started at boot on the standby."""
     other = make_database(Mariadb)
     other.restore()

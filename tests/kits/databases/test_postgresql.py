@@ -16,12 +16,12 @@ import pytest
 
 from agent.core.model import Limits
 from recovery_kits.contract import KitError
-from recovery_kits.databases.server import as_user, make_folder
+from recovery_kits.databases.server import as_user, make_directory
 from tests.kits.databases.servers import Postgresql
-from tests.support.commands import lives
+from tests.support.commands import is_process_running
 from tests.support.waiting import until, wait_until
 
-SOON = Limits(remove_ms=20_000)
+SHORT_TIMEOUTS = Limits(remove_ms=20_000)
 
 
 def test_restore_succeeds_despite_orphaned_backends(
@@ -29,15 +29,15 @@ def test_restore_succeeds_despite_orphaned_backends(
 ) -> None:
     postgresql.restore()
     first, *_ = (postgresql.data / "postmaster.pid").read_text().split()
-    postgresql.send(signal.SIGSTOP)
+    postgresql.send_signal(signal.SIGSTOP)
     os.kill(int(first), signal.SIGKILL)
-    wait_until(lambda: not lives(int(first)))
+    wait_until(lambda: not is_process_running(int(first)))
     postgresql.restore()
     assert postgresql.query("SELECT 1") == "1"
 
 
 @contextmanager
-def held_at(segment: Path) -> Iterator[Callable[[], bool]]:
+def block_wal_segment(segment: Path) -> Iterator[Callable[[], bool]]:
     """Block any process that opens the WAL segment, using an fcntl(2) lease.
 
     Yield a function that returns whether a process is blocked.
@@ -58,22 +58,22 @@ def test_interrupted_recovery_keeps_data_and_reports_only_real_progress(
     second, _, fourth, *_ = sorted(postgresql.data.glob("pg_wal/0*"))[1:]
 
     async def remove_halfway() -> None:
-        with held_at(second) as is_reached:
+        with block_wal_segment(second) as is_reached:
             restoring = asyncio.create_task(postgresql.kit().restore())
             await until(is_reached)
             restoring.cancel()
             await asyncio.gather(restoring, return_exceptions=True)
-            await postgresql.kit(SOON).remove()
+            await postgresql.kit(SHORT_TIMEOUTS).remove()
 
     asyncio.run(remove_halfway())
     assert postgresql.processes() == []
 
     async def stop_halfway() -> None:
-        with held_at(fourth):
-            with held_at(second) as is_reached:
+        with block_wal_segment(fourth):
+            with block_wal_segment(second) as is_reached:
                 restoring = asyncio.create_task(postgresql.kit().restore())
                 await until(is_reached)
-                pid = postgresql.recovering()
+                pid = postgresql.recovery_pid()
                 assert pid
                 # A process that waits for a lease uses CPU time, because the kernel polls.
                 os.kill(pid, signal.SIGSTOP)
@@ -100,10 +100,10 @@ def test_remove_stops_busy_or_hung_server_within_timeout(postgresql: Postgresql)
         ]
         postgresql.query("CREATE TABLE IF NOT EXISTS t (n int); SELECT pg_switch_wal()")
         if hold == "stopped":
-            postgresql.send(signal.SIGSTOP)
+            postgresql.send_signal(signal.SIGSTOP)
         began = time.monotonic()
-        asyncio.run(postgresql.kit(SOON, fast_within_ms=1_000).remove())
-        assert time.monotonic() - began < SOON.remove_ms / 1_000, hold
+        asyncio.run(postgresql.kit(SHORT_TIMEOUTS, fast_within_ms=1_000).remove())
+        assert time.monotonic() - began < SHORT_TIMEOUTS.remove_ms / 1_000, hold
         assert postgresql.processes() == []
         for client in clients:
             client.communicate(timeout=10)
@@ -156,7 +156,7 @@ def test_server_started_as_postmaster_is_detected_and_stopped(postgresql: Postgr
     restore.
     """
     (postgresql.folder / "postmaster").symlink_to(postgresql.programs / "postgres")
-    make_folder(postgresql.folder / "run", postgresql.user)
+    make_directory(postgresql.folder / "run", postgresql.user)
     command = (*as_user(postgresql.user), postgresql.folder / "postmaster", "-D", postgresql.data)
     with subprocess.Popen(command, cwd="/") as server:
         try:

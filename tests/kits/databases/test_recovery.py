@@ -17,17 +17,17 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
-from agent.executor.actions import Actions
+from agent.executor.actions import ActionRunner
 from recovery_kits.databases.server import work_done
 from recovery_kits.linux.processes import Process
-from recovery_kits.mariadb.kit import LEAST_DONE
+from recovery_kits.mariadb.kit import MIN_PROGRESS
 from tests.kits.databases.servers import Database
 from tests.support.waiting import until
 
 DB = Tag("db")
-LIMIT_S = 3.0
-BUSY_S = 2 * LIMIT_S  # How long the slow recovery is throttled to a twelfth of a CPU.
-WORKS_A_LITTLE = """
+TIMEOUT_S = 3.0
+BUSY_S = 2 * TIMEOUT_S  # How long the slow recovery is throttled to a twelfth of a CPU.
+SHORT_CPU_BURSTS = """
 import os, signal, time
 while True:
     os.kill(os.getpid(), signal.SIGSTOP)
@@ -44,36 +44,36 @@ async def restore(database: Database, meanwhile: Callable[[int], Awaitable[None]
     """
     ended = list[ActionFinished]()
     async with asyncio.TaskGroup() as group:
-        actions = Actions(group, lambda: Instant(time.monotonic_ns() // 1_000_000), ended.append)
-        database.on_progress = lambda text: actions.progressed(DB, text)
+        actions = ActionRunner(group, lambda: Instant(time.monotonic_ns() // 1_000_000), ended.append)
+        database.on_progress = lambda text: actions.record_progress(DB, text)
         actions.use({DB: database.kit()})
-        limit_ms = int(LIMIT_S * 1_000)
+        limit_ms = int(TIMEOUT_S * 1_000)
         actions.start(StartAction(ActionId(1), HierarchyId("app"), DB, Action.RESTORE, limit_ms, 3_600_000))
         found = list[int]()
-        await until(lambda: found.append(database.recovering()) or found[-1])
+        await until(lambda: found.append(database.recovery_pid()) or found[-1])
         await meanwhile(found[-1])
-        await actions.idle()
+        await actions.wait_until_idle()
     return ended[0]
 
 
 async def hang(database: Database, _pid: int) -> None:
     """Suspend the recovery process, and any process that replaces it."""
-    until_s = time.monotonic() + LIMIT_S / 2  # After the timeout, the kit kills the process.
+    until_s = time.monotonic() + TIMEOUT_S / 2  # After the timeout, the kit kills the process.
     while time.monotonic() < until_s:
-        if pid := database.recovering():
+        if pid := database.recovery_pid():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
         await asyncio.sleep(0.02)
 
 
-async def be_slow(database: Database, _pid: int) -> None:
+async def throttle(database: Database, _pid: int) -> None:
     """Throttle the recovery process, as a busy host would.
 
     The PID is looked up repeatedly, because the first process may only prepare the recovery.
     """
     until_s = time.monotonic() + BUSY_S
     while time.monotonic() < until_s:
-        if pid := database.recovering():
+        if pid := database.recovery_pid():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
                 await asyncio.sleep(0.46)
@@ -81,7 +81,7 @@ async def be_slow(database: Database, _pid: int) -> None:
         await asyncio.sleep(0.04)
 
 
-def crash_with_much_to_recover(database: Database) -> None:
+def crash_after_large_inserts(database: Database) -> None:
     """Crash the server after three large inserts that have reached only its log."""
     database.restore()
     for _ in range(3):
@@ -92,22 +92,22 @@ def crash_with_much_to_recover(database: Database) -> None:
 def test_hung_recovery_times_out_but_slow_recovery_completes(database: Database) -> None:
     database.restore()
     database.query(database.make_table)
-    crash_with_much_to_recover(database)
+    crash_after_large_inserts(database)
     hung = asyncio.run(restore(database, partial(hang, database)))
     assert hung.outcome is Outcome.TIMED_OUT, hung.detail
     database.remove()
     assert database.processes() == []
 
-    crash_with_much_to_recover(database)
+    crash_after_large_inserts(database)
     began = time.monotonic()
-    slow = asyncio.run(restore(database, partial(be_slow, database)))
+    slow = asyncio.run(restore(database, partial(throttle, database)))
     assert slow.outcome is Outcome.OK, slow.detail
-    assert time.monotonic() - began > LIMIT_S
+    assert time.monotonic() - began > TIMEOUT_S
     assert database.query("SELECT count(*) FROM d.t") == "2400000"
 
 
 def test_few_milliseconds_of_cpu_time_count_as_progress() -> None:
-    with subprocess.Popen([sys.executable, "-I", "-S", "-c", WORKS_A_LITTLE]) as process:
+    with subprocess.Popen([sys.executable, "-I", "-S", "-c", SHORT_CPU_BURSTS]) as process:
         try:
             done = list[int]()
             for _ in range(5):
@@ -116,4 +116,4 @@ def test_few_milliseconds_of_cpu_time_count_as_progress() -> None:
                 os.kill(process.pid, signal.SIGCONT)
         finally:
             process.kill()
-    assert min(after - before for before, after in pairwise(done)) >= LEAST_DONE
+    assert min(after - before for before, after in pairwise(done)) >= MIN_PROGRESS

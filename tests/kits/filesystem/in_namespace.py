@@ -12,8 +12,8 @@ import logging
 import sys
 from pathlib import Path
 
-from tests.kits.filesystem import breaking, holding, mounting  # noqa: F401 (they fill SCENARIOS)
-from tests.kits.filesystem.place import SCENARIOS, Place
+from tests.kits.filesystem import busy_mount_scenarios, disk_fault_scenarios, mount_scenarios  # noqa: F401 (they fill SCENARIOS)
+from tests.kits.filesystem.sandbox import SCENARIOS, MountSandbox
 
 __all__ = ["SCENARIOS"]
 
@@ -22,7 +22,7 @@ def main() -> None:
     """Run one scenario."""
     name, folder = sys.argv[1:]
     logging.basicConfig(stream=sys.stdout)
-    asyncio.run(SCENARIOS[name](Place(Path(folder))))
+    asyncio.run(SCENARIOS[name](MountSandbox(Path(folder))))
 
 
 if __name__ == "__main__":

@@ -38,19 +38,19 @@ esac
 """
 
 
-def write(path: Path, text: str) -> Path:
+def write_script(path: Path, text: str) -> Path:
     """Write an executable script and return its path."""
     path.write_text(text)
     path.chmod(0o755)
     return path
 
 
-class Engine:
+class ScriptedApplication:
     """A test application that one script controls. Its state file exists while it is running."""
 
     def __init__(self, folder: Path, run: Runner, script: str = LIFEKEEPER_STYLE) -> None:
         self.state = folder / "state"
-        self.script = write(folder / "engine", script.replace("{state}", str(self.state)))
+        self.script = write_script(folder / "engine", script.replace("{state}", str(self.state)))
         self.lines: list[str] = []
         self.run = run
 
@@ -64,12 +64,12 @@ class Engine:
 
 
 @pytest.fixture
-def engine(tmp_path: Path, real_run: Runner) -> Engine:
+def engine(tmp_path: Path, real_run: Runner) -> ScriptedApplication:
     """Return a test application that is not running."""
-    return Engine(tmp_path, real_run)
+    return ScriptedApplication(tmp_path, real_run)
 
 
-def test_scripts_receive_lifekeeper_arguments_for_every_action(engine: Engine) -> None:
+def test_scripts_receive_lifekeeper_arguments_for_every_action(engine: ScriptedApplication) -> None:
     kit = engine.kit()
     for action, runs in (("restore", True), ("recover", True), ("remove", False), ("force_remove", False)):
         for _ in range(2):
@@ -90,12 +90,12 @@ class TestGeneric(KitContract):
     kit = GenericKit
 
     @pytest.fixture
-    def parameters(self, engine: Engine) -> GenericParameters:
+    def parameters(self, engine: ScriptedApplication) -> GenericParameters:
         return engine.kit().parameters
 
 
-def test_error_includes_script_output(engine: Engine, tmp_path: Path) -> None:
-    bad = write(tmp_path / "bad", "#!/bin/sh\necho all is lost >&2\nexit 7\n")
+def test_error_includes_script_output(engine: ScriptedApplication, tmp_path: Path) -> None:
+    bad = write_script(tmp_path / "bad", "#!/bin/sh\necho all is lost >&2\nexit 7\n")
     with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with 7: all is lost$"):
         asyncio.run(engine.kit(restore=bad).restore())
     check = asyncio.run(engine.kit(quick_check=bad).quick_check())
@@ -109,7 +109,7 @@ def test_error_includes_script_output(engine: Engine, tmp_path: Path) -> None:
     [("#!/bin/sh\r", "has DOS line ends"), ("#!/opt/none", "is run by '/opt/none', which doesn't")],
 )
 def test_bad_interpreter_is_not_reported_as_missing_script(
-    engine: Engine, tmp_path: Path, first: str, why: str
+    engine: ScriptedApplication, tmp_path: Path, first: str, why: str
 ) -> None:
     (tmp_path / "odd").write_bytes(f"{first}\necho it runs\n".encode())
     (tmp_path / "odd").chmod(0o755)
@@ -119,7 +119,7 @@ def test_bad_interpreter_is_not_reported_as_missing_script(
     assert why in asyncio.run(kit.quick_check()).why
 
 
-def test_check_fails_when_script_is_missing(engine: Engine, tmp_path: Path) -> None:
+def test_check_fails_when_script_is_missing(engine: ScriptedApplication, tmp_path: Path) -> None:
     gone = engine.kit(quick_check=tmp_path / "gone")
     assert asyncio.run(gone.quick_check()).health is Health.FAILED
 
@@ -127,20 +127,20 @@ def test_check_fails_when_script_is_missing(engine: Engine, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "fault", [OSError(28, "No space left on device"), FileNotFoundError(2, "No such file", "setpriv")]
 )
-def test_check_is_unknown_when_host_cannot_spawn_script(engine: Engine, fault: OSError) -> None:
+def test_check_is_unknown_when_host_cannot_spawn_script(engine: ScriptedApplication, fault: OSError) -> None:
     check = asyncio.run(engine.kit(Faulty(engine.run, 0, fault, after=False)).quick_check())
     assert check.health is Health.UNKNOWN
     assert str(fault) in check.why
 
 
-def test_check_is_unknown_without_quick_check_script(engine: Engine) -> None:
+def test_check_is_unknown_without_quick_check_script(engine: ScriptedApplication) -> None:
     kit = engine.kit(quick_check=None)
     assert not GenericKit.can_check(kit.parameters)
     assert asyncio.run(kit.quick_check()).health is Health.UNKNOWN
     assert GenericKit.can_check(engine.kit().parameters)
 
 
-def test_local_recovery_is_unavailable_without_recover_script(engine: Engine) -> None:
+def test_local_recovery_is_unavailable_without_recover_script(engine: ScriptedApplication) -> None:
     assert GenericKit.can_recover(engine.kit().parameters)
     assert not GenericKit.can_recover(engine.kit(recover=None).parameters)
     with pytest.raises(KitError, match="there is no recover script"):
@@ -148,58 +148,58 @@ def test_local_recovery_is_unavailable_without_recover_script(engine: Engine) ->
     assert engine.lines == []  # Neither remove nor restore was attempted.
 
 
-def test_force_remove_falls_back_to_remove_script(engine: Engine, tmp_path: Path) -> None:
+def test_force_remove_falls_back_to_remove_script(engine: ScriptedApplication, tmp_path: Path) -> None:
     asyncio.run(engine.kit().force_remove())
-    rough = write(tmp_path / "rough", "#!/bin/sh\necho rough\n")
+    rough = write_script(tmp_path / "rough", "#!/bin/sh\necho rough\n")
     asyncio.run(engine.kit(force_remove=rough).force_remove())
     assert engine.lines == ["force-remove res cyde engine db-01 -t", "rough"]
 
 
-def test_daemon_holding_stdout_does_not_block_restore(engine: Engine, tmp_path: Path) -> None:
+def test_daemon_holding_stdout_does_not_block_restore(engine: ScriptedApplication, tmp_path: Path) -> None:
     note = tmp_path / "pid"
-    start = write(tmp_path / "start", f"#!/bin/sh\nsleep 600 &\necho $! > {note}\n")
+    start = write_script(tmp_path / "start", f"#!/bin/sh\nsleep 600 &\necho $! > {note}\n")
     asyncio.run(engine.kit(restore=start).restore())
     daemon = psutil.Process(int(note.read_text()))
     assert daemon.status() != psutil.STATUS_ZOMBIE
     daemon.kill()
 
 
-def test_large_script_output_is_truncated(engine: Engine, tmp_path: Path) -> None:
-    chatty = write(tmp_path / "chatty", "#!/bin/sh\nyes 'all is well' | head -c 10000000\nexit 1\n")
+def test_large_script_output_is_truncated(engine: ScriptedApplication, tmp_path: Path) -> None:
+    chatty = write_script(tmp_path / "chatty", "#!/bin/sh\nyes 'all is well' | head -c 10000000\nexit 1\n")
     with pytest.raises(KitError) as caught:
         asyncio.run(engine.kit(restore=chatty).restore())
     assert len(str(caught.value)) < 5_000
     assert len(engine.lines) < 5_000
 
 
-def test_cancellation_kills_hung_script_and_its_children(engine: Engine, tmp_path: Path) -> None:
+def test_cancellation_kills_hung_script_and_its_children(engine: ScriptedApplication, tmp_path: Path) -> None:
     note = tmp_path / "pids"
     deaf = "trap '' TERM; while :; do sleep 0.1; done"
-    hung = write(
+    hung = write_script(
         tmp_path / "hung", f'#!/bin/sh\ntrap "" TERM\nsh -c "{deaf}" &\necho $! $$ > {note}\n{deaf}\n'
     )
 
     async def body() -> None:
         task = asyncio.create_task(engine.kit(remove=hung).remove())
         until = time.monotonic() + 10
-        while not written(note):
+        while not read_pids(note):
             assert time.monotonic() < until
             await asyncio.sleep(0.01)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert [pid for pid in written(note) if lives(pid)] == []
+        assert [pid for pid in read_pids(note) if is_running(pid)] == []
 
     asyncio.run(body())
 
 
-def written(note: Path) -> list[int]:
+def read_pids(note: Path) -> list[int]:
     """Return the PIDs that a script has written to the file, or [] if the line is not complete yet."""
     text = note.read_text() if note.exists() else ""
     return [int(word) for word in text.split()] if text.endswith("\n") else []
 
 
-def lives(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     with suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
@@ -240,7 +240,7 @@ def safe_folder(tmp_path: Path) -> Path:
 def test_validate_reports_world_writable_script_folder(safe_folder: Path) -> None:
     folder = safe_folder / "open"
     folder.mkdir()
-    script = write(folder / "script", "#!/bin/sh\n")
+    script = write_script(folder / "script", "#!/bin/sh\n")
     assert script_findings(script) == []
     folder.chmod(0o777)
     (finding,) = script_findings(script)
@@ -256,7 +256,9 @@ def test_validate_accepts_binary_as_script() -> None:
     assert script_findings(Path("/bin/sh")) == []
 
 
-def test_validate_inspects_each_script_once_without_running_it(engine: Engine, tmp_path: Path) -> None:
+def test_validate_inspects_each_script_once_without_running_it(
+    engine: ScriptedApplication, tmp_path: Path
+) -> None:
     engine.script.chmod(0o644)
     findings = asyncio.run(engine.kit(force_remove=tmp_path / "none").validate())
     about = [finding.problem for finding in findings]
@@ -266,9 +268,11 @@ def test_validate_inspects_each_script_once_without_running_it(engine: Engine, t
 
 
 @pytest.mark.parametrize("key", ["remove", "force_remove"])
-def test_validate_rejects_stop_script_as_quick_check(engine: Engine, tmp_path: Path, key: str) -> None:
+def test_validate_rejects_stop_script_as_quick_check(
+    engine: ScriptedApplication, tmp_path: Path, key: str
+) -> None:
     """A script that dispatches on KAGE_ACTION may serve as both the remove and the quick check script."""
-    stop = write(tmp_path / "stop", "#!/bin/sh\nexit 0\n")
+    stop = write_script(tmp_path / "stop", "#!/bin/sh\nexit 0\n")
     (finding,) = asyncio.run(engine.kit(**{key: stop}, quick_check=stop).validate())
     assert finding.problem == f"`quick_check` is {stop}, the script that stops it"
     assert asyncio.run(engine.kit(**{key: stop}).validate()) == []

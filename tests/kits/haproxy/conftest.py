@@ -24,7 +24,7 @@ from recovery_kits.testing import tools as usual
 from tests.support.ports import free_port
 
 
-class Member(http.server.ThreadingHTTPServer):
+class FakeBackend(http.server.ThreadingHTTPServer):
     """An HTTP backend that responds with its own name, and sets a session cookie on /login.
 
     It records request paths other than health checks, and a test can clear its event to block responses.
@@ -35,11 +35,11 @@ class Member(http.server.ThreadingHTTPServer):
 
     def __init__(self, name: str, tls: ssl.SSLContext | None = None, *, at: HostPort | None = None) -> None:
         at = at or HostPort("127.0.0.1", free_port())  # The port stays unused after this server closes.
-        super().__init__((at.host, at.port), _Answers)
+        super().__init__((at.host, at.port), _BackendHandler)
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
-        self.name, self.asked, self.answers = name, list[str](), threading.Event()
-        self.answers.set()
+        self.name, self.requested_paths, self.may_respond = name, list[str](), threading.Event()
+        self.may_respond.set()
         self.health = "ready"
         self.at = str(at)
 
@@ -49,9 +49,9 @@ class Member(http.server.ThreadingHTTPServer):
             super().handle_error(request, client_address)
 
 
-class _Answers(http.server.BaseHTTPRequestHandler):
+class _BackendHandler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    server: Member
+    server: FakeBackend
 
     def do_GET(self) -> None:
         if self.path == "/health":
@@ -59,8 +59,8 @@ class _Answers(http.server.BaseHTTPRequestHandler):
         elif self.path == "/host":
             body = f"{self.request_version} {self.headers['Host']}".encode()
         else:
-            self.server.asked.append(self.path)
-            self.server.answers.wait(60)
+            self.server.requested_paths.append(self.path)
+            self.server.may_respond.wait(60)
             body = self.server.name.encode()
         _, _, status = self.path.partition("/status/")
         self.send_response(int(status or 200))
@@ -75,7 +75,7 @@ class _Answers(http.server.BaseHTTPRequestHandler):
 
 
 @contextmanager
-def running(member: Member) -> Iterator[Member]:
+def running(member: FakeBackend) -> Iterator[FakeBackend]:
     """Serve requests in a background thread for the duration of the context."""
     with member:
         threading.Thread(target=member.serve_forever, args=(0.01,), daemon=True).start()
@@ -86,9 +86,9 @@ def running(member: Member) -> Iterator[Member]:
 
 
 @pytest.fixture
-def members() -> Iterator[tuple[Member, Member]]:
+def members() -> Iterator[tuple[FakeBackend, FakeBackend]]:
     """Yield two healthy backends."""
-    with running(Member("app-01")) as first, running(Member("app-02")) as second:
+    with running(FakeBackend("app-01")) as first, running(FakeBackend("app-02")) as second:
         yield first, second
 
 
@@ -108,5 +108,5 @@ def tools(site: Site, real_run: Runner, monkeypatch: pytest.MonkeyPatch) -> Tool
     """Return the kit's tools, and raise its response timeout so that it does not kill a merely slow
     HAProxy.
     """
-    monkeypatch.setattr("recovery_kits.haproxy.kit.ANSWERS_WITHIN_S", 20.0)
+    monkeypatch.setattr("recovery_kits.haproxy.kit.RESPONSE_TIMEOUT_S", 20.0)
     return replace(usual(real_run), site=site)

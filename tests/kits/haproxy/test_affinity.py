@@ -13,23 +13,23 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from tests.kits.haproxy.asking import IN_FULL, ask, free_place, order, until
-from tests.kits.haproxy.conftest import Member
+from tests.kits.haproxy.clients import FULL_RUN, admin_command, free_address, http_get, run_until
+from tests.kits.haproxy.conftest import FakeBackend
 
 pytestmark = pytest.mark.exhaustive
 
-CLIENTS, VISITS = (1_000, 50) if IN_FULL else (100, 2)
+CLIENTS, VISITS = (1_000, 50) if FULL_RUN else (100, 2)
 
 
 @pytest.mark.parametrize("affinity", ["active", "active-conditional", "passive", "client"])
 def test_session_affinity_survives_balancer_failover(
-    members: tuple[Member, Member],
+    members: tuple[FakeBackend, FakeBackend],
     tools: Tools,
     affinity: Literal["active", "active-conditional", "passive", "client"],
 ) -> None:
     table = PoolTable(members=tuple(each.at for each in members), balance="round-robin", affinity=affinity)
-    places, clients = [free_place(), free_place()], [dict[str, str]() for _ in range(CLIENTS)]
-    nodes, folder, peer_port = ("lb-01", "lb-02"), tools.site.runtime_dir, free_place().port
+    places, clients = [free_address(), free_address()], [dict[str, str]() for _ in range(CLIENTS)]
+    nodes, folder, peer_port = ("lb-01", "lb-02"), tools.site.runtime_dir, free_address().port
     site = replace(tools.site, nodes={node: (f"127.0.7.{at}",) for at, node in enumerate(nodes, 2)})
     own = replace(tools, secrets=lambda _purpose: (b"k" * 32,))
     balancers = [
@@ -43,10 +43,10 @@ def test_session_affinity_survives_balancer_failover(
     def ask_all(at: HostPort, path: str = "/") -> list[str]:
         """Send one request per client, each from its own source address."""
         first = IPv4Address("127.8.0.1")
-        return [ask(at, path, cookies, str(first + host)) for host, cookies in enumerate(clients)]
+        return [http_get(at, path, cookies, str(first + host)) for host, cookies in enumerate(clients)]
 
     def knows_all() -> bool:
-        told = order(folder / "lb-02" / "haproxy" / "res" / "orders", "show table shop")
+        told = admin_command(folder / "lb-02" / "haproxy" / "res" / "orders", "show table shop")
         return f"used:{len(clients)}" in told
 
     async def follow() -> None:
@@ -55,14 +55,14 @@ def test_session_affinity_survives_balancer_failover(
         homes = await asyncio.to_thread(ask_all, places[0], "/login")
         assert {*homes} == {"app-01", "app-02"}
         if table.is_remembered:
-            await until(asyncio.sleep(20), knows_all)
+            await run_until(asyncio.sleep(20), knows_all)
         await balancers[0].force_remove()
         assert await asyncio.to_thread(ask_all, places[1]) == homes
         del clients[200:]
         for _ in range(VISITS - 1):
             assert await asyncio.to_thread(ask_all, places[1]) == homes[:200]
         stranger = dict[str, str]()
-        await asyncio.to_thread(ask, places[1], "/", stranger)
+        await asyncio.to_thread(http_get, places[1], "/", stranger)
         assert bool(stranger) is (affinity == "active")
 
     async def end_all() -> None:

@@ -8,44 +8,44 @@ import pytest
 
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.request_classes import ClassTable, RequestClass
-from recovery_kits.haproxy.classes import Fared, RequestCounts
+from recovery_kits.haproxy.classes import ClassTracker, RequestCounts
 
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 SHOP = Pool("shop", PoolTable(members=("10.0.3.21:80",)), (), (ORDERS,))
 
 
-def lately(fared: Fared, at_s: float, *counted: int) -> int | None:
+def recent_percent(fared: ClassTracker, at_s: float, *counted: int) -> int | None:
     """Report cumulative (total, on-time) request counts at `at_s`, and return the recent on-time
     percentage.
     """
     requests, in_time = counted
-    orders, others = fared.see(SHOP, {"orders": RequestCounts(requests, 0, in_time)}, at_s)
+    orders, others = fared.update(SHOP, {"orders": RequestCounts(requests, 0, in_time)}, at_s)
     assert (orders.name, orders.requests, others.name, others.requests) == ("orders", requests, "", 0)
     return orders.lately_percent
 
 
 def test_on_time_percentage_covers_last_five_minutes() -> None:
-    fared = Fared()
-    assert lately(fared, 0, 100, 100) is None
-    assert lately(fared, 60, 200, 150) == 50
-    assert lately(fared, 299, 200, 150) == 50
-    assert lately(fared, 361, 200, 150) is None
-    assert lately(fared, 400, 300, 249) == 99
+    fared = ClassTracker()
+    assert recent_percent(fared, 0, 100, 100) is None
+    assert recent_percent(fared, 60, 200, 150) == 50
+    assert recent_percent(fared, 299, 200, 150) == 50
+    assert recent_percent(fared, 361, 200, 150) is None
+    assert recent_percent(fared, 400, 300, 249) == 99
 
 
 def test_counter_reset_does_not_lower_on_time_percentage() -> None:
-    fared = Fared()
-    lately(fared, 0, 100, 100)
-    assert lately(fared, 10, 5, 5) is None
-    assert lately(fared, 20, 15, 15) == 100
+    fared = ClassTracker()
+    recent_percent(fared, 0, 100, 100)
+    assert recent_percent(fared, 10, 5, 5) is None
+    assert recent_percent(fared, 20, 15, 15) == 100
 
 
 def test_class_missing_goal_emits_one_late_and_one_recovery_notice() -> None:
-    fared, told, in_time = Fared(), list[tuple[int, str]](), 0
+    fared, told, in_time = ClassTracker(), list[tuple[int, str]](), 0
     for minute in range(30):
         in_time += 90 if 4 <= minute < 11 else 100
-        classes = fared.see(SHOP, {"orders": RequestCounts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
-        for event, text in fared.news("shop", classes, minute * 60.0):
+        classes = fared.update(SHOP, {"orders": RequestCounts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
+        for event, text in fared.events("shop", classes, minute * 60.0):
             assert "the class orders for shop" in text, "each pool of a balancer has this class"
             told.append((minute, event))
         assert classes[0].is_late is (len(told) == 1)
@@ -57,6 +57,6 @@ def test_class_missing_goal_emits_one_late_and_one_recovery_notice() -> None:
 @pytest.mark.parametrize(("percentile", "is_late"), [(90, False), (91, True)])
 def test_goal_percentile_decides_whether_class_is_late(percentile: int, is_late: bool) -> None:
     orders = RequestClass("orders", replace(ORDERS.settings, goal_percentile=percentile))
-    pool, fared = replace(SHOP, classes=(orders,)), Fared()
-    fared.see(pool, {}, 0)
-    assert fared.see(pool, {"orders": RequestCounts(100, 0, 90)}, 300)[0].is_late is is_late
+    pool, fared = replace(SHOP, classes=(orders,)), ClassTracker()
+    fared.update(pool, {}, 0)
+    assert fared.update(pool, {"orders": RequestCounts(100, 0, 90)}, 300)[0].is_late is is_late

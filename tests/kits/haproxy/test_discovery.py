@@ -14,12 +14,12 @@ import pytest
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import Site, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from recovery_kits.haproxy.discovery import Finder
+from recovery_kits.haproxy.discovery import BackendDiscovery
 from tests.aws_server import AwsServer, World
 from tests.aws_server.faults import Rule
-from tests.kits.acting import Agent, no_command
-from tests.kits.haproxy.asking import ask, free_place, until
-from tests.kits.haproxy.conftest import Member
+from tests.kits.aws_harness import Agent, no_command
+from tests.kits.haproxy.clients import free_address, http_get, run_until
+from tests.kits.haproxy.conftest import FakeBackend
 
 BY_TAG = Pool("shop", PoolTable(members_by="tag:pool=shop", port=8080))
 
@@ -43,11 +43,11 @@ def test_discovery_follows_tag_but_keeps_backends_on_error_or_empty_result(
 
     def found() -> tuple[str, ...]:
         """Return the backends that a newly started agent discovers."""
-        return agent.run(_found(Finder(BY_TAG, tools)))
+        return agent.run(_found(BackendDiscovery(BY_TAG, tools)))
 
-    async def _found(finder: Finder) -> tuple[str, ...]:
-        await finder.look()
-        return (await finder.pool()).settings.members
+    async def _found(finder: BackendDiscovery) -> tuple[str, ...]:
+        await finder.refresh()
+        return (await finder.resolved_pool()).settings.members
 
     with closing(aws_server.ec2()) as client:
         assert found() == ()
@@ -70,15 +70,17 @@ class Fleet:
         return {"Reservations": [{"Instances": [{"InstanceId": "i-1", "PrivateIpAddress": "127.0.0.1"}]}]}
 
 
-def test_balancer_forwards_to_discovered_backend(members: tuple[Member, Member], tools: Tools) -> None:
-    at, member = free_place(), members[0]
+def test_balancer_forwards_to_discovered_backend(
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
+) -> None:
+    at, member = free_address(), members[0]
     table = PoolTable(members_by="tag:pool=shop", port=member.server_port)
     own = replace(tools, aws=Fleet())  # type: ignore[arg-type]
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", table)), own)
 
     async def serve() -> None:
         await kit.restore()
-        await until(kit.attend(), lambda: ask(at) == "app-01")
+        await run_until(kit.attend(), lambda: http_get(at) == "app-01")
         await kit.force_remove()
 
     asyncio.run(serve())

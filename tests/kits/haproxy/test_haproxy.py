@@ -17,8 +17,17 @@ from recovery_kits.contract import KitError, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.testing import KitContract
-from tests.kits.haproxy.asking import IN_FULL, Visitor, ask, free_place, order, seen, serving, until
-from tests.kits.haproxy.conftest import Member
+from tests.kits.haproxy.clients import (
+    FULL_RUN,
+    BackgroundClient,
+    admin_command,
+    free_address,
+    http_get,
+    pool_stats,
+    run_until,
+    serving,
+)
+from tests.kits.haproxy.conftest import FakeBackend
 
 pytestmark = pytest.mark.exhaustive
 
@@ -27,9 +36,9 @@ class TestHaproxy(KitContract):
     kit = HaproxyKit
 
     @pytest.fixture
-    def parameters(self, members: tuple[Member, Member]) -> HaproxyParameters:
+    def parameters(self, members: tuple[FakeBackend, FakeBackend]) -> HaproxyParameters:
         pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
-        return HaproxyParameters(listen=(free_place(),), pool=pool)
+        return HaproxyParameters(listen=(free_address(),), pool=pool)
 
     @pytest.fixture
     def run(self, real_run: object) -> object:
@@ -41,9 +50,9 @@ class TestHaproxy(KitContract):
 
 
 def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
-    at, sorry = free_place(), tools.site.runtime_dir / "sorry.html"
+    at, sorry = free_address(), tools.site.runtime_dir / "sorry.html"
     sorry.write_text("closed")
     shop = PoolTable(members=tuple(each.at for each in members), sorry_page=sorry)
 
@@ -53,40 +62,41 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
     orders = tools.site.runtime_dir / "haproxy" / "res" / "orders"
 
     async def serve() -> None:
-        await until(kit().stand_by(), orders.exists)
+        await run_until(kit().stand_by(), orders.exists)
         await kit().remove()
         with pytest.raises(ConnectionRefusedError):
-            await asyncio.to_thread(ask, at)
+            await asyncio.to_thread(http_get, at)
 
         await kit().restore()
-        with Visitor(lambda: ask(at)) as visitor:
-            await until(kit().attend(), lambda: {*visitor.answers} == {"app-01", "app-02"})
-            await until(
-                kit(balance="round-robin").attend(), lambda: "roundrobin" in order(orders, "show stat")
+        with BackgroundClient(lambda: http_get(at)) as visitor:
+            await run_until(kit().attend(), lambda: {*visitor.answers} == {"app-01", "app-02"})
+            await run_until(
+                kit(balance="round-robin").attend(),
+                lambda: "roundrobin" in admin_command(orders, "show stat"),
             )
             with pytest.raises(KitError, match="HAProxy refuses its configuration: "):
-                await until(kit(check_expect="(").attend(), lambda: False)
+                await run_until(kit(check_expect="(").attend(), lambda: False)
 
             first = {"name": members[0].at}
             assert await kit().control("drain", first) == f"{members[0].at} gets no new clients"
             await kit().recover()
             await kit(balance="round-robin").recover()  # The changed setting causes a reload.
             visitor.answers.clear()
-            await until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > 50)
+            await run_until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > 50)
             assert {*visitor.answers[2:]} == {"app-02"}
             await kit(balance="round-robin").control("end-drain", first)
-            await until(kit(balance="round-robin").attend(), lambda: "app-01" in visitor.answers)
+            await run_until(kit(balance="round-robin").attend(), lambda: "app-01" in visitor.answers)
 
             members[0].shutdown()
             members[0].server_close()
             before = len(visitor.answers)
-            await until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > before + 50)
+            await run_until(kit(balance="round-robin").attend(), lambda: len(visitor.answers) > before + 50)
         assert visitor.errors == []
 
         members[1].shutdown()
         members[1].server_close()
         with pytest.raises(ConnectionError, match="503: closed"):
-            await asyncio.to_thread(ask, at)
+            await asyncio.to_thread(http_get, at)
         with socket.create_connection((at.host, at.port), timeout=5) as left:
             await kit().remove()
             with pytest.raises(ConnectionResetError):
@@ -98,34 +108,38 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
     asyncio.run(serve())
 
 
-def test_withdraw_stops_haproxy_process(members: tuple[Member, Member], tools: Tools) -> None:
+def test_withdraw_stops_haproxy_process(members: tuple[FakeBackend, FakeBackend], tools: Tools) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
-    kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
+    kit = HaproxyKit(HaproxyParameters(listen=(free_address(),), pool=pool), tools)
     orders = tools.site.runtime_dir / "haproxy" / "res" / "orders"
 
     async def delete() -> None:
         await kit.restore()
         await kit.remove()
-        assert order(orders, "show stat")
+        assert admin_command(orders, "show stat")
         await kit.withdraw()
         with pytest.raises((ConnectionRefusedError, FileNotFoundError)):
-            order(orders, "show stat")
+            admin_command(orders, "show stat")
 
     asyncio.run(delete())
 
 
-def test_two_balancers_on_one_node_are_independent(members: tuple[Member, Member], tools: Tools) -> None:
+def test_two_balancers_on_one_node_are_independent(
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
+) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
     with serving(replace(tools, tag="lb-one"), pool) as first:
         with serving(replace(tools, tag="lb-two"), pool) as second:
-            assert {ask(first), ask(second)} <= {"app-01", "app-02"}
-        assert ask(first)
+            assert {http_get(first), http_get(second)} <= {"app-01", "app-02"}
+        assert http_get(first)
         with pytest.raises(ConnectionRefusedError):
-            ask(second)
+            http_get(second)
 
 
-def test_certificate_renewal_causes_no_client_errors(members: tuple[Member, Member], tools: Tools) -> None:
-    at, folder = free_place(), tools.site.runtime_dir / "tls"
+def test_certificate_renewal_causes_no_client_errors(
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
+) -> None:
+    at, folder = free_address(), tools.site.runtime_dir / "tls"
     folder.mkdir()
     pool = Pool("shop", PoolTable(members=(members[0].at,)))
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=pool, certificates=folder), tools)
@@ -135,15 +149,17 @@ def test_certificate_renewal_causes_no_client_errors(members: tuple[Member, Memb
         (folder / "shop.pem").write_text(made.certificate + made.private_key)
         return made.certificate.strip()
 
-    def shows(visitor: Visitor, certificate: str) -> bool:
+    def shows(visitor: BackgroundClient, certificate: str) -> bool:
         return certificate in visitor.answers
 
     async def serve() -> None:
         renew(0)
         await kit.restore()
-        with Visitor(lambda: ssl.get_server_certificate((at.host, at.port), timeout=5).strip()) as visitor:
-            for number in range(1, 21 if IN_FULL else 4):
-                await until(kit.attend(), partial(shows, visitor, renew(number)))
+        with BackgroundClient(
+            lambda: ssl.get_server_certificate((at.host, at.port), timeout=5).strip()
+        ) as visitor:
+            for number in range(1, 21 if FULL_RUN else 4):
+                await run_until(kit.attend(), partial(shows, visitor, renew(number)))
         assert visitor.errors == []
         await kit.force_remove()
 
@@ -151,9 +167,9 @@ def test_certificate_renewal_causes_no_client_errors(members: tuple[Member, Memb
 
 
 def test_backends_are_monitored_while_haproxy_rejects_new_configuration(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
-    at, told = free_place(), list[str]()
+    at, told = free_address(), list[str]()
     tools = replace(tools, tell_pool=lambda event, _text: told.append(event))
     shop = PoolTable(members=tuple(each.at for each in members))
 
@@ -162,7 +178,7 @@ def test_backends_are_monitored_while_haproxy_rejects_new_configuration(
 
     async def serve() -> None:
         await kit("shop").restore()
-        await until(kit("renamed").attend(), lambda: ask(at) and kit_is("renamed"))
+        await run_until(kit("renamed").attend(), lambda: http_get(at) and kit_is("renamed"))
         assert told == []
         members[0].shutdown()
         members[0].server_close()
@@ -177,15 +193,15 @@ def test_backends_are_monitored_while_haproxy_rejects_new_configuration(
 
     def kit_is(pool: str) -> bool:
         orders = tools.site.runtime_dir / "haproxy" / "res" / "orders"
-        return f"{pool},BACKEND" in order(orders, "show stat")
+        return f"{pool},BACKEND" in admin_command(orders, "show stat")
 
     asyncio.run(serve())
 
 
 def test_never_healthy_worker_is_drained_until_instance_is_placed(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
-    at, off, told = free_place(), str(free_place()), list[str]()
+    at, off, told = free_address(), str(free_address()), list[str]()
     tools = replace(tools, tell_pool=lambda event, _text: told.append(event))
     pool = Pool("shop", PoolTable(members=(members[0].at, off)), is_placed=True)
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=pool), tools)
@@ -196,17 +212,19 @@ def test_never_healthy_worker_is_drained_until_instance_is_placed(
 
     async def serve() -> None:
         await kit.restore()
-        await until(kit.attend(), lambda: states() == ["up", "drained"] and seen(tools).members[0].answers)
+        await run_until(
+            kit.attend(), lambda: states() == ["up", "drained"] and pool_stats(tools).members[0].answers
+        )
         await kit.control("placed", {**both, "unknown": both["name"]})
         assert (states(), told) == (["up", "drained"], [])
 
         members[0].shutdown()
         members[0].server_close()
-        await until(kit.attend(), lambda: told)
+        await run_until(kit.attend(), lambda: told)
         assert (states(), told) == (["down", "drained"], ["member-down", "pool-down"]), "it did answer"
 
         await kit.control("placed", both)
-        await until(kit.attend(), lambda: len(told) > 1)
+        await run_until(kit.attend(), lambda: len(told) > 1)
         assert states() == ["down", "down"]
 
     try:

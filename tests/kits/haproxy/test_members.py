@@ -6,89 +6,107 @@ from collections.abc import Mapping
 from itertools import accumulate, pairwise, permutations
 from types import MappingProxyType
 
-from recovery_kits.haproxy.members import MemberState, SeenPool, as_known, news, orders, read
+from recovery_kits.haproxy.members import (
+    BackendState,
+    PoolStats,
+    drain_commands,
+    for_reporting,
+    health_events,
+    parse_stats,
+)
 
 ABC = ("a", "b", "c")
 COLUMNS = "pxname,svname,qcur,scur,stot,status,weight,check_desc,last_chk,ttime,rtime,slim,hrsp_5xx,uweight,"
 COLUMNS += "check_status"
 
 
-def seen(drains: Mapping[str, MemberState] = MappingProxyType({}), /, **states: str) -> SeenPool:
+def pool_stats(drains: Mapping[str, BackendState] = MappingProxyType({}), /, **states: str) -> PoolStats:
     """Build the statistics of a pool with the backends `ABC`. Backends that are not in `states` are up."""
     rows = [f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,L4OK" for name in ABC]
     stats = "\n".join(
         [f"# {COLUMNS}", "web,FRONTEND,,0,9,OPEN,,,,,,,,", *rows, "shop,BACKEND,4,0,9,UP,3,,,7,6,,,3", ""]
     )
-    return read("shop", stats, drains)
+    return parse_stats("shop", stats, drains)
 
 
-def told(*steps: SeenPool) -> list[str]:
+def notices(*steps: PoolStats) -> list[str]:
     """Return the notices for a sequence of pool states, each as its event kind and the first word of its
     text.
     """
-    known = accumulate(steps, as_known)
+    known = accumulate(steps, for_reporting)
     return [
         f"{event} {text.split()[0]}"
         for before, now in pairwise(known)
-        for event, text in news("shop", before, now)
+        for event, text in health_events("shop", before, now)
     ]
 
 
 def test_frontend_named_like_pool_is_not_parsed_as_backend() -> None:
     rows = ("shop,FRONTEND,,0,9,OPEN,,,,,,,,", "shop,a,,0,5,UP,1,,,7,6,,,1,L4OK", "shop,BACKEND,4,0,9,UP,3")
-    assert [each.name for each in read("shop", "\n".join([f"# {COLUMNS}", *rows]), {}).members] == ["a"]
+    assert [each.name for each in parse_stats("shop", "\n".join([f"# {COLUMNS}", *rows]), {}).members] == [
+        "a"
+    ]
 
 
 def test_each_change_emits_one_notice_with_pool_notice_after_backend() -> None:
     for down in permutations(ABC):
         for up in permutations(ABC):
-            steps = [SeenPool(), seen()]
-            steps += [seen(**dict.fromkeys(down[:count], "DOWN 1/2")) for count in (1, 1, 2, 3, 3)]
-            steps += [seen(**dict.fromkeys(set(ABC) - {*up[:count]}, "DOWN")) for count in (1, 2, 2, 3)]
+            steps = [PoolStats(), pool_stats()]
+            steps += [pool_stats(**dict.fromkeys(down[:count], "DOWN 1/2")) for count in (1, 1, 2, 3, 3)]
+            steps += [pool_stats(**dict.fromkeys(set(ABC) - {*up[:count]}, "DOWN")) for count in (1, 2, 2, 3)]
             went, came = [f"member-down {each}" for each in down], [f"member-up {each}" for each in up]
-            assert told(*steps) == [*went, "pool-down no", came[0], "pool-up shop", *came[1:]]
+            assert notices(*steps) == [*went, "pool-down no", came[0], "pool-up shop", *came[1:]]
 
 
 def test_backend_already_down_at_takeover_emits_notice() -> None:
-    (event, text), *_ = news("shop", SeenPool(), seen(b="DOWN"))
+    (event, text), *_ = health_events("shop", PoolStats(), pool_stats(b="DOWN"))
     assert (event, text) == ("member-down", "b of shop gets no requests (Layer4 timeout); 2 of 3 work")
 
 
 def test_stopping_drained_backend_emits_no_notice() -> None:
-    drains: Mapping[str, MemberState] = {"a": "draining"}
+    drains: Mapping[str, BackendState] = {"a": "draining"}
     assert (
-        told(seen(), seen(drains, a="DRAIN"), seen(drains, a="DOWN"), seen(drains, a="DRAIN"), seen()) == []
+        notices(
+            pool_stats(),
+            pool_stats(drains, a="DRAIN"),
+            pool_stats(drains, a="DOWN"),
+            pool_stats(drains, a="DRAIN"),
+            pool_stats(),
+        )
+        == []
     )
-    assert told(seen(), seen(a="NOLB")) == []
+    assert notices(pool_stats(), pool_stats(a="NOLB")) == []
 
 
 def test_pool_is_down_when_all_undrained_backends_fail() -> None:
-    spare: Mapping[str, MemberState] = {"c": "draining"}
-    well, ill = seen(spare, c="DOWN"), seen(spare, **dict.fromkeys(ABC, "DOWN"))
-    better = seen(spare, b="DOWN", c="DOWN")
-    assert told(well, ill, better) == [
+    spare: Mapping[str, BackendState] = {"c": "draining"}
+    well, ill = pool_stats(spare, c="DOWN"), pool_stats(spare, **dict.fromkeys(ABC, "DOWN"))
+    better = pool_stats(spare, b="DOWN", c="DOWN")
+    assert notices(well, ill, better) == [
         "member-down a",
         "member-down b",
         "pool-down no",
         "member-up a",
         "pool-up shop",
     ]
-    assert [text.rpartition("; ")[2] for _, text in news("shop", well, better)] == ["1 of 3 work"]
+    assert [text.rpartition("; ")[2] for _, text in health_events("shop", well, better)] == ["1 of 3 work"]
 
 
 def test_draining_failed_backend_does_not_emit_up_notice() -> None:
-    drains: Mapping[str, MemberState] = {"a": "draining"}
-    steps = [seen(), seen(a="DOWN"), seen(drains, a="DOWN"), seen(drains, a="MAINT")]
-    assert told(*steps) == ["member-down a"]
-    assert told(*steps, seen()) == ["member-down a", "member-up a"]
+    drains: Mapping[str, BackendState] = {"a": "draining"}
+    steps = [pool_stats(), pool_stats(a="DOWN"), pool_stats(drains, a="DOWN"), pool_stats(drains, a="MAINT")]
+    assert notices(*steps) == ["member-down a"]
+    assert notices(*steps, pool_stats()) == ["member-down a", "member-up a"]
     all_down = dict.fromkeys(ABC, "DOWN")
-    assert "pool-up shop" not in told(seen(**all_down), seen(dict.fromkeys(ABC, "draining"), **all_down))
+    assert "pool-up shop" not in notices(
+        pool_stats(**all_down), pool_stats(dict.fromkeys(ABC, "draining"), **all_down)
+    )
 
 
 def test_drain_commands_reconcile_haproxy_with_operator_overrides() -> None:
-    assert orders("shop", seen(a="DRAIN", b="MAINT"), {"b": "draining", "c": "drained"}) == [
+    assert drain_commands("shop", pool_stats(a="DRAIN", b="MAINT"), {"b": "draining", "c": "drained"}) == [
         "set server shop/a state ready",
         "set server shop/b state drain",
         "set server shop/c state maint",
     ]
-    assert orders("shop", seen(a="DRAIN", c="MAINT"), {"a": "draining", "c": "drained"}) == []
+    assert drain_commands("shop", pool_stats(a="DRAIN", c="MAINT"), {"a": "draining", "c": "drained"}) == []

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.system.atomic_file import replace_file
-from recovery_kits.haproxy.overrides import Wish, Wishes
+from recovery_kits.haproxy.overrides import Override, OverrideStore
 
 
 def test_concurrent_overrides_are_both_persisted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,7 +22,7 @@ def test_concurrent_overrides_are_both_persisted(tmp_path: Path, monkeypatch: py
         replace_file(path, content)
 
     monkeypatch.setattr("recovery_kits.haproxy.overrides.replace_file", write_together)
-    wishes = Wishes(file, Wish)
+    wishes = OverrideStore(file, Override)
     with ThreadPoolExecutor(2) as threads:
-        list(threads.map(wishes.keep, ("shop", "images"), (Wish(), Wish())))
-    assert set(wishes.all()) == set(Wishes(file, Wish).all()) == {"shop", "images"}
+        list(threads.map(wishes.store, ("shop", "images"), (Override(), Override())))
+    assert set(wishes.active()) == set(OverrideStore(file, Override).active()) == {"shop", "images"}

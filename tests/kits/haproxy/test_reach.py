@@ -10,16 +10,16 @@ import pytest
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import Tools, Unanswered
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from tests.kits.haproxy import asking
-from tests.kits.haproxy.asking import free_place
-from tests.kits.haproxy.conftest import Member
+from tests.kits.haproxy import clients
+from tests.kits.haproxy.clients import free_address
+from tests.kits.haproxy.conftest import FakeBackend
 
 
 def test_reach_reports_healthy_backends_on_owner_and_standby(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
-    kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
+    kit = HaproxyKit(HaproxyParameters(listen=(free_address(),), pool=pool), tools)
     first, second = (each.at for each in members)
     seen = list[Mapping[str, bool] | None]()
 
@@ -49,18 +49,20 @@ def test_reach_reports_healthy_backends_on_owner_and_standby(
     asyncio.run(serve())
 
 
-def test_drain_applies_to_backend_that_is_down(members: tuple[Member, Member], tools: Tools) -> None:
+def test_drain_applies_to_backend_that_is_down(
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
+) -> None:
     pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
-    kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
+    kit = HaproxyKit(HaproxyParameters(listen=(free_address(),), pool=pool), tools)
     members[0].shutdown()
     members[0].server_close()
 
     def state() -> str:
-        return asking.seen(tools).members[0].state
+        return clients.pool_stats(tools).members[0].state
 
     async def serve() -> None:
         await kit.restore()
-        await asking.until(kit.attend(), lambda: state() == "down")
+        await clients.run_until(kit.attend(), lambda: state() == "down")
         await kit.control("drain", {"name": members[0].at, "now": "yes"})
         assert state() == "drained", "HAProxy itself knows it"
         await kit.force_remove()

@@ -12,8 +12,8 @@ from agent.config.schema.request_classes import ClassTable, RequestClass
 from agent.config.schema.rules import Rule, RuleTable
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from tests.kits.haproxy.asking import answer, ask, free_place, serving, until
-from tests.kits.haproxy.conftest import Member
+from tests.kits.haproxy.clients import free_address, http_get, http_request, run_until, serving
+from tests.kits.haproxy.conftest import FakeBackend
 
 IMAGES = Rule("images", RuleTable(paths=("/images/*",), answer="pool images"))
 
@@ -23,7 +23,7 @@ def two_pools(shop: PoolTable, images: PoolTable, *rules: Rule) -> Pool:
 
 
 def test_first_matching_rule_wins_for_responses_and_pools(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
     rules = (
         Rule("secret", RuleTable(paths=("/images/secret",), answer="status 403")),
@@ -33,26 +33,26 @@ def test_first_matching_rule_wins_for_responses_and_pools(
     )
     pool = two_pools(*(PoolTable(members=(each.at,)) for each in members), *rules)
     with serving(tools, pool) as at:
-        assert [ask(at, path) for path in ("/images/logo", "/images/a")] == ["app-01", "app-02"]
-        assert [answer(at, path)[0] for path in ("/images/secret", "/")] == [403, 410]
+        assert [http_get(at, path) for path in ("/images/logo", "/images/a")] == ["app-01", "app-02"]
+        assert [http_request(at, path)[0] for path in ("/images/secret", "/")] == [403, 410]
 
 
-def test_session_affinity_is_kept_per_pool(members: tuple[Member, Member], tools: Tools) -> None:
+def test_session_affinity_is_kept_per_pool(members: tuple[FakeBackend, FakeBackend], tools: Tools) -> None:
     both = PoolTable(members=tuple(each.at for each in members), balance="round-robin", affinity="active")
     cookies = dict[str, str]()
     with serving(tools, two_pools(both, both)) as at:
-        reached = {(path, ask(at, path, cookies)) for path in ("/", "/images/a") * 6}
+        reached = {(path, http_get(at, path, cookies)) for path in ("/", "/images/a") * 6}
     assert len(reached) == 2
 
 
 def test_each_pool_has_its_own_sorry_page_and_counts(
-    members: tuple[Member, Member], tools: Tools, tmp_path: Path
+    members: tuple[FakeBackend, FakeBackend], tools: Tools, tmp_path: Path
 ) -> None:
     (page := tmp_path / "sorry.html").write_text("no images")
     orders = (RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",))),)
-    images = Pool("images", PoolTable(members=(str(free_place()),), sorry_page=page), classes=orders)
+    images = Pool("images", PoolTable(members=(str(free_address()),), sorry_page=page), classes=orders)
     pool = Pool("shop", PoolTable(members=(members[0].at,)), (IMAGES,), orders, others=(images,))
-    kit = HaproxyKit(HaproxyParameters(listen=(at := free_place(),), pool=pool), tools)
+    kit = HaproxyKit(HaproxyParameters(listen=(at := free_address(),), pool=pool), tools)
 
     def counted() -> list[list[int]]:
         seen = kit.details()
@@ -60,10 +60,10 @@ def test_each_pool_has_its_own_sorry_page_and_counts(
 
     async def serve() -> None:
         await kit.restore()
-        assert (await asyncio.to_thread(answer, at, "/images/a"))[:2] == (503, "no images")
-        assert await asyncio.to_thread(ask, at, "/orders/1") == "app-01"
-        await until(kit.attend(), lambda: counted() == [[1, 0], [0, 1]])
-        await until(kit.attend(), lambda: kit.details()["others"][0]["members"][0]["state"] == "down")
+        assert (await asyncio.to_thread(http_request, at, "/images/a"))[:2] == (503, "no images")
+        assert await asyncio.to_thread(http_get, at, "/orders/1") == "app-01"
+        await run_until(kit.attend(), lambda: counted() == [[1, 0], [0, 1]])
+        await run_until(kit.attend(), lambda: kit.details()["others"][0]["members"][0]["state"] == "down")
         assert await kit.reach() == {members[0].at: True, images.settings.members[0]: False}
 
     try:
@@ -73,21 +73,21 @@ def test_each_pool_has_its_own_sorry_page_and_counts(
 
 
 def test_placement_drain_and_rule_commands_apply_to_routed_pool(
-    members: tuple[Member, Member], tools: Tools
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:
     first, second = (each.at for each in members)
     pool = two_pools(PoolTable(members=(first,)), PoolTable(members=(first, second), balance="round-robin"))
     pool = replace(pool, others=(replace(pool.others[0], is_placed=True),))
-    kit = HaproxyKit(HaproxyParameters(listen=(at := free_place(),), pool=pool), tools)
+    kit = HaproxyKit(HaproxyParameters(listen=(at := free_address(),), pool=pool), tools)
 
     async def answering() -> set[str]:
-        return {await asyncio.to_thread(ask, at, "/images/a") for _ in range(4)}
+        return {await asyncio.to_thread(http_get, at, "/images/a") for _ in range(4)}
 
     async def serve() -> None:
         await kit.restore()
         told = await kit.control("placed", {"pool": "images", "name": second, "for_s": "600"})
         assert json.loads(told)["pool"] == "images"
-        assert (await answering(), await asyncio.to_thread(ask, at)) == ({"app-02"}, "app-01")
+        assert (await answering(), await asyncio.to_thread(http_get, at)) == ({"app-02"}, "app-01")
         await kit.control("placed", {"pool": "images", "name": f"{first} {second}", "for_s": "600"})
         await kit.control("drain", {"name": second})
         assert await answering() == {"app-01"}

@@ -14,7 +14,7 @@ import pytest
 from moto.autoscaling.models import autoscaling_backends
 from moto.core import DEFAULT_ACCOUNT_ID
 
-from agent.aws.policy import Home, document
+from agent.aws.policy import ArnScope, build_policy
 from agent.config.errors import BadParameter
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.rules import Rule as RoutingRule
@@ -28,9 +28,9 @@ from tests.aws_server import REAL, REGION, AwsServer, iam
 from tests.aws_server.faults import Rule
 from tests.aws_server.lifecycle import TERMINATING
 from tests.aws_server.world import IMAGE
-from tests.kits.acting import Agent, Brief
-from tests.kits.haproxy.asking import Visitor, ask, free_place, seen, until
-from tests.kits.haproxy.conftest import Member, running
+from tests.kits.aws_harness import Agent, ExpiringAuthority
+from tests.kits.haproxy.clients import BackgroundClient, free_address, http_get, pool_stats, run_until
+from tests.kits.haproxy.conftest import FakeBackend, running
 from tests.support.ports import free_port
 
 HOOK = "lb-web"
@@ -42,9 +42,9 @@ class Group:
     """The Auto Scaling group `shop` with the lifecycle hook `HOOK`, and a load balancer in front of it."""
 
     def __init__(self, server: AwsServer, tools: Tools, stack: ExitStack) -> None:
-        self.server, self._stack, self.port, self.at = server, stack, free_port(), free_place()
-        self.told = list[str]()
-        self.tools = replace(tools, tell_pool=lambda event, _text: self.told.append(event))
+        self.server, self._stack, self.port, self.at = server, stack, free_port(), free_address()
+        self.events = list[str]()
+        self.tools = replace(tools, tell_pool=lambda event, _text: self.events.append(event))
         self._ec2, self.scaling = server.ec2(), stack.enter_context(closing(server._client("autoscaling")))
         stack.callback(self._ec2.close)
         vpc = self._ec2.create_vpc(CidrBlock="127.0.9.0/24")["Vpc"]["VpcId"]
@@ -71,19 +71,19 @@ class Group:
             HeartbeatTimeout=timeout_s,
         )
 
-    def add(self, name: str, state: str = "InService") -> Member:
+    def add(self, name: str, state: str = "InService") -> FakeBackend:
         """Add an instance with a running backend to the group."""
         at = HostPort(f"127.0.9.{10 + len(self.instances)}", self.port)
-        member = self._stack.enter_context(running(Member(name, at=at)))
+        member = self._stack.enter_context(running(FakeBackend(name, at=at)))
         made = self._ec2.run_instances(
             ImageId=IMAGE, MinCount=1, MaxCount=1, SubnetId=self._subnet, PrivateIpAddress=at.host
         )
         self.instances[name] = made["Instances"][0]["InstanceId"]
         self.scaling.attach_instances(AutoScalingGroupName="shop", InstanceIds=[self.instances[name]])
-        self.set(name, state)
+        self.set_state(name, state)
         return member
 
-    def set(self, name: str, state: str) -> None:
+    def set_state(self, name: str, state: str) -> None:
         """Set the instance's lifecycle state."""
         for each in _group().instance_states:
             if each.instance.id == self.instances[name]:
@@ -109,15 +109,15 @@ class Group:
         self._stack.callback(lambda: asyncio.run(made.force_remove()))
         return made
 
-    def are(self, *states: str) -> Callable[[], bool]:
+    def in_states(self, *states: str) -> Callable[[], bool]:
         """Return a predicate that is true when HAProxy's backends have these states."""
-        return lambda: tuple(each.state for each in seen(self.tools).members) == states
+        return lambda: tuple(each.state for each in pool_stats(self.tools).members) == states
 
     def calls(self, operation: str) -> int:
         """Return how many times the AWS operation has been called."""
         return sum(each.operation == operation for each in self.server.control.journal())
 
-    def looked(self, times: int = 7) -> Callable[[], bool]:
+    def polled(self, times: int = 7) -> Callable[[], bool]:
         """Return a predicate that is true after `times` more polls. The default outlasts the quiet period."""
         before = self.calls(FIND)
         return lambda: self.calls(FIND) >= before + times
@@ -134,9 +134,9 @@ def group(
     """Yield an empty group. The kit queries AWS at every poll, and a backend's quiet period lasts four
     polls.
     """
-    monkeypatch.setattr(discovery, "EVERY_S", 0.0)
-    monkeypatch.setattr(haproxy_kit, "LOOK_S", 0.05)
-    monkeypatch.setattr(leaving, "QUIET_S", 0.2)
+    monkeypatch.setattr(discovery, "REFRESH_INTERVAL_S", 0.0)
+    monkeypatch.setattr(haproxy_kit, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(leaving, "IDLE_S", 0.2)
     with ExitStack() as stack:
         yield Group(aws_server, replace(tools, aws=agent.aws), stack)
 
@@ -147,29 +147,29 @@ def test_scale_in_causes_no_client_errors(group: Group, agent: Agent) -> None:
 
     async def serve(clients: ThreadPoolExecutor) -> None:
         await kit.restore()
-        assert ask(group.at, cookies=session) == "app-01"
-        with Visitor(lambda: ask(group.at)) as visitor:
-            await until(kit.attend(), lambda: {*visitor.answers} == {"app-01", "app-02"})
+        assert http_get(group.at, cookies=session) == "app-01"
+        with BackgroundClient(lambda: http_get(group.at)) as visitor:
+            await run_until(kit.attend(), lambda: {*visitor.answers} == {"app-01", "app-02"})
             group.scale_in("app-01")
-            await until(kit.attend(), group.are("draining", "up"))
-            await until(kit.attend(), group.looked())
+            await run_until(kit.attend(), group.in_states("draining", "up"))
+            await run_until(kit.attend(), group.polled())
             assert group.has("app-01"), "its clients may come again"
 
-            goes.answers.clear()
-            slow = clients.submit(ask, group.at, "/slow", session)
-            await until(kit.attend(), lambda: "/slow" in goes.asked)
+            goes.may_respond.clear()
+            slow = clients.submit(http_get, group.at, "/slow", session)
+            await run_until(kit.attend(), lambda: "/slow" in goes.requested_paths)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(leaving, "SESSION_IDLE_S", 0.2)
-                await until(kit.attend(), group.looked())
+                await run_until(kit.attend(), group.polled())
                 assert group.has("app-01"), "a request is under way"
-                goes.answers.set()
-                assert (slow.result(), goes.asked[-1]) == ("app-01", "/slow")
-                await until(kit.attend(), lambda: not group.has("app-01"))
+                goes.may_respond.set()
+                assert (slow.result(), goes.requested_paths[-1]) == ("app-01", "/slow")
+                await run_until(kit.attend(), lambda: not group.has("app-01"))
             goes.shutdown()
             goes.server_close()
-            await until(kit.attend(), group.are("up"))
-            assert ask(group.at, cookies=session) == "app-02"
-        assert (visitor.errors, group.told) == ([], [])
+            await run_until(kit.attend(), group.in_states("up"))
+            assert http_get(group.at, cookies=session) == "app-02"
+        assert (visitor.errors, group.events) == ([], [])
 
     with ThreadPoolExecutor(1) as clients:
         agent.run(serve(clients))
@@ -181,15 +181,15 @@ def test_last_backend_serves_until_replacement_is_healthy(group: Group, agent: A
 
     async def serve() -> None:
         await kit.restore()
-        with Visitor(lambda: ask(group.at)) as visitor:
+        with BackgroundClient(lambda: http_get(group.at)) as visitor:
             group.scale_in("app-01")
             group.add("app-02", "Pending:Wait")
-            await until(kit.attend(), group.looked())
-            assert group.are("up")()
+            await run_until(kit.attend(), group.polled())
+            assert group.in_states("up")()
             assert group.has("app-01")
-            group.set("app-02", "InService")
-            await until(kit.attend(), lambda: not group.has("app-01"))
-            await until(kit.attend(), lambda: visitor.answers[-1:] == ["app-02"])
+            group.set_state("app-02", "InService")
+            await run_until(kit.attend(), lambda: not group.has("app-01"))
+            await run_until(kit.attend(), lambda: visitor.answers[-1:] == ["app-02"])
         assert visitor.errors == []
 
     agent.run(serve())
@@ -204,15 +204,15 @@ def test_instance_in_two_pools_terminates_after_both_drain(group: Group, agent: 
 
     async def serve(clients: ThreadPoolExecutor) -> None:
         await kit.restore()
-        goes.answers.clear()
-        slow = [clients.submit(ask, group.at, "/images/a") for _ in range(2)]
-        await until(kit.attend(), lambda: goes.asked)
+        goes.may_respond.clear()
+        slow = [clients.submit(http_get, group.at, "/images/a") for _ in range(2)]
+        await run_until(kit.attend(), lambda: goes.requested_paths)
         group.scale_in("app-01")
-        await until(kit.attend(), group.are("draining", "up"))
-        await until(kit.attend(), group.looked(14))  # Each poll queries both pools.
+        await run_until(kit.attend(), group.in_states("draining", "up"))
+        await run_until(kit.attend(), group.polled(14))  # Each poll queries both pools.
         assert group.has("app-01"), "a request of the other pool is under way"
-        goes.answers.set()
-        await until(kit.attend(), lambda: not group.has("app-01"))
+        goes.may_respond.set()
+        await run_until(kit.attend(), lambda: not group.has("app-01"))
         assert {each.result() for each in slow} == {"app-01", "app-02"}
 
     with ThreadPoolExecutor(2) as clients:
@@ -226,11 +226,11 @@ def test_instance_in_standby_state_is_drained_and_returns(group: Group, agent: A
 
     async def serve() -> None:
         await kit.restore()
-        group.set("app-01", "Standby")
-        await until(kit.attend(), group.are("draining", "up"))
-        await until(kit.attend(), group.looked())
-        group.set("app-01", "InService")
-        await until(kit.attend(), group.are("up", "up"))
+        group.set_state("app-01", "Standby")
+        await run_until(kit.attend(), group.in_states("draining", "up"))
+        await run_until(kit.attend(), group.polled())
+        group.set_state("app-01", "InService")
+        await run_until(kit.attend(), group.in_states("up", "up"))
 
     agent.run(serve())
     assert not group.calls(COMPLETE)
@@ -244,18 +244,18 @@ def test_only_owning_balancer_completes_its_lifecycle_hook(group: Group, agent: 
 
     async def completes(calls: int) -> None:
         attends = asyncio.create_task(group.kit().attend())
-        await until(asyncio.sleep(20), lambda: group.calls(COMPLETE) >= calls)
-        await until(asyncio.wait_for(attends, None), group.looked())
+        await run_until(asyncio.sleep(20), lambda: group.calls(COMPLETE) >= calls)
+        await run_until(asyncio.wait_for(attends, None), group.polled())
         assert group.calls(COMPLETE) == calls
 
     async def serve() -> None:
-        await until(group.kit().stand_by(), group.looked(2))
-        await until(group.kit().stand_by(), group.are("draining", "up"))
-        await until(group.kit().stand_by(), group.looked())
+        await run_until(group.kit().stand_by(), group.polled(2))
+        await run_until(group.kit().stand_by(), group.in_states("draining", "up"))
+        await run_until(group.kit().stand_by(), group.polled())
         await group.kit().restore()
-        await until(group.kit(hook=None).attend(), group.looked())
-        deposed = HaproxyKit(group.kit().parameters, replace(group.tools, authority=Brief(0)))
-        await until(deposed.attend(), group.looked())
+        await run_until(group.kit(hook=None).attend(), group.polled())
+        deposed = HaproxyKit(group.kit().parameters, replace(group.tools, authority=ExpiringAuthority(0)))
+        await run_until(deposed.attend(), group.polled())
         assert not group.calls(COMPLETE)
 
         group.server.control.set_faults(Rule(operation=COMPLETE, fault="error", status=503, left=1))
@@ -274,16 +274,16 @@ def test_backends_are_unchanged_during_aws_outage(silent: str, group: Group, age
 
     async def serve() -> None:
         await group.kit(hook=None).restore()
-        await until(group.kit(hook=None).attend(), group.are("draining", "up", "up"))
+        await run_until(group.kit(hook=None).attend(), group.in_states("draining", "up", "up"))
         group.server.control.set_faults(Rule(operation=silent, fault="error", status=503))
         group.scale_in("app-02")
-        with Visitor(lambda: ask(group.at)) as visitor:
+        with BackgroundClient(lambda: http_get(group.at)) as visitor:
             for _ in range(3):  # Three successive agents simulate a ten-minute outage.
-                await until(group.kit(hook=None).attend(), group.looked())
-            assert group.are("draining", "up", "up")()
+                await run_until(group.kit(hook=None).attend(), group.polled())
+            assert group.in_states("draining", "up", "up")()
             group.server.control.set_faults()
-            await until(group.kit(hook=None).attend(), group.are("draining", "draining", "up"))
-        assert (visitor.errors, group.told) == ([], [])
+            await run_until(group.kit(hook=None).attend(), group.in_states("draining", "draining", "up"))
+        assert (visitor.errors, group.events) == ([], [])
 
     agent.run(serve())
 
@@ -296,9 +296,9 @@ def test_new_instance_is_used_during_auto_scaling_api_outage(group: Group, agent
         await kit.restore()
         group.add("app-02", "Pending:Wait")
         group.server.control.set_faults(Rule(operation=STATES, fault="error", status=503))
-        await until(kit.attend(), lambda: ask(group.at) == "app-02")
+        await run_until(kit.attend(), lambda: http_get(group.at) == "app-02")
         group.server.control.set_faults()
-        await until(kit.attend(), group.are("up", "draining"))
+        await run_until(kit.attend(), group.in_states("up", "draining"))
 
     agent.run(serve())
 
@@ -307,8 +307,8 @@ def test_iam_policy_is_sufficient_and_scoped_to_group(group: Group, monkeypatch:
     group.add("app-01")
     group.add("app-02")
     group.scale_in("app-01")
-    home = Home(region=REGION, account=DEFAULT_ACCOUNT_ID)
-    policy = document(HaproxyKit.permissions(group.kit().parameters), home)
+    home = ArnScope(region=REGION, account=DEFAULT_ACCOUNT_ID)
+    policy = build_policy(HaproxyKit.permissions(group.kit().parameters), home)
     assert [each["Resource"][0].rpartition(":")[2] for each in policy["Statement"]] == [
         "autoScalingGroupName/shop",
         "*",
@@ -320,14 +320,14 @@ def test_iam_policy_is_sufficient_and_scoped_to_group(group: Group, monkeypatch:
         key = users.create_access_key(UserName="node")["AccessKey"]
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key["AccessKeyId"])
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", key["SecretAccessKey"])
-    group.server.control.set_habits(REAL)
+    group.server.control.set_behavior(REAL)
     group.server.control.enforce_iam(enforced=True)
     with closing(Agent()) as agent:
         group.tools = replace(group.tools, aws=agent.aws)
         kit = group.kit()
         agent.run(kit.restore())
         assert agent.run(kit.validate()) == []
-        agent.run(until(kit.attend(), lambda: not group.has("app-01")))
+        agent.run(run_until(kit.attend(), lambda: not group.has("app-01")))
     assert iam.denied == []
 
 
@@ -344,4 +344,4 @@ def test_validate_notes_unusable_lifecycle_hook_with_fix(group: Group, agent: Ag
 def test_lifecycle_hook_requires_auto_scaling_group() -> None:
     pool = Pool("shop", PoolTable(members_by="tag:pool=shop", port=80))
     with pytest.raises(BadParameter, match="group:NAME"):
-        HaproxyParameters(listen=(free_place(),), pool=pool, lifecycle_hook=HOOK)
+        HaproxyParameters(listen=(free_address(),), pool=pool, lifecycle_hook=HOOK)

@@ -18,7 +18,7 @@ from agent.config.schema.rules import RuleTable
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId, Tag
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from recovery_kits.haproxy.configuration import ProxyPlace, write
+from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.registry import kits
 from tests.support.small_cluster import cluster_tables
 
@@ -89,7 +89,7 @@ def lines(listen: str = "10.1.0.20", port: int = 80, **pool: object) -> list[str
     """Return the lines of the generated HAProxy configuration, without indentation."""
     shop = Pool("shop", PoolTable(members=("10.0.3.21:80", "10.0.3.22:80 weight 9"), **pool))  # type: ignore[arg-type]
     parameters = HaproxyParameters(listen=(HostPort(listen, port),), pool=shop, certificates=Path("/tls"))
-    text = write(parameters, ProxyPlace(Path("/run"), "lb-web"), mark="1")
+    text = render_config(parameters, ProxyInstance(Path("/run"), "lb-web"), fingerprint="1")
     return [line.strip() for line in text.splitlines()]
 
 
@@ -139,7 +139,7 @@ answer = "status 403"
 """
     )
     parameters = read(text).resources[Tag("lb-web")].parameters[NodeId("db-01")]
-    written = write(parameters, ProxyPlace(Path("/run"), "lb-web"), mark="1").splitlines()
+    written = render_config(parameters, ProxyInstance(Path("/run"), "lb-web"), fingerprint="1").splitlines()
     on = "{ str(closed),map(/run/rules,off) on } closed:paths closed:hosts closed:clients"
     assert [line.strip() for line in written if "closed" in line or "no-posts" in line] == [
         "acl closed:paths path -m beg '/admin/'",
@@ -243,7 +243,7 @@ def test_rule_is_active_during_hours_in_its_time_zone() -> None:
     )
 
 
-OF_WORKERS = (
+WEB_WITH_MANAGED_POOL = (
     WEB.replace('quorum = "none"', 'quorum = "none"\nworkers = ["app-01"]')
     .replace("priority = 1", 'priority = 1\napp-01 = "10.0.3.21"')
     .replace('members = ["10.0.3.21:8080"]', 'nodes = ["app-01"]\nport = 8080')
@@ -261,10 +261,10 @@ unit = "shop.service"
 
 
 def test_filesystem_of_pool_instance_is_not_application() -> None:
-    (pool,) = read(OF_WORKERS).pools
+    (pool,) = read(WEB_WITH_MANAGED_POOL).pools
     assert pool.hierarchy.applications == ("shop-app",)
 
 
 def test_is_placed_is_true_only_for_managed_pool() -> None:
-    for text, is_placed in ((WEB, False), (OF_WORKERS, True)):
+    for text, is_placed in ((WEB, False), (WEB_WITH_MANAGED_POOL, True)):
         assert read(text).resources[Tag("lb-web")].parameters[NodeId("db-01")].pool.is_placed is is_placed

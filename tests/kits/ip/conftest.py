@@ -19,9 +19,9 @@ import pytest
 
 from recovery_kits.ip import IpKit
 from recovery_kits.ip.kit import IpParameters
-from recovery_kits.ip.links import Address, AddressPlace, AddressView, Links, LinkState
+from recovery_kits.ip.links import Address, AddressAssignment, AddressView, Links, LinkState
 from recovery_kits.testing import tools
-from tests.kits.acting import no_command
+from tests.kits.aws_harness import no_command
 from tests.support.waiting import wait_until
 
 T = TypeVar("T")
@@ -35,12 +35,12 @@ ip link set v1 up
 
 
 @dataclass
-class Inside:
+class NetworkNamespace:
     """A network namespace with the veth pair v0 and v1, and helpers that run code inside it."""
 
     pid: int
 
-    def do(self, action: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run_action(self, action: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run an async action to completion inside the namespace. Threads that it starts inherit the
         namespace.
         """
@@ -54,7 +54,7 @@ class Inside:
         )
         return done.stdout
 
-    def until_link(self, state: str, device: str = "v0") -> None:
+    def wait_for_link(self, state: str, device: str = "v0") -> None:
         """Wait for the device's operational state, which the kernel updates asynchronously after its peer
         changes.
         """
@@ -68,12 +68,12 @@ class Inside:
 
 
 @pytest.fixture
-def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[Inside]:
+def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkNamespace]:
     """Yield a temporary network namespace.
 
     The kit's netlink timeout is raised, because the kernel may be busy with the namespaces of other tests.
     """
-    monkeypatch.setattr("recovery_kits.ip.kit.LIMIT_S", 30.0)
+    monkeypatch.setattr("recovery_kits.ip.kit.NETLINK_TIMEOUT_S", 30.0)
     if os.geteuid() != 0:
         pytest.skip("a thread of this process has to enter the namespace: run as root")
     with subprocess.Popen(
@@ -82,16 +82,16 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[Inside]:
         try:
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"\n"
-            world = Inside(holder.pid)
+            world = NetworkNamespace(holder.pid)
             world.sh(SET_UP)
             for device in ("v0", "v1"):
-                world.until_link("UP", device)
+                world.wait_for_link("UP", device)
             yield world
         finally:
             holder.kill()
 
 
-class Broken(Links):
+class FaultyLinks(Links):
     """The real `Links`, except that call number `at` (from 0) raises `fault`, before or after it takes
     effect.
     """
@@ -119,12 +119,12 @@ class Broken(Links):
         return done
 
 
-class Shown(Links):
+class FakeLinks(Links):
     """A fake `Links` in which v0 is up and the address is assigned as `holder` describes. It records
     changes.
     """
 
-    def __init__(self, holder: AddressPlace) -> None:
+    def __init__(self, holder: AddressAssignment) -> None:
         self.holder, self.changes = holder, list[str]()
 
     def view(self, address: Address, device: str) -> AddressView:
@@ -143,13 +143,13 @@ def kit(
     *,
     announced: bool = False,
     links: Links | None = None,
-    told: list[str] | None = None,
+    notices: list[str] | None = None,
 ) -> IpKit:
     """Create an `ip` kit, by default for an IPv4 address on v0. Its notices are appended to `notices`, if
     given.
     """
     parameters = IpParameters(address=address, device=device, announce=announced)
-    kit_tools = replace(tools(no_command), tell=[].append if told is None else told.append)
+    kit_tools = replace(tools(no_command), tell=[].append if notices is None else notices.append)
     return IpKit(parameters, kit_tools, links=links)
 
 

@@ -13,14 +13,16 @@ import pytest
 
 from recovery_kits.contract import KitError
 from recovery_kits.ip.announce import _internet_checksum, announce, arp_announcement, neighbour_advertisement
-from recovery_kits.ip.links import Address, AddressPlace, AddressView, LinkState
-from tests.kits.ip.conftest import V4, V6, Inside, Shown, in_namespace, kit
+from recovery_kits.ip.links import Address, AddressAssignment, AddressView, LinkState
+from tests.kits.ip.conftest import V4, V6, FakeLinks, NetworkNamespace, in_namespace, kit
 
 
 @pytest.mark.parametrize("address", [V4, V6])
-def test_announcement_reaches_veth_peer(inside: Inside, address: IPv4Interface | IPv6Interface) -> None:
+def test_announcement_reaches_veth_peer(
+    inside: NetworkNamespace, address: IPv4Interface | IPv6Interface
+) -> None:
     mac = json.loads(inside.sh("ip -json link show dev v0"))[0]["address"]
-    heard = in_namespace(inside.pid, lambda: _announce_and_hear(mac, address))
+    heard = in_namespace(inside.pid, lambda: _announce_and_capture(mac, address))
     raw = bytes.fromhex(mac.replace(":", ""))
     if isinstance(address, IPv4Interface):
         assert heard == arp_announcement(raw, address.ip)
@@ -28,7 +30,9 @@ def test_announcement_reaches_veth_peer(inside: Inside, address: IPv4Interface |
         assert heard == neighbour_advertisement(raw, address.ip)
 
 
-def test_announce_closes_socket_in_other_thread(inside: Inside, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_announce_closes_socket_in_other_thread(
+    inside: NetworkNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Closing a packet socket takes up to 80 ms, which would block the event loop."""
     closed_by = queue.Queue[threading.Thread]()
 
@@ -44,7 +48,7 @@ def test_announce_closes_socket_in_other_thread(inside: Inside, monkeypatch: pyt
     assert closed_by.get(timeout=10) is not announcer
 
 
-def _announce_and_hear(mac: str, address: IPv4Interface | IPv6Interface) -> bytes:
+def _announce_and_capture(mac: str, address: IPv4Interface | IPv6Interface) -> bytes:
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as ear:
         ear.bind(("v1", 3))
         ear.settimeout(5)
@@ -65,10 +69,10 @@ def test_neighbour_advertisement_has_valid_checksum() -> None:
 
 
 def test_restore_fails_when_announcement_cannot_be_sent() -> None:
-    class Nameless(Shown):
+    class Nameless(FakeLinks):
         def view(self, address: Address, device: str) -> AddressView:
             return AddressView({"no-such-dev": LinkState(2, "02:00:00:00:00:01", up=True)}, [self.holder])
 
-    links = Nameless(AddressPlace("no-such-dev", 128))
+    links = Nameless(AddressAssignment("no-such-dev", 128))
     with pytest.raises(KitError, match="the address was added, but can't be announced"):
         asyncio.run(kit(V6, device="no-such-dev", announced=True, links=links).restore())

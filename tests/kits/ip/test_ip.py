@@ -18,25 +18,25 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from recovery_kits.contract import KitError
-from recovery_kits.ip.kit import MOST, IpParameters
-from recovery_kits.ip.links import Address, AddressPlace, AddressView, Links
+from recovery_kits.ip.kit import MAX_READDS, IpParameters
+from recovery_kits.ip.links import Address, AddressAssignment, AddressView, Links
 from recovery_kits.linux import netlink
-from tests.kits.ip.conftest import V4, V6, Broken, Inside, Shown, kit
+from tests.kits.ip.conftest import V4, V6, FakeLinks, FaultyLinks, NetworkNamespace, kit
 from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("address", [V4, V6, ip_interface("192.168.7.1/24")])
-def test_every_action_is_idempotent(inside: Inside, address: IPv4Interface | IPv6Interface) -> None:
+def test_every_action_is_idempotent(inside: NetworkNamespace, address: IPv4Interface | IPv6Interface) -> None:
     vip = kit(address)
     for action, there in (("restore", True), ("recover", True), ("remove", False)):
         for _ in range(2):
-            inside.do(getattr(vip, action))
+            inside.run_action(getattr(vip, action))
             assert inside.addresses() == ([str(address)] if there else [])
-            check = inside.do(vip.quick_check)
+            check = inside.run_action(vip.quick_check)
             assert check.health is (Health.OK if there else Health.FAILED)  # IPv6 is also usable immediately.
-    inside.do(vip.restore)
+    inside.run_action(vip.restore)
     for _ in range(2):
-        inside.do(vip.force_remove)
+        inside.run_action(vip.force_remove)
         assert inside.addresses() == []
 
 
@@ -44,90 +44,90 @@ def test_every_action_is_idempotent(inside: Inside, address: IPv4Interface | IPv
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("action", ["restore", "remove"])
 def test_retry_completes_action_after_any_netlink_call_fails(
-    inside: Inside, action: str, after: bool, fault: BaseException
+    inside: NetworkNamespace, action: str, after: bool, fault: BaseException
 ) -> None:
     opposite = {"restore": "remove", "remove": "restore"}[action]
     for at in range(2):  # Call 0 reads the addresses, and call 1 changes them.
-        inside.do(getattr(kit(), opposite))
-        faulty = Broken(at, fault, after=after)
+        inside.run_action(getattr(kit(), opposite))
+        faulty = FaultyLinks(at, fault, after=after)
         with contextlib.suppress(KitError):
-            inside.do(getattr(kit(links=faulty), action))
-        inside.do(getattr(kit(), action))
+            inside.run_action(getattr(kit(links=faulty), action))
+        inside.run_action(getattr(kit(), action))
         assert faulty.count > at
         assert inside.addresses() == ([str(V4)] if action == "restore" else [])
 
 
-def test_other_prefix_length_fails_restore_and_check(inside: Inside) -> None:
+def test_other_prefix_length_fails_restore_and_check(inside: NetworkNamespace) -> None:
     inside.sh("ip address add 10.1.0.10/24 dev v0")
     vip = kit()
     with pytest.raises(KitError, match=r"restore: 10.1.0.10 exists as /24 on v0, not /32 on v0"):
-        inside.do(vip.restore)
-    assert inside.do(vip.quick_check).health is Health.FAILED
-    inside.do(vip.remove)
+        inside.run_action(vip.restore)
+    assert inside.run_action(vip.quick_check).health is Health.FAILED
+    inside.run_action(vip.remove)
     assert inside.addresses() == []
 
 
-def test_remove_keeps_secondary_addresses_of_same_subnet(inside: Inside) -> None:
+def test_remove_keeps_secondary_addresses_of_same_subnet(inside: NetworkNamespace) -> None:
     inside.sh("echo 0 >/proc/sys/net/ipv4/conf/all/promote_secondaries")
     inside.sh("echo 0 >/proc/sys/net/ipv4/conf/v0/promote_secondaries")
     first, second = (kit(ip_interface(f"192.168.7.{host}/24")) for host in (1, 2))
     for action in (first.restore, second.restore, first.remove):
-        inside.do(action)
+        inside.run_action(action)
     assert inside.addresses() == ["192.168.7.2/24"]
 
 
-def test_remove_fails_while_address_exists_on_other_device(inside: Inside) -> None:
+def test_remove_fails_while_address_exists_on_other_device(inside: NetworkNamespace) -> None:
     inside.sh("ip address add 10.1.0.10/32 dev v1; ip address add 10.1.0.10/32 dev v0")
     vip = kit()
-    assert "on v1" in inside.do(vip.quick_check).why
+    assert "on v1" in inside.run_action(vip.quick_check).why
     with pytest.raises(KitError, match=r"remove: 10.1.0.10 exists as /32 on v1"):
-        inside.do(vip.remove)
+        inside.run_action(vip.remove)
     assert inside.addresses("v0") == []
     with pytest.raises(KitError, match=r"restore: 10.1.0.10 exists as /32 on v1"):
-        inside.do(vip.restore)
-    inside.do(vip.force_remove)
+        inside.run_action(vip.restore)
+    inside.run_action(vip.force_remove)
     assert inside.addresses("v1") == []
 
 
-def test_remove_succeeds_when_link_is_down_or_device_is_missing(inside: Inside) -> None:
+def test_remove_succeeds_when_link_is_down_or_device_is_missing(inside: NetworkNamespace) -> None:
     vip = kit()
-    inside.do(vip.restore)
+    inside.run_action(vip.restore)
     inside.sh("ip link set v1 down")
-    inside.until_link("LOWERLAYERDOWN")
-    assert inside.do(vip.quick_check).why == "v0 is down"
-    inside.do(vip.remove)
+    inside.wait_for_link("LOWERLAYERDOWN")
+    assert inside.run_action(vip.quick_check).why == "v0 is down"
+    inside.run_action(vip.remove)
     assert inside.addresses() == []
     inside.sh("ip link del v0")
-    inside.do(vip.remove)
-    assert inside.do(vip.quick_check).why == "no such device v0"
+    inside.run_action(vip.remove)
+    assert inside.run_action(vip.quick_check).why == "no such device v0"
 
 
-def test_restore_reports_missing_or_down_device(inside: Inside) -> None:
+def test_restore_reports_missing_or_down_device(inside: NetworkNamespace) -> None:
     with pytest.raises(KitError, match="res: restore: no such device eth9; there are lo, v0, v1"):
-        inside.do(kit(device="eth9").restore)
+        inside.run_action(kit(device="eth9").restore)
     inside.sh("ip link set v0 down")
     with pytest.raises(KitError, match="res: restore: v0 is down"):
-        inside.do(kit().restore)
+        inside.run_action(kit().restore)
 
 
-def test_address_can_be_added_to_loopback(inside: Inside) -> None:
+def test_address_can_be_added_to_loopback(inside: NetworkNamespace) -> None:
     vip = kit(device="lo")
-    inside.do(vip.restore)
-    assert inside.do(vip.quick_check).health is Health.OK
+    inside.run_action(vip.restore)
+    assert inside.run_action(vip.quick_check).health is Health.OK
     assert str(V4) in inside.addresses("lo")
 
 
-def test_validate_reports_problems_with_working_remedies(inside: Inside) -> None:
-    assert inside.do(kit().validate) == []
-    (finding,) = inside.do(kit(device="eth9").validate)
+def test_validate_reports_problems_with_working_remedies(inside: NetworkNamespace) -> None:
+    assert inside.run_action(kit().validate) == []
+    (finding,) = inside.run_action(kit(device="eth9").validate)
     assert finding.problem == "no such device eth9; there are lo, v0, v1"
     inside.sh("ip address add 10.1.0.10/24 dev v1; ip link set v0 down")
-    remedies = [finding.remedy for finding in inside.do(kit().validate)]
+    remedies = [finding.remedy for finding in inside.run_action(kit().validate)]
     assert remedies == ["ip address del 10.1.0.10/24 dev v1", "ip link set v0 up"]
     for remedy in remedies:  # The suggested commands must fix the problems.
         inside.sh(remedy)
-    inside.until_link("UP")
-    assert inside.do(kit().validate) == []
+    inside.wait_for_link("UP")
+    assert inside.run_action(kit().validate) == []
 
 
 @pytest.mark.parametrize(
@@ -137,19 +137,19 @@ def test_validate_reports_problems_with_working_remedies(inside: Inside) -> None
 def test_ipv6_health_follows_duplicate_address_detection(
     usable: bool, duplicate: bool, health: Health
 ) -> None:
-    links = Shown(AddressPlace("v0", 128, usable, duplicate))
+    links = FakeLinks(AddressAssignment("v0", 128, usable, duplicate))
     assert asyncio.run(kit(V6, links=links).quick_check()).health is health
 
 
 def test_restore_readds_address_marked_as_duplicate() -> None:
-    links = Shown(AddressPlace("v0", 128, usable=False, duplicate=True))
+    links = FakeLinks(AddressAssignment("v0", 128, usable=False, duplicate=True))
     asyncio.run(kit(V6, links=links).restore())
     assert links.changes == [f"delete {V6} v0", f"add {V6} v0"]
 
 
 def test_failed_address_query_is_unknown_and_changes_nothing() -> None:
     for action in ("remove", "restore"):
-        silent = Broken(0, OSError(errno.EBUSY, "busy"), after=False)
+        silent = FaultyLinks(0, OSError(errno.EBUSY, "busy"), after=False)
         assert asyncio.run(kit(links=silent).quick_check()).health is Health.UNKNOWN
         silent.count = 0
         with pytest.raises(KitError, match="the kernel doesn't report its addresses"):
@@ -157,16 +157,16 @@ def test_failed_address_query_is_unknown_and_changes_nothing() -> None:
         assert silent.count == 1
 
 
-def test_attend_readds_deleted_address_and_names_process(inside: Inside) -> None:
+def test_attend_readds_deleted_address_and_names_process(inside: NetworkNamespace) -> None:
     """systemd-networkd deletes foreign addresses when it configures a link. The notice names the process."""
     told: list[str] = []
-    vip = kit(told=told)
+    vip = kit(notices=told)
 
     async def attend() -> None:
         await vip.restore()
         attending = asyncio.create_task(vip.attend())
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", TAKER, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            sys.executable, "-c", ADDRESS_DELETER, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
         assert process.stdin is not None
         assert process.stdout is not None
@@ -180,10 +180,10 @@ def test_attend_readds_deleted_address_and_names_process(inside: Inside) -> None
         await process.wait()
         attending.cancel()
 
-    inside.do(attend)
+    inside.run_action(attend)
 
 
-def test_remove_during_readd_leaves_no_address(inside: Inside) -> None:
+def test_remove_during_readd_leaves_no_address(inside: NetworkNamespace) -> None:
     begun, go_on = threading.Event(), threading.Event()
 
     class Slow(Links):
@@ -202,7 +202,7 @@ def test_remove_during_readd_leaves_no_address(inside: Inside) -> None:
         await asyncio.wait({attending})
         await vip.remove()
 
-    inside.do(remove_meanwhile)
+    inside.run_action(remove_meanwhile)
     assert inside.addresses() == []
 
 
@@ -221,7 +221,7 @@ def test_interrupted_netlink_dump_is_retried(monkeypatch: pytest.MonkeyPatch) ->
     assert ends == []
 
 
-TAKER = """
+ADDRESS_DELETER = """
 import sys
 from ipaddress import ip_interface
 from recovery_kits.ip.links import Links
@@ -234,7 +234,7 @@ for _ in sys.stdin:
 def test_attend_gives_up_when_address_is_deleted_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kit does not fight another program indefinitely, and leaves the failure to the next quick check."""
 
-    class Taken(Shown):
+    class Taken(FakeLinks):
         def view(self, address: Address, device: str) -> AddressView:
             return replace(super().view(address, device), holders=[])
 
@@ -244,12 +244,12 @@ def test_attend_gives_up_when_address_is_deleted_repeatedly(monkeypatch: pytest.
             self.mouth.send(b"x" * 100_000)
             return ear
 
-    monkeypatch.setattr("recovery_kits.ip.kit.taken", lambda _data, _address: "networkd")
+    monkeypatch.setattr("recovery_kits.ip.kit.find_remover", lambda _data, _address: "networkd")
     monkeypatch.setattr("recovery_kits.ip.kit.MESSAGE_BYTES", 10)
-    links = Taken(AddressPlace("v0", 32))
+    links = Taken(AddressAssignment("v0", 32))
     with pytest.raises(KitError, match="removed again and again by networkd"):
         asyncio.run(kit(links=links).attend())
-    assert len(links.changes) == MOST + 1
+    assert len(links.changes) == MAX_READDS + 1
     links.mouth.close()
 
 

@@ -9,7 +9,7 @@ import pytest
 from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters
-from recovery_kits.lb_health.processes import end
+from recovery_kits.lb_health.processes import kill
 from recovery_kits.testing import NoAws
 from tests.support.ports import free_port
 
@@ -40,4 +40,4 @@ def make_kit(tmp_path: Path, port: int, real_run: Runner) -> Iterator[MakeKit]:
         return LbHealthKit(LbHealthParameters(**wanted), tools)
 
     yield make
-    end(str(tmp_path / "lb-health" / "lb"), 5.0)
+    kill(str(tmp_path / "lb-health" / "lb"), 5.0)

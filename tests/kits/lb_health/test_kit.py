@@ -49,12 +49,12 @@ def exchange(port: int, request: bytes) -> bytes:
         return b"".join(iter(lambda: connection.recv(4_096), b""))
 
 
-def refused(port: int) -> bool:
+def is_refused(port: int) -> bool:
     with socket.socket() as connection:
         return connection.connect_ex(("127.0.0.1", port)) != 0
 
 
-def there(kit: LbHealthKit) -> list[processes.Responder]:
+def running_responders(kit: LbHealthKit) -> list[processes.Responder]:
     return processes.responders(kit._owner)
 
 
@@ -66,11 +66,11 @@ async def test_port_responds_between_idempotent_restore_and_remove(make_kit: Mak
         await kit.restore()
         assert (await kit.quick_check()).health is Health.OK
         assert get(port).startswith(b"HTTP/1.1 200 OK\r\n")
-    assert len(there(kit)) == 1
+    assert len(running_responders(kit)) == 1
     for _ in range(2):
         await kit.remove()
-        assert refused(port)
-        assert not there(kit)
+        assert is_refused(port)
+        assert not running_responders(kit)
         assert (await kit.quick_check()).health is Health.FAILED
 
 
@@ -87,7 +87,7 @@ async def test_responder_listens_on_ipv6_address(make_kit: MakeKit, port: int) -
     kit = make_kit(address=ip_address("::1"))
     await kit.restore()
     assert (await kit.quick_check()).health is Health.OK
-    assert refused(port)
+    assert is_refused(port)
 
 
 @on_loop
@@ -103,12 +103,12 @@ async def test_responder_survives_killed_agent_and_is_adopted(
         agent.kill()
         await agent.wait()
     kit = make_kit()
-    before = there(kit)
+    before = running_responders(kit)
     assert (await kit.quick_check()).health is Health.OK
     await kit.restore()
-    assert there(kit) == before
+    assert running_responders(kit) == before
     await kit.remove()
-    assert refused(port)
+    assert is_refused(port)
 
 
 @on_loop
@@ -121,16 +121,16 @@ async def test_path_change_applies_while_in_service(make_kit: MakeKit, port: int
     assert get(port, "/ready").startswith(b"HTTP/1.1 200 ")
     assert get(port).startswith(b"HTTP/1.1 404 ")
     await make_kit().remove()  # Remove stops the responder regardless of its parameters.
-    assert refused(port)
+    assert is_refused(port)
 
 
 @on_loop
 async def test_a_killed_responder_fails_the_check_and_is_recovered(make_kit: MakeKit, port: int) -> None:
     kit = make_kit()
     await kit.restore()
-    (responder,) = there(kit)
+    (responder,) = running_responders(kit)
     os.kill(responder.pid, signal.SIGKILL)
-    await until(lambda: not there(kit) and refused(port))
+    await until(lambda: not running_responders(kit) and is_refused(port))
     check = await kit.quick_check()
     assert (check.health, check.why) == (
         Health.FAILED,
@@ -145,13 +145,13 @@ async def test_hung_responder_blocks_check_and_is_replaced_by_recover(make_kit: 
     """The kit has no timeout of its own. The agent treats the second check that times out as a failure."""
     kit = make_kit()
     await kit.restore()
-    (responder,) = there(kit)
+    (responder,) = running_responders(kit)
     os.kill(responder.pid, signal.SIGSTOP)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(kit.quick_check(), 0.3)
     await kit.recover()
     assert (await kit.quick_check()).health is Health.OK
-    assert responder not in there(kit)
+    assert responder not in running_responders(kit)
 
 
 @on_loop
@@ -192,13 +192,13 @@ async def test_remove_cleans_up_after_cancelled_restore(make_kit: MakeKit, port:
     kit = make_kit()
     for after_s in (0.0, 0.02, 0.1, 0.3):
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(_and_wait(kit), after_s)
+            await asyncio.wait_for(_restore_and_hang(kit), after_s)
         await kit.remove()
-        assert not there(kit)
-        assert refused(port)
+        assert not running_responders(kit)
+        assert is_refused(port)
 
 
-async def _and_wait(kit: LbHealthKit) -> None:
+async def _restore_and_hang(kit: LbHealthKit) -> None:
     await kit.restore()
     await asyncio.Event().wait()
 
@@ -215,7 +215,7 @@ async def test_actions_work_while_default_executor_is_saturated(make_kit: MakeKi
     finally:
         answered.set()
         await asyncio.gather(*waiting)
-    assert refused(port)
+    assert is_refused(port)
 
 
 def test_lookup_skips_command_line_of_differently_named_process(
@@ -238,7 +238,7 @@ async def test_stopping_other_resource_leaves_responder_running(
 ) -> None:
     kit = make_kit()
     await kit.restore()
-    processes.end(str(tmp_path / "lb-health" / "lb-2"), 1.0)
+    processes.kill(str(tmp_path / "lb-health" / "lb-2"), 1.0)
     assert (await kit.quick_check()).health is Health.OK
 
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recovery_kits.lb_health import responder
-from recovery_kits.lb_health.responder import LONGEST_REQUEST, MOST, ResponderDuty, reply
+from recovery_kits.lb_health.responder import MAX_CONNECTIONS, MAX_REQUEST_BYTES, ResponderConfig, reply
 from tests.support.waiting import on_loop, until
 
 REQUEST = b"GET /health HTTP/1.1\r\nHost: lb\r\n\r\n"
@@ -19,8 +19,8 @@ REQUEST = b"GET /health HTTP/1.1\r\nHost: lb\r\n\r\n"
 async def serving() -> AsyncIterator[tuple[int, responder.ProbeServer]]:
     """Run a probe server on the current event loop, and yield its port and the server."""
     probe_server = responder.ProbeServer("/health")
-    listener = responder.listen(ResponderDuty("127.0.0.1", 0, "/health"))
-    server = await asyncio.start_server(probe_server.serve, sock=listener, limit=LONGEST_REQUEST)
+    listener = responder.listen(ResponderConfig("127.0.0.1", 0, "/health"))
+    server = await asyncio.start_server(probe_server.serve, sock=listener, limit=MAX_REQUEST_BYTES)
     async with server:
         yield listener.getsockname()[1], probe_server
         await until(lambda: not probe_server._open)
@@ -83,8 +83,8 @@ async def test_responder_accepts_proxy_protocol_header(header: bytes) -> None:
         b"GET /health HTTP/2.0\r\n\r\n",
         b"PRI * HTTP/2.0\r\n\r\n",
         b"GET /a b HTTP/1.1\r\n\r\n",
-        b"GET /" + b"x" * LONGEST_REQUEST + b" HTTP/1.1\r\n\r\n",
-        b"x" * 3 * LONGEST_REQUEST,
+        b"GET /" + b"x" * MAX_REQUEST_BYTES + b" HTTP/1.1\r\n\r\n",
+        b"x" * 3 * MAX_REQUEST_BYTES,
     ],
     ids=lambda garbage: repr(garbage[:16]),
 )
@@ -97,7 +97,7 @@ async def test_responder_closes_malformed_request_and_serves_next(garbage: bytes
 
 @on_loop
 async def test_responder_closes_incomplete_request_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responder, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(responder, "REQUEST_TIMEOUT_S", 0.05)
     async with serving() as (port, _):
         assert await exchange(port, b"GET /health HT") == b""
 
@@ -105,10 +105,10 @@ async def test_responder_closes_incomplete_request_after_timeout(monkeypatch: py
 @on_loop
 async def test_idle_connections_do_not_block_health_checks() -> None:
     async with serving() as (port, door):
-        held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3 * MOST)]
-        await until(lambda: len(door._open) == MOST)
+        held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3 * MAX_CONNECTIONS)]
+        await until(lambda: len(door._open) == MAX_CONNECTIONS)
         assert b" 200 " in await exchange(port, REQUEST)
-        assert len(door._open) <= MOST
+        assert len(door._open) <= MAX_CONNECTIONS
         for _, writer in held:
             writer.close()
 

@@ -19,13 +19,13 @@ from recovery_kits.testing import KitContract, NoAws
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop
 
-HERE = "127.0.0.1"
+LOCALHOST = "127.0.0.1"
 
 
 @pytest.fixture
 def listeners() -> Iterator[list[socket.socket]]:
     """Yield two listening sockets."""
-    opened = [socket.create_server((HERE, free_port())) for _ in range(2)]
+    opened = [socket.create_server((LOCALHOST, free_port())) for _ in range(2)]
     yield opened
     for each in opened:
         each.close()
@@ -33,15 +33,15 @@ def listeners() -> Iterator[list[socket.socket]]:
 
 @pytest.fixture
 def ports(listeners: list[socket.socket]) -> tuple[HostPort, ...]:
-    return tuple(HostPort(HERE, each.getsockname()[1]) for each in listeners)
+    return tuple(HostPort(LOCALHOST, each.getsockname()[1]) for each in listeners)
 
 
 @pytest.fixture
 def kit(ports: tuple[HostPort, ...], tmp_path: Path) -> LinkKit:
-    return made(tmp_path, *ports)
+    return make_kit(tmp_path, *ports)
 
 
-def made(folder: Path, *ports: HostPort) -> LinkKit:
+def make_kit(folder: Path, *ports: HostPort) -> LinkKit:
     tools = Tools(tag="link-back", node="db-01", run=None, aws=NoAws(), site=Site(runtime_dir=folder))  # type: ignore[arg-type]
     return LinkKit(LinkParameters(reach=ports), tools)
 
@@ -82,14 +82,16 @@ async def test_check_is_unknown_when_targets_are_unreachable(
 
 @on_loop
 async def test_silent_target_is_unreachable_after_connect_timeout(tmp_path: Path) -> None:
-    with socket.create_server((HERE, 0), backlog=0) as full:
+    with socket.create_server((LOCALHOST, 0), backlog=0) as full:
         port = full.getsockname()[1]
         waiting = [socket.socket() for _ in range(3)]
         for each in waiting:
             each.setblocking(False)
-            assert each.connect_ex((HERE, port)) == errno.EINPROGRESS
-        async with asyncio.timeout(10 * targets.CONNECT_S):
-            assert await made(tmp_path, HostPort(HERE, port)).reach() == {f"{HERE}:{port}": False}
+            assert each.connect_ex((LOCALHOST, port)) == errno.EINPROGRESS
+        async with asyncio.timeout(10 * targets.CONNECT_TIMEOUT_S):
+            assert await make_kit(tmp_path, HostPort(LOCALHOST, port)).reach() == {
+                f"{LOCALHOST}:{port}": False
+            }
         for each in waiting:
             each.close()
 
@@ -99,7 +101,7 @@ async def test_dns_outage_uses_cached_address_or_raises_unanswered(
     tmp_path: Path, ports: tuple[HostPort, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = HostPort("db.example.com", ports[0].port)
-    kit, answers = made(tmp_path, name), [[(None, None, None, "", (HERE, name.port))]]
+    kit, answers = make_kit(tmp_path, name), [[(None, None, None, "", (LOCALHOST, name.port))]]
 
     def look_up(*_asked: object, **_options: object) -> list[tuple[object, ...]]:
         if not answers:
@@ -110,7 +112,7 @@ async def test_dns_outage_uses_cached_address_or_raises_unanswered(
     assert await kit.reach() == {str(name): True}
     assert await kit.reach() == {str(name): True}
     with pytest.raises(Unanswered, match=r"db\.example\.com:.*Temporary failure"):
-        await made(tmp_path, name).reach()
+        await make_kit(tmp_path, name).reach()
 
 
 @on_loop

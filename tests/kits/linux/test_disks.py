@@ -8,7 +8,7 @@ import pytest
 
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
-from recovery_kits.linux.disks import Remembered, identity, is_unsteady
+from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, persistent_id
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.parameters import MirrorParameters
 from tests.support.waiting import on_loop
@@ -35,23 +35,23 @@ def boot(sys: Path, **disks: str) -> None:
 @pytest.mark.parametrize("device", ["/dev/nvme1n1", "/dev/nvme1n1p1"])
 @on_loop
 async def test_disk_is_rejected_only_if_recorded_disk_has_other_name(tmp_path: Path, device: str) -> None:
-    def agent() -> Remembered:
-        return Remembered(tmp_path / "disks/fs", [].append, tmp_path)
+    def agent() -> DiskIdentityRecord:
+        return DiskIdentityRecord(tmp_path / "disks/fs", [].append, tmp_path)
 
     boot(tmp_path, nvme1n1=DATA, nvme2n1=OTHER)
-    assert await agent().why_not(device) == ""  # No identity has been recorded yet.
-    await agent().keep(device)
-    assert await agent().why_not(device) == ""
+    assert await agent().describe_mismatch(device) == ""  # No identity has been recorded yet.
+    await agent().save(device)
+    assert await agent().describe_mismatch(device) == ""
     boot(tmp_path, nvme1n1=OTHER, nvme2n1=DATA)
-    assert f"is /dev/nvme2n1{device[12:]} now" in await agent().why_not(device)
+    assert f"is /dev/nvme2n1{device[12:]} now" in await agent().describe_mismatch(device)
     boot(tmp_path, nvme1n1=OTHER)  # The disk was replaced deliberately.
-    assert await agent().why_not(device) == ""
+    assert await agent().describe_mismatch(device) == ""
 
 
 def test_partition_identity_is_disk_wwid_and_number(tmp_path: Path) -> None:
     boot(tmp_path, nvme1n1=DATA)
-    assert identity("nvme1n1p1", tmp_path) == f"{DATA} 1"
-    assert identity("nvme9n1", tmp_path) == ""
+    assert persistent_id("nvme1n1p1", tmp_path) == f"{DATA} 1"
+    assert persistent_id("nvme9n1", tmp_path) == ""
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_partition_identity_is_disk_wwid_and_number(tmp_path: Path) -> None:
     ],
 )
 def test_only_kernel_assigned_device_names_are_unstable(device: str, unsteady: bool) -> None:
-    assert is_unsteady(device) is unsteady
+    assert is_unstable_name(device) is unsteady
 
 
 def test_each_kit_recommends_stable_name_that_it_supports() -> None:

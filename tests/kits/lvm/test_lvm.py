@@ -24,17 +24,17 @@ from recovery_kits.testing import KitContract, tools
 GROUP = LvmParameters(group="my-data")
 
 
-class Lvm:
+class FakeLvm:
     """Fake LVM commands for one volume group with the volumes db and logs, and a snapshot that skips
     activation.
     """
 
     def __init__(self, block: Path) -> None:
         self.block = block
-        self.found, self.busy, self.by_itself = True, False, ""
-        self.has("other--my--data-db", "my-data--2-db", "my")  # Unrelated devices with similar names.
+        self.found, self.busy, self.autoactivation = True, False, ""
+        self.add_devices("other--my--data-db", "my-data--2-db", "my")  # Unrelated devices with similar names.
 
-    def has(self, *names: str) -> None:
+    def add_devices(self, *names: str) -> None:
         """Add device-mapper devices with these names to the fake sysfs."""
         for name in names:
             file = self.block / f"dm-{name}/dm/name"
@@ -54,7 +54,7 @@ class Lvm:
         if not self.found:
             raise CommandFailed(argv, 5, 'Volume group "my-data" not found')
         if argv[0] == "vgs":
-            return json.dumps({"report": [{"vg": [{"vg_autoactivation": self.by_itself}]}]})
+            return json.dumps({"report": [{"vg": [{"vg_autoactivation": self.autoactivation}]}]})
         if argv[0] == "lvs":
             volumes = [
                 {
@@ -66,7 +66,7 @@ class Lvm:
             ]
             return json.dumps({"report": [{"lv": volumes}]})
         if argv[-2] == "y":
-            self.has("my--data-db", "my--data-logs")
+            self.add_devices("my--data-db", "my--data-logs")
         elif not self.busy:
             for file in self.block.glob("dm-my--data-*/dm/name"):
                 file.unlink()
@@ -74,9 +74,9 @@ class Lvm:
 
 
 @pytest.fixture
-def lvm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Lvm:
+def lvm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLvm:
     monkeypatch.setattr(module, "BLOCK", tmp_path)
-    return Lvm(tmp_path)
+    return FakeLvm(tmp_path)
 
 
 class TestLvm(KitContract):
@@ -87,11 +87,11 @@ class TestLvm(KitContract):
         return GROUP
 
     @pytest.fixture
-    def run(self, lvm: Lvm) -> Lvm:
+    def run(self, lvm: FakeLvm) -> FakeLvm:
         return lvm
 
 
-def test_remove_fails_when_volume_stays_active(lvm: Lvm) -> None:
+def test_remove_fails_when_volume_stays_active(lvm: FakeLvm) -> None:
     kit = LvmKit(GROUP, tools(lvm))
     asyncio.run(kit.restore())
     lvm.busy = True
@@ -99,13 +99,13 @@ def test_remove_fails_when_volume_stays_active(lvm: Lvm) -> None:
         asyncio.run(kit.remove())
 
 
-def test_check_fails_when_one_volume_is_inactive(lvm: Lvm) -> None:
-    lvm.has("my--data-db")
+def test_check_fails_when_one_volume_is_inactive(lvm: FakeLvm) -> None:
+    lvm.add_devices("my--data-db")
     check = asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check())
     assert check.why == "not active: logs"
 
 
-def test_check_is_unknown_when_lvm_cannot_find_active_group(lvm: Lvm) -> None:
+def test_check_is_unknown_when_lvm_cannot_find_active_group(lvm: FakeLvm) -> None:
     kit = LvmKit(GROUP, tools(lvm))
     asyncio.run(kit.restore())
     lvm.found = False
@@ -114,10 +114,10 @@ def test_check_is_unknown_when_lvm_cannot_find_active_group(lvm: Lvm) -> None:
 
 @pytest.mark.parametrize(("number", "health"), [(errno.EIO, Health.OK), (errno.EMFILE, Health.UNKNOWN)])
 def test_unreadable_device_name_does_not_fail_check(
-    lvm: Lvm, monkeypatch: pytest.MonkeyPatch, number: int, health: Health
+    lvm: FakeLvm, monkeypatch: pytest.MonkeyPatch, number: int, health: Health
 ) -> None:
     """EIO means that the device is being removed. EMFILE means that the agent has no file descriptor left."""
-    lvm.has("my--data-db", "my--data-logs", "going")
+    lvm.add_devices("my--data-db", "my--data-logs", "going")
     read = Path.read_text
 
     def read_text(file: Path) -> str:
@@ -129,11 +129,13 @@ def test_unreadable_device_name_does_not_fail_check(
     assert asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check()).health is health
 
 
-def test_validate_reports_autoactivation_and_missing_group(lvm: Lvm, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_reports_autoactivation_and_missing_group(
+    lvm: FakeLvm, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: name)
     kit = LvmKit(GROUP, tools(lvm))
     assert asyncio.run(kit.validate()) == []
-    lvm.by_itself = "enabled"
+    lvm.autoactivation = "enabled"
     (finding,) = asyncio.run(kit.validate())
     assert finding.remedy == "vgchange --setautoactivation n my-data"
     lvm.found = False

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from agent.process.runner import Runner
-from tests.kits.mirror.nbd_servers import Place
+from tests.kits.mirror.nbd_servers import NbdSandbox
 
 
 @pytest.fixture
-def place(tmp_path: Path, real_run: Runner) -> Iterator[Place]:
+def place(tmp_path: Path, real_run: Runner) -> Iterator[NbdSandbox]:
     """Provide a directory with a disk image for real NBD disk servers, and stop the servers after the
     test.
     """
-    place = Place(tmp_path, real_run)
+    place = NbdSandbox(tmp_path, real_run)
     try:
         yield place
     finally:
-        asyncio.run(place.end())
+        asyncio.run(place.stop_servers())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from recovery_kits.mirror.disk import FoundDisk, inspect_disk
-from tests.kits.fakes import Table
+from tests.kits.fakes import ScriptedRunner
 from tests.kits.mirror.legs import ARRAY, MIB, DiskLeg, Image
 
 RANDOM = random.Random(1).randbytes(2 * MIB)
@@ -13,8 +13,8 @@ XFS_AND_DOS = '{"signatures": [{"type": "xfs"}, {"type": "dos"}]}'
 
 
 async def inspect(content: bytes, wipefs: str | Exception = "") -> FoundDisk:
-    run = Table()
-    run.answer("wipefs", by=wipefs)
+    run = ScriptedRunner()
+    run.respond("wipefs", response=wipefs)
     return await inspect_disk("/dev/sdx", ARRAY, Image(content), run)
 
 

@@ -34,7 +34,7 @@ class Disk:
     roles: dict[int, int] = field(default_factory=dict)
     events: int = 0
     recovering: bool = False
-    guided: bool = False  # Whether the resync is bitmap-based instead of full.
+    bitmap_based: bool = False  # Whether the resync is bitmap-based instead of full.
     checkpoint: int = 0  # The first chunk that the unfinished resync has not reached.
     bits: set[int] = field(default_factory=set)
     bitmap_events: int = 0
@@ -44,7 +44,7 @@ class Disk:
         """Return the metadata as `read_leg` would parse it. The disk must have been a member of an array."""
         features = Feature.BITMAP
         features |= Feature.RECOVERY_OFFSET if self.recovering else Feature(0)
-        features |= Feature.RECOVERY_BITMAP if self.recovering and self.guided else Feature(0)
+        features |= Feature.RECOVERY_BITMAP if self.recovering and self.bitmap_based else Feature(0)
         superblock = Superblock(
             array_uuid=ARRAY,
             device_uuid=UUID(int=self.device),
@@ -75,14 +75,14 @@ class Disk:
         )
         if self.bitmap_events < self.events:
             return Leg(superblock, None, "out of date")
-        return Leg(superblock, Bitmap(header, Chunks.of((bit, bit) for bit in self.bits)))
+        return Leg(superblock, Bitmap(header, Chunks.from_ranges((bit, bit) for bit in self.bits)))
 
 
 class Array:
     """A modelled md array that runs on one node: its in-memory state and the disks that it can reach."""
 
     def __init__(self, disk: Disk, writes: Iterator[int]) -> None:
-        self.members, self.copied_to, self._writes = [disk], list[Disk](), writes
+        self.members, self.resync_targets, self._writes = [disk], list[Disk](), writes
         self.events, self.cleared, self.bits = disk.events, disk.cleared, set(disk.bits)
         self._clean, self._can_step_back = True, False
         if disk.bitmap_events < disk.events:  # md logs "forcing full recovery" in this case.
@@ -95,14 +95,14 @@ class Array:
 
     @property
     def _disks(self) -> list[Disk]:
-        return self.members + self.copied_to
+        return self.members + self.resync_targets
 
     def write(self, chunk: int, *, reaches: int | None = None) -> None:
         """Set the chunk's dirty bit on every disk, then write the data.
 
         If `reaches` is given, the write is torn: the data reaches only that many disks.
         """
-        self._become(clean=False)
+        self._set_clean(clean=False)
         self.bits.add(chunk)
         version = next(self._writes)
         for disk in self._disks:
@@ -114,9 +114,9 @@ class Array:
 
     def idle(self, *, reaches: int | None = None) -> None:
         """Mark the array as clean, as md does after a period without writes."""
-        self._become(clean=True, reaches=reaches)
+        self._set_clean(clean=True, reaches=reaches)
 
-    def _become(self, *, clean: bool, reaches: int | None = None) -> None:
+    def _set_clean(self, *, clean: bool, reaches: int | None = None) -> None:
         if clean == self._clean:
             return
         self._clean = clean
@@ -126,7 +126,7 @@ class Array:
             self.events, self._can_step_back = self.events + 1, not self.degraded
         self._flush(reaches)
 
-    def changed(self, reaches: int | None = None) -> None:
+    def record_event(self, reaches: int | None = None) -> None:
         """Advance the event counter and write the superblocks, as md does when a member is added or
         removed.
         """
@@ -140,9 +140,9 @@ class Array:
         roles = {disk.number: disk.slot for disk in self._disks if disk.slot is not None}
         for disk in self._disks[:reaches]:
             disk.events, disk.roles = self.events, roles
-            disk.recovering = disk in self.copied_to
+            disk.recovering = disk in self.resync_targets
 
-    def tidy(self, *, bits: bool) -> None:
+    def run_bitmap_daemon(self, *, bits: bool) -> None:
         """Run md's bitmap daemon: write `events_cleared`, then clear the dirty bits if `bits` and not
         degraded.
         """
@@ -153,11 +153,11 @@ class Array:
             for disk in self._disks:
                 disk.bits.clear()
 
-    def lose(self, disk: Disk) -> None:
+    def fail_disk(self, disk: Disk) -> None:
         """Fail `disk` and remove it from the array, without updating its own metadata."""
         self.members = [member for member in self.members if member is not disk]
-        self.copied_to = [target for target in self.copied_to if target is not disk]
-        self.changed()
+        self.resync_targets = [target for target in self.resync_targets if target is not disk]
+        self.record_event()
 
     def would_refuse(self, disk: Disk) -> bool:
         """Return whether md's own check would reject a re-add of `disk`."""
@@ -167,44 +167,44 @@ class Array:
         """Replace the bitmap with a new one that is entirely dirty, which invalidates the bitmaps of absent
         legs.
         """
-        self.changed()  # Removing the old bitmap is an event of its own.
-        self.changed()
+        self.record_event()  # Removing the old bitmap is an event of its own.
+        self.record_event()
         self.cleared, self.bits = self.events, set(range(CHUNKS))
         for disk in self._disks:
             disk.bits, disk.cleared = set(self.bits), self.cleared
 
-    def forget_bits(self) -> None:
+    def clear_bits(self) -> None:
         """Clear a new bitmap's bits, as md does within seconds unless they were set explicitly."""
         self.bits.clear()
         for disk in self._disks:
             disk.bits.clear()
 
-    def begin_copy(self, disk: Disk, *, guided: bool) -> None:
+    def start_resync(self, disk: Disk, *, bitmap_based: bool) -> None:
         """Add `disk` as the target of a resync. For a bitmap-based resync, the dirty bits must already be
         set.
         """
         [taken] = self.members
         # mdadm would use the lowest free number; rejoin.py describes the undetected case with four disks.
-        if not guided:
+        if not bitmap_based:
             disk.number = disk.device
-        disk.slot, disk.guided = LEGS - 1 - (taken.slot or 0), guided
-        disk.checkpoint, self.copied_to = 0, [disk]
-        self.changed()
+        disk.slot, disk.bitmap_based = LEGS - 1 - (taken.slot or 0), bitmap_based
+        disk.checkpoint, self.resync_targets = 0, [disk]
+        self.record_event()
         disk.bits = set(self.bits)  # md writes its entire bitmap to the new leg.
 
     def copy(self, chunks: set[int]) -> None:
         """Copy `chunks` to the target and clear their dirty bits, as md does during a resync."""
-        [source], [target] = self.members, self.copied_to
+        [source], [target] = self.members, self.resync_targets
         for chunk in chunks:
             target.data[chunk] = source.data[chunk]
         self.bits -= chunks
         for disk in self._disks:
             disk.bits -= chunks
 
-    def end_copy(self) -> None:
+    def finish_resync(self) -> None:
         """Complete the resync, which makes the target an in-sync member."""
-        self.members, self.copied_to = self.members + self.copied_to, []
-        self.changed()
+        self.members, self.resync_targets = self.members + self.resync_targets, []
+        self.record_event()
 
 
 def fresh_disks() -> Iterator[Disk]:

@@ -14,9 +14,9 @@ from typing import Literal
 
 from recovery_kits.contract import Run
 from recovery_kits.mirror.relay.handshake import RelayCredentials
-from recovery_kits.mirror.relay.launcher import Relays
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.server.export import Export
-from recovery_kits.mirror.server.leg_server import Server
+from recovery_kits.mirror.server.leg_server import DiskServer
 from tests.support.ports import free_port
 
 IMAGE_BYTES = 3 << 20
@@ -24,18 +24,18 @@ GREETING = b"NBDMAGICIHAVEOPT" + struct.pack(">H", 3)
 ACK, INFO, REFUSED_UNKNOWN = 1, 3, (1 << 31) + 6
 
 
-def answer(kind: int, data: bytes = b"", *, length: int | None = None) -> bytes:
+def option_reply(kind: int, data: bytes = b"", *, length: int | None = None) -> bytes:
     """Build a reply to the NBD_OPT_GO option. `length` overrides the length field."""
     return struct.pack(">QIII", 0x3E889045565A9, 7, kind, len(data) if length is None else length) + data
 
 
-def export(size_bytes: int, flags: int = 0b1101) -> bytes:
+def export_info(size_bytes: int, flags: int = 0b1101) -> bytes:
     """Build the NBD_REP_INFO reply that states the size and flags of an export."""
-    return answer(INFO, struct.pack(">HQH", 0, size_bytes, flags))
+    return option_reply(INFO, struct.pack(">HQH", 0, size_bytes, flags))
 
 
 @contextmanager
-def saying(script: bytes, *, then: Literal["close", "silence", "repeat"] = "close") -> Iterator[int]:
+def scripted_server(script: bytes, *, then: Literal["close", "silence", "repeat"] = "close") -> Iterator[int]:
     """Run a server that sends `script` to a single client regardless of its requests, and yield the port.
 
     Afterwards the server closes the connection, stays silent or repeats the script, as `then` specifies.
@@ -62,7 +62,7 @@ def saying(script: bytes, *, then: Literal["close", "silence", "repeat"] = "clos
             thread.join()
 
 
-class Place:
+class NbdSandbox:
     """A directory with a disk image, and a factory for real disk servers and relays that use it.
 
     The `place` fixture stops the servers when the test ends.
@@ -73,7 +73,7 @@ class Place:
         self.image.write_bytes(
             b"".join(block.to_bytes(4, "big") * 128 for block in range(IMAGE_BYTES // 512))
         )
-        self._servers = list[Server]()
+        self._servers = list[DiskServer]()
 
     def export(
         self,
@@ -98,9 +98,11 @@ class Place:
 
     def server(
         self, export: Export, credentials: RelayCredentials | None = None, *, or_clear: bool = False
-    ) -> Server:
+    ) -> DiskServer:
         """Return a new `Server` object for `export`, as a newly started agent would create it."""
-        self._servers.append(Server(export, self.runtime, self._run, credentials, or_clear=or_clear))
+        self._servers.append(
+            DiskServer(export, self.runtime, self._run, credentials, accept_cleartext=or_clear)
+        )
         return self._servers[-1]
 
     def relays(
@@ -108,13 +110,13 @@ class Place:
         credentials: RelayCredentials | None = None,
         bound: tuple[int, int] = (1 << 20, 5_000),
         only_tls: Callable[[], bool] = lambda: True,
-    ) -> Relays:
+    ) -> RelayLauncher:
         """Return a relay launcher that uses these credentials and this backlog bound (bytes,
         milliseconds).
         """
-        return Relays(self.runtime, self._run, lambda: credentials, bound, only_tls=only_tls)
+        return RelayLauncher(self.runtime, self._run, lambda: credentials, bound, requires_tls=only_tls)
 
-    async def end(self) -> None:
+    async def stop_servers(self) -> None:
         """Stop all disk servers that this object has created."""
         for server in self._servers:
             await server.stop()

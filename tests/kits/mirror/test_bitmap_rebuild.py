@@ -12,7 +12,7 @@ from recovery_kits.contract import KitError
 from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
 from recovery_kits.mirror.md.geometry import KIB, MIB
 from recovery_kits.mirror.md.sysfs import ArrayState
-from tests.kits.mirror.kit_world import RUNNING
+from tests.kits.mirror.kit_harness import RUNNING
 
 
 class FakeMirror:

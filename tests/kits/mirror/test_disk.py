@@ -10,9 +10,9 @@ import pytest
 from agent.core.enums import Holds
 from recovery_kits.contract import KitError
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from tests.kits.fakes import failed
+from tests.kits.fakes import command_failure
 from tests.kits.mirror.disk_images import RANDOM, XFS_AND_DOS, inspect, without_superblock
-from tests.kits.mirror.kit_world import World
+from tests.kits.mirror.kit_harness import World
 from tests.kits.mirror.legs import MIB, DiskLeg
 from tests.support.waiting import on_loop, until
 
@@ -38,19 +38,19 @@ from tests.support.waiting import on_loop, until
 async def test_disk_without_signature_is_classified_by_its_first_mib(
     content: bytes, expected: DiskContent
 ) -> None:
-    assert (await inspect(content)).holds is expected
+    assert (await inspect(content)).content is expected
 
 
 @pytest.mark.parametrize("content", [bytes(MIB), RANDOM], ids=["zeros", "random"])
 @on_loop
 async def test_disk_with_signature_is_foreign_and_reason_names_signature(content: bytes) -> None:
     found = await inspect(content, XFS_AND_DOS)
-    assert (found.holds, found.why) == (DiskContent.FOREIGN, "/dev/sdx holds dos, xfs")
+    assert (found.content, found.problem) == (DiskContent.FOREIGN, "/dev/sdx holds dos, xfs")
 
 
 @on_loop
 async def test_disk_is_unreadable_when_wipefs_fails() -> None:
-    assert (await inspect(bytes(MIB), failed("wipefs"))).holds is DiskContent.UNREADABLE
+    assert (await inspect(bytes(MIB), command_failure("wipefs"))).content is DiskContent.UNREADABLE
 
 
 @on_loop
@@ -58,9 +58,9 @@ async def test_unrecognised_disk_is_foreign_to_the_core_and_named_in_details(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     kit = World(monkeypatch, tmp_path).kit
-    kit._own.found(await inspect(RANDOM))
-    assert (kit._own.holds, kit.details()["disk"]["state"]) == (Holds.FOREIGN, "unrecognised")
-    kit._own.found(await inspect(RANDOM, XFS_AND_DOS))
+    kit._replica.update_from_inspection(await inspect(RANDOM))
+    assert (kit._replica.holds, kit.details()["disk"]["state"]) == (Holds.FOREIGN, "unrecognised")
+    kit._replica.update_from_inspection(await inspect(RANDOM, XFS_AND_DOS))
     assert kit.details()["disk"]["state"] == "foreign"
 
 
@@ -69,7 +69,7 @@ async def test_quick_check_of_stopped_mirror_inspects_disk_without_target_role(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)
-    monkeypatch.setattr(world.kit._target, "_look", lambda: inspect(RANDOM))
+    monkeypatch.setattr(world.kit._target, "_classify_disk", lambda: inspect(RANDOM))
     await world.kit.quick_check()
     await until(lambda: world.kit.details()["disk"]["why"].endswith("kage mirror wipe m db-01"))
 
@@ -80,8 +80,8 @@ async def test_wipe_of_unrecognised_content_refuses_any_other_content(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: DiskContent
 ) -> None:
     world = World(monkeypatch, tmp_path)
-    monkeypatch.setattr(world.kit._controls, "_look", world._look)
-    world.kit._own.holds, world.found = Holds.FOREIGN, FoundDisk(content)
+    monkeypatch.setattr(world.kit._controls, "_classify_disk", world._classify_disk)
+    world.kit._replica.holds, world.found = Holds.FOREIGN, FoundDisk(content)
     with pytest.raises(KitError, match="only unrecognised content may be erased"):
         await world.kit.control("wipe", {"only_unrecognised": "yes"})
     assert world.kit.details()["job"] is None

@@ -13,16 +13,16 @@ from uuid import UUID
 import pytest
 
 from agent.core.enums import Health
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, KitError, NotAgreed
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.source import HUNG_MS
-from tests.kits.fakes import Table
-from tests.kits.mirror.kit_world import PROMOTED, RUNNING, World, member
+from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS
+from tests.kits.fakes import ScriptedRunner
+from tests.kits.mirror.kit_harness import PROMOTION_STEPS, RUNNING, World, member
 from tests.support.waiting import on_loop
 
 
@@ -34,27 +34,27 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 @on_loop
 async def test_restore_makes_array_writable_only_after_in_sync_set_is_agreed(world: World) -> None:
     await world.kit.restore()
-    assert world.done == PROMOTED
+    assert world.actions == PROMOTION_STEPS
 
 
 @on_loop
 async def test_restore_leaves_running_array_unchanged(world: World) -> None:
     world.running = RUNNING
     await world.kit.restore()
-    assert world.done == []
+    assert world.actions == []
 
 
-@pytest.mark.parametrize("last", range(1, len(PROMOTED)))
+@pytest.mark.parametrize("last", range(1, len(PROMOTION_STEPS)))
 @on_loop
 async def test_restore_completes_promotion_that_failed_at_any_step(world: World, last: int) -> None:
-    fault = NotAgreed("no majority") if PROMOTED[last].startswith("agreed") else OSError(5, "it broke")
-    world.fails = {PROMOTED[last]: fault}
+    fault = NotAgreed("no majority") if PROMOTION_STEPS[last].startswith("agreed") else OSError(5, "it broke")
+    world.failures = {PROMOTION_STEPS[last]: fault}
     with pytest.raises(KitError):
         await world.kit.restore()
-    assert world.done == PROMOTED[:last]
-    world.fails = {}
+    assert world.actions == PROMOTION_STEPS[:last]
+    world.failures = {}
     await world.kit.restore()
-    assert world.done[-2:] == PROMOTED[-2:]
+    assert world.actions[-2:] == PROMOTION_STEPS[-2:]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ async def test_restore_rejects_disk_without_replica(world: World, found: FoundDi
     world.found = found
     with pytest.raises(KitError, match=why):
         await world.kit.restore()
-    assert "assembled read-only" not in world.done
+    assert "assembled read-only" not in world.actions
 
 
 @pytest.mark.parametrize("action", ["restore", "recover"])
@@ -79,7 +79,7 @@ async def test_stale_replica_is_not_promoted(world: World, action: str) -> None:
     world.in_sync = ("db-02",)
     with pytest.raises(KitError, match="lacks writes that db-02 may have"):
         await getattr(world.kit, action)()
-    assert not set(world.done) & set(PROMOTED[2:])
+    assert not set(world.actions) & set(PROMOTION_STEPS[2:])
 
 
 @on_loop
@@ -88,17 +88,17 @@ async def test_remove_rejects_mirror_in_use(world: World) -> None:
     for action in (world.kit.remove, world.kit.force_remove):
         with pytest.raises(KitError, match="mounted on /mnt/DIR1"):
             await action()
-    assert world.done == []
+    assert world.actions == []
 
 
 @on_loop
 async def test_remove_succeeds_without_reachable_peers(world: World) -> None:
     world.running = RUNNING
-    world.hangs_until.clear()  # Stopping the array blocks until the links are disconnected.
+    world.stop_unblocked.clear()  # Stopping the array blocks until the links are disconnected.
     await world.kit.remove()
-    assert world.done == ["disconnected", "stopped", "disconnected"]
+    assert world.actions == ["disconnected", "stopped", "disconnected"]
     await world.kit.remove()
-    assert world.done[3:] == ["disconnected"]
+    assert world.actions[3:] == ["disconnected"]
 
 
 @on_loop
@@ -109,14 +109,14 @@ async def test_remove_drops_undrained_replica_from_in_sync_set(
         return False
 
     unsent = world.kit._unsent
-    monkeypatch.setattr(unsent, "drained", drained)
-    world.fails = {"agreed on db-01": NotAgreed("no majority")}
+    monkeypatch.setattr(unsent, "wait_until_drained", drained)
+    world.failures = {"agreed on db-01": NotAgreed("no majority")}
     with pytest.raises(KitError, match="no majority"):
         await world.kit.remove()
     assert "db-02" not in unsent  # A retry must reach the same result.
-    world.fails = {}
+    world.failures = {}
     await world.kit.remove()
-    assert world.done[-1] == "agreed on db-01"
+    assert world.actions[-1] == "agreed on db-01"
     assert "db-02" in unsent
 
 
@@ -146,7 +146,7 @@ async def test_hung_disk_fails_quick_check_and_local_recovery(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Hanging:
-        disk_stalled_ms = HUNG_MS
+        disk_stalled_ms = DISK_HUNG_TIMEOUT_MS
 
     world.running = RUNNING
     assert (await world.kit.quick_check()).health is Health.OK
@@ -154,7 +154,7 @@ async def test_hung_disk_fails_quick_check_and_local_recovery(
     assert "has answered nothing for 10 s" in (await world.kit.quick_check()).why
     with pytest.raises(KitError, match="another node's copy must take over"):
         await world.kit.recover()
-    assert world.done == []
+    assert world.actions == []
 
 
 @on_loop
@@ -208,12 +208,14 @@ async def test_array_state_is_readable_while_disk_hangs(tmp_path: Path) -> None:
     Otherwise a hung disk would make the health "unknown" instead of "failed".
     """
     let_go = threading.Event()
-    blocking = Blocking("disk", limit_s=0.01, most=2)
-    array = Array("/dev/md/m", UUID(int=1), "/dev/sdx", run=Table(), blocking=blocking, sys_block=tmp_path)
+    blocking = BlockingRunner("disk", timeout_s=0.01, max_pending=2)
+    array = Array(
+        "/dev/md/m", UUID(int=1), "/dev/sdx", run=ScriptedRunner(), blocking=blocking, sys_block=tmp_path
+    )
     try:
         for _ in range(3):
             with pytest.raises(TimeoutError):
-                await blocking.do(let_go.wait)
+                await blocking.run(let_go.wait)
         assert await array.state() is None
     finally:
         let_go.set()
@@ -235,7 +237,9 @@ async def test_stop_retries_busy_array_limited_number_of_times(
     async def state() -> SimpleNamespace:
         return SimpleNamespace(name="md127")
 
-    array = Array("/dev/md/m", UUID(int=1), "/dev/sdx", run=mdadm, blocking=Blocking("disk", limit_s=1))
+    array = Array(
+        "/dev/md/m", UUID(int=1), "/dev/sdx", run=mdadm, blocking=BlockingRunner("disk", timeout_s=1)
+    )
     monkeypatch.setattr(array, "state", state)
     monkeypatch.setattr("recovery_kits.mirror.md.array._BUSY_PAUSE_S", 0)
     if refusals == 3:

@@ -17,15 +17,15 @@ from hypothesis import strategies as st
 
 from agent.core.enums import Health, Holds
 from recovery_kits.contract import CommandFailed, KitError
-from recovery_kits.linux.disks import Remembered
-from recovery_kits.mirror.creation import Occupied, create, require_blank
+from recovery_kits.linux.disks import DiskIdentityRecord
+from recovery_kits.mirror.creation import DiskOccupiedError, create, require_blank
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from recovery_kits.mirror.job import Jobs, Tell
-from recovery_kits.mirror.operator_settings import OperatorSettings, Settings, understood
-from recovery_kits.mirror.replication.leg_policy import Member
-from tests.kits.fakes import Table, failed
-from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.kit_world import RUNNING, World
+from recovery_kits.mirror.job import Jobs, ProgressCallback
+from recovery_kits.mirror.operator_settings import OperatorSettings, Settings, parse_state_file
+from recovery_kits.mirror.replication.leg_policy import MemberStatus
+from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.kit_harness import RUNNING, World
 from tests.support.waiting import on_loop, until
 
 
@@ -39,15 +39,15 @@ async def test_saved_settings_are_loaded_by_another_instance(tmp_path: Path) -> 
     said = list[str]()
     first = OperatorSettings(tmp_path / "mirror" / "m.json")
     await first.load(said.append)
-    assert first.now == Settings()
+    assert first.current == Settings()
     await first.pause("db-02", paused=True)
     await first.limit(1_000_000)
     second = OperatorSettings(tmp_path / "mirror" / "m.json")
     await second.load(said.append)
-    assert second.now == Settings(paused=("db-02",), resync_limit=1_000_000)
+    assert second.current == Settings(paused=("db-02",), resync_limit=1_000_000)
     await second.pause("db-02", paused=False)
     await first.load(said.append)
-    assert first.now == Settings(resync_limit=1_000_000)
+    assert first.current == Settings(resync_limit=1_000_000)
     assert said == []
 
 
@@ -59,7 +59,7 @@ async def test_malformed_settings_file_gives_defaults_and_is_logged(tmp_path: Pa
     said = list[str]()
     memory = OperatorSettings(path)
     await memory.load(said.append)
-    assert memory.now == Settings()
+    assert memory.current == Settings()
     assert len(said) == 1
 
 
@@ -73,7 +73,7 @@ JSON = PLAIN | st.lists(PLAIN, max_size=3) | st.dictionaries(WORD, PLAIN, max_si
 def test_arbitrary_json_is_parsed_or_raises_expected_error(said: object) -> None:
     with suppress(ValueError, msgspec.ValidationError):
         assert isinstance(said, dict) == isinstance(
-            msgspec.convert(understood(json.dumps(said)), Settings), Settings
+            msgspec.convert(parse_state_file(json.dumps(said)), Settings), Settings
         )
 
 
@@ -91,7 +91,7 @@ async def test_missing_settings_fields_use_defaults(tmp_path: Path, text: str, s
     path.write_text(text)
     memory = OperatorSettings(path)
     await memory.load(said.append)
-    assert (memory.now, said) == (settings, [])
+    assert (memory.current, said) == (settings, [])
 
 
 @on_loop
@@ -121,17 +121,17 @@ async def test_newer_settings_format_is_reported_and_never_overwritten(tmp_path:
 async def test_job_reports_progress_and_result() -> None:
     go = asyncio.Event()
 
-    async def works(tell: Tell) -> str:
+    async def works(tell: ProgressCallback) -> str:
         tell(40)
         await go.wait()
         return "the copies are the same"
 
-    async def breaks(_tell: Tell) -> str:
-        raise failed("mkfs.xfs", output="too small\nUsage: …")
+    async def breaks(_tell: ProgressCallback) -> str:
+        raise command_failure("mkfs.xfs", output="too small\nUsage: …")
 
     jobs = Jobs(print)
     assert jobs.details() is None
-    jobs.begin("verify", works)
+    jobs.start("verify", works)
     await until(lambda: (jobs.details() or {})["percent"] == 40)
     assert jobs.running == "verify"
     go.set()
@@ -142,7 +142,7 @@ async def test_job_reports_progress_and_result() -> None:
         "percent": 40,
         "text": "the copies are the same",
     }
-    jobs.begin("create", breaks)
+    jobs.start("create", breaks)
     await until(lambda: not jobs.running)
     assert jobs.details() == {
         "verb": "create",
@@ -165,7 +165,7 @@ async def test_source_subcommands_are_rejected_on_other_nodes(world: World, verb
 )
 @on_loop
 async def test_verify_and_grow_are_rejected_during_resync(world: World, verb: str, why: str) -> None:
-    copying = SimpleNamespace(node="db-02", member=Member.COPYING, whole=False)
+    copying = SimpleNamespace(node="db-02", member=MemberStatus.COPYING, whole=False)
     world.kit._controls.source = SimpleNamespace(keepers={"db-02": copying})  # type: ignore[assignment]
     with pytest.raises(KitError, match=why):
         await world.kit.control(verb, {})
@@ -196,24 +196,24 @@ async def test_verify_reports_no_mismatch_if_replica_disconnected_during_check(
     world: World, monkeypatch: pytest.MonkeyPatch, degraded: int, told: str
 ) -> None:
     """md counts every block that it cannot read as a mismatch."""
-    said = await compared(world, monkeypatch, degraded=degraded, mismatch_bytes=65_536)
+    said = await run_verify(world, monkeypatch, degraded=degraded, mismatch_bytes=65_536)
     assert told in said
 
 
-async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int | str) -> str:
+async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int | str) -> str:
     """Run `kage mirror verify` and return the job's text. `state` sets fields of the array's state after md's
     check.
     """
 
     async def verify() -> None:
         world.running = replace(RUNNING, degraded=0, last_sync_action="check")
-        world.running = replace(world.running, **found)  # type: ignore[arg-type]
+        world.running = replace(world.running, **state)  # type: ignore[arg-type]
 
     monkeypatch.setattr(world, "verify", verify, raising=False)
     monkeypatch.setattr(world.kit._controls, "_array", world)
     if world.kit._controls.source is None:
         whole = SimpleNamespace(
-            node="db-02", member=Member.IN_SYNC, whole=True, paused=False, copy_afresh=lambda **_: None
+            node="db-02", member=MemberStatus.IN_SYNC, whole=True, paused=False, copy_afresh=lambda **_: None
         )
         calm = {"disk_slow": "", "targets_slow": "", "disk_stalled_ms": 0, "differ": ""}
         world.kit._controls.source = SimpleNamespace(keepers={"db-02": whole}, **calm)  # type: ignore[assignment]
@@ -230,14 +230,14 @@ async def test_verify_stopped_by_returning_replica_reports_interruption(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """md sets `last_sync_action` when a check starts, so it does not prove that the check finished."""
-    assert "it was interrupted" in await compared(world, monkeypatch, sync_action="frozen")
+    assert "it was interrupted" in await run_verify(world, monkeypatch, sync_action="frozen")
 
 
 @on_loop
 async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said = await compared(world, monkeypatch, mismatch_bytes=65_536)
+    said = await run_verify(world, monkeypatch, mismatch_bytes=65_536)
     assert said == (
         "about 65536 bytes differ. The service reads the copy of db-01. If its data is correct: kage mirror "
         "full-resync m db-02. If it is damaged, don't overwrite the other, but use it: kage in-service m "
@@ -247,8 +247,8 @@ async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
     assert (check.health, check.why) == (Health.UNKNOWN, said)
     await world.kit.control("full-resync", {"node": "db-02"})
     assert (await world.kit.quick_check()).health is Health.OK
-    await compared(world, monkeypatch, mismatch_bytes=65_536)
-    assert await compared(world, monkeypatch) == "the copies are the same"
+    await run_verify(world, monkeypatch, mismatch_bytes=65_536)
+    assert await run_verify(world, monkeypatch) == "the copies are the same"
     assert (await world.kit.quick_check()).health is Health.OK
 
 
@@ -260,7 +260,7 @@ async def test_destructive_subcommand_rejects_replica_not_yet_reported(
     """A newly started agent has not reported the disk's content, so the command could not be validated
     against it.
     """
-    monkeypatch.setattr(world.kit._controls, "_look", world._look)
+    monkeypatch.setattr(world.kit._controls, "_classify_disk", world._classify_disk)
     with pytest.raises(KitError, match="the agent has only just read /dev/sdx: run the command again"):
         await world.kit.control(verb, arguments)
     assert world.kit._controls.jobs.details() is None
@@ -286,10 +286,10 @@ async def test_create_waits_for_slow_disk_inspection_in_background_job(
     async def made(*_: object, **__: object) -> str:
         return "/dev/sdx is blank"
 
-    monkeypatch.setattr("recovery_kits.mirror.control._SOON_S", 0.01)
+    monkeypatch.setattr("recovery_kits.mirror.control._CHECK_WAIT_S", 0.01)
     monkeypatch.setattr("recovery_kits.mirror.creation.create", made)
-    monkeypatch.setattr(kit._controls, "_look", look)
-    kit._own.holds = Holds.BLANK
+    monkeypatch.setattr(kit._controls, "_classify_disk", look)
+    kit._replica.holds = Holds.BLANK
     assert "is being made the first copy" in await kit.control("create", {})
     with pytest.raises(KitError, match="create is still under way"):
         await kit.control("wipe", {})
@@ -304,25 +304,29 @@ async def test_create_waits_for_slow_disk_inspection_in_background_job(
     ("mkfs", "stop", "ran"),
     [
         ("", "", ["create", "mkfs.xfs", "stop"]),
-        (failed("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
+        (command_failure("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
         (FileNotFoundError("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
-        (failed("mkfs.xfs"), failed("mdadm"), ["create", "mkfs.xfs", "stop"]),  # The array is in use.
+        (
+            command_failure("mkfs.xfs"),
+            command_failure("mdadm"),
+            ["create", "mkfs.xfs", "stop"],
+        ),  # The array is in use.
     ],
 )
 @on_loop
 async def test_create_erases_new_leg_when_mkfs_fails(
     mkfs: str | Exception, stop: str | Exception, ran: list[str]
 ) -> None:
-    run = Table()
-    run.answer()
-    run.answer("mkfs.xfs", by=mkfs)
-    run.answer("stop", by=stop)
+    run = ScriptedRunner()
+    run.respond()
+    run.respond("mkfs.xfs", response=mkfs)
+    run.respond("stop", response=stop)
     array: Any = SimpleNamespace(
         device="/dev/md/m", create=lambda **_: run("create"), stop=lambda: run("stop")
     )
     why = "install xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with 1"
     with pytest.raises((CommandFailed, FileNotFoundError), match=why) if mkfs else nullcontext():
-        await create(array, PLACE, chunk_kib=64, filesystem="xfs", run=run)
+        await create(array, SPEC, chunk_kib=64, filesystem="xfs", run=run)
     assert list(dict.fromkeys(argv[0] for argv in run.calls)) == ran
 
 
@@ -352,10 +356,10 @@ async def test_unknown_subcommand_error_lists_valid_subcommands(world: World) ->
 )
 def test_non_blank_disk_requires_overwrite_option(disk: FoundDisk, overwrite: bool, allowed: bool) -> None:
     if allowed:
-        require_blank(PLACE, disk, overwrite=overwrite)
+        require_blank(SPEC, disk, overwrite=overwrite)
         return
-    with pytest.raises(Occupied):
-        require_blank(PLACE, disk, overwrite=overwrite)
+    with pytest.raises(DiskOccupiedError):
+        require_blank(SPEC, disk, overwrite=overwrite)
 
 
 @pytest.mark.parametrize("verb", ["create", "wipe"])
@@ -363,11 +367,11 @@ def test_non_blank_disk_requires_overwrite_option(disk: FoundDisk, overwrite: bo
 async def test_destructive_subcommand_rejects_different_disk_under_same_name(
     world: World, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
-    async def why_not(_disk: Remembered, device: str, *, tags: bool) -> str:
+    async def why_not(_disk: DiskIdentityRecord, device: str, *, tags: bool) -> str:
         assert not tags
         return f"{device} is another disk than before, which is /dev/sdy now"
 
-    monkeypatch.setattr(Remembered, "why_not", why_not)
+    monkeypatch.setattr(DiskIdentityRecord, "describe_mismatch", why_not)
     world.found = FoundDisk(DiskContent.FOREIGN, "/dev/sdx holds xfs")
     with pytest.raises(KitError, match="/dev/sdx is another disk than before, which is /dev/sdy now"):
         await world.kit.control(verb, {"overwrite": "yes"})

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.mirror import control, mounted_filesystem, resize
@@ -19,9 +19,9 @@ from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.resize import Growth
-from tests.kits.fakes import Table
-from tests.kits.mirror.kit_world import RUNNING
-from tests.kits.mirror.kit_world import World as KitWorld
+from tests.kits.fakes import ScriptedRunner
+from tests.kits.mirror.kit_harness import RUNNING
+from tests.kits.mirror.kit_harness import World as KitWorld
 from tests.kits.mirror.legs import DiskLeg, Image
 from tests.support.waiting import on_loop, until
 
@@ -38,7 +38,7 @@ Block size:               4096
 """
 
 
-class FakeKeeper:
+class FakeLegController:
     """A fake `LegController` whose leg reconnects immediately, or never if `returns` is false."""
 
     def __init__(self, node: str, *, whole: bool = True, returns: bool = True, current: bool = True) -> None:
@@ -58,20 +58,22 @@ class World:
     poll.
     """
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeKeeper, kind: str = "xfs") -> None:
+    def __init__(
+        self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeLegController, kind: str = "xfs"
+    ) -> None:
         self.keepers = {keeper.node: keeper for keeper in keepers}
         self.to_bytes = 2 * RUNNING.size_bytes
         self.local_bytes: int | None = None  # Set if the local disk is larger than the smallest disk.
         self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
         self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
-        self.done: list[tuple[str | int, ...]] = []
+        self.actions: list[tuple[str | int, ...]] = []
         self.bitmap_lock = asyncio.Lock()
         mount = Mount("9:127", "/", "/mnt/DIR1", False, kind, "/dev/md/dir1")
         monkeypatch.setattr(mounted_filesystem, "_mounted", lambda _device: mount if kind else None)
-        monkeypatch.setattr(resize, "_LOOK_S", 0.0)
-        monkeypatch.setattr(resize, "_RECONNECT_S", 0.1)
+        monkeypatch.setattr(resize, "_POLL_INTERVAL_S", 0.0)
+        monkeypatch.setattr(resize, "_RECONNECT_TIMEOUT_S", 0.1)
         self.growth = Growth("m", self, self, self.run)  # type: ignore[arg-type]
-        self.told: list[float] = []
+        self.progress: list[float] = []
 
     async def run(self, *argv: str, **_options: object) -> str:
         if argv[1] in {"-n", "-h"}:
@@ -79,7 +81,7 @@ class World:
                 blocks=self.filesystem_bytes // 4096
             )
         assert self.states[0].sync_action == "idle"
-        self.done.append(argv)
+        self.actions.append(argv)
         return ""
 
     async def state(self) -> ArrayState | None:
@@ -89,7 +91,7 @@ class World:
         return size_bytes // 256
 
     async def run_growth(self) -> str:
-        return await self.growth.grow(await self.growth.measure(), self.told.append)
+        return await self.growth.grow(await self.growth.measure(), self.progress.append)
 
     async def local_capacity_bytes(self) -> int:
         return self.local_bytes or self.to_bytes
@@ -99,13 +101,13 @@ class World:
 
     async def grow(self, chunk_bytes: int) -> None:
         assert self.bitmap_lock.locked()
-        self.done.append(("grow", chunk_bytes))
-        self._start_copy()
+        self.actions.append(("grow", chunk_bytes))
+        self._start_resync()
 
     async def resync_from(self, offset_bytes: int) -> None:
         assert self.bitmap_lock.locked()
-        self.done.append(("resync", offset_bytes))
-        self._start_copy()
+        self.actions.append(("resync", offset_bytes))
+        self._start_resync()
 
     async def min_chunk_bytes(self, _size_bytes: int) -> int:
         return self.smallest_chunk_bytes
@@ -113,13 +115,13 @@ class World:
     async def thaw(self) -> None:
         self.states = [RUNNING]
 
-    def _start_copy(self) -> None:
+    def _start_resync(self) -> None:
         larger = replace(RUNNING, size_bytes=self.to_bytes)
         copying = replace(larger, sync_action="resync", sync_done_bytes=MIB, sync_total_bytes=4 * MIB)
         self.states = [copying, larger]
 
 
-PAIR = FakeKeeper("db-02"), FakeKeeper("db-03")
+PAIR = FakeLegController("db-02"), FakeLegController("db-03")
 
 
 @pytest.mark.parametrize(
@@ -136,8 +138,8 @@ async def test_grow_enlarges_array_and_then_filesystem(
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
     text = await world.run_growth()
-    assert world.told == [25.0]
-    assert world.done == [("grow", world.to_bytes // 256), *([call] if call else [])]
+    assert world.progress == [25.0]
+    assert world.actions == [("grow", world.to_bytes // 256), *([call] if call else [])]
     assert text.startswith(f"{RUNNING.size_bytes} bytes became {world.to_bytes}, and")
 
 
@@ -148,18 +150,18 @@ async def test_grow_changes_nothing_if_only_the_source_is_larger(monkeypatch: py
     # Simulate a partial last block group that the filesystem does not use.
     world.filesystem_bytes -= 15 * MIB
     assert "as before: enlarge every node's disk first" in await world.run_growth()
-    assert world.done == []
+    assert world.actions == []
 
 
 @on_loop
 async def test_grow_changes_nothing_while_replica_is_out_of_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", whole=False))
+    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", whole=False))
     with pytest.raises(KitError, match="the copy of db-03 isn't complete"):
-        world.growth.require_whole()
-    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", returns=False))
+        world.growth.require_in_sync()
+    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", returns=False))
     with pytest.raises(KitError, match="db-03 wasn't taken back within"):
         await world.run_growth()
-    assert world.done == []
+    assert world.actions == []
 
 
 @pytest.mark.parametrize(("kind", "program"), [("xfs", "xfs_growfs"), ("ext4", "resize2fs")])
@@ -171,12 +173,12 @@ async def test_repeated_grow_resyncs_space_past_filesystem_before_growing_it(
     world = World(monkeypatch, *PAIR, kind=kind)
     world.to_bytes, world.filesystem_bytes = factor * RUNNING.size_bytes, 512 * MIB
     assert f"so did the {kind}" in await world.run_growth()
-    assert (world.done[-2], world.done[-1][0]) == (("resync", 512 * MIB), program)
+    assert (world.actions[-2], world.actions[-1][0]) == (("resync", 512 * MIB), program)
 
 
 @on_loop
 async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, keeper := FakeKeeper("db-02"))
+    world = World(monkeypatch, keeper := FakeLegController("db-02"))
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="frozen")]
     assert "already uses the whole disk" in await world.run_growth()
     assert (world.states, keeper.reconnects) == ([RUNNING], 0)
@@ -195,19 +197,21 @@ async def test_grow_fails_if_resync_stalls(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_grow_never_replaces_bitmap_while_target_runs_older_release(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", current=False))
+    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", current=False))
     world.smallest_chunk_bytes = 2 * CHUNK_BYTES
     with pytest.raises(KitError, match=r"needs a new bitmap.*upgrade db-03, run kage mirror pause m db-03"):
         await world.run_growth()
-    assert world.done == []
+    assert world.actions == []
     world.smallest_chunk_bytes = CHUNK_BYTES
     await world.run_growth()
-    assert world.done[0] == ("grow", CHUNK_BYTES)
+    assert world.actions[0] == ("grow", CHUNK_BYTES)
 
 
 @on_loop
 async def test_array_is_thawed_if_freezing_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    array = Array("/dev/md/m", RUNNING.uuid, "/dev/sdx", run=Table(), blocking=Blocking("m", limit_s=1))
+    array = Array(
+        "/dev/md/m", RUNNING.uuid, "/dev/sdx", run=ScriptedRunner(), blocking=BlockingRunner("m", timeout_s=1)
+    )
     states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
 
     async def write(_attribute: str, action: str) -> None:
@@ -227,7 +231,7 @@ def controls_of(world: World, monkeypatch: pytest.MonkeyPatch, folder: Path) -> 
     controls = KitWorld(monkeypatch, folder).kit._controls
     controls.source = world  # type: ignore[assignment]
     monkeypatch.setattr(control, "Growth", lambda *_arguments: world.growth)
-    monkeypatch.setattr(control, "_SOON_S", 30.0)
+    monkeypatch.setattr(control, "_CHECK_WAIT_S", 30.0)
     return controls
 
 
@@ -236,41 +240,41 @@ def controls_of(world: World, monkeypatch: pytest.MonkeyPatch, folder: Path) -> 
 async def test_grow_without_unused_space_returns_immediately_and_detaches_no_leg(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
-    world = World(monkeypatch, keeper := FakeKeeper("db-02"), kind=kind)
+    world = World(monkeypatch, keeper := FakeLegController("db-02"), kind=kind)
     world.to_bytes = RUNNING.size_bytes + 4096  # mdadm does not use such a remainder
     world.filesystem_bytes -= 15 * MIB
     controls = controls_of(world, monkeypatch, tmp_path)
-    answer = await controls.do("grow", {})
+    answer = await controls.execute("grow", {})
     assert answer.startswith("the mirror already uses the whole disk")
     await until(lambda: not controls.jobs.running)
     assert controls.jobs.details() == {"verb": "grow", "state": "done", "percent": None, "text": answer}
-    assert (keeper.reconnects, world.done) == (0, [])
+    assert (keeper.reconnects, world.actions) == (0, [])
 
 
 @on_loop
 async def test_second_grow_is_refused_because_the_first_is_running(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    world = World(monkeypatch, keeper := FakeKeeper("db-02", returns=False))
-    monkeypatch.setattr(resize, "_RECONNECT_S", 30.0)
+    world = World(monkeypatch, keeper := FakeLegController("db-02", returns=False))
+    monkeypatch.setattr(resize, "_RECONNECT_TIMEOUT_S", 30.0)
     controls = controls_of(world, monkeypatch, tmp_path)
-    assert (await controls.do("grow", {})).endswith("kage mirror status shows the result")
+    assert (await controls.execute("grow", {})).endswith("kage mirror status shows the result")
     await until(lambda: not keeper.whole)
     with pytest.raises(KitError, match="grow is still under way"):
-        await controls.do("grow", {})
+        await controls.execute("grow", {})
     keeper.whole = True
     await until(lambda: not controls.jobs.running)
-    assert (keeper.reconnects, world.done[-1]) == (1, ("xfs_growfs", "/mnt/DIR1"))
+    assert (keeper.reconnects, world.actions[-1]) == (1, ("xfs_growfs", "/mnt/DIR1"))
 
 
 @on_loop
 async def test_grow_reports_an_unreadable_disk_as_the_result_of_its_job(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    world = World(monkeypatch, keeper := FakeKeeper("db-02"))
+    world = World(monkeypatch, keeper := FakeLegController("db-02"))
     monkeypatch.setattr(world, "local_capacity_bytes", AsyncMock(side_effect=OSError("no answer")))
     controls = controls_of(world, monkeypatch, tmp_path)
-    await controls.do("grow", {})
+    await controls.execute("grow", {})
     await until(lambda: not controls.jobs.running)
     assert controls.jobs.details() == {
         "verb": "grow",
@@ -283,8 +287,10 @@ async def test_grow_reports_an_unreadable_disk_as_the_result_of_its_job(
 
 @on_loop
 async def test_local_capacity_excludes_the_header_of_the_leg(monkeypatch: pytest.MonkeyPatch) -> None:
-    array = Array("/dev/md/m", RUNNING.uuid, "/dev/sdx", run=Table(), blocking=Blocking("m", limit_s=1))
+    array = Array(
+        "/dev/md/m", RUNNING.uuid, "/dev/sdx", run=ScriptedRunner(), blocking=BlockingRunner("m", timeout_s=1)
+    )
     leg = await read_leg(Image(DiskLeg(array=RUNNING.uuid).image()))
-    monkeypatch.setattr(array, "_look", AsyncMock(return_value=leg))
+    monkeypatch.setattr(array, "_read_metadata", AsyncMock(return_value=leg))
     monkeypatch.setattr(array, "_device_bytes", AsyncMock(side_effect={"/dev/sdx": 100 * MIB}.get))
     assert await array.local_capacity_bytes() == 99 * MIB

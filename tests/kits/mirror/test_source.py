@@ -20,9 +20,9 @@ from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
-from tests.kits.fakes import Table
-from tests.kits.mirror.keeper_world import PLACE, FakeUnsent
-from tests.kits.mirror.kit_world import RUNNING, member
+from tests.kits.fakes import ScriptedRunner
+from tests.kits.mirror.controller_harness import SPEC, FakeUnsent
+from tests.kits.mirror.kit_harness import RUNNING, member
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop, until
 
@@ -33,46 +33,46 @@ class FakeArray:
     """A fake md array that is not running. While `hangs` is set, reading its state times out."""
 
     def __init__(self) -> None:
-        self.hangs, self.looks = True, 0
+        self.hangs, self.polls = True, 0
 
     async def state(self) -> None:
-        self.looks += 1
+        self.polls += 1
         if self.hangs:
             raise OSError(errno.ETIMEDOUT, HUNG)
 
-    async def looked_at(self, times: int) -> None:
+    async def wait_for_polls(self, times: int) -> None:
         """Wait until the array's state has been polled `times` more times."""
-        enough = self.looks + times
-        await until(lambda: self.looks >= enough)
+        enough = self.polls + times
+        await until(lambda: self.polls >= enough)
 
 
 @on_loop
 async def test_sysfs_timeout_is_logged_once_per_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(source, "POLL_S", 0.001)
+    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.001)
     said = list[str]()
-    tools = Tools(tag="m", node="db-01", run=Table(), aws=NoAws(), log=said.append)  # type: ignore[arg-type]
+    tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), log=said.append)  # type: ignore[arg-type]
     array, unused = FakeArray(), SimpleNamespace()
     looking = Source(
-        PLACE,
+        SPEC,
         array,
         tools,
-        memory=unused,
-        own=unused,
+        settings=unused,
+        replica=unused,
         read_local=unused,
         resync_limit=0,
         relays=unused,
         unsent=unused,
     )  # type: ignore[arg-type]
-    watching = asyncio.ensure_future(looking._watch())
+    watching = asyncio.ensure_future(looking._poll_state())
     for times in (1, 2):
         array.hangs = True
-        await array.looked_at(5)
+        await array.wait_for_polls(5)
         assert len(said) == times, said
         assert HUNG in said[-1]
         array.hangs = False
-        await array.looked_at(2)
+        await array.wait_for_polls(2)
     watching.cancel()
 
 
@@ -82,32 +82,32 @@ class Kernel:
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, block: Path) -> None:
-        self.done, self.looks = list[str](), 0
+        self.actions, self.polls = list[str](), 0
         self._members, self._block = [member("sdx"), member("nbd0", slot=1)], block
-        for device, identifier in (("nbd0", PLACE.identifier("db-02")), ("nbd1", "kagemusha/other/db-03")):
+        for device, identifier in (("nbd0", SPEC.identifier("db-02")), ("nbd1", "kagemusha/other/db-03")):
             (block / device).mkdir()
             (block / device / "backend").write_text(f"{identifier}\n")
         monkeypatch.setattr(devices, "_BLOCK_DEVICES", block)
         monkeypatch.setattr(devices, "disconnect", self._disconnect)
-        monkeypatch.setattr(devices.DeadLinks, "listen", self._listen)
+        monkeypatch.setattr(devices.DeadLinkListener, "listen", self._listen)
 
     async def state(self) -> ArrayState:
-        self.looks += 1
+        self.polls += 1
         return replace(RUNNING, members=tuple(self._members), chunk_bytes=65536)
 
     async def fail(self, device: str) -> None:
-        self.done.append(f"fail {device}")
+        self.actions.append(f"fail {device}")
 
     async def remove(self, device: str) -> None:
-        self.done.append(f"remove {device}")
+        self.actions.append(f"remove {device}")
         self._members.pop()
         (self._block / device / "backend").unlink()
 
     async def make_room(self, legs: int) -> None:
-        self.done.append(f"room for {legs}")
+        self.actions.append(f"room for {legs}")
 
     async def _disconnect(self, index: int) -> None:
-        self.done.append(f"disconnect nbd{index}")
+        self.actions.append(f"disconnect nbd{index}")
 
     async def _listen(self) -> object:
         return nullcontext(SimpleNamespace(next=asyncio.Event().wait))
@@ -122,25 +122,25 @@ class Kernel:
 async def test_leg_of_removed_node_is_detached_after_voters_agree(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(source, "POLL_S", 0.001)
+    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.001)
     kernel, voters = Kernel(monkeypatch, tmp_path), Voters()
     voters.agreed.append(frozenset({"db-01", "db-02"}))
-    tools = Tools(tag="m", node="db-01", run=Table(), aws=NoAws(), replicas=voters)  # type: ignore[arg-type]
+    tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), replicas=voters)  # type: ignore[arg-type]
     alone = Source(
-        replace(PLACE, peers={}, tls=False),
+        replace(SPEC, peers={}, tls=False),
         kernel,
         tools,
-        memory=OperatorSettings(tmp_path / "settings.json"),
-        own=kernel,
+        settings=OperatorSettings(tmp_path / "settings.json"),
+        replica=kernel,
         read_local=None,
         resync_limit=0,
         relays=None,
         unsent=FakeUnsent({}),
     )  # type: ignore[arg-type]
     attending = asyncio.ensure_future(alone.attend())
-    await until(lambda: kernel.looks > 10)
-    assert (voters.asked, kernel.done) == ([{"db-01"}], [])
+    await until(lambda: kernel.polls > 10)
+    assert (voters.requested, kernel.actions) == ([{"db-01"}], [])
     voters.open.set()
-    await until(lambda: "room for 1" in kernel.done)
-    assert kernel.done == ["fail nbd0", "disconnect nbd0", "remove nbd0", "room for 1"]
+    await until(lambda: "room for 1" in kernel.actions)
+    assert kernel.actions == ["fail nbd0", "disconnect nbd0", "remove nbd0", "room for 1"]
     attending.cancel()

@@ -16,16 +16,16 @@ from agent.core import enums
 from recovery_kits.mirror import target
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.local_replica import OwnCopy
+from recovery_kits.mirror.local_replica import LocalReplica
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import FORMAT
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.target import Target
 from recovery_kits.testing import tools
-from tests.kits.fakes import Table
-from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.kit_world import RUNNING
+from tests.kits.fakes import ScriptedRunner
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.kit_harness import RUNNING
 from tests.kits.mirror.legs import DiskLeg, Image
 from tests.support.waiting import on_loop, until
 
@@ -40,21 +40,28 @@ class World:
         self.served: Export | None = None
         self.starts = 0
         # Successive results of the server's check for short-lived connections.
-        self.in_vain: Iterator[int | None] | None = None
+        self.short_connections: Iterator[int | None] | None = None
         self.stuck = self.outdated = False
-        self.said: list[str] = []
-        self.looks = 0
+        self.log: list[str] = []
+        self.inspections = 0
         self.error: OSError | None = None  # If set, reading the disk raises this error.
-        monkeypatch.setattr(target, "Server", self._server)
-        monkeypatch.setattr(target, "stop", lambda _directory: self.end_server())
+        monkeypatch.setattr(target, "DiskServer", self._server)
+        monkeypatch.setattr(target, "stop", lambda _directory: self.stop_server())
         monkeypatch.setattr(target, "users", lambda name: self.users.get(name, []))
-        monkeypatch.setattr(target, "_present", lambda addresses: addresses)
-        monkeypatch.setattr(target, "_LOOK_S", 0.01)
-        monkeypatch.setattr(target, "_PAUSES_S", (0.01,))
-        used = tools(Table(), self.said.append)
-        self.own = OwnCopy(folder / "copy.json", self._read, used)
+        monkeypatch.setattr(target, "_assigned_addresses", lambda addresses: addresses)
+        monkeypatch.setattr(target, "_POLL_INTERVAL_S", 0.01)
+        monkeypatch.setattr(target, "_RETRY_DELAYS_S", (0.01,))
+        used = tools(ScriptedRunner(), self.log.append)
+        self.replica = LocalReplica(folder / "copy.json", self._read, used)
         self.encryption = Encryption(folder / "m.tls", lambda: (bytes(32),), None)
-        self.target = Target(PLACE, self, used, look=self._look, own=self.own, encryption=self.encryption)  # type: ignore[arg-type]
+        self.target = Target(
+            SPEC,
+            self,
+            used,
+            classify_disk=self._classify_disk,
+            replica=self.replica,
+            encryption=self.encryption,
+        )  # type: ignore[arg-type]
 
     async def state(self) -> ArrayState | None:
         return self.array
@@ -62,7 +69,7 @@ class World:
     async def stop(self) -> None:
         self.array = None
 
-    async def end_server(self) -> None:
+    async def stop_server(self) -> None:
         if self.stuck:
             raise NbdError("m", "killed, but not gone")
         self.served = None
@@ -72,8 +79,8 @@ class World:
             raise self.error
         return await Image(DiskLeg().image())(offset, length)
 
-    async def _look(self) -> FoundDisk:
-        self.looks += 1
+    async def _classify_disk(self) -> FoundDisk:
+        self.inspections += 1
         return self.disk
 
     def _server(
@@ -85,7 +92,7 @@ class World:
         *,
         or_clear: bool = False,
     ) -> FakeServer:
-        return FakeServer(self, {export, export.clear} if or_clear else {export}, export)
+        return FakeServer(self, {export, export.without_optional_tls} if or_clear else {export}, export)
 
     @asynccontextmanager
     async def standing_by(self) -> AsyncIterator[None]:
@@ -102,8 +109,8 @@ class World:
 class FakeServer:
     """A fake disk server for one export, which keeps its state in the `World`."""
 
-    def __init__(self, world: World, will_do: set[Export], export: Export) -> None:
-        self._world, self._will_do, self.export = world, will_do, export
+    def __init__(self, world: World, acceptable: set[Export], export: Export) -> None:
+        self._world, self._acceptable, self.export = world, acceptable, export
 
     async def renew(self) -> None:
         pass
@@ -112,14 +119,14 @@ class FakeServer:
         pass
 
     async def running(self) -> bool:
-        return self._world.served in self._will_do
+        return self._world.served in self._acceptable
 
     async def is_outdated(self) -> bool:
         return self._world.outdated
 
     async def in_vain(self) -> int | None:
-        clear = self._world.served == self.export.clear != self.export
-        return next(self._world.in_vain) if clear and self._world.in_vain else None
+        clear = self._world.served == self.export.without_optional_tls != self.export
+        return next(self._world.short_connections) if clear and self._world.short_connections else None
 
     async def start(self) -> None:
         self._world.starts += 1
@@ -127,7 +134,7 @@ class FakeServer:
         self._world.served = self.export
 
     async def stop(self) -> None:
-        await self._world.end_server()
+        await self._world.stop_server()
 
 
 @pytest.fixture
@@ -147,7 +154,7 @@ async def test_leg_or_blank_disk_is_exported_only_to_peers(world: World, holds: 
         peers=("10.0.6.4",),
         listen=("10.0.3.4",),
         port=10_809,
-        note=str(world.encryption.note) if holds is DiskContent.BLANK else "",
+        note=str(world.encryption.marker) if holds is DiskContent.BLANK else "",
     )
 
 
@@ -168,33 +175,33 @@ async def test_server_outlives_background_task_and_is_restarted_after_exit(world
 async def test_foreign_or_unreadable_disk_is_not_served(world: World, holds: DiskContent) -> None:
     world.disk = FoundDisk(holds, "/dev/sdx holds xfs")
     async with world.standing_by():
-        await until(lambda: world.looks > 5)
-        assert (world.target.serving, world.target.why) == (False, "/dev/sdx holds xfs")
+        await until(lambda: world.inspections > 5)
+        assert (world.target.serving, world.target.problem) == (False, "/dev/sdx holds xfs")
         assert world.starts == 0
-        assert world.said == ["its copy isn't served: /dev/sdx holds xfs"]
+        assert world.log == ["its copy isn't served: /dev/sdx holds xfs"]
         world.disk = FoundDisk(DiskContent.BLANK)
         await until(lambda: world.target.serving)
-    assert world.target.why == ""
+    assert world.target.problem == ""
 
 
 @on_loop
 async def test_disk_is_inspected_even_without_network_address(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(target, "_present", lambda _addresses: ())
+    monkeypatch.setattr(target, "_assigned_addresses", lambda _addresses: ())
     async with world.standing_by():
-        await until(lambda: world.looks > 0)
-    assert "no address of this node" in world.target.why
+        await until(lambda: world.inspections > 0)
+    assert "no address of this node" in world.target.problem
 
 
 @on_loop
 async def test_unrecognised_disk_is_served_without_delay_once_it_is_wiped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(target, "_PAUSES_S", (3_600,))
+    monkeypatch.setattr(target, "_RETRY_DELAYS_S", (3_600,))
     world.disk = FoundDisk(DiskContent.UNRECOGNISED, "/dev/sdx has unrecognised content")
     async with world.standing_by():
-        await until(lambda: world.target.why.endswith("kage mirror wipe m db-01"))
+        await until(lambda: world.target.problem.endswith("kage mirror wipe m db-01"))
         assert world.starts == 0
         world.disk = FoundDisk(DiskContent.BLANK)
         world.target.notify_disk_changed()
@@ -226,9 +233,9 @@ async def test_target_stops_server_when_its_last_peer_is_removed(
 ) -> None:
     async with world.standing_by():
         await until(lambda: world.target.serving)
-    monkeypatch.setattr(world.target, "_place", replace(PLACE, peers={}))
+    monkeypatch.setattr(world.target, "_spec", replace(SPEC, peers={}))
     async with world.standing_by():
-        await until(lambda: world.target.why == "the hierarchy has no other node")
+        await until(lambda: world.target.problem == "the hierarchy has no other node")
     assert world.served is None
 
 
@@ -236,7 +243,7 @@ async def test_target_stops_server_when_its_last_peer_is_removed(
 async def test_disk_in_use_is_not_served(world: World) -> None:
     world.users = {"sdx": ["mounted on /data"]}
     async with world.standing_by():
-        await until(lambda: "mounted on /data" in world.target.why)
+        await until(lambda: "mounted on /data" in world.target.problem)
     assert world.starts == 0
 
 
@@ -254,7 +261,7 @@ async def test_server_stops_while_local_array_is_in_use(world: World) -> None:
         await until(lambda: world.target.serving)
         world.users, world.array = {"md127": ["mounted on /mnt/DIR1"]}, RUNNING
         await until(lambda: world.served is None)
-        assert "mounted on /mnt/DIR1" in world.target.why
+        assert "mounted on /mnt/DIR1" in world.target.problem
     assert world.array is RUNNING
 
 
@@ -263,12 +270,12 @@ async def test_server_stops_for_removed_disk_but_not_for_io_error(world: World) 
     async with world.standing_by():
         await until(lambda: world.target.serving)
         world.error = OSError(5, "Input/output error")
-        await until(lambda: world.own.holds is enums.Holds.UNREADABLE)
+        await until(lambda: world.replica.holds is enums.Holds.UNREADABLE)
         assert world.served is not None
         world.disk = FoundDisk(DiskContent.UNREADABLE, "/dev/sdx can't be read")
         world.error = FileNotFoundError(2, "No such file or directory")
         await until(lambda: world.served is None)
-        await until(lambda: world.target.why == "/dev/sdx can't be read")
+        await until(lambda: world.target.problem == "/dev/sdx can't be read")
         world.disk, world.error = FoundDisk(DiskContent.BLANK), None
         await until(lambda: world.target.serving)
 
@@ -279,9 +286,9 @@ async def test_stop_server_raises_while_server_has_not_exited(world: World) -> N
         await until(lambda: world.target.serving)
     world.stuck = True
     with pytest.raises(NbdError):
-        await world.target.end()
+        await world.target.stop_server()
     world.stuck = False
-    await world.target.end()
+    await world.target.stop_server()
     assert world.served is None
 
 
@@ -294,7 +301,7 @@ async def test_replica_from_first_release_is_served_in_plaintext_until_encrypt(
         assert world.served is not None
         assert not world.served.note
         await world.target.encrypt()
-        assert world.served.note == str(world.encryption.note)
+        assert world.served.note == str(world.encryption.marker)
         await asyncio.sleep(0.05)
         assert world.starts == 2
 
@@ -303,7 +310,7 @@ async def test_replica_from_first_release_is_served_in_plaintext_until_encrypt(
 async def test_blank_disk_is_served_in_plaintext_when_tls_is_false(world: World) -> None:
     world.encryption.configured = False
     world.disk = FoundDisk(DiskContent.BLANK)
-    await world.encryption.demand()  # The mirror was encrypted earlier.
+    await world.encryption.require_tls()  # The mirror was encrypted earlier.
     async with world.standing_by():
         await until(lambda: world.target.serving)
     assert world.served is not None
@@ -319,7 +326,7 @@ async def test_blank_disk_is_served_with_tls_also_after_becoming_leg(world: Worl
         await asyncio.sleep(0.05)
     assert world.starts == 1
     assert world.served is not None
-    assert world.served.note == str(world.encryption.note)
+    assert world.served.note == str(world.encryption.marker)
 
 
 @on_loop
@@ -334,10 +341,10 @@ async def test_target_without_marker_offers_tls_after_repeated_short_connections
         assert world.served is not None
         assert not world.served.note
         # No new connections arrive: the target is paused or the mirror is out of service.
-        world.in_vain = repeat(7)
+        world.short_connections = repeat(7)
         await asyncio.sleep(0.1)
         assert world.starts == 1
-        world.in_vain = count()
+        world.short_connections = count()
         await until(lambda: world.served is not None and world.served.note != "")
         await asyncio.sleep(0.05)
     assert world.starts == 2
@@ -348,7 +355,7 @@ async def test_occasional_reconnects_of_plaintext_source_do_not_restart_server(
     world: World,
 ) -> None:
     stays = (None,) * 6
-    world.in_vain = chain(*((number, *stays) for number in range(8)), repeat(None))
+    world.short_connections = chain(*((number, *stays) for number in range(8)), repeat(None))
     async with world.standing_by():
         await until(lambda: world.target.serving)
         await asyncio.sleep(1)
@@ -360,9 +367,9 @@ async def test_mirror_stays_encrypted_after_tls_setting_is_removed(world: World)
     world.encryption.configured = True
     async with world.standing_by():
         await until(lambda: world.target.serving)
-    after = Encryption(world.encryption.note, lambda: (bytes(32),), None)
-    await after.look()
-    assert after.only
+    after = Encryption(world.encryption.marker, lambda: (bytes(32),), None)
+    await after.refresh()
+    assert after.required
 
 
 @on_loop
@@ -370,12 +377,12 @@ async def test_unreadable_tls_marker_raises_instead_of_allowing_plaintext(tmp_pa
     (tmp_path / "loop").symlink_to("loop")
     unknown = Encryption(tmp_path / "loop" / "m.tls", lambda: (bytes(32),), None)
     with pytest.raises(OSError, match="symbolic links"):
-        await unknown.look()
+        await unknown.refresh()
 
 
 @on_loop
 async def test_server_of_an_earlier_release_is_reported_until_it_is_replaced(world: World) -> None:
-    world.served, world.outdated = world.target._server(PLACE.own_addresses).export, True
+    world.served, world.outdated = world.target._server(SPEC.own_addresses).export, True
     async with world.standing_by():
         await until(lambda: world.target.has_outdated_server)
         world.served = None
@@ -387,4 +394,4 @@ async def test_server_of_an_earlier_release_is_reported_until_it_is_replaced(wor
 async def test_inspection_loads_persisted_out_of_sync_times(world: World, tmp_path: Path) -> None:
     (tmp_path / "copy.json").write_text(json.dumps({"format": FORMAT, "lacking": {"db-02": 1}}))
     await world.target.inspect()
-    assert world.own.lacking_s("db-02") is not None
+    assert world.replica.out_of_sync_s("db-02") is not None

@@ -18,12 +18,12 @@ from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.testing import tools
-from tests.kits.fakes import Table, failed
-from tests.kits.mirror.nbd_servers import Place
+from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.kits.mirror.nbd_servers import NbdSandbox
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop
 
-ELSEWHERE = "192.0.2.1"  # A documentation address (RFC 5737) that no host has.
+UNASSIGNED_ADDRESS = "192.0.2.1"  # A documentation address (RFC 5737) that no host has.
 
 
 @pytest.fixture
@@ -44,41 +44,41 @@ def place(tmp_path: Path) -> MirrorSpec:
 
 
 @pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch) -> Table:
+def run(monkeypatch: pytest.MonkeyPatch) -> ScriptedRunner:
     """Simulate a host that has all required programs and kernel modules, and a blank, unused disk."""
     monkeypatch.setattr(validation, "_is_block_device", lambda _path: True)
     monkeypatch.setattr(shutil, "which", lambda program, path: f"/usr/sbin/{program}")
     monkeypatch.setattr(validation, "users", lambda _name: [])
-    run = Table()
-    run.answer("modprobe")
+    run = ScriptedRunner()
+    run.respond("modprobe")
     return run
 
 
-async def found(
-    place: MirrorSpec, run: Table, disk: FoundDisk | None = None, conf: str = "AUTO -all\n"
+async def run_checks(
+    place: MirrorSpec, run: ScriptedRunner, disk: FoundDisk | None = None, conf: str = "AUTO -all\n"
 ) -> list[Finding]:
     path = place.runtime / "mdadm.conf"
     path.write_text(conf)
 
-    async def look() -> FoundDisk:
+    async def classify_disk() -> FoundDisk:
         return disk or FoundDisk(DiskContent.BLANK)
 
-    return await validation.findings(place, tools(run), look, (path, path.with_name("other.conf")))
+    return await validation.findings(place, tools(run), classify_disk, (path, path.with_name("other.conf")))
 
 
 @on_loop
-async def test_fully_equipped_host_has_no_findings(place: MirrorSpec, run: Table) -> None:
-    assert await found(place, run) == []
+async def test_fully_equipped_host_has_no_findings(place: MirrorSpec, run: ScriptedRunner) -> None:
+    assert await run_checks(place, run) == []
 
 
 @on_loop
 async def test_all_missing_prerequisites_are_reported_together(
-    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
+    place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda _program, path: None)
     monkeypatch.setattr(validation, "_MODULES", ("md-mod", "no-such-module"))
-    run.answer("modprobe", by=failed("modprobe"))
-    told = await found(place, run, conf="# nothing\n")
+    run.respond("modprobe", response=command_failure("modprobe"))
+    told = await run_checks(place, run, conf="# nothing\n")
     problems = [each.problem for each in told]
     assert problems[:3] == [f"there is no {program}" for program in ("mdadm", "wipefs", "dd")]
     assert "the kernel has no module no-such-module" in problems
@@ -88,9 +88,9 @@ async def test_all_missing_prerequisites_are_reported_together(
 
 @on_loop
 async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_change(
-    place: MirrorSpec, run: Table
+    place: MirrorSpec, run: ScriptedRunner
 ) -> None:
-    (finding,) = await found(place, run, FoundDisk(DiskContent.UNRECOGNISED, "/dev/vda is unrecognised"))
+    (finding,) = await run_checks(place, run, FoundDisk(DiskContent.UNRECOGNISED, "/dev/vda is unrecognised"))
     assert finding.note
     assert finding.remedy.endswith("kage mirror wipe mirror-dir1 db-01")
 
@@ -104,31 +104,33 @@ async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_chang
 )
 @on_loop
 async def test_foreign_or_unreadable_disk_is_reported_with_remedy(
-    place: MirrorSpec, run: Table, disk: FoundDisk, remedy: str
+    place: MirrorSpec, run: ScriptedRunner, disk: FoundDisk, remedy: str
 ) -> None:
-    (told,) = await found(place, run, disk)
-    assert told.problem == disk.why
+    (told,) = await run_checks(place, run, disk)
+    assert told.problem == disk.problem
     assert remedy in told.remedy
 
 
 @pytest.mark.parametrize(("disk_mib", "note"), [(108, False), (109, True)])
 @on_loop
 async def test_filesystem_points_to_convert_and_is_only_a_note_once_its_disk_is_enlarged(
-    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch, disk_mib: int, note: bool
+    place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch, disk_mib: int, note: bool
 ) -> None:
     monkeypatch.setattr(validation, "device_size_bytes", lambda _path: disk_mib << 20)
     filesystem = Filesystem(type="xfs", size_bytes=100 << 20, superblock_offset=0, clean=None)
-    (finding,) = await found(place, run, FoundDisk(DiskContent.FOREIGN, "holds xfs", filesystem=filesystem))
+    (finding,) = await run_checks(
+        place, run, FoundDisk(DiskContent.FOREIGN, "holds xfs", filesystem=filesystem)
+    )
     assert "kage mirror convert mirror-dir1 db-01" in finding.remedy
     assert (finding.note, "enlarge the disk by at least 1 MiB" in finding.remedy) == (note, not note)
 
 
 @on_loop
 async def test_disk_in_use_is_reported_without_being_read(
-    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
+    place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(validation, "users", lambda _name: ["md7", "mounted at /srv"])
-    (told,) = await found(place, run, FoundDisk(DiskContent.UNREADABLE, "was read"))
+    (told,) = await run_checks(place, run, FoundDisk(DiskContent.UNREADABLE, "was read"))
     assert told.problem == "/dev/vda is in use: mounted at /srv"
 
 
@@ -147,82 +149,86 @@ async def test_disk_in_use_is_reported_without_being_read(
 )
 @on_loop
 async def test_mdadm_conf_that_allows_auto_assembly_is_reported(
-    place: MirrorSpec, run: Table, conf: str, left_alone: bool
+    place: MirrorSpec, run: ScriptedRunner, conf: str, left_alone: bool
 ) -> None:
-    told = await found(place, run, conf=conf)
+    told = await run_checks(place, run, conf=conf)
     assert any("may assemble" in each.problem for each in told) is not left_alone
 
 
 @on_loop
-async def test_every_existing_mdadm_conf_is_checked(place: MirrorSpec, run: Table) -> None:
+async def test_every_existing_mdadm_conf_is_checked(place: MirrorSpec, run: ScriptedRunner) -> None:
     """Red Hat's mdadm reads /etc/mdadm.conf and ignores Debian's configuration file, even if both exist."""
     other = place.runtime / "other.conf"
     other.write_text("AUTO +imsm +1.x -all\n")
-    (told,) = await found(place, run)
+    (told,) = await run_checks(place, run)
     assert told.remedy.startswith(f"write AUTO -all in {other}")
 
 
 @on_loop
-async def test_array_name_too_long_for_mdadm_is_reported(place: MirrorSpec, run: Table) -> None:
-    (told,) = await found(replace(place, name="m" * 33), run)
+async def test_array_name_too_long_for_mdadm_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
+    (told,) = await run_checks(replace(place, name="m" * 33), run)
     assert told.remedy == "write a shorter one as `name`"
 
 
 @on_loop
-async def test_port_used_by_another_program_is_reported(place: MirrorSpec, run: Table) -> None:
+async def test_port_used_by_another_program_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
     with socket.create_server(("127.0.0.1", place.port)):
-        (told,) = await found(place, run)
+        (told,) = await run_checks(place, run)
     assert told.problem == f"127.0.0.1 port {place.port}: Address already in use"
     assert told.remedy == "write another port on all nodes"
 
 
 @on_loop
-async def test_address_not_assigned_to_host_is_reported(place: MirrorSpec, run: Table) -> None:
-    (told,) = await found(replace(place, own_addresses=(ELSEWHERE,)), run)
-    assert told.problem == f"{ELSEWHERE} port {place.port}: Cannot assign requested address"
+async def test_address_not_assigned_to_host_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
+    (told,) = await run_checks(replace(place, own_addresses=(UNASSIGNED_ADDRESS,)), run)
+    assert told.problem == f"{UNASSIGNED_ADDRESS} port {place.port}: Cannot assign requested address"
     assert told.remedy == "correct this node's comm path"
 
 
 @on_loop
-async def test_port_used_by_own_disk_server_is_not_reported(place: MirrorSpec, run: Table) -> None:
+async def test_port_used_by_own_disk_server_is_not_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
     (place.runtime / place.tag).mkdir()
     with socket.create_server(("127.0.0.1", place.port)):
-        assert await found(place, run) == []
+        assert await run_checks(place, run) == []
 
 
 @pytest.mark.parametrize(("export", "conflicts"), [("mirror-dir1", 0), ("mirror-other", 1)])
 @on_loop
 async def test_listener_with_another_runtime_directory_conflicts_only_if_it_serves_another_mirror(
-    place: MirrorSpec, run: Table, real_run: Runner, export: str, conflicts: int
+    place: MirrorSpec, run: ScriptedRunner, real_run: Runner, export: str, conflicts: int
 ) -> None:
-    agent = Place(place.runtime, real_run)
+    agent = NbdSandbox(place.runtime, real_run)
     try:
         await agent.server(agent.export(export, port=place.port)).start()
-        problems = [finding.problem for finding in await found(place, run)]
+        problems = [finding.problem for finding in await run_checks(place, run)]
         assert problems == [f"127.0.0.1 port {place.port}: Address already in use"] * conflicts
     finally:
-        await agent.end()
+        await agent.stop_servers()
 
 
 @on_loop
 async def test_own_listener_does_not_hide_a_conflict_on_another_address_or_port(
-    place: MirrorSpec, run: Table, real_run: Runner
+    place: MirrorSpec, run: ScriptedRunner, real_run: Runner
 ) -> None:
-    agent = Place(place.runtime, real_run)
+    agent = NbdSandbox(place.runtime, real_run)
     try:
         await agent.server(agent.export(place.tag, port=place.port)).start()
         for address, port in (("127.0.0.3", place.port), ("127.0.0.1", free_port())):
             with socket.create_server((address, port)):
-                (finding,) = await found(replace(place, own_addresses=(address,), port=port), run)
+                (finding,) = await run_checks(replace(place, own_addresses=(address,), port=port), run)
             assert finding.problem == f"{address} port {port}: Address already in use"
     finally:
-        await agent.end()
+        await agent.stop_servers()
 
 
 @pytest.mark.parametrize(("in_sync", "note"), [((), False), (("db-02",), True)])
 @on_loop
 async def test_small_chunk_is_only_a_note_once_the_mirror_exists(
-    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch, in_sync: tuple[str, ...], note: bool
+    place: MirrorSpec,
+    run: ScriptedRunner,
+    monkeypatch: pytest.MonkeyPatch,
+    in_sync: tuple[str, ...],
+    note: bool,
 ) -> None:
     monkeypatch.setattr(chunk_check, "device_size_bytes", lambda _disk: 100 << 30)
     used = replace(tools(run), replicas=Mock(in_sync=lambda: in_sync))

@@ -8,17 +8,17 @@ from contextlib import asynccontextmanager, suppress
 
 from agent.core.enums import Holds
 from recovery_kits.contract import NotAgreed
-from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
+from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 
 
 class Voters:
     """A fake `Replicas` interface that agrees to a new in-sync set only while its `open` event is set."""
 
     def __init__(self) -> None:
-        self.asked: list[frozenset[str]] = []
+        self.requested: list[frozenset[str]] = []
         self.agreed: list[frozenset[str]] = []
         self.refusals = 0
-        self.found_here: list[tuple[Holds, int]] = []
+        self.replica_reports: list[tuple[Holds, int]] = []
         self.open = asyncio.Event()
 
     def in_sync(self) -> tuple[str, ...]:
@@ -29,7 +29,7 @@ class Voters:
         """Record the request and wait until `open` is set. Then reject it if `refusals` remain, or accept
         it.
         """
-        self.asked.append(frozenset(nodes))
+        self.requested.append(frozenset(nodes))
         await self.open.wait()
         if self.refusals:
             self.refusals -= 1
@@ -38,13 +38,13 @@ class Voters:
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         """Record the reported state of the local replica."""
-        self.found_here.append((holds, as_of_s))
+        self.replica_reports.append((holds, as_of_s))
 
 
 @asynccontextmanager
-async def telling(copies: AgreedCopies) -> AsyncIterator[None]:
+async def reporting_to_voters(copies: InSyncSet) -> AsyncIterator[None]:
     """Run the task that reports the in-sync set to the voters for the duration of the block."""
-    task = asyncio.create_task(copies.tell())
+    task = asyncio.create_task(copies.run())
     try:
         yield
     finally:

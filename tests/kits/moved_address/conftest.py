@@ -8,7 +8,7 @@ import pytest
 
 from recovery_kits.contract import Kit
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.moved_address import elastic_ip, private_ip
 from tests.kits.moved_address.scene import Run, Scene
 

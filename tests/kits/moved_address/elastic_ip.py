@@ -10,12 +10,12 @@ from agent.aws import Machine
 from recovery_kits.contract import ALWAYS, Authority, Aws, Tools
 from recovery_kits.elastic_ip import ElasticIpKit, ElasticIpParameters
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Agent, Known, no_command
-from tests.kits.moved_address.scene import LOOK, MOVE
+from tests.kits.aws_harness import Agent, FixedIdentitySession, no_command
+from tests.kits.moved_address.scene import DESCRIBE, MOVE
 
 
 @dataclass(frozen=True)
-class Elastic:
+class ElasticIpScene:
     """The reference cluster with an internet gateway, and an Elastic IP associated with db-01's eth0."""
 
     server: AwsServer
@@ -24,7 +24,7 @@ class Elastic:
     public: str
     tag = "eip-app"
     taker = "db-02"
-    operations: ClassVar = {MOVE: "ec2:AssociateAddress", LOOK: "ec2:DescribeAddresses"}
+    operations: ClassVar = {MOVE: "ec2:AssociateAddress", DESCRIBE: "ec2:DescribeAddresses"}
 
     def interface(self, node: str) -> str:
         """Return the id of the ENI behind the node's eth0."""
@@ -44,7 +44,7 @@ class Elastic:
             interfaces={},
         )
 
-    def place(self) -> tuple[str, str]:
+    def association(self) -> tuple[str, str]:
         """Return the ENI and the private address that the Elastic IP is associated with, or empty strings."""
         with closing(self.server.ec2()) as client:
             (address,) = client.describe_addresses(AllocationIds=[self.allocation])["Addresses"]
@@ -52,7 +52,7 @@ class Elastic:
 
     def holder(self) -> str:
         """Return the node that has the Elastic IP. It is read only once, because it may be moving."""
-        associated_eni, _ = self.place()
+        associated_eni, _ = self.association()
         (holder,) = (
             node.name for node in self.world.nodes if associated_eni in [eni.id for eni in node.interfaces]
         )
@@ -63,7 +63,7 @@ class Elastic:
         parameters.
         """
         defaults = {"allocation_id": self.allocation, "interface": self.interface(node)}
-        aws: Aws = Known(agent.aws, self.machine(node))
+        aws: Aws = FixedIdentitySession(agent.aws, self.machine(node))
         tools = Tools(tag=self.tag, node=node, run=no_command, aws=aws, authority=authority)
         return ElasticIpKit(ElasticIpParameters(**(defaults | changes)), tools)
 
@@ -72,13 +72,13 @@ class Elastic:
         return self.kit(agent, "db-01", interface=self.world.node("db-01").interfaces[1].id)
 
 
-def make_scene(aws_server: AwsServer, world: World) -> Elastic:
+def make_scene(aws_server: AwsServer, world: World) -> ElasticIpScene:
     """Create the gateway and the Elastic IP in the fake AWS, and clear the call journal."""
     with closing(aws_server.ec2()) as client:
         gateway = client.create_internet_gateway()["InternetGateway"]["InternetGatewayId"]
         client.attach_internet_gateway(InternetGatewayId=gateway, VpcId=world.vpc_id)
         allocated = client.allocate_address(Domain="vpc")
-        scene = Elastic(aws_server, world, allocated["AllocationId"], allocated["PublicIp"])
+        scene = ElasticIpScene(aws_server, world, allocated["AllocationId"], allocated["PublicIp"])
         client.associate_address(AllocationId=scene.allocation, NetworkInterfaceId=scene.interface("db-01"))
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     return scene

@@ -12,14 +12,14 @@ from recovery_kits.contract import ALWAYS, Authority, Aws, Site, Tools
 from recovery_kits.private_ip import PrivateIpKit, PrivateIpParameters
 from tests.aws_server import AwsServer, World
 from tests.aws_server.world import IMAGE
-from tests.kits.acting import Agent, Known, no_command
-from tests.kits.moved_address.scene import LOOK, MOVE
+from tests.kits.aws_harness import Agent, FixedIdentitySession, no_command
+from tests.kits.moved_address.scene import DESCRIBE, MOVE
 
 ADDRESS = "10.0.3.50"
 
 
 @dataclass(frozen=True)
-class Private:
+class PrivateIpScene:
     """A cluster with db-01 and db-03 in one subnet and db-02 in another zone. The address starts on db-01's
     eth0.
     """
@@ -32,7 +32,7 @@ class Private:
     taker = "db-03"
     operations: ClassVar = {
         MOVE: "ec2:AssignPrivateIpAddresses",
-        LOOK: "ec2:DescribeNetworkInterfaces",
+        DESCRIBE: "ec2:DescribeNetworkInterfaces",
     }
 
     def interface(self, node: str) -> str:
@@ -77,7 +77,7 @@ class Private:
             availability_zone="",  # The kit reads the ENI's zone from EC2.
             interfaces={},
         )
-        aws: Aws = Known(agent.aws, machine)
+        aws: Aws = FixedIdentitySession(agent.aws, machine)
         tools = Tools(
             tag=self.tag,
             node=node,
@@ -94,7 +94,7 @@ class Private:
         return self.kit(agent, "db-01")
 
 
-def make_scene(aws_server: AwsServer, world: World) -> Private:
+def make_scene(aws_server: AwsServer, world: World) -> PrivateIpScene:
     """Launch db-03 and assign the address to db-01 in the fake AWS, and clear the call journal."""
     interfaces = {node.name: node.interfaces[0].id for node in world.nodes}
     instances = {node.name: node.instance_id for node in world.nodes}
@@ -114,5 +114,5 @@ def make_scene(aws_server: AwsServer, world: World) -> Private:
         client.assign_private_ip_addresses(
             NetworkInterfaceId=interfaces["db-01"], PrivateIpAddresses=[ADDRESS]
         )
-    aws_server.forget_calls()
-    return Private(aws_server, world, interfaces, instances)
+    aws_server.clear_calls_and_faults()
+    return PrivateIpScene(aws_server, world, interfaces, instances)

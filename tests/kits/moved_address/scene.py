@@ -7,10 +7,10 @@ from typing import Any, Protocol
 
 from recovery_kits.contract import ALWAYS, Authority, Kit
 from tests.aws_server import AwsServer
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 
 Run = Callable[[Any], Any]
-MOVE, LOOK = "move", "look"  # Placeholders that each scene maps to its EC2 operations.
+MOVE, DESCRIBE = "move", "look"  # Placeholders that each scene maps to its EC2 operations.
 
 
 class Scene(Protocol):

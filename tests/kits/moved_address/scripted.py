@@ -39,12 +39,12 @@ class SlowAws:
     """A fake `Aws` with one address, on the ENI `holder`. A move completes after a set number of polls."""
 
     holder: str
-    looks_until_moved: int = 0
+    polls_until_moved: int = 0
     known: Devices = field(default_factory=lambda: Devices({}))  # The cached identity.
     fresh: Devices | None = None  # The identity that IMDS reports now, or None if IMDS is down.
     calls: list[str] = field(default_factory=list)
     _taker: str = ""
-    _looks: int = 0
+    _polls: int = 0
 
     async def ec2(
         self,
@@ -60,14 +60,14 @@ class SlowAws:
         if operation == "assign_private_ip_addresses":
             assert authority is not None
             assert parameters["AllowReassignment"]
-            self._taker, self._looks = parameters["NetworkInterfaceId"], 0
+            self._taker, self._polls = parameters["NetworkInterfaceId"], 0
             return {}
         assert operation == "describe_network_interfaces"
         if "NetworkInterfaceIds" not in parameters:  # A search for the address on any ENI.
             shown = [] if self._taker else [{"NetworkInterfaceId": self.holder}]
             return {"NetworkInterfaces": shown}
-        self._looks += 1
-        if self._taker and self._looks > self.looks_until_moved:
+        self._polls += 1
+        if self._taker and self._polls > self.polls_until_moved:
             self.holder, self._taker = self._taker, ""
         has = [{"PrivateIpAddress": ADDRESS}] if parameters["NetworkInterfaceIds"] == [self.holder] else []
         return {"NetworkInterfaces": [{"VpcId": "vpc-0", "PrivateIpAddresses": has}]}

@@ -8,8 +8,8 @@ import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import Kit, KitError, Unanswered
-from tests.kits.acting import Agent
-from tests.kits.moved_address.scene import LOOK, MOVE, Run, Scene
+from tests.kits.aws_harness import Agent
+from tests.kits.moved_address.scene import DESCRIBE, MOVE, Run, Scene
 
 NO_INTERFACE = "eni-0123456789abcdef0"
 
@@ -28,7 +28,7 @@ def test_restore_moves_address_and_is_idempotent(new: Kit[Any], scene: Scene, ru
 @pytest.mark.usefixtures("at_once")
 def test_restore_makes_one_write_and_one_read(new: Kit[Any], scene: Scene, run: Run) -> None:
     run(new.restore())
-    assert operations(scene) == [scene.operations[MOVE], scene.operations[LOOK]]
+    assert operations(scene) == [scene.operations[MOVE], scene.operations[DESCRIBE]]
 
 
 def test_remove_makes_no_calls_and_leaves_address(old: Kit[Any], scene: Scene, run: Run) -> None:
@@ -54,7 +54,7 @@ def test_check_names_holder_and_recover_takes_address_back(
 def test_check_makes_one_call_every_30_seconds(old: Kit[Any], scene: Scene, run: Run) -> None:
     for _ in range(2):
         assert run(old.quick_check()).health is Health.OK
-    assert operations(scene) == [scene.operations[LOOK]] * 2
+    assert operations(scene) == [scene.operations[DESCRIBE]] * 2
     assert old.default_check_interval_ms == 30_000
 
 

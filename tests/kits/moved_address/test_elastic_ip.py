@@ -16,8 +16,8 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from recovery_kits.elastic_ip import ElasticIpKit, ElasticIpParameters
 from tests.aws_server import AwsServer, Rule, World
-from tests.kits.acting import Agent, Known
-from tests.kits.moved_address.elastic_ip import Elastic, make_scene
+from tests.kits.aws_harness import Agent, FixedIdentitySession
+from tests.kits.moved_address.elastic_ip import ElasticIpScene, make_scene
 from tests.kits.moved_address.scene import Run
 
 ASSOCIATE, DESCRIBE = "ec2:AssociateAddress", "ec2:DescribeAddresses"
@@ -26,47 +26,49 @@ NO_INTERFACE = "eni-0123456789abcdef0"
 
 
 @pytest.fixture
-def scene(aws_server: AwsServer, world: World) -> Elastic:
+def scene(aws_server: AwsServer, world: World) -> ElasticIpScene:
     """Return the setup for the `elastic-ip` kit only, overriding the parametrized fixture."""
     return make_scene(aws_server, world)
 
 
-class NoMetadata(Known):
+class NoMetadata(FixedIdentitySession):
     """An AWS session whose instance metadata service does not respond."""
 
     async def identity(self) -> Machine:
         raise AwsError(AwsFault.NETWORK, "instance metadata", "TimedOut", text="no answer")
 
 
-def operations(scene: Elastic) -> list[str]:
+def operations(scene: ElasticIpScene) -> list[str]:
     return [call.operation for call in scene.server.control.journal()]
 
 
-def second_address(scene: Elastic, node: str, address: str) -> None:
+def second_address(scene: ElasticIpScene, node: str, address: str) -> None:
     with closing(scene.server.ec2()) as client:
         client.assign_private_ip_addresses(
             NetworkInterfaceId=scene.interface(node), PrivateIpAddresses=[address]
         )
 
 
-def test_restore_associates_unassociated_address(new: ElasticIpKit, scene: Elastic, run: Run) -> None:
+def test_restore_associates_unassociated_address(new: ElasticIpKit, scene: ElasticIpScene, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         client.disassociate_address(PublicIp=scene.public)
     assert run(new.quick_check()).why == f"{scene.public} is associated with nothing"
     run(new.restore())
-    assert scene.place() == (scene.interface("db-02"), "10.0.6.4")
+    assert scene.association() == (scene.interface("db-02"), "10.0.6.4")
 
 
 @pytest.mark.usefixtures("at_once")
-def test_address_can_be_configured_by_public_ip(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_address_can_be_configured_by_public_ip(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     run(kit.restore())
     assert operations(scene) == [DESCRIBE, ASSOCIATE, DESCRIBE]
-    assert scene.place() == (scene.interface("db-02"), "10.0.6.4")
+    assert scene.association() == (scene.interface("db-02"), "10.0.6.4")
     assert run(kit.quick_check()).health is Health.OK
 
 
-def test_restore_associates_with_configured_private_address(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_restore_associates_with_configured_private_address(
+    scene: ElasticIpScene, agent: Agent, run: Run
+) -> None:
     second_address(scene, "db-01", "10.0.3.60")
     kit = scene.kit(agent, "db-01", private_address=IPv4Address("10.0.3.60"))
     check = run(kit.quick_check())
@@ -74,7 +76,7 @@ def test_restore_associates_with_configured_private_address(scene: Elastic, agen
     assert check.why.endswith(f"is on 10.0.3.4 of {scene.interface('db-01')}, not on 10.0.3.60")
     for _ in range(2):
         run(kit.restore())
-        assert scene.place() == (scene.interface("db-01"), "10.0.3.60")
+        assert scene.association() == (scene.interface("db-01"), "10.0.3.60")
         assert run(kit.quick_check()).health is Health.OK
 
 
@@ -82,7 +84,7 @@ def test_restore_associates_with_configured_private_address(scene: Elastic, agen
     "name", [{"allocation_id": NO_ALLOCATION}, {"allocation_id": None, "public_ip": IPv4Address("192.0.2.1")}]
 )
 def test_nonexistent_address_fails_restore_check_and_validate(
-    scene: Elastic, agent: Agent, run: Run, name: dict[str, Any]
+    scene: ElasticIpScene, agent: Agent, run: Run, name: dict[str, Any]
 ) -> None:
     kit = scene.kit(agent, "db-02", **name)
     with pytest.raises(KitError, match="eip-app: restore: ") as caught:
@@ -95,7 +97,7 @@ def test_nonexistent_address_fails_restore_check_and_validate(
     assert finding.remedy == "`aws ec2 describe-addresses` lists those there are"
 
 
-def test_validate_reports_unattached_interface(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_unattached_interface(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         made = client.create_network_interface(SubnetId=scene.world.subnets["db-02-0"])
     scene.server.control.catch_up()
@@ -105,7 +107,7 @@ def test_validate_reports_unattached_interface(scene: Elastic, agent: Agent, run
 
 
 def test_validate_reports_other_problems_during_metadata_outage(
-    scene: Elastic, agent: Agent, run: Run
+    scene: ElasticIpScene, agent: Agent, run: Run
 ) -> None:
     kit = scene.kit(agent, "db-02", private_address=IPv4Address("10.0.6.77"))
     kit.tools = replace(kit.tools, aws=NoMetadata(agent.aws, scene.machine("db-02")))
@@ -115,13 +117,13 @@ def test_validate_reports_other_problems_during_metadata_outage(
     assert lacking.problem.startswith("10.0.6.77 is not an address of")
 
 
-def test_validate_reports_missing_device(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_missing_device(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     (finding,) = run(scene.kit(agent, "db-02", interface=None, device="eth9").validate())
     assert (finding.certain, finding.remedy) == (True, "correct `device` for this node")
     assert "there is no device eth9" in finding.problem
 
 
-def test_validate_checks_permission_without_authority(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_checks_permission_without_authority(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     class Never:
         def ms_left(self) -> int:
             return 0
@@ -135,7 +137,7 @@ def test_validate_checks_permission_without_authority(scene: Elastic, agent: Age
 
 
 def test_validate_reports_private_address_missing_from_interface(
-    scene: Elastic, agent: Agent, run: Run
+    scene: ElasticIpScene, agent: Agent, run: Run
 ) -> None:
     kit = scene.kit(agent, "db-02", private_address=IPv4Address("10.0.6.77"))
     (finding,) = run(kit.validate())
@@ -149,14 +151,14 @@ def test_validate_reports_private_address_missing_from_interface(
 
 
 def test_public_ip_and_allocation_id_resolve_to_same_managed_object(
-    new: ElasticIpKit, scene: Elastic, agent: Agent, run: Run
+    new: ElasticIpKit, scene: ElasticIpScene, agent: Agent, run: Run
 ) -> None:
     by_address = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     assert run(by_address.touches_here()) == run(new.touches_here())
 
 
 def test_validate_reports_other_elastic_ip_that_would_be_displaced(
-    new: ElasticIpKit, scene: Elastic, agent: Agent, run: Run
+    new: ElasticIpKit, scene: ElasticIpScene, agent: Agent, run: Run
 ) -> None:
     with closing(scene.server.ec2()) as client:
         other = client.allocate_address(Domain="vpc")
@@ -171,7 +173,9 @@ def test_validate_reports_other_elastic_ip_that_would_be_displaced(
     assert run(beside.validate()) == []
 
 
-def test_validate_reports_vpc_without_internet_gateway(new: ElasticIpKit, scene: Elastic, run: Run) -> None:
+def test_validate_reports_vpc_without_internet_gateway(
+    new: ElasticIpKit, scene: ElasticIpScene, run: Run
+) -> None:
     with closing(scene.server.ec2()) as client:
         (gateway,) = client.describe_internet_gateways()["InternetGateways"]
         client.detach_internet_gateway(
@@ -181,14 +185,16 @@ def test_validate_reports_vpc_without_internet_gateway(new: ElasticIpKit, scene:
     assert finding.problem.startswith(f"{scene.world.vpc_id} has no internet gateway")
 
 
-def test_validate_reports_ec2_classic_address(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_validate_reports_ec2_classic_address(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         old = client.allocate_address(Domain="standard")["PublicIp"]
     (finding,) = run(scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(old)).validate())
     assert "standard" in finding.problem
 
 
-def test_declared_permissions_match_calls_made_with_public_ip(scene: Elastic, agent: Agent, run: Run) -> None:
+def test_declared_permissions_match_calls_made_with_public_ip(
+    scene: ElasticIpScene, agent: Agent, run: Run
+) -> None:
     kit = scene.kit(agent, "db-02", allocation_id=None, public_ip=IPv4Address(scene.public))
     for action in (kit.validate, kit.restore, kit.quick_check, kit.recover, kit.reassert, kit.remove):
         run(action())

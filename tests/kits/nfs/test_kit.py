@@ -13,8 +13,8 @@ from recovery_kits.contract import KitError, Run, Site
 from recovery_kits.linux.processes import Process
 from recovery_kits.nfs import NfsKit, NfsParameters
 from recovery_kits.testing import KitContract, tools
-from tests.kits.fakes import Table, failed
-from tests.kits.nfs.machine import NfsMachine, mount
+from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.kits.nfs.fake_host import FakeNfsHost, mount
 
 SHARE = "/mnt/DIR1/share"
 PARAMETERS = NfsParameters(
@@ -26,14 +26,14 @@ def kit(run: Run, parameters: NfsParameters = PARAMETERS, node: str = "db-01") -
     return NfsKit(parameters, replace(tools(run), node=node, site=Site(cluster="garoon")))
 
 
-def check(machine: NfsMachine) -> str:
+def check(machine: FakeNfsHost) -> str:
     """Run the quick check and return its reason, which is empty if the check passes."""
     found = asyncio.run(kit(machine).quick_check())
     assert (found.health is Health.OK) == (found.why == "")
     return found.why
 
 
-def test_every_action_is_idempotent(machine: NfsMachine) -> None:
+def test_every_action_is_idempotent(machine: FakeNfsHost) -> None:
     nfs = kit(machine)
     for _ in range(2):
         asyncio.run(nfs.restore())
@@ -50,7 +50,7 @@ def test_every_action_is_idempotent(machine: NfsMachine) -> None:
 
 
 def test_all_nodes_present_same_server_scope_and_exports(
-    machine: NfsMachine, monkeypatch: pytest.MonkeyPatch
+    machine: FakeNfsHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asyncio.run(kit(machine).restore())
     first = (machine.scope, dict(machine.exports))
@@ -60,7 +60,7 @@ def test_all_nodes_present_same_server_scope_and_exports(
     assert machine.scope == "res.garoon"
 
 
-def test_nfsd_starts_after_daemons_and_stops_before_export_flush(machine: NfsMachine) -> None:
+def test_nfsd_starts_after_daemons_and_stops_before_export_flush(machine: FakeNfsHost) -> None:
     asyncio.run(kit(machine).restore())
     programs = [argv[0] if argv[0] != "unshare" else "rpc.nfsd" for argv in machine.commands]
     order = [programs.index(each) for each in ("modprobe", "nfsdcld", "rpc.mountd", "rpc.nfsd")]
@@ -71,14 +71,14 @@ def test_nfsd_starts_after_daemons_and_stops_before_export_flush(machine: NfsMac
     assert stop < forget
 
 
-def test_restore_clears_stale_exports(machine: NfsMachine) -> None:
+def test_restore_clears_stale_exports(machine: FakeNfsHost) -> None:
     machine.exports["/home  *"] = "rw"
     asyncio.run(kit(machine).restore())
     assert "/home  *" not in machine.exports
 
 
 @pytest.mark.parametrize("gone", ["nfsdcld", "rpc.mountd", "exports"])
-def test_recover_restores_missing_component_without_stopping_nfsd(machine: NfsMachine, gone: str) -> None:
+def test_recover_restores_missing_component_without_stopping_nfsd(machine: FakeNfsHost, gone: str) -> None:
     asyncio.run(kit(machine).restore())
     if gone == "exports":
         machine.exports.popitem()
@@ -90,7 +90,7 @@ def test_recover_restores_missing_component_without_stopping_nfsd(machine: NfsMa
     assert ("rpc.nfsd", "0") not in machine.commands
 
 
-def test_recover_restarts_unresponsive_server(machine: NfsMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_restarts_unresponsive_server(machine: FakeNfsHost, monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(kit(machine).restore())
     stuck = True
 
@@ -104,7 +104,7 @@ def test_recover_restarts_unresponsive_server(machine: NfsMachine, monkeypatch: 
     assert check(machine) == ""
 
 
-def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: NfsMachine) -> None:
+def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: FakeNfsHost) -> None:
     machine.mounts.append(mount("/proc/fs/nfsd", "nfsd"))
     machine.threads, machine.exports = 4, {"/home  *": "rw"}
     machine.processes = [Process(7, ("nfsdcld",)), Process(8, ("rpc.mountd",))]
@@ -114,14 +114,14 @@ def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: NfsMachine) -> 
     assert (machine.threads, machine.exports, len(machine.processes)) == (4, {"/home  *": "rw"}, 2)
 
 
-def test_restore_exports_nothing_when_filesystem_is_not_mounted(machine: NfsMachine) -> None:
+def test_restore_exports_nothing_when_filesystem_is_not_mounted(machine: FakeNfsHost) -> None:
     machine.mounts.pop()
     with pytest.raises(KitError, match="/mnt/DIR1/state is on the root filesystem"):
         asyncio.run(kit(machine).restore())
     assert (machine.threads, machine.exports, machine.processes) == (0, {}, [])
 
 
-def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: NfsMachine) -> None:
+def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: FakeNfsHost) -> None:
     machine.finds_tracker = False
     with pytest.raises(KitError, match="the kernel doesn't find nfsdcld"):
         asyncio.run(kit(machine).restore())
@@ -130,9 +130,13 @@ def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: NfsMachine) -> N
     assert machine.processes == []
 
 
-@pytest.mark.parametrize("problem", [failed("exportfs"), FileNotFoundError(2, "No such file", "exportfs")])
-def test_failing_exportfs_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
-    table.answer("exportfs", by=problem)
+@pytest.mark.parametrize(
+    "problem", [command_failure("exportfs"), FileNotFoundError(2, "No such file", "exportfs")]
+)
+def test_failing_exportfs_makes_check_unknown_and_actions_fail(
+    table: ScriptedRunner, problem: Exception
+) -> None:
+    table.respond("exportfs", response=problem)
     nfs = kit(table)
     assert asyncio.run(nfs.quick_check()).health is Health.UNKNOWN
     for action in (nfs.restore, nfs.remove, nfs.force_remove, nfs.recover):
@@ -148,12 +152,12 @@ class TestNfs(KitContract):
         return PARAMETERS
 
     @pytest.fixture
-    def run(self, machine: NfsMachine) -> NfsMachine:
+    def run(self, machine: FakeNfsHost) -> FakeNfsHost:
         return machine
 
 
 def test_validate_suggests_remedy_for_each_problem(
-    machine: NfsMachine, monkeypatch: pytest.MonkeyPatch
+    machine: FakeNfsHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: f"/usr/sbin/{name}")
     assert asyncio.run(kit(machine).validate()) == []

@@ -22,18 +22,18 @@ from recovery_kits.testing import NoAws
 NOBODY = 65534
 
 
-class AsNobody:
+class UnprivilegedRunner:
     """A `run` tool that drops root privileges for its commands and the servers that they start."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._before = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups", "--")
+        self._prefix = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups", "--")
 
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
         """Run the command as the user `nobody` if the tests run as root, otherwise as the current user."""
-        return await self._run(*(self._before if os.geteuid() == 0 else ()), *argv, env=env, log=log)
+        return await self._run(*(self._prefix if os.geteuid() == 0 else ()), *argv, env=env, log=log)
 
 
 @pytest.fixture
@@ -52,18 +52,18 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-class Grouped:
+class UnprivilegedGroup:
     """A wrapper for a resource's control group that runs its commands unprivileged."""
 
     def __init__(self, inner: ResourceGroup) -> None:
-        self.run, self.is_empty, self.end = AsNobody(inner.run), inner.is_empty, inner.end
+        self.run, self.is_empty, self.end = UnprivilegedRunner(inner.run), inner.is_empty, inner.end
 
 
 class Host:
     """A factory for `ocf` kits that run unprivileged and log to `lines`."""
 
     def __init__(self, run: Run) -> None:
-        self.run, self.lines = AsNobody(run), list[str]()
+        self.run, self.lines = UnprivilegedRunner(run), list[str]()
 
     def kit(
         self,

@@ -17,8 +17,8 @@ from recovery_kits.contract import KitError, WorksInPart
 from recovery_kits.ocf import OcfKit, agents
 from recovery_kits.ocf.parameters import OcfParameters
 from recovery_kits.testing import Faulty
-from tests.kits.fakes import failed
-from tests.kits.ocf.conftest import Grouped, Host
+from tests.kits.fakes import command_failure
+from tests.kits.ocf.conftest import Host, UnprivilegedGroup
 from tests.support.control_groups import apps
 from tests.support.waiting import until
 
@@ -58,7 +58,7 @@ METADATA = """<?xml version="1.0"?>
 """
 
 
-class Scripted:
+class ScriptedAgent:
     """A scripted OCF resource agent, installed as test:it."""
 
     def __init__(self, root: Path, host: Host) -> None:
@@ -68,13 +68,13 @@ class Scripted:
         self.program = self.folder / "it"
         self.program.write_text(AGENT)
         self.program.chmod(0o755)
-        self.describe()
+        self.write_metadata()
 
-    def describe(self, more: str = "") -> None:
+    def write_metadata(self, more: str = "") -> None:
         """Write the resource agent's metadata, with `more` added to its list of actions."""
         (self.folder / ".metadata").write_text(METADATA.format(more=more))
 
-    def answer(self, action: str, *answers: str) -> None:
+    def respond(self, action: str, *answers: str) -> None:
         """Script the results of successive calls of `action`. Each is an exit code, optionally followed by
         output.
         """
@@ -88,7 +88,7 @@ class Scripted:
         path.unlink(missing_ok=True)
         return calls
 
-    def told(self, action: str) -> dict[str, str]:
+    def environment(self, action: str) -> dict[str, str]:
         """Return the OCF environment variables of the most recent call of `action`."""
         lines = (self.folder / f".{action}.env").read_text().splitlines()
         return dict(line.partition("=")[::2] for line in lines)
@@ -99,23 +99,23 @@ class Scripted:
 
 
 @pytest.fixture
-def agent(host: Host, place: Path, monkeypatch: pytest.MonkeyPatch) -> Scripted:
+def agent(host: Host, place: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedAgent:
     monkeypatch.setattr(agents, "ROOT", place)
     monkeypatch.setattr("recovery_kits.ocf.kit.CGROUP_V2", place)
-    return Scripted(place, host)
+    return ScriptedAgent(place, host)
 
 
-def reason(kit: OcfKit, action: str) -> str:
+def failure_reason(kit: OcfKit, action: str) -> str:
     """Run an action that must fail, and return the reason in its `KitError`."""
     with pytest.raises(KitError) as caught:
         asyncio.run(getattr(kit, action)())
     return caught.value.reason
 
 
-def test_agent_receives_pacemaker_environment_for_primitive(agent: Scripted) -> None:
+def test_agent_receives_pacemaker_environment_for_primitive(agent: ScriptedAgent) -> None:
     asyncio.run(agent.kit(check_level=10, limits=Limits(restore_ms=7_000, check_ms=3_000)).restore())
     assert agent.calls() == ["start", "monitor"]
-    start, monitor = agent.told("start"), agent.told("monitor")
+    start, monitor = agent.environment("start"), agent.environment("monitor")
     assert {key: start[key] for key in start if not key.startswith("HA_")} == {
         "OCF_CHECK_LEVEL": "0",
         "OCF_RA_VERSION_MAJOR": "1",
@@ -138,32 +138,32 @@ def test_agent_receives_pacemaker_environment_for_primitive(agent: Scripted) -> 
     ("code", "health"),
     [(0, Health.OK), (1, Health.FAILED), (5, Health.FAILED), (7, Health.FAILED), (9, Health.FAILED)],
 )
-def test_check_maps_monitor_exit_code_to_health(agent: Scripted, code: int, health: Health) -> None:
-    agent.answer("monitor", f"{code} ocf-exit-reason:the file is gone")
+def test_check_maps_monitor_exit_code_to_health(agent: ScriptedAgent, code: int, health: Health) -> None:
+    agent.respond("monitor", f"{code} ocf-exit-reason:the file is gone")
     check = asyncio.run(agent.kit().quick_check())
     assert check.health is health
     assert ("the file is gone (monitor: " in check.why) is (code != 0)
 
 
-def test_degraded_exit_code_raises_works_in_part(agent: Scripted) -> None:
-    agent.answer("monitor", "190 ocf-exit-reason:a disk of two")
+def test_degraded_exit_code_raises_works_in_part(agent: ScriptedAgent) -> None:
+    agent.respond("monitor", "190 ocf-exit-reason:a disk of two")
     for action in ("quick_check", "restore"):
         with pytest.raises(WorksInPart, match="a disk of two"):
             asyncio.run(getattr(agent.kit(), action)())
 
 
-def test_check_is_unknown_when_agent_cannot_be_spawned(agent: Scripted) -> None:
+def test_check_is_unknown_when_agent_cannot_be_spawned(agent: ScriptedAgent) -> None:
     none_left = OSError(24, "Too many open files")
     check = asyncio.run(agent.kit(run=Faulty(agent.host.run, 0, none_left, after=False)).quick_check())
     assert check.health is Health.UNKNOWN
 
 
-def test_start_and_stop_are_verified_by_monitor(agent: Scripted) -> None:
-    agent.answer("monitor", "7")
-    assert reason(agent.kit(), "restore") == "start succeeded, but monitor: 7, not running"
-    agent.answer("monitor", "0")
-    assert reason(agent.kit(), "remove") == "it isn't stopped: monitor: 0, success"
-    agent.answer("monitor", "7")
+def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
+    agent.respond("monitor", "7")
+    assert failure_reason(agent.kit(), "restore") == "start succeeded, but monitor: 7, not running"
+    agent.respond("monitor", "0")
+    assert failure_reason(agent.kit(), "remove") == "it isn't stopped: monitor: 0, success"
+    agent.respond("monitor", "7")
     asyncio.run(agent.kit().remove())
 
 
@@ -176,14 +176,14 @@ def test_start_and_stop_are_verified_by_monitor(agent: Scripted) -> None:
         ("77", "start: 77, no code of OCF"),
     ],
 )
-def test_failed_start_reports_agent_exit_reason(agent: Scripted, said: str, expected: str) -> None:
-    agent.answer("start", said)
-    assert reason(agent.kit(), "restore") == expected
+def test_failed_start_reports_agent_exit_reason(agent: ScriptedAgent, said: str, expected: str) -> None:
+    agent.respond("start", said)
+    assert failure_reason(agent.kit(), "restore") == expected
     assert agent.calls() == ["start"]
 
 
 def test_cancelled_action_reports_last_error_of_agent(
-    agent: Scripted,
+    agent: ScriptedAgent,
 ) -> None:
     agent.program.write_text(WAITS)
 
@@ -198,32 +198,32 @@ def test_cancelled_action_reports_last_error_of_agent(
     assert asyncio.run(cut_short())[-1] == "its last error: unknown word in it.conf"
 
 
-def test_remove_succeeds_when_agent_reports_not_installed(agent: Scripted) -> None:
-    agent.answer("stop", "5")
-    agent.answer("monitor", "5")
+def test_remove_succeeds_when_agent_reports_not_installed(agent: ScriptedAgent) -> None:
+    agent.respond("stop", "5")
+    agent.respond("monitor", "5")
     asyncio.run(agent.kit().remove())
 
 
-def test_force_remove_trusts_probe_over_failed_stop(agent: Scripted) -> None:
-    agent.answer("stop", "1")
-    agent.answer("monitor", "7")
-    assert reason(agent.kit(), "remove") == "stop: 1, a failure"
+def test_force_remove_trusts_probe_over_failed_stop(agent: ScriptedAgent) -> None:
+    agent.respond("stop", "1")
+    agent.respond("monitor", "7")
+    assert failure_reason(agent.kit(), "remove") == "stop: 1, a failure"
     asyncio.run(agent.kit().force_remove())
 
 
-def test_remove_kills_and_logs_leftover_processes(agent: Scripted, apps: Path, real_run: Runner) -> None:
-    group = Grouped(ResourceGroup(apps, "res", real_run))
+def test_remove_kills_and_logs_leftover_processes(agent: ScriptedAgent, apps: Path, real_run: Runner) -> None:
+    group = UnprivilegedGroup(ResourceGroup(apps, "res", real_run))
     agent.program.write_text(AGENT.replace("answers=", '[ "$1" = start ] && sleep 600 &\nanswers='))
     asyncio.run(agent.kit(group=group).restore())
     assert not group.is_empty()
-    agent.answer("monitor", "7")
+    agent.respond("monitor", "7")
     asyncio.run(agent.kit(group=group).remove())
     assert group.is_empty()
     assert any(line.startswith("was left running, and is ended: sleep") for line in agent.host.lines)
 
 
-def test_recover_stops_then_starts(agent: Scripted) -> None:
-    agent.answer("monitor", "7", "0")
+def test_recover_stops_then_starts(agent: ScriptedAgent) -> None:
+    agent.respond("monitor", "7", "0")
     asyncio.run(agent.kit().recover())
     assert agent.calls() == ["stop", "monitor", "start", "monitor"]
 
@@ -232,17 +232,17 @@ def test_recover_stops_then_starts(agent: Scripted) -> None:
 @pytest.mark.parametrize("at", [0, 1])
 @pytest.mark.parametrize(("action", "found"), [("restore", "0"), ("remove", "7")])
 def test_retry_completes_interrupted_action(
-    agent: Scripted, action: str, found: str, at: int, after: bool
+    agent: ScriptedAgent, action: str, found: str, at: int, after: bool
 ) -> None:
-    agent.answer("monitor", found)
-    for fault in (failed("it"), asyncio.CancelledError()):
+    agent.respond("monitor", found)
+    for fault in (command_failure("it"), asyncio.CancelledError()):
         with suppress(KitError, asyncio.CancelledError):
             asyncio.run(getattr(agent.kit(run=Faulty(agent.host.run, at, fault, after=after)), action)())
         asyncio.run(getattr(agent.kit(), action)())
 
 
 def test_validate_reports_parameter_errors_and_advised_timeouts(
-    agent: Scripted, monkeypatch: pytest.MonkeyPatch
+    agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent.folder.chmod(0o755)
     # Root does not own it.
@@ -270,10 +270,10 @@ def test_validate_reports_parameter_errors_and_advised_timeouts(
 
 
 def test_promotable_agent_is_rejected_unless_single_is_set(
-    agent: Scripted, monkeypatch: pytest.MonkeyPatch
+    agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.ocf.kit.script_findings", lambda _path, _key: [])
-    agent.describe('<action name="promote" timeout="9"/><!-- changed -->')
+    agent.write_metadata('<action name="promote" timeout="9"/><!-- changed -->')
     agent.program.write_text(AGENT + "# changed, so it is asked again\n")
 
     def problems(**changes: object) -> list[str]:
@@ -283,7 +283,7 @@ def test_promotable_agent_is_rejected_unless_single_is_set(
     assert not any("needs a promoted role" in each for each in problems(single=True))
 
 
-def test_validate_reports_world_writable_or_missing_agent(agent: Scripted) -> None:
+def test_validate_reports_world_writable_or_missing_agent(agent: ScriptedAgent) -> None:
     agent.program.chmod(0o777)
     assert any("can be written to by others" in each.problem for each in asyncio.run(agent.kit().validate()))
     assert asyncio.run(agent.host.kit("test:none").validate())[0].problem.startswith("there is no ")

@@ -11,7 +11,7 @@ import pytest
 
 from recovery_kits import registry
 from recovery_kits.ip import IpKit
-from recovery_kits.registry import GROUP, Kits, kits
+from recovery_kits.registry import GROUP, KitRegistry, kits
 from recovery_kits.testing import read_example
 
 ROOT = Path(__file__).parents[3]
@@ -25,7 +25,7 @@ class Nameless(IpKit):
     """A kit whose `kind` differs from the name of its entry point."""
 
 
-def point(name: str, value: str) -> EntryPoint:
+def entry_point(name: str, value: str) -> EntryPoint:
     """Build an entry point in the group for recovery kits."""
     return EntryPoint(name, value, GROUP)
 
@@ -33,7 +33,7 @@ def point(name: str, value: str) -> EntryPoint:
 def test_built_in_kits_match_documentation_and_entry_points() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][GROUP]
     assert declared.items() <= registry.BUILT_IN.items()
-    listed = re.findall(r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/kits.md").read_text(), re.MULTILINE)
+    listed = re.findall(r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/how-to/choose-kits.md").read_text(), re.MULTILINE)
     assert sorted(listed) == sorted(registry.BUILT_IN)
 
 
@@ -51,11 +51,11 @@ def test_each_kit_example_is_valid_configuration(kind: str) -> None:
 
 
 def test_broken_kit_is_logged_and_other_kits_load(caplog: pytest.LogCaptureFixture) -> None:
-    found = Kits(
+    found = KitRegistry(
         {
-            "gone": point("gone", "no_such_package:Kit"),
-            "ip": point("ip", "recovery_kits.ip:IpKit"),
-            "odd": point("odd", f"{__name__}:NotAKit"),
+            "gone": entry_point("gone", "no_such_package:Kit"),
+            "ip": entry_point("ip", "recovery_kits.ip:IpKit"),
+            "odd": entry_point("odd", f"{__name__}:NotAKit"),
         }
     )
     assert "ip" in found
@@ -76,20 +76,20 @@ def test_broken_kit_is_logged_and_other_kits_load(caplog: pytest.LogCaptureFixtu
     ],
 )
 def test_registry_records_reason_for_broken_kit(kind: str, value: str, why: str) -> None:
-    found = Kits({kind: point(kind, f"{__name__}:{value}")})
+    found = KitRegistry({kind: entry_point(kind, f"{__name__}:{value}")})
     with pytest.raises(KeyError):
         found[kind]
     assert why in found.broken[kind]
 
 
 def test_listing_kits_does_not_import_them() -> None:
-    assert "later" in list(Kits({"later": point("later", "no_such_package:Kit")}))
+    assert "later" in list(KitRegistry({"later": entry_point("later", "no_such_package:Kit")}))
 
 
 def test_entry_point_adds_kit_but_cannot_replace_built_in(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    brought = [point("ip", "theirs:IpKit"), point("extra", "recovery_kits.ip:IpKit")]
+    brought = [entry_point("ip", "theirs:IpKit"), entry_point("extra", "recovery_kits.ip:IpKit")]
     monkeypatch.setattr(registry, "entry_points", lambda group: brought)
     found = kits.__wrapped__()
     assert found["ip"] is IpKit

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.aws_server import World
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.route.harness import Node
 
 

@@ -11,12 +11,12 @@ from typing import Any, TypeVar
 from recovery_kits.contract import ALWAYS, Authority, Site, Tools
 from recovery_kits.route import RouteKit, RouteParameters
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Acting, Agent, no_command
+from tests.kits.aws_harness import Agent, KitDriver, no_command
 
 T = TypeVar("T")
 
 
-class Node(Acting):
+class Node(KitDriver):
     """The node `name` of the reference cluster, whose `route` kit uses `agent`'s event loop and AWS
     session.
     """
@@ -31,7 +31,7 @@ class Node(Acting):
     ) -> None:
         self.agent, self.world = agent, world
         self.interface = world.node(name).interfaces[0].id
-        self.memory = state_dir / "route/route-vip.json"
+        self.cache_file = state_dir / "route/route-vip.json"
         self.log: list[str] = []
         self._tools = Tools(
             tag="route-vip",
@@ -54,9 +54,9 @@ class Node(Acting):
         }
         return RouteKit(RouteParameters(**(defaults | changes)), self._tools)
 
-    def restore_in_vain(self, within_s: float) -> None:
+    def restore_with_timeout(self, timeout_s: float) -> None:
         """Run a restore and cancel it after a timeout, as the agent does."""
-        self.do(asyncio.wait_for(self.kit().restore(), within_s))
+        self.run_action(asyncio.wait_for(self.kit().restore(), timeout_s))
 
 
 def targets(server: AwsServer, world: World, destination: str | None = None) -> list[str | None]:

@@ -10,7 +10,7 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from recovery_kits.route import RouteKit
-from recovery_kits.route.tables import read_tables
+from recovery_kits.route.tables import parse_tables
 from tests.aws_server import AwsServer, World
 from tests.kits.route.harness import Node, operations, targets
 
@@ -30,7 +30,7 @@ def test_read_tables_ignores_propagated_route() -> None:
     ours = to | {"NetworkInterfaceId": OTHER_INTERFACE, "Origin": "CreateRoute"}
     for routes, target in (([theirs, ours], OTHER_INTERFACE), ([theirs], None)):
         answer = {"RouteTables": [{"RouteTableId": OTHER_TABLE, "Routes": routes}]}
-        assert read_tables(answer, ip_network("10.1.0.10/32"))[OTHER_TABLE].target == target
+        assert parse_tables(answer, ip_network("10.1.0.10/32"))[OTHER_TABLE].target == target
 
 
 def test_restore_updates_every_table_and_is_idempotent(
@@ -67,7 +67,7 @@ def test_restore_routes_network_prefix(db_02: Node, aws_server: AwsServer, world
 
 def test_remove_makes_no_calls_and_leaves_route(db_01: Node, aws_server: AwsServer, world: World) -> None:
     db_01.restore()
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     for _ in range(2):
         db_01.remove()
     assert aws_server.control.journal() == []

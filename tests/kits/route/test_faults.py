@@ -13,9 +13,9 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.aws import consistency
 from recovery_kits.contract import KitError, NotShownYet, Unanswered
-from tests.aws_server import AwsServer, Habits, Rule, World, throttle
+from tests.aws_server import ApiBehavior, AwsServer, Rule, World, throttle
+from tests.kits.fault_rules import expired, internal_error, rule_id, unauthorized
 from tests.kits.route.harness import Node, targets
-from tests.kits.troubles import broken, expired, name_of, unauthorized
 
 REPLACE, DESCRIBE = "ec2:ReplaceRoute", "ec2:DescribeRouteTables"
 
@@ -31,7 +31,7 @@ REPLACE, DESCRIBE = "ec2:ReplaceRoute", "ec2:DescribeRouteTables"
         Rule(operation=DESCRIBE, fault="drop-before", left=1),
         Rule(operation=REPLACE, fault="error", status=500, code="InternalError", left=1),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_succeeds_despite_transient_fault(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule
@@ -46,12 +46,12 @@ def test_restore_succeeds_despite_transient_fault(
     "rule",
     [
         throttle(REPLACE),
-        broken(REPLACE),
+        internal_error(REPLACE),
         Rule(operation=REPLACE, fault="drop-before"),
         Rule(operation=REPLACE, fault="hang"),
         Rule(fault="hang"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_raises_unanswered_on_persistent_fault(
     db_02: Node, aws_server: AwsServer, rule: Rule
@@ -66,8 +66,13 @@ def test_restore_raises_unanswered_on_persistent_fault(
 
 @pytest.mark.parametrize(
     "rule",
-    [throttle(DESCRIBE), broken(DESCRIBE), Rule(operation=DESCRIBE, fault="hang"), unauthorized(DESCRIBE)],
-    ids=name_of,
+    [
+        throttle(DESCRIBE),
+        internal_error(DESCRIBE),
+        Rule(operation=DESCRIBE, fault="hang"),
+        unauthorized(DESCRIBE),
+    ],
+    ids=rule_id,
 )
 def test_accepted_routes_raise_not_shown_yet_when_read_back_fails(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule
@@ -83,15 +88,15 @@ def test_stale_read_is_unknown_until_propagation_window_ends(
     db_02: Node, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kit = db_02.kit()
-    aws_server.control.set_habits(Habits(old_for_s=3_600))
+    aws_server.control.set_behavior(ApiBehavior(old_for_s=3_600))
     with pytest.raises(NotShownYet, match="points at"):
-        db_02.do(kit.restore())
-    check = db_02.do(kit.quick_check())
+        db_02.run_action(kit.restore())
+    check = db_02.run_action(kit.quick_check())
     assert (check.health, check.say_again) == (Health.UNKNOWN, True)
-    monkeypatch.setattr(consistency, "SHOWS_WITHIN_S", 0.0)
+    monkeypatch.setattr(consistency, "CONSISTENCY_WINDOW_S", 0.0)
     with pytest.raises(NotShownYet):
-        db_02.do(kit.reassert())
-    assert db_02.do(kit.quick_check()).health is Health.FAILED  # The propagation window has passed.
+        db_02.run_action(kit.reassert())
+    assert db_02.run_action(kit.quick_check()).health is Health.FAILED  # The propagation window has passed.
 
 
 @pytest.mark.parametrize(
@@ -100,7 +105,7 @@ def test_stale_read_is_unknown_until_propagation_window_ends(
         (unauthorized(REPLACE), "give the node's role ec2:ReplaceRoute"),
         (expired(REPLACE), "instance profile"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_fails_with_remedy_on_denied_or_expired_request(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule, says: str
@@ -141,11 +146,11 @@ def test_throttled_table_does_not_block_other_tables(
     "rule",
     [
         throttle(REPLACE),
-        broken(REPLACE),
+        internal_error(REPLACE),
         Rule(operation=REPLACE, fault="drop-before"),
         Rule(operation=REPLACE, fault="hang"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_failing_table_is_named_on_each_attempt_until_api_recovers(
     db_02: Node, aws_server: AwsServer, world: World, rule: Rule
@@ -184,14 +189,14 @@ def test_throttled_call_is_attempted_three_times(db_02: Node, aws_server: AwsSer
     "rule",
     [
         throttle(DESCRIBE),
-        broken(DESCRIBE),
+        internal_error(DESCRIBE),
         unauthorized(DESCRIBE),
         expired(DESCRIBE),
         Rule(operation=DESCRIBE, fault="hang"),
         Rule(operation=DESCRIBE, fault="drop-before"),
         Rule(operation=DESCRIBE, fault="drop-after"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
@@ -220,6 +225,6 @@ def test_remove_is_unaffected_by_aws_faults(db_01: Node, aws_server: AwsServer, 
 def test_next_restore_completes_cancelled_restore(db_02: Node, aws_server: AwsServer, world: World) -> None:
     aws_server.control.set_faults(Rule(operation=REPLACE, body=world.route_tables[0], fault="hang", left=1))
     with pytest.raises(TimeoutError):
-        db_02.restore_in_vain(within_s=0.1)
+        db_02.restore_with_timeout(timeout_s=0.1)
     db_02.restore()
     assert targets(aws_server, world) == [db_02.interface] * 2

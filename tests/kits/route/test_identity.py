@@ -11,7 +11,7 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.aws_server import AwsServer, MetadataServer, Profile, World
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.route.harness import Node, targets
 
 

@@ -11,7 +11,7 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.aws_server import AwsServer, Rule, World
 from tests.aws_server.fixtures import KEY
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.route.harness import Node, operations, targets
 
 # The role is in the same account, because moto resolves an ENI only in its own account.
@@ -33,7 +33,7 @@ def test_role_is_used_for_tables_and_node_credentials_for_interface(
 ) -> None:
     db_02.restore(route_tables_by="vip", role_arn=ROLE, repair_source_dest_check=True)
     assert targets(aws_server, world) == [db_02.interface] * 2
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     db_02.restore(role_arn=ROLE, repair_source_dest_check=True)
     assert db_02.check(role_arn=ROLE).health is Health.OK
     assert list(db_02.validate(role_arn=ROLE)) == []

@@ -10,7 +10,7 @@ import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, NotShownYet, Unanswered
-from recovery_kits.route.cache import LONGEST_FILE
+from recovery_kits.route.cache import MAX_FILE_BYTES
 from tests.aws_server import AwsServer, Rule, World, throttle
 from tests.kits.route.harness import Node, operations, target, targets
 
@@ -37,7 +37,7 @@ class Account:
     def make_table(self, vpc: str | None = None) -> str:
         with closing(self.server.ec2()) as client:
             made = client.create_route_table(VpcId=vpc or self.world.vpc_id)["RouteTable"]["RouteTableId"]
-            self.server.forget_calls()
+            self.server.clear_calls_and_faults()
             return made
 
     def route(self, table: str, interface: str) -> None:
@@ -47,22 +47,22 @@ class Account:
                 DestinationCidrBlock=self.world.destination,
                 NetworkInterfaceId=interface,
             )
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
     def delete_route(self, table: str) -> None:
         with closing(self.server.ec2()) as client:
             client.delete_route(RouteTableId=table, DestinationCidrBlock=self.world.destination)
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
     def tag(self, *tables: str) -> None:
         with closing(self.server.ec2()) as client:
             client.create_tags(Resources=tables, Tags=[{"Key": "cluster", "Value": "garoon"}])
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
     def untag(self, *tables: str) -> None:
         with closing(self.server.ec2()) as client:
             client.delete_tags(Resources=tables, Tags=[{"Key": "cluster"}])
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
     def target(self, table: str) -> str | None:
         return target(self.server, table, self.world.destination)
@@ -108,10 +108,10 @@ def test_only_first_discovery_needs_extra_call_for_vpc(
 ) -> None:
     db_02.check(route_tables_by=BY_VIP)
     assert operations(aws_server) == [FIND_VPC, DESCRIBE]
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     db_02.check(route_tables_by=BY_VIP)
     assert operations(aws_server) == [DESCRIBE]
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     db_02.restore(route_tables_by=BY_VIP)  # Cached tables are written without a prior read.
     assert operations(aws_server) == [REPLACE, REPLACE, DESCRIBE]
 
@@ -256,7 +256,7 @@ def test_empty_discovery_fails_with_remedy(
 
 def test_validate_passes_without_writing_cache(db_02: Node, account: Account) -> None:
     assert list(db_02.validate(route_tables_by=BY_VIP)) == []
-    assert not db_02.memory.exists()
+    assert not db_02.cache_file.exists()
 
 
 @pytest.mark.parametrize(
@@ -269,24 +269,24 @@ def test_validate_passes_without_writing_cache(db_02: Node, account: Account) ->
         b'{"of": 7}',
         b'{"of": "vip 10.1.0.10/32 None", "tables": ["; rm -rf /"]}',
         b'{"of": "vip 10.7.7.7/32 None", "interface": "eni-1", "vpc": "vpc-1", "tables": []}',
-        b" " * (LONGEST_FILE + 1),
+        b" " * (MAX_FILE_BYTES + 1),
     ],
 )
 def test_corrupt_or_foreign_cache_is_ignored(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, content: bytes
 ) -> None:
-    db_02.memory.parent.mkdir(parents=True)
-    db_02.memory.write_bytes(content)
+    db_02.cache_file.parent.mkdir(parents=True)
+    db_02.cache_file.write_bytes(content)
     db_02.restore(route_tables_by=BY_VIP)
     assert targets(aws_server, world) == [db_02.interface] * 2
-    assert world.route_tables[0] in db_02.memory.read_text()
+    assert world.route_tables[0] in db_02.cache_file.read_text()
 
 
 def test_unwritable_cache_does_not_block_restore(
     db_02: Node, account: Account, aws_server: AwsServer, world: World
 ) -> None:
-    db_02.memory.parent.parent.mkdir()
-    db_02.memory.parent.write_text("a file where there should be a folder")
+    db_02.cache_file.parent.parent.mkdir()
+    db_02.cache_file.parent.write_text("a file where there should be a folder")
     db_02.restore(route_tables_by=BY_VIP)
     assert targets(aws_server, world) == [db_02.interface] * 2
     assert any("can't be saved for the next start" in line for line in db_02.log)
@@ -295,11 +295,11 @@ def test_unwritable_cache_does_not_block_restore(
 def test_hung_cache_read_does_not_block_restore(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recovery_kits.route.cache.LIMIT_S", 0.5)
-    db_02.memory.parent.mkdir(parents=True)
-    os.mkfifo(db_02.memory)  # Opening a FIFO blocks until it has a writer.
-    fifo = db_02.memory.with_suffix(".fifo")
-    os.link(db_02.memory, fifo)  # Keep a link, because the kit replaces the cache file.
+    monkeypatch.setattr("recovery_kits.route.cache.DISK_TIMEOUT_S", 0.5)
+    db_02.cache_file.parent.mkdir(parents=True)
+    os.mkfifo(db_02.cache_file)  # Opening a FIFO blocks until it has a writer.
+    fifo = db_02.cache_file.with_suffix(".fifo")
+    os.link(db_02.cache_file, fifo)  # Keep a link, because the kit replaces the cache file.
     try:
         db_02.restore(route_tables_by=BY_VIP)
         assert targets(aws_server, world) == [db_02.interface] * 2
@@ -310,7 +310,7 @@ def test_hung_cache_read_does_not_block_restore(
 
 @pytest.mark.usefixtures("account")
 def test_discovered_and_listed_tables_are_same_managed_objects(db_02: Node) -> None:
-    named = set(db_02.do(db_02.kit().touches_here()))
+    named = set(db_02.run_action(db_02.kit().touches_here()))
     assert named
     for by in (BY_VIP, BY_TAG):
-        assert set(db_02.do(db_02.kit(route_tables_by=by).touches_here())) == named
+        assert set(db_02.run_action(db_02.kit(route_tables_by=by).touches_here())) == named

@@ -16,7 +16,7 @@ from agent.core.resources.machine import REASSERT_AFTER_MS
 from recovery_kits.contract import Unanswered
 from recovery_kits.route import RouteKit
 from tests.aws_server import AwsServer, Rule, World, throttle
-from tests.kits.acting import CALL, Agent, Brief
+from tests.kits.aws_harness import CHECKS_PER_CALL, Agent, ExpiringAuthority
 from tests.kits.route.harness import Node, operations, targets
 from tests.support.waiting import wait_until
 
@@ -33,7 +33,7 @@ def old_agent(aws_server: AwsServer, agents: Callable[[int], Agent]) -> Agent:
 def test_action_without_authority_raises_unanswered_and_sends_nothing(
     agent: Agent, aws_server: AwsServer, world: World, action: Callable[[Node], None]
 ) -> None:
-    node = Node(agent, world, "db-02", Brief(0))
+    node = Node(agent, world, "db-02", ExpiringAuthority(0))
     for _ in range(2):
         with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
             action(node)
@@ -42,7 +42,7 @@ def test_action_without_authority_raises_unanswered_and_sends_nothing(
 
 def test_authority_is_checked_before_each_change(agent: Agent, aws_server: AwsServer, world: World) -> None:
     """The authority lasts for the ReplaceRoute that finds no route, but not for the following CreateRoute."""
-    node = Node(agent, world, "db-02", Brief(CALL))
+    node = Node(agent, world, "db-02", ExpiringAuthority(CHECKS_PER_CALL))
     with pytest.raises(Unanswered, match="CreateRoute: NoAuthority"):
         node.restore(destination=ip_network("10.3.0.0/24"), route_tables=world.route_tables[:1])
     assert operations(aws_server) == [REPLACE]
@@ -54,12 +54,14 @@ def test_throttled_change_is_not_retried_without_authority(
 ) -> None:
     aws_server.control.set_faults(throttle(REPLACE, left=1))
     with pytest.raises(Unanswered, match="NoAuthority"):
-        Node(agent, world, "db-02", Brief(CALL)).restore(route_tables=world.route_tables[:1])
+        Node(agent, world, "db-02", ExpiringAuthority(CHECKS_PER_CALL)).restore(
+            route_tables=world.route_tables[:1]
+        )
     assert operations(aws_server) == [REPLACE]
 
 
 def test_a_check_needs_no_authority(agent: Agent, world: World) -> None:
-    assert Node(agent, world, "db-01", Brief(0)).check().health is Health.OK
+    assert Node(agent, world, "db-01", ExpiringAuthority(0)).check().health is Health.OK
 
 
 @pytest.mark.usefixtures("at_once")
@@ -80,7 +82,7 @@ def test_reassert_overrides_delayed_write_of_former_owner(
     held: Literal["in its thread", "on its way"],
 ) -> None:
     """A change of db-01 is delayed after its last authority check, and arrives after db-02 has taken over."""
-    last_yes = Brief(CALL, frozen=held == "in its thread")
+    last_yes = ExpiringAuthority(CHECKS_PER_CALL, frozen=held == "in its thread")
     db_01 = Node(old_agent, world, "db-01", last_yes)
     if held == "on its way":
         aws_server.control.set_faults(Rule(operation=REPLACE, fault="late", left=1))
@@ -93,7 +95,7 @@ def test_reassert_overrides_delayed_write_of_former_owner(
     finally:
         last_yes.thawed.set()
         aws_server.control.release_late()
-    old_agent.runner.run(old_agent.until_idle())
+    old_agent.runner.run(old_agent.wait_until_idle())
     wait_until(lambda: targets(aws_server, world) == [db_01.interface, db_02.interface])
     aws_server.control.catch_up()
     check = db_02.check()

@@ -10,7 +10,7 @@ from recovery_kits.contract import ALWAYS, Authority, Aws, Run, Site, Tools
 from recovery_kits.route53 import Route53Kit, Route53Parameters
 from tests.aws_server import AwsServer
 from tests.aws_server.world import ADDRESSES
-from tests.kits.acting import Acting, Agent, no_command
+from tests.kits.aws_harness import Agent, KitDriver, no_command
 
 __all__ = ["NAME", "OWNER", "Agent", "Node", "Zone", "owner"]
 
@@ -25,7 +25,7 @@ class Zone:
         self.server, self._client = server, server._client("route53")
         created = self._client.create_hosted_zone(Name="example.com", CallerReference="test")
         self.id: str = created["HostedZone"]["Id"].rpartition("/")[2]
-        server.forget_calls()
+        server.clear_calls_and_faults()
 
     def record(self, name: str = NAME, kind: str = "A") -> list[str] | None:
         """Return the record's values, or None if the record does not exist."""
@@ -42,7 +42,7 @@ class Zone:
         described: dict[str, Any] = {"Type": "A", "TTL": 30, "ResourceRecords": [{"Value": "10.0.0.1"}]}
         changes: Any = [{"Action": "CREATE", "ResourceRecordSet": {"Name": n} | described} for n in names]
         self._client.change_resource_record_sets(HostedZoneId=self.id, ChangeBatch={"Changes": changes})
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
     def put_alias(self, name: str = NAME) -> None:
         """Create an alias record outside the kit, as an operator would."""
@@ -76,11 +76,11 @@ class Zone:
         record = {"Name": name, "Type": kind, **described}
         batch = {"Changes": [{"Action": action, "ResourceRecordSet": record}]}
         self._client.change_resource_record_sets(HostedZoneId=self.id, ChangeBatch=batch)
-        self.server.forget_calls()
+        self.server.clear_calls_and_faults()
 
 
 @dataclass
-class Node(Acting):
+class Node(KitDriver):
     """The node `name` of the reference cluster, whose `route53` kit runs on `agent`'s event loop."""
 
     agent: Agent
@@ -110,7 +110,7 @@ class Node(Acting):
     def restored(self, **changes: Any) -> Route53Kit:
         """Create a kit, run its restore, and return the kit."""
         kit = self.kit(**changes)
-        self.do(kit.restore())
+        self.run_action(kit.restore())
         return kit
 
 

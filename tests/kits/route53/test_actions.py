@@ -15,11 +15,11 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from recovery_kits.route53 import Route53Kit, Route53Parameters
 from recovery_kits.route53.parameters import HOSTNAME
-from recovery_kits.route53.records import Reading, read_records
-from tests.kits.fakes import Table
+from recovery_kits.route53.records import RecordSnapshot, parse_records
+from tests.kits.fakes import ScriptedRunner
 from tests.kits.route53.harness import NAME, OWNER, Node, Zone, owner
 
-LIST, CHANGE, ASK = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
+LIST, CHANGE, GET_CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
 
 
 def test_restore_points_record_at_node_and_increments_serial(db_01: Node, zone: Zone) -> None:
@@ -33,9 +33,15 @@ def test_restore_points_record_at_node_and_increments_serial(db_01: Node, zone: 
 
 def test_takeover_updates_record_and_owner_in_one_change(db_01: Node, db_02: Node, zone: Zone) -> None:
     db_01.restore()
-    zone.server.forget_calls()
+    zone.server.clear_calls_and_faults()
     db_02.restore()
-    assert zone.operations() == [LIST, CHANGE, ASK, ASK, LIST]  # GetChange returns PENDING, then INSYNC.
+    assert zone.operations() == [
+        LIST,
+        CHANGE,
+        GET_CHANGE,
+        GET_CHANGE,
+        LIST,
+    ]  # GetChange returns PENDING, then INSYNC.
     assert zone.record() == ["10.0.6.4"]
     assert zone.record(OWNER, "TXT") == [owner("db-02", 2)]
     assert db_02.check().health is Health.OK
@@ -43,7 +49,7 @@ def test_takeover_updates_record_and_owner_in_one_change(db_01: Node, db_02: Nod
 
 def test_remove_makes_no_calls_and_leaves_record(db_01: Node, zone: Zone) -> None:
     db_01.restore()
-    zone.server.forget_calls()
+    zone.server.clear_calls_and_faults()
     for _ in range(2):
         db_01.remove()
     assert zone.operations() == []
@@ -52,7 +58,7 @@ def test_remove_makes_no_calls_and_leaves_record(db_01: Node, zone: Zone) -> Non
 
 def test_quick_check_makes_one_call(db_01: Node, zone: Zone) -> None:
     db_01.restore()
-    zone.server.forget_calls()
+    zone.server.clear_calls_and_faults()
     for _ in range(2):
         assert db_01.check().health is Health.OK
     assert zone.operations() == [LIST] * 2
@@ -180,8 +186,10 @@ def test_value_is_primary_global_address_of_device(db_01: Node, zone: Zone) -> N
         {"family": "inet", "local": "10.0.3.7", "scope": "global"},
         {"family": "inet6", "local": "fd00::7", "scope": "global"},
     ]
-    run = Table()
-    run.answer("ip", "-json", "address", "show", "dev", "eth0", by=json.dumps([{"addr_info": addresses}]))
+    run = ScriptedRunner()
+    run.respond(
+        "ip", "-json", "address", "show", "dev", "eth0", response=json.dumps([{"addr_info": addresses}])
+    )
     node = replace(db_01, run=run)
     node.restore(device="eth0")
     assert zone.record() == ["10.0.3.7"]
@@ -201,13 +209,13 @@ def test_node_without_ipv6_address_fails_with_remedy(db_01: Node, zone: Zone) ->
 def test_malformed_response_is_not_reported_as_missing_address(db_01: Node) -> None:
     kit = db_01.kit()
 
-    async def look_at_nothing() -> Reading:
-        return read_records({}, NAME, "A")
+    async def look_at_nothing() -> RecordSnapshot:
+        return parse_records({}, NAME, "A")
 
-    kit._look = look_at_nothing  # type: ignore[method-assign]
+    kit._fetch_records = look_at_nothing  # type: ignore[method-assign]
     for action in (kit.restore, kit.quick_check):
         with pytest.raises(KeyError, match="ResourceRecordSets"):
-            db_01.do(action())
+            db_01.run_action(action())
 
 
 @pytest.mark.parametrize(
@@ -225,7 +233,7 @@ def test_hostname_pattern_rejects_invalid_names(name: str) -> None:
 def test_owner_record_is_found_past_hundreds_of_subdomains(db_01: Node, zone: Zone) -> None:
     db_01.restore()
     zone.put_many(f"{number:03}.{NAME}" for number in range(301))
-    zone.server.forget_calls()
+    zone.server.clear_calls_and_faults()
     assert db_01.check().health is Health.OK
     assert zone.operations() == [LIST] * 2
 

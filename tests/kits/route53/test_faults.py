@@ -12,10 +12,10 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.aws_server import Rule
 from tests.aws_server.fixtures import KEY
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.route53.harness import NAME, OWNER, Node, Zone, owner
 
-LIST, CHANGE, ASK = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
+LIST, CHANGE, GET_CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets", "GetChange"
 THROTTLED = {"fault": "error", "status": 400, "code": "Throttling"}
 BROKEN = {"fault": "error", "status": 500, "code": "InternalError"}
 BUSY = {"fault": "error", "status": 400, "code": "PriorRequestNotComplete"}
@@ -24,7 +24,7 @@ EXPIRED = {"fault": "error", "status": 403, "code": "ExpiredToken"}
 SILENT, LOST, CUT = {"fault": "hang"}, {"fault": "drop-after"}, {"fault": "drop-before"}
 
 
-def break_(zone: Zone, operation: str, fault: Mapping[str, object], left: int | None = None) -> None:
+def inject_fault(zone: Zone, operation: str, fault: Mapping[str, object], left: int | None = None) -> None:
     rule = Rule(operation=zone.rule_for(operation), left=left, **fault)  # type: ignore[arg-type]
     zone.server.control.set_faults(rule)
 
@@ -41,15 +41,15 @@ def break_(zone: Zone, operation: str, fault: Mapping[str, object], left: int | 
         (CHANGE, LOST, 1),
         (CHANGE, SILENT, 1),
         (CHANGE, LOST, None),  # The change is applied, but every response is lost.
-        (ASK, THROTTLED, 3),
-        (ASK, SILENT, 1),
+        (GET_CHANGE, THROTTLED, 3),
+        (GET_CHANGE, SILENT, 1),
     ],
 )
 def test_restore_succeeds_despite_transient_fault(
     db_01: Node, db_02: Node, zone: Zone, operation: str, fault: dict[str, object], left: int | None
 ) -> None:
     db_01.restore()
-    break_(zone, operation, fault, left)
+    inject_fault(zone, operation, fault, left)
     db_02.restore()
     zone.server.control.set_faults()
     assert zone.record() == ["10.0.6.4"]
@@ -73,7 +73,7 @@ def test_restore_succeeds_despite_transient_fault(
 def test_restore_raises_unanswered_on_persistent_fault(
     db_01: Node, zone: Zone, hasty: Agent, operation: str, fault: dict[str, object]
 ) -> None:
-    break_(zone, operation, fault)
+    inject_fault(zone, operation, fault)
     for _ in range(2):
         with pytest.raises(Unanswered, match="dns: restore: "):
             replace(db_01, agent=hasty).restore()
@@ -93,7 +93,7 @@ def test_restore_raises_unanswered_on_persistent_fault(
 def test_restore_fails_with_remedy_on_denied_or_expired_request(
     db_01: Node, zone: Zone, operation: str, fault: dict[str, object], says: str
 ) -> None:
-    break_(zone, operation, fault)
+    inject_fault(zone, operation, fault)
     for _ in range(2):
         with pytest.raises(KitError, match=says) as caught:
             db_01.restore()
@@ -103,13 +103,13 @@ def test_restore_fails_with_remedy_on_denied_or_expired_request(
 
 
 def test_change_with_lost_response_is_repeated_to_track_sync(db_01: Node, zone: Zone) -> None:
-    break_(zone, CHANGE, LOST, left=1)
+    inject_fault(zone, CHANGE, LOST, left=1)
     assert db_01.restored().details() == {"in_sync": True}
     assert zone.record(OWNER, "TXT") == [owner("db-01", 2)]
 
 
 def test_throttled_change_is_attempted_three_times(db_01: Node, zone: Zone) -> None:
-    break_(zone, CHANGE, THROTTLED)
+    inject_fault(zone, CHANGE, THROTTLED)
     with pytest.raises(Unanswered):
         db_01.restore()
     assert zone.operations().count(CHANGE) == 3
@@ -128,7 +128,7 @@ def test_restore_succeeds_when_sync_status_is_unavailable(
     db_01: Node, zone: Zone, fault: dict[str, object]
 ) -> None:
     """An accepted change cannot be withdrawn, and failing over would not make it propagate faster."""
-    break_(zone, ASK, fault)
+    inject_fault(zone, GET_CHANGE, fault)
     assert db_01.restored(in_sync_within_ms=100).details() == {"in_sync": False}
     (line,) = db_01.lines
     assert "is accepted, but" in line
@@ -145,8 +145,8 @@ def test_unanswered_check_is_unknown_and_not_retried(
     db_01: Node, zone: Zone, fault: dict[str, object]
 ) -> None:
     db_01.restore()
-    zone.server.forget_calls()
-    break_(zone, LIST, fault)
+    zone.server.clear_calls_and_faults()
+    inject_fault(zone, LIST, fault)
     for calls in (1, 2):
         check = db_01.check()
         assert check.health is Health.UNKNOWN
@@ -163,7 +163,7 @@ def test_missing_hosted_zone_fails_check_and_restore(db_01: Node) -> None:
 
 def test_remove_is_unaffected_by_aws_faults(db_01: Node, zone: Zone) -> None:
     for fault in (THROTTLED, SILENT, CUT, LOST):
-        break_(zone, "*", fault)
+        inject_fault(zone, "*", fault)
         for _ in range(2):
             db_01.remove()
     assert zone.operations() == []
@@ -173,10 +173,10 @@ def test_next_restore_completes_cancelled_restore(db_01: Node, zone: Zone) -> No
     async def cut_short() -> None:
         await asyncio.wait_for(db_01.kit().restore(), 0.1)
 
-    for operation in (LIST, CHANGE, ASK):
-        break_(zone, operation, SILENT, left=1)
+    for operation in (LIST, CHANGE, GET_CHANGE):
+        inject_fault(zone, operation, SILENT, left=1)
         with pytest.raises(TimeoutError):
-            db_01.do(cut_short())
+            db_01.run_action(cut_short())
         db_01.restore()
         assert db_01.check().health is Health.OK
 
@@ -221,7 +221,7 @@ def test_validate_reports_each_problem_that_would_fail_restore(db_01: Node, zone
 
 
 def test_validate_reports_missing_permission(db_01: Node, zone: Zone) -> None:
-    break_(zone, LIST, DENIED)
+    inject_fault(zone, LIST, DENIED)
     (finding,) = db_01.validate()
     assert finding.remedy == "give the node's role route53:ListResourceRecordSets"
 

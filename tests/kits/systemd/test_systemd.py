@@ -13,10 +13,10 @@ from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import KitContract, tools
-from tests.kits.fakes import Table, failed
+from tests.kits.fakes import ScriptedRunner, command_failure
 
 UNIT = "web.service"
-NO_BUS = failed("systemctl", output="Failed to connect to bus: No such file or directory")
+NO_BUS = command_failure("systemctl", output="Failed to connect to bus: No such file or directory")
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +26,7 @@ def _installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
 
 
-class Systemd:
+class FakeSystemctl:
     """A fake systemctl for one unit. It records every subcommand except `show`."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Systemd:
         return ""
 
 
-def kit(run: Systemd | Table) -> SystemdKit:
+def kit(run: FakeSystemctl | ScriptedRunner) -> SystemdKit:
     """Create a kit for `UNIT`."""
     return SystemdKit(SystemdParameters(unit=UNIT), tools(run))
 
@@ -83,12 +83,12 @@ class TestSystemd(KitContract):
         return SystemdParameters(unit=UNIT)
 
     @pytest.fixture
-    def run(self) -> Systemd:
-        return Systemd("failed")
+    def run(self) -> FakeSystemctl:
+        return FakeSystemctl("failed")
 
 
 def test_restore_does_not_start_running_unit() -> None:
-    systemd = Systemd("inactive")
+    systemd = FakeSystemctl("inactive")
     for _ in range(2):
         asyncio.run(kit(systemd).restore())
     assert systemd.verbs == ["start"]
@@ -109,31 +109,31 @@ def test_restore_does_not_start_running_unit() -> None:
     ],
 )
 def test_check_maps_unit_state_to_health(active: str, sub: str, health: Health) -> None:
-    check = asyncio.run(kit(Systemd(active, sub=sub)).quick_check())
+    check = asyncio.run(kit(FakeSystemctl(active, sub=sub)).quick_check())
     assert check.health is health
     assert UNIT in check.why or health is Health.OK
 
 
 def test_check_of_failed_unit_suggests_journalctl() -> None:
-    check = asyncio.run(kit(Systemd("failed", sub="failed")).quick_check())
+    check = asyncio.run(kit(FakeSystemctl("failed", sub="failed")).quick_check())
     assert check.why.endswith(f"; journalctl -u {UNIT} shows why")
 
 
 def test_restore_resets_previously_failed_unit() -> None:
-    systemd = Systemd("failed", result="exit-code")
+    systemd = FakeSystemctl("failed", result="exit-code")
     asyncio.run(kit(systemd).restore())
     assert systemd.active == "active"
 
 
 def test_restore_fails_when_unit_exits_immediately() -> None:
-    systemd = Systemd("inactive", result="exit-code")
+    systemd = FakeSystemctl("inactive", result="exit-code")
     systemd.dies_at_once = True
     with pytest.raises(KitError, match=r"res: restore: systemctl start succeeded, but web.service is failed"):
         asyncio.run(kit(systemd).restore())
 
 
 def test_remove_fails_when_unit_survives_stop() -> None:
-    systemd = Systemd("active")
+    systemd = FakeSystemctl("active")
     systemd.survives_stop = True
     with pytest.raises(KitError, match=r"was stopped, but is deactivating"):
         asyncio.run(kit(systemd).remove())
@@ -142,7 +142,7 @@ def test_remove_fails_when_unit_survives_stop() -> None:
 
 
 def test_missing_unit_can_be_removed_but_not_restored() -> None:
-    nothing = kit(Systemd("inactive", load="not-found"))
+    nothing = kit(FakeSystemctl("inactive", load="not-found"))
     asyncio.run(nothing.remove())
     asyncio.run(nothing.force_remove())
     assert asyncio.run(nothing.quick_check()).why == f"there is no unit {UNIT}"
@@ -151,8 +151,10 @@ def test_missing_unit_can_be_removed_but_not_restored() -> None:
 
 
 @pytest.mark.parametrize("problem", [NO_BUS, FileNotFoundError(2, "No such file", "systemctl")])
-def test_unavailable_systemd_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
-    table.answer("systemctl", by=problem)
+def test_unavailable_systemd_makes_check_unknown_and_actions_fail(
+    table: ScriptedRunner, problem: Exception
+) -> None:
+    table.respond("systemctl", response=problem)
     web = kit(table)
     assert asyncio.run(web.quick_check()).health is Health.UNKNOWN
     for action in (web.restore, web.remove, web.force_remove, web.recover):
@@ -161,21 +163,21 @@ def test_unavailable_systemd_makes_check_unknown_and_actions_fail(table: Table, 
 
 
 @pytest.mark.parametrize("answer", ["", "LoadState=\nActiveState=\n", "nonsense"])
-def test_check_is_unknown_when_output_has_no_states(table: Table, answer: str) -> None:
-    table.answer("systemctl", "show", by=answer)
+def test_check_is_unknown_when_output_has_no_states(table: ScriptedRunner, answer: str) -> None:
+    table.respond("systemctl", "show", response=answer)
     assert asyncio.run(kit(table).quick_check()).health is Health.UNKNOWN
 
 
 @pytest.mark.parametrize(
     ("systemd", "remedy"),
     [
-        (Systemd("inactive", load="not-found"), "install its package"),
-        (Systemd("inactive", load="masked"), f"systemctl unmask {UNIT}"),
-        (Systemd("inactive", load="bad-setting"), f"systemctl status {UNIT}"),
-        (Systemd("active", file="enabled"), f"systemctl disable {UNIT}"),
+        (FakeSystemctl("inactive", load="not-found"), "install its package"),
+        (FakeSystemctl("inactive", load="masked"), f"systemctl unmask {UNIT}"),
+        (FakeSystemctl("inactive", load="bad-setting"), f"systemctl status {UNIT}"),
+        (FakeSystemctl("active", file="enabled"), f"systemctl disable {UNIT}"),
     ],
 )
-def test_validate_suggests_remedy_for_each_problem(systemd: Systemd, remedy: str) -> None:
+def test_validate_suggests_remedy_for_each_problem(systemd: FakeSystemctl, remedy: str) -> None:
     (finding,) = asyncio.run(kit(systemd).validate())
     assert remedy in finding.remedy
     assert systemd.verbs == []
@@ -196,14 +198,14 @@ def test_validate_reports_enabled_socket_that_triggers_unit() -> None:
 
 
 def test_validate_accepts_loaded_static_unit() -> None:
-    assert asyncio.run(kit(Systemd("inactive", file="static")).validate()) == []
+    assert asyncio.run(kit(FakeSystemctl("inactive", file="static")).validate()) == []
 
 
 def test_relies_on_lists_unit_files_program_and_user() -> None:
-    run = Table()
-    run.answer(
+    run = ScriptedRunner()
+    run.respond(
         "systemctl",
-        by="FragmentPath=/etc/systemd/system/web.service\n"
+        response="FragmentPath=/etc/systemd/system/web.service\n"
         "DropInPaths=/etc/systemd/system/web.service.d/a.conf /etc/systemd/system/web.service.d/b.conf\n"
         "ExecStart={ path=/usr/sbin/nginx ; argv[]=/usr/sbin/nginx -g daemon off; ; ignore_errors=no }\n"
         "User=www-data\nGroup=33\n",

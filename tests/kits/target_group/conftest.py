@@ -6,14 +6,14 @@ import pytest
 
 from recovery_kits.target_group import kit
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.target_group.harness import PORT, Node
 
 
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the kit's remove timeout, so that deregistration completes on a busy test host."""
-    monkeypatch.setattr(kit, "REMOVE_LIMIT_S", 30.0)
+    monkeypatch.setattr(kit, "REMOVE_TIMEOUT_S", 30.0)
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def groups(aws_server: AwsServer, world: World) -> tuple[str, ...]:
                 DefaultActions=[{"Type": "forward", "TargetGroupArn": group}],
             )
             arns.append(group)
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     return tuple(arns)
 
 

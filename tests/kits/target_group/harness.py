@@ -10,13 +10,13 @@ from agent.aws import AwsError, Machine
 from recovery_kits.contract import ALWAYS, Authority, Tools
 from recovery_kits.target_group import TargetGroupKit, TargetGroupParameters
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Acting, Agent, no_command
+from tests.kits.aws_harness import Agent, KitDriver, no_command
 
 PORT = 443
 ELB = "elasticloadbalancing"
 
 
-class Placed:
+class NodeAws:
     """A wrapper for the agent's AWS session that reports one node's identity, or an injected metadata
     error.
     """
@@ -32,7 +32,7 @@ class Placed:
         return self.machine
 
 
-class Node(Acting):
+class Node(KitDriver):
     """The node `name` of the reference cluster, whose `target-group` kit uses `agent`'s loop and AWS
     session.
     """
@@ -50,7 +50,7 @@ class Node(Acting):
             availability_zone=node.availability_zone,
             interfaces={},
         )
-        self.aws, self.lines = Placed(agent, machine), list[str]()
+        self.aws, self.lines = NodeAws(agent, machine), list[str]()
         self._tools = Tools("targets", name, no_command, self.aws, authority, log=self.lines.append)
 
     def kit(self, **changes: Any) -> TargetGroupKit:

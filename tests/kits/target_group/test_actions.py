@@ -62,7 +62,7 @@ def test_remove_deregisters_only_local_node_and_is_idempotent(
 
 def test_remove_makes_no_calls_when_deregistration_is_disabled(db_01: Node, aws_server: AwsServer) -> None:
     db_01.restore()
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     db_01.remove(deregister_on_remove=False)
     assert operations(aws_server) == []
     assert registered(aws_server, db_01.groups) == [[db_01.instance]] * 2
@@ -88,7 +88,7 @@ def test_recover_reverts_external_changes_and_keeps_own_target(
 @pytest.mark.usefixtures("at_once")
 def test_the_node_is_registered_before_others_are_deregistered(db_01: Node, aws_server: AwsServer) -> None:
     for action in (db_01.restore, db_01.reassert):  # Reassert also writes first.
-        aws_server.forget_calls()
+        aws_server.clear_calls_and_faults()
         action(target_groups=db_01.groups[:1])
         assert operations(aws_server) == [REGISTER, DEREGISTER, DESCRIBE]
     assert TargetGroupKit.reasserts
@@ -96,7 +96,7 @@ def test_the_node_is_registered_before_others_are_deregistered(db_01: Node, aws_
 
 def test_check_makes_one_call_per_group(db_01: Node, aws_server: AwsServer) -> None:
     db_01.restore()
-    aws_server.forget_calls()
+    aws_server.clear_calls_and_faults()
     assert db_01.check().health is Health.OK
     assert operations(aws_server) == [DESCRIBE] * 2
     assert TargetGroupKit.default_check_interval_ms == 30_000

@@ -8,9 +8,9 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered, WorksInPart
 from recovery_kits.target_group import kit
 from tests.aws_server import AwsServer, Rule
+from tests.kits.fault_rules import rule_id
 from tests.kits.target_group.harness import Node, registered
 from tests.kits.target_group.operations import DEREGISTER, DESCRIBE, REGISTER
-from tests.kits.troubles import name_of
 
 
 def throttled(operation: str, left: int | None = None) -> Rule:
@@ -21,7 +21,7 @@ def denied(operation: str) -> Rule:
     return Rule(operation=operation, fault="error", status=403, code="AccessDenied")
 
 
-def broken(operation: str, left: int | None = None) -> Rule:
+def internal_failure(operation: str, left: int | None = None) -> Rule:
     return Rule(operation=operation, fault="error", status=500, code="InternalFailure", left=left)
 
 
@@ -31,14 +31,14 @@ def broken(operation: str, left: int | None = None) -> Rule:
         throttled(REGISTER, left=2),
         throttled(DEREGISTER, left=2),
         throttled(DESCRIBE, left=2),
-        broken(REGISTER, left=1),
+        internal_failure(REGISTER, left=1),
         Rule(operation=REGISTER, fault="drop-before", left=2),
         Rule(operation=REGISTER, fault="drop-after"),  # The change is applied, but the response is lost.
         Rule(operation=DEREGISTER, fault="drop-after"),
         Rule(operation="*Targets", fault="drop-after"),
         Rule(operation=REGISTER, fault="hang", left=1),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_succeeds_despite_transient_fault(
     db_01: Node, db_02: Node, aws_server: AwsServer, rule: Rule
@@ -56,14 +56,14 @@ def test_restore_succeeds_despite_transient_fault(
         throttled(REGISTER),
         throttled(DEREGISTER),
         throttled(DESCRIBE),
-        broken(REGISTER),
-        broken(DESCRIBE),
+        internal_failure(REGISTER),
+        internal_failure(DESCRIBE),
         Rule(operation=REGISTER, fault="drop-before"),
         Rule(operation=DEREGISTER, fault="drop-before"),
         denied(DESCRIBE),
         Rule(fault="hang"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_is_inconclusive_on_persistent_fault(
     db_01: Node, db_02: Node, aws_server: AwsServer, rule: Rule
@@ -113,13 +113,13 @@ def test_throttled_group_does_not_block_other_groups(db_01: Node, aws_server: Aw
     "rule",
     [
         throttled(DESCRIBE),
-        broken(DESCRIBE),
+        internal_failure(DESCRIBE),
         denied(DESCRIBE),
         Rule(operation=DESCRIBE, fault="error", status=400, code="ExpiredToken"),
         Rule(operation=DESCRIBE, fault="hang"),
         Rule(operation=DESCRIBE, fault="drop-before"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
@@ -133,13 +133,13 @@ def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: Aw
     "rule",
     [
         throttled("*"),
-        broken("*"),
+        internal_failure("*"),
         denied("*"),
         Rule(fault="hang"),
         Rule(fault="drop-before"),
         Rule(fault="drop-after"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_remove_succeeds_and_logs_any_aws_fault(db_01: Node, aws_server: AwsServer, rule: Rule) -> None:
     aws_server.control.set_faults(rule)
@@ -152,7 +152,7 @@ def test_remove_succeeds_and_logs_any_aws_fault(db_01: Node, aws_server: AwsServ
 def test_remove_returns_after_own_timeout_when_aws_hangs(
     db_01: Node, aws_server: AwsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kit, "REMOVE_LIMIT_S", 0.05)  # Much shorter than the AWS read timeout.
+    monkeypatch.setattr(kit, "REMOVE_TIMEOUT_S", 0.05)  # Much shorter than the AWS read timeout.
     aws_server.control.set_faults(Rule(fault="hang"))
     db_01.remove()
     assert db_01.lines == ["may stay registered until another node takes over: no answer within 0.05 s"]

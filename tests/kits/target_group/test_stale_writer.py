@@ -12,7 +12,7 @@ from agent.core.enums import Health
 from agent.core.resources.machine import REASSERT_AFTER_MS
 from recovery_kits.contract import Unanswered
 from tests.aws_server import AwsServer, Rule, World
-from tests.kits.acting import CALL, Agent, Brief
+from tests.kits.aws_harness import CHECKS_PER_CALL, Agent, ExpiringAuthority
 from tests.kits.target_group.harness import Node, registered
 from tests.kits.target_group.operations import DEREGISTER, REGISTER, operations
 from tests.support.waiting import wait_until
@@ -26,7 +26,7 @@ def test_action_without_authority_raises_unanswered_and_sends_nothing(
     groups: tuple[str, ...],
     action: Callable[[Node], None],
 ) -> None:
-    node = Node(agent, world, groups, "db-02", Brief(0))
+    node = Node(agent, world, groups, "db-02", ExpiringAuthority(0))
     with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
         action(node)
     assert operations(aws_server) == []
@@ -35,7 +35,7 @@ def test_action_without_authority_raises_unanswered_and_sends_nothing(
 def test_remove_without_authority_succeeds_without_calls(
     agent: Agent, aws_server: AwsServer, world: World, groups: tuple[str, ...]
 ) -> None:
-    node = Node(agent, world, groups, "db-01", Brief(0))
+    node = Node(agent, world, groups, "db-01", ExpiringAuthority(0))
     node.remove()
     assert operations(aws_server) == []
     assert len(node.lines) == len(groups)
@@ -45,7 +45,7 @@ def test_authority_is_checked_before_each_change(
     agent: Agent, aws_server: AwsServer, world: World, groups: tuple[str, ...]
 ) -> None:
     """The authority lasts for the registration, but not for the following deregistration."""
-    node = Node(agent, world, groups[:1], "db-02", Brief(CALL))
+    node = Node(agent, world, groups[:1], "db-02", ExpiringAuthority(CHECKS_PER_CALL))
     with pytest.raises(Unanswered, match="DeregisterTargets: NoAuthority"):
         node.restore()
     assert operations(aws_server) == [REGISTER]
@@ -53,7 +53,7 @@ def test_authority_is_checked_before_each_change(
 
 def test_a_check_needs_no_authority(agent: Agent, world: World, groups: tuple[str, ...], db_01: Node) -> None:
     db_01.restore()
-    assert Node(agent, world, groups, "db-01", Brief(0)).check().health is Health.OK
+    assert Node(agent, world, groups, "db-01", ExpiringAuthority(0)).check().health is Health.OK
 
 
 def test_reassert_overrides_delayed_write_of_former_owner(
@@ -61,7 +61,7 @@ def test_reassert_overrides_delayed_write_of_former_owner(
 ) -> None:
     """A registration by db-01 is delayed in transit, and arrives after db-02 has taken over."""
     old_agent = agents(400)
-    db_01 = Node(old_agent, world, groups[:1], "db-01", Brief(CALL))
+    db_01 = Node(old_agent, world, groups[:1], "db-01", ExpiringAuthority(CHECKS_PER_CALL))
     aws_server.control.set_faults(Rule(operation=REGISTER, fault="late", left=1))
     try:
         # The retry fails while the first attempt is pending.

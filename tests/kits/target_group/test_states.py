@@ -13,8 +13,8 @@ from agent.aws import AwsError, AwsFault, Machine
 from agent.core.enums import Health
 from recovery_kits.contract import Check, KitError, Tools
 from recovery_kits.target_group import TargetGroupKit, TargetGroupParameters
-from recovery_kits.target_group.health import read_targets
-from tests.kits.acting import no_command
+from recovery_kits.target_group.health import parse_targets
+from tests.kits.aws_harness import no_command
 from tests.kits.target_group.operations import NO_GROUP
 
 OWN, OTHER = "i-0123456789abcdef1", "i-0123456789abcdef2"
@@ -135,4 +135,4 @@ def test_restore_fails_when_registration_is_rejected() -> None:
 
 def test_read_targets_normalizes_ipv6_address() -> None:
     answer = {"TargetHealthDescriptions": [target("FD00:0:0:0::4", "healthy")]}
-    assert list(read_targets(answer, PORT)) == ["fd00::4"]
+    assert list(parse_targets(answer, PORT)) == ["fd00::4"]

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from types import SimpleNamespace
 from typing import Any
 
-from recovery_kits.target_group.validation import GroupAdvice
+from recovery_kits.target_group.validation import TargetGroupValidator
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.target_group.harness import ELB, PORT, Node
 from tests.kits.target_group.operations import NO_GROUP
@@ -47,7 +47,7 @@ def test_validate_reports_long_terminated_instance() -> None:
         return {"Reservations": []}
 
     aws: Any = SimpleNamespace(ec2=ec2)
-    (finding,) = asyncio.run(GroupAdvice(aws, "ap-northeast-1a").findings((), ("i-0a",)))
+    (finding,) = asyncio.run(TargetGroupValidator(aws, "ap-northeast-1a").findings((), ("i-0a",)))
     assert finding.problem == "i-0a doesn't exist in this region"
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Agent
+from tests.kits.aws_harness import Agent
 from tests.kits.transit_gateway_route.harness import Gateway, Node
 
 

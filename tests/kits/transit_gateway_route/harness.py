@@ -10,7 +10,7 @@ from agent.aws import Machine
 from recovery_kits.contract import ALWAYS, Authority, Aws, Tools
 from recovery_kits.transit_gateway_route import TransitGatewayRouteKit, TransitGatewayRouteParameters
 from tests.aws_server import AwsServer, World
-from tests.kits.acting import Acting, Agent, Known, no_command
+from tests.kits.aws_harness import Agent, FixedIdentitySession, KitDriver, no_command
 
 __all__ = ["DESTINATION", "Agent", "Gateway", "Node"]
 
@@ -33,16 +33,16 @@ class Gateway:
             "db-02": self._attach(self.id, vpc, subnet),
         }
         self.tables = tuple(self.table(self.id) for _ in range(2))
-        server.forget_calls()
+        server.clear_calls_and_faults()
 
     def table(self, gateway: str) -> str:
         """Create a route table in the given transit gateway and return its id."""
         created = self.client.create_transit_gateway_route_table(TransitGatewayId=gateway)
         return created["TransitGatewayRouteTable"]["TransitGatewayRouteTableId"]
 
-    def leads_to(self, destination: str = DESTINATION) -> list[str | None]:
+    def route_targets(self, destination: str = DESTINATION) -> list[str | None]:
         """Return the attachment that each route table has for the destination, or None."""
-        return [self._leads_to(table, destination) for table in self.tables]
+        return [self._route_target(table, destination) for table in self.tables]
 
     def delete_route(self, table: str) -> None:
         """Delete the table's route outside the kit, as an operator would."""
@@ -58,7 +58,7 @@ class Gateway:
         """Close the EC2 client."""
         self.client.close()
 
-    def _leads_to(self, table: str, destination: str) -> str | None:
+    def _route_target(self, table: str, destination: str) -> str | None:
         found = self.client.search_transit_gateway_routes(
             TransitGatewayRouteTableId=table,
             Filters=[{"Name": "route-search.exact-match", "Values": [destination]}],
@@ -73,7 +73,7 @@ class Gateway:
 
 
 @dataclass
-class Node(Acting):
+class Node(KitDriver):
     """The node `name` of the reference cluster, whose `transit-gateway-route` kit runs on `agent`'s event
     loop.
     """
@@ -104,6 +104,6 @@ class Node(Acting):
             availability_zone=node.availability_zone,
             interfaces={},
         )
-        aws: Aws = Known(self.agent.aws, machine)
+        aws: Aws = FixedIdentitySession(self.agent.aws, machine)
         tools = Tools(tag="transit", node=self.name, run=no_command, aws=aws, authority=self.authority)
         return TransitGatewayRouteKit(TransitGatewayRouteParameters(**(defaults | changes)), tools)

@@ -11,7 +11,7 @@ from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from recovery_kits.transit_gateway_route import TransitGatewayRouteKit, TransitGatewayRouteParameters
-from recovery_kits.transit_gateway_route.routes import Route, read_route, why_not
+from recovery_kits.transit_gateway_route.routes import Route, describe_mismatch, parse_route
 from tests.kits.transit_gateway_route.harness import DESTINATION, Gateway, Node
 
 REPLACE, CREATE = "ec2:ReplaceTransitGatewayRoute", "ec2:CreateTransitGatewayRoute"
@@ -22,7 +22,7 @@ OTHER_TABLE, OTHER_ATTACHMENT = "tgw-rtb-0123456789abcdef0", "tgw-attach-0123456
 def test_restore_creates_route_in_every_table_and_is_idempotent(db_01: Node, gateway: Gateway) -> None:
     for _ in range(2):
         db_01.restore()
-        assert gateway.leads_to() == [db_01.attachment] * 2
+        assert gateway.route_targets() == [db_01.attachment] * 2
         assert db_01.check().health is Health.OK
 
 
@@ -30,7 +30,7 @@ def test_takeover_replaces_or_creates_each_route(db_01: Node, db_02: Node, gatew
     db_01.restore()
     gateway.delete_route(gateway.tables[1])  # One route must be replaced and one created.
     db_02.restore()
-    assert gateway.leads_to() == [db_02.attachment] * 2
+    assert gateway.route_targets() == [db_02.attachment] * 2
     assert db_02.check().health is Health.OK
 
 
@@ -38,7 +38,7 @@ def test_reassert_writes_and_reads_every_table(db_01: Node, gateway: Gateway) ->
     """The writes are sent even though a read would show the routes pointing to this node."""
     assert TransitGatewayRouteKit.reasserts
     db_01.restore()
-    gateway.server.forget_calls()
+    gateway.server.clear_calls_and_faults()
     db_01.reassert()
     assert sorted(gateway.operations()) == [REPLACE] * 2 + [SEARCH] * 2
 
@@ -46,7 +46,7 @@ def test_reassert_writes_and_reads_every_table(db_01: Node, gateway: Gateway) ->
 def test_each_table_can_use_different_attachment(db_01: Node, gateway: Gateway) -> None:
     both = (gateway.attachments["db-01"], gateway.attachments["db-02"])
     db_01.restore(attachments=both)
-    assert gateway.leads_to() == list(both)
+    assert gateway.route_targets() == list(both)
     assert db_01.check(attachments=both).health is Health.OK
 
 
@@ -55,17 +55,17 @@ def test_restore_routes_ipv6_destination(db_01: Node, gateway: Gateway) -> None:
     for _ in range(2):
         db_01.restore(destination=destination)
         assert db_01.check(destination=destination).health is Health.OK
-    assert gateway.leads_to("fd00::10/128") == [db_01.attachment] * 2
-    assert gateway.leads_to() == [None, None]
+    assert gateway.route_targets("fd00::10/128") == [db_01.attachment] * 2
+    assert gateway.route_targets() == [None, None]
 
 
 def test_remove_makes_no_calls_and_leaves_routes(db_01: Node, gateway: Gateway) -> None:
     db_01.restore()
-    gateway.server.forget_calls()
+    gateway.server.clear_calls_and_faults()
     for _ in range(2):
         db_01.remove()
     assert gateway.operations() == []
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
 @pytest.mark.usefixtures("at_once")
@@ -80,13 +80,13 @@ def test_route_drift_fails_check_and_is_recovered(db_01: Node, db_02: Node, gate
         f"{first} leads to {db_02.attachment}; {second} has no static route to the destination"
     )
     db_01.recover()
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
     assert db_01.check().health is Health.OK
 
 
 def test_check_makes_one_call_per_table(db_01: Node, gateway: Gateway) -> None:
     db_01.restore()
-    gateway.server.forget_calls()
+    gateway.server.clear_calls_and_faults()
     for _ in range(2):
         assert db_01.check().health is Health.OK
     assert gateway.operations() == [SEARCH] * 4
@@ -121,7 +121,7 @@ def test_restore_names_failing_table_and_updates_others(db_01: Node, gateway: Ga
         caught.value
     )
     assert all(table not in str(caught.value) for table in gateway.tables)
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
     assert db_01.check(route_tables=(OTHER_TABLE, *gateway.tables)).health is Health.FAILED
 
 
@@ -130,23 +130,23 @@ def test_nonexistent_attachment_fails_restore_without_changing_routes(db_01: Nod
     with pytest.raises(KitError, match=r"InvalidTransitGatewayAttachmentID\.NotFound") as caught:
         db_01.restore(attachments=(OTHER_ATTACHMENT,))
     assert not isinstance(caught.value, Unanswered)
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
-def listed(state: str, *attachments: str) -> dict[str, Any]:
+def search_response(state: str, *attachments: str) -> dict[str, Any]:
     leads_to = [{"TransitGatewayAttachmentId": each} for each in attachments]
     return {"Routes": [{"State": state, "TransitGatewayAttachments": leads_to}]}
 
 
 def test_read_route_ignores_deleting_or_deleted_route() -> None:
     for state in ("deleting", "deleted"):
-        assert read_route(listed(state, OTHER_ATTACHMENT)) is None
+        assert parse_route(search_response(state, OTHER_ATTACHMENT)) is None
 
 
 def test_pending_route_is_reported_as_pending() -> None:
-    route = read_route(listed("pending", OTHER_ATTACHMENT))
+    route = parse_route(search_response("pending", OTHER_ATTACHMENT))
     assert route == Route((OTHER_ATTACHMENT,), "pending")
-    assert why_not(route, OTHER_ATTACHMENT) == "is pending"
+    assert describe_mismatch(route, OTHER_ATTACHMENT) == "is pending"
 
 
 def test_validate_accepts_healthy_setup(db_01: Node) -> None:

@@ -16,9 +16,9 @@ from recovery_kits.transit_gateway_route.routes import Route
 from tests.aws_server import AwsServer, Rule, throttle
 from tests.aws_server.faults import Fault
 from tests.aws_server.fixtures import KEY
-from tests.kits.acting import CALL, Agent, Brief
+from tests.kits.aws_harness import CHECKS_PER_CALL, Agent, ExpiringAuthority
+from tests.kits.fault_rules import internal_error, rule_id, unauthorized
 from tests.kits.transit_gateway_route.harness import DESTINATION, Gateway, Node
-from tests.kits.troubles import broken, name_of, unauthorized
 from tests.support.waiting import wait_until
 
 REPLACE, CREATE = "ec2:ReplaceTransitGatewayRoute", "ec2:CreateTransitGatewayRoute"
@@ -31,19 +31,19 @@ SEARCH = "ec2:SearchTransitGatewayRoutes"
         throttle(REPLACE, left=2),
         throttle(CREATE, left=2),
         throttle(SEARCH, left=2),
-        broken(CREATE, left=1),
+        internal_error(CREATE, left=1),
         Rule(operation=CREATE, fault="drop-before", left=2),
         Rule(operation=CREATE, fault="drop-after", left=2),  # The retry must replace the route.
         Rule(operation=REPLACE, fault="hang", left=1),
         Rule(operation=SEARCH, fault="drop-before", left=1),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_succeeds_despite_transient_fault(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     gateway.server.control.set_faults(rule)
     db_01.restore()
     gateway.server.control.set_faults()
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
 def test_restore_succeeds_when_every_write_response_is_lost(
@@ -52,7 +52,7 @@ def test_restore_succeeds_when_every_write_response_is_lost(
     db_01.restore()
     gateway.server.control.set_faults(Rule(operation=REPLACE, fault="drop-after"))
     db_02.restore()
-    assert gateway.leads_to() == [db_02.attachment] * 2
+    assert gateway.route_targets() == [db_02.attachment] * 2
 
 
 @pytest.mark.parametrize(
@@ -60,13 +60,13 @@ def test_restore_succeeds_when_every_write_response_is_lost(
     [
         throttle(REPLACE),
         throttle(SEARCH),
-        broken(CREATE),
+        internal_error(CREATE),
         Rule(operation=REPLACE, fault="hang"),
         Rule(operation=SEARCH, fault="hang"),
         unauthorized(SEARCH),
         Rule(fault="hang"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_restore_is_inconclusive_on_persistent_fault(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     gateway.server.control.set_faults(rule)
@@ -93,23 +93,23 @@ def test_throttled_table_does_not_block_other_tables(db_01: Node, gateway: Gatew
         db_01.restore()
     assert second not in str(caught.value)
     gateway.server.control.set_faults()
-    assert gateway.leads_to() == [None, db_01.attachment]
+    assert gateway.route_targets() == [None, db_01.attachment]
 
 
 @pytest.mark.parametrize(
     "rule",
     [
         throttle(SEARCH),
-        broken(SEARCH),
+        internal_error(SEARCH),
         unauthorized(SEARCH),
         Rule(operation=SEARCH, fault="hang"),
         Rule(operation=SEARCH, fault="drop-before"),
     ],
-    ids=name_of,
+    ids=rule_id,
 )
 def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, gateway: Gateway, rule: Rule) -> None:
     db_01.restore()
-    gateway.server.forget_calls()
+    gateway.server.clear_calls_and_faults()
     gateway.server.control.set_faults(rule)
     check = db_01.check()
     assert check.health is Health.UNKNOWN
@@ -145,7 +145,7 @@ def test_throttled_restore_over_existing_blackhole_is_unanswered(
         db_01.restore()
     gateway.server.control.set_faults()
     db_01.restore()
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
 def test_restore_tolerates_stale_read_of_replaced_blackhole(db_01: Node, gateway: Gateway) -> None:
@@ -154,10 +154,10 @@ def test_restore_tolerates_stale_read_of_replaced_blackhole(db_01: Node, gateway
             TransitGatewayRouteTableId=table, DestinationCidrBlock=DESTINATION, Blackhole=True
         )
     assert db_01.check().health is Health.FAILED
-    gateway.server.control.mark()
+    gateway.server.control.take_stale_snapshot()
     gateway.server.control.set_faults(Rule(operation=SEARCH, fault="stale", left=2))
     db_01.restore()
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
 def test_deleted_attachment_fails_restore_despite_throttling(db_01: Node, gateway: Gateway) -> None:
@@ -169,35 +169,35 @@ def test_deleted_attachment_fails_restore_despite_throttling(db_01: Node, gatewa
     assert not isinstance(caught.value, Unanswered)
 
 
-def pending(node: Node, looks: int) -> TransitGatewayRouteKit:
+def kit_with_pending_route(node: Node, polls: int) -> TransitGatewayRouteKit:
     """Create a kit for one table, whose route to this node is pending for a given number of polls."""
-    kit, left = node.kit(route_tables=node.gateway.tables[:1]), iter(range(looks))
+    kit, left = node.kit(route_tables=node.gateway.tables[:1]), iter(range(polls))
 
     async def look(table: str) -> Route | None:
         assert table == node.gateway.tables[0]
         return Route((node.attachment,), "active" if next(left, None) is None else "pending")
 
-    kit._look = look  # type: ignore[method-assign]
+    kit._fetch_route = look  # type: ignore[method-assign]
     return kit
 
 
 def test_restore_waits_for_pending_route(db_01: Node) -> None:
-    db_01.do(pending(db_01, len(consistency.WAITS_S) - 1).restore())
+    db_01.run_action(kit_with_pending_route(db_01, len(consistency.VERIFY_DELAYS_S) - 1).restore())
 
 
 def test_long_pending_route_raises_not_shown_yet_and_later_passes_check(db_01: Node) -> None:
-    kit = pending(db_01, len(consistency.WAITS_S) + 1)
+    kit = kit_with_pending_route(db_01, len(consistency.VERIFY_DELAYS_S) + 1)
     with pytest.raises(NotShownYet, match="is pending"):
-        db_01.do(kit.restore())
-    assert db_01.do(kit.quick_check()).health is Health.UNKNOWN
-    assert db_01.do(kit.quick_check()).health is Health.OK
+        db_01.run_action(kit.restore())
+    assert db_01.run_action(kit.quick_check()).health is Health.UNKNOWN
+    assert db_01.run_action(kit.quick_check()).health is Health.OK
 
 
 def test_rejected_change_is_unanswered_while_route_is_pending(db_01: Node, gateway: Gateway) -> None:
     refused = Rule(operation="ec2:*Route", fault="error", status=400, code="IncorrectState")
     gateway.server.control.set_faults(refused)
     with pytest.raises(Unanswered, match=r"is pending; .*IncorrectState"):
-        db_01.do(pending(db_01, looks=1).restore())
+        db_01.run_action(kit_with_pending_route(db_01, polls=1).restore())
     with pytest.raises(KitError, match="IncorrectState") as caught:
         db_01.restore()  # With no pending route, the rejection is a failure.
     assert not isinstance(caught.value, Unanswered)
@@ -209,9 +209,9 @@ def test_next_restore_completes_cancelled_restore(db_01: Node, gateway: Gateway)
 
     gateway.server.control.set_faults(Rule(operation=REPLACE, fault="hang", left=1))
     with pytest.raises(TimeoutError):
-        db_01.do(cut_short())
+        db_01.run_action(cut_short())
     db_01.restore()
-    assert gateway.leads_to() == [db_01.attachment] * 2
+    assert gateway.route_targets() == [db_01.attachment] * 2
 
 
 def test_assumed_role_is_used_except_to_describe_local_node(db_01: Node, gateway: Gateway) -> None:
@@ -241,23 +241,23 @@ def test_remove_is_unaffected_by_aws_faults(db_01: Node, gateway: Gateway) -> No
 def test_actions_without_authority_send_nothing(db_01: Node, gateway: Gateway) -> None:
     for action in (Node.restore, Node.recover, Node.reassert):
         with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
-            action(replace(db_01, authority=Brief(0)))
+            action(replace(db_01, authority=ExpiringAuthority(0)))
     assert gateway.operations() == []
 
 
 def test_authority_is_checked_before_each_change(db_01: Node, gateway: Gateway) -> None:
     """The authority lasts for the replacement that finds no route, but not for the following creation."""
     with pytest.raises(Unanswered, match="CreateTransitGatewayRoute: NoAuthority"):
-        replace(db_01, authority=Brief(CALL)).restore(route_tables=gateway.tables[:1])
+        replace(db_01, authority=ExpiringAuthority(CHECKS_PER_CALL)).restore(route_tables=gateway.tables[:1])
     assert gateway.operations() == [REPLACE]
-    assert gateway.leads_to() == [None, None]
+    assert gateway.route_targets() == [None, None]
 
 
 def test_reassert_overrides_delayed_write_of_former_owner(
     aws_server: AwsServer, agents: Callable[[int], Agent], gateway: Gateway
 ) -> None:
     """A change by db-01 is delayed in transit, and arrives after db-02 has taken over."""
-    old = Node(agents(400), gateway, "db-01", Brief(CALL))
+    old = Node(agents(400), gateway, "db-01", ExpiringAuthority(CHECKS_PER_CALL))
     db_02 = Node(agents(2_000), gateway, "db-02")
     db_02.restore()
     aws_server.control.set_faults(Rule(operation=REPLACE, fault="late", left=1))
@@ -265,13 +265,13 @@ def test_reassert_overrides_delayed_write_of_former_owner(
         with pytest.raises(Unanswered, match="NoAuthority"):
             old.restore(route_tables=gateway.tables[:1])
         db_02.restore()
-        assert gateway.leads_to() == [db_02.attachment] * 2
+        assert gateway.route_targets() == [db_02.attachment] * 2
     finally:
         aws_server.control.release_late()
-    old.do(old.agent.until_idle())
-    wait_until(lambda: gateway.leads_to() == [old.attachment, db_02.attachment])
+    old.run_action(old.agent.wait_until_idle())
+    wait_until(lambda: gateway.route_targets() == [old.attachment, db_02.attachment])
     aws_server.control.catch_up()
     assert db_02.check().health is Health.FAILED
     db_02.reassert()
-    assert gateway.leads_to() == [db_02.attachment] * 2
+    assert gateway.route_targets() == [db_02.attachment] * 2
     assert db_02.check().health is Health.OK

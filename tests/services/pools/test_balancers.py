@@ -21,11 +21,11 @@ from agent.pools.model import InstanceState, Worker
 from agent.pools.state import PoolState
 from agent.runtime.view import ClusterView
 from agent.services.pools import balancers
-from agent.services.pools.balancers import LEAVES_WITHIN_S, Balancers
+from agent.services.pools.balancers import DRAIN_TIMEOUT_S, Balancers
 from tests.support.services import FakeClock, Unavailable, make_context
 
 SHOP, W1, W2 = HierarchyId("shop"), NodeId("w1"), NodeId("w2")
-AT = {W1: "10.0.0.1:80", W2: "10.0.0.2:80"}
+ADDRESSES = {W1: "10.0.0.1:80", W2: "10.0.0.2:80"}
 
 
 class _RunningEverywhere(ClusterView):
@@ -33,7 +33,7 @@ class _RunningEverywhere(ClusterView):
         return Phase.RUNNING
 
 
-class Balanced:
+class BalancerHarness:
     """A `Balancers` object with one fake local load balancer and two workers.
 
     The load balancer reports `members` as its backend states, or rejects the request if `members` is None.
@@ -42,131 +42,136 @@ class Balanced:
 
     def __init__(self, *, by_rule: bool = False) -> None:
         self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
-        self.told, self.now_s, self.is_late = list[str](), 0.0, False
+        self.requests, self.now_s, self.is_late = list[str](), 0.0, False
         self.unknown = ""  # The `unknown` argument of the last request.
-        pool = Pool("shop", PoolTable(members=tuple(AT.values())))
+        pool = Pool("shop", PoolTable(members=tuple(ADDRESSES.values())))
         if by_rule:
             pool = Pool("front", PoolTable(members=("10.0.0.9:80",)), others=(pool,))
         spec = SimpleNamespace(name="web", nodes=("a",), resources=(SimpleNamespace(tag="lb"),))
         config = SimpleNamespace(
-            pools=(SimpleNamespace(name=SHOP, nodes=tuple(AT)),),
+            pools=(SimpleNamespace(name=SHOP, nodes=tuple(ADDRESSES)),),
             cluster=SimpleNamespace(hierarchies=(spec,)),
             resources={"lb": SimpleNamespace(parameters={"haproxy": SimpleNamespace(pool=pool)})},
-            guests={node: {"eni": IPv4Address(at.partition(":")[0])} for node, at in AT.items()},
+            guests={node: {"eni": IPv4Address(at.partition(":")[0])} for node, at in ADDRESSES.items()},
         )
         clock, cluster = FakeClock(lambda: self.now_s, time.time()), _RunningEverywhere(Unavailable(), dict)
-        self.all = Balancers(make_context("a", config, clock=clock, cluster=cluster, submit=self._command))
+        self.balancers = Balancers(
+            make_context("a", config, clock=clock, cluster=cluster, submit=self._command)
+        )
 
     async def _command(self, command: AskKit) -> Any:
         assert dict(command.arguments)["pool"] == SHOP
-        self.told.append(dict(command.arguments)["name"])
+        self.requests.append(dict(command.arguments)["name"])
         self.unknown = dict(command.arguments)["unknown"]
-        members = [{"name": AT[node], **backend} for node, backend in (self.members or {}).items()]
+        members = [{"name": ADDRESSES[node], **backend} for node, backend in (self.members or {}).items()]
         status = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
         return SimpleNamespace(accepted=self.members is not None, text=json.dumps(status))
 
-    def look(
-        self, *runs: NodeId, state: InstanceState = InstanceState.UP, met: tuple[NodeId, ...] = tuple(AT)
+    def update(
+        self,
+        *runs: NodeId,
+        state: InstanceState = InstanceState.UP,
+        met: tuple[NodeId, ...] = tuple(ADDRESSES),
     ) -> None:
         """Advance the clock by a second and update the load balancer, with each worker's instance in
         `state`.
         """
         self.now_s += 1
-        workers = {node: Worker(node=node, instances={SHOP: state}) for node in AT}
-        asyncio.run(self.all.look({SHOP: PoolState(runs=runs, met=met)}, workers))
+        workers = {node: Worker(node=node, instances={SHOP: state}) for node in ADDRESSES}
+        asyncio.run(self.balancers.update({SHOP: PoolState(runs=runs, met=met)}, workers))
 
 
 @pytest.mark.parametrize("by_rule", [False, True])
 def test_instance_gets_clients_once_up_and_health_checked(by_rule: bool) -> None:
-    balanced = Balanced(by_rule=by_rule)
-    balanced.look(W1, state=InstanceState.STARTING)
+    balanced = BalancerHarness(by_rule=by_rule)
+    balanced.update(W1, state=InstanceState.STARTING)
     balanced.members = {W1: {"state": "drained"}, W2: {"state": "drained"}}  # No health check has passed yet.
     for _ in range(3):
-        balanced.look(W1)
+        balanced.update(W1)
     balanced.members = {W1: {"state": "draining"}, W2: {"state": "drained"}}
-    balanced.look(W1)
-    balanced.look(W1)
-    assert balanced.told == ["", AT[W1], "", "", "", AT[W1]]
+    balanced.update(W1)
+    balanced.update(W1)
+    assert balanced.requests == ["", ADDRESSES[W1], "", "", "", ADDRESSES[W1]]
 
 
 def test_serving_instance_keeps_clients_while_its_state_is_unknown() -> None:
-    balanced = Balanced()
-    balanced.look(W1, W2)
-    balanced.look(W1, W2, state=InstanceState.UNKNOWN)
-    balanced.look(met=())
+    balanced = BalancerHarness()
+    balanced.update(W1, W2)
+    balanced.update(W1, W2, state=InstanceState.UNKNOWN)
+    balanced.update(met=())
     balanced.members = {W1: {"state": "up"}, W2: {"state": "drained"}}
     balanced.now_s += 60
-    balanced.look(met=())
+    balanced.update(met=())
     balanced.now_s += 60
-    balanced.look(W1, W2, state=InstanceState.UNKNOWN)
-    both = " ".join(AT.values())
-    assert [each for each in balanced.told if each != both] == [AT[W1]]
+    balanced.update(W1, W2, state=InstanceState.UNKNOWN)
+    both = " ".join(ADDRESSES.values())
+    assert [each for each in balanced.requests if each != both] == [ADDRESSES[W1]]
 
 
 def test_backend_of_never_seen_worker_is_sent_as_unknown() -> None:
-    balanced = Balanced()
-    balanced.look(W1, met=(W1,))
-    assert (balanced.told, balanced.unknown) == ([" ".join(AT.values())], AT[W2])
+    balanced = BalancerHarness()
+    balanced.update(W1, met=(W1,))
+    assert (balanced.requests, balanced.unknown) == ([" ".join(ADDRESSES.values())], ADDRESSES[W2])
 
 
 def test_instance_counts_as_starting_until_it_gets_clients() -> None:
-    balanced = Balanced()
+    balanced = BalancerHarness()
     up = Worker(node=W1, instances={SHOP: InstanceState.UP})
-    assert balanced.all.as_served(up) == up, "nobody knows better"
+    assert balanced.balancers.as_served(up) == up, "nobody knows better"
     for state, counts in {"down": "starting", "draining": "starting", "up": "up"}.items():
         balanced.members = {W1: {"state": state}}
-        balanced.look(W1)
-        assert balanced.all.as_served(up).instances[SHOP].value == counts
+        balanced.update(W1)
+        assert balanced.balancers.as_served(up).instances[SHOP].value == counts
 
 
 def test_instance_is_unhealthy_only_after_recent_failed_check() -> None:
-    balanced = Balanced()
-    assert balanced.all.down(SHOP, AT) == []
+    balanced = BalancerHarness()
+    assert balanced.balancers.unhealthy_nodes(SHOP, ADDRESSES) == []
     balanced.members = {W1: {"state": "draining"}, W2: {"state": "down"}}
-    balanced.look(W1, W2)
-    assert balanced.all.down(SHOP, AT) == [W2]
-    balanced.now_s += balancers.NEW_FOR_S
-    assert balanced.all.down(SHOP, AT) == []
+    balanced.update(W1, W2)
+    assert balanced.balancers.unhealthy_nodes(SHOP, ADDRESSES) == [W2]
+    balanced.now_s += balancers.STATUS_TTL_S
+    assert balanced.balancers.unhealthy_nodes(SHOP, ADDRESSES) == []
 
 
 def test_stopping_instance_drains_active_requests_first() -> None:
-    balanced = Balanced()
-    assert balanced.all.still_serves(SHOP, W1), "no balancer was asked yet"
+    balanced = BalancerHarness()
+    assert balanced.balancers.still_serves(SHOP, W1), "no balancer was asked yet"
     balanced.members = {W1: {"under_way": 1}}
-    balanced.look(W2)
-    assert balanced.all.still_serves(SHOP, W1)
+    balanced.update(W2)
+    assert balanced.balancers.still_serves(SHOP, W1)
     balanced.members = {W1: {"under_way": 0}}
-    balanced.look(W2)
-    assert not balanced.all.still_serves(SHOP, W1)
+    balanced.update(W2)
+    assert not balanced.balancers.still_serves(SHOP, W1)
 
 
 def test_drain_times_out_when_balancer_does_not_respond() -> None:
-    balanced = Balanced()
+    balanced = BalancerHarness()
     balanced.members = None
-    balanced.look(W2)
-    assert balanced.all.still_serves(SHOP, W1)
-    balanced.now_s += LEAVES_WITHIN_S + 1
-    assert not balanced.all.still_serves(SHOP, W1)
+    balanced.update(W2)
+    assert balanced.balancers.still_serves(SHOP, W1)
+    balanced.now_s += DRAIN_TIMEOUT_S + 1
+    assert not balanced.balancers.still_serves(SHOP, W1)
 
 
 def test_balancers_are_polled_rarely_when_idle_and_often_during_drain() -> None:
-    balanced = Balanced()
+    balanced = BalancerHarness()
     for _ in range(11):
-        balanced.look(W1, W2)
-    assert len(balanced.told) == 3
-    balanced.look(W2)
-    balanced.all.still_serves(SHOP, W1)
+        balanced.update(W1, W2)
+    assert len(balanced.requests) == 3
+    balanced.update(W2)
+    balanced.balancers.still_serves(SHOP, W1)
     for _ in range(3):
-        balanced.look(W2)
-    assert len(balanced.told) == 7
+        balanced.update(W2)
+    assert len(balanced.requests) == 7
 
 
 def test_pool_is_late_only_by_recent_balancer_status() -> None:
-    balanced = Balanced()
+    balanced = BalancerHarness()
     for is_late in (False, True):
         balanced.is_late = is_late
-        balanced.look(W1, state=InstanceState.STARTING)
-        balanced.look(W1)
-        assert balanced.all.is_late(SHOP) is is_late
+        balanced.update(W1, state=InstanceState.STARTING)
+        balanced.update(W1)
+        assert balanced.balancers.is_late(SHOP) is is_late
     balanced.now_s += 3_600
-    assert not balanced.all.is_late(SHOP), "nobody has told lately"
+    assert not balanced.balancers.is_late(SHOP), "nobody has told lately"

@@ -16,12 +16,12 @@ def test_pool_cpu_usage_is_reported_as_share_of_all_cores(monkeypatch: pytest.Mo
     monkeypatch.setattr(cpu_usage.time, "monotonic", lambda: now)
     monkeypatch.setattr(cpu_usage.os, "cpu_count", lambda: 4)
     monkeypatch.setattr(cpu_usage.psutil, "cpu_times", lambda: Times(busy_s, 0, 0, now, 0, 0, 0, 0, 9e9, 0))
-    seen = cpu_usage.Usage()
-    seen.take({"shop": 10.0})
+    seen = cpu_usage.CpuSampler()
+    seen.sample({"shop": 10.0})
     assert (seen.cpu, seen.shares) == (None, {})
     now, busy_s = 1_050.0, 100.0
-    seen.take({"shop": 30.0, "mail": 3.0})
+    seen.sample({"shop": 30.0, "mail": 3.0})
     assert (seen.cpu, seen.shares) == (0.5, {"shop": 0.1})
-    now = 1_050.0 + cpu_usage.OVER_S + 1
-    seen.take({"shop": 30.0, "mail": 3.0})
+    now = 1_050.0 + cpu_usage.WINDOW_S + 1
+    seen.sample({"shop": 30.0, "mail": 3.0})
     assert seen.cpu is None, "what is long ago is forgotten"

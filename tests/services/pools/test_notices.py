@@ -15,7 +15,7 @@ from agent.core.ids import NodeId
 from agent.pools.model import Mode
 from agent.pools.reports import Order
 from tests.support.messages import english, shows
-from tests.support.virtual_pools import SHOP, WORKERS, Farm
+from tests.support.virtual_pools import SHOP, WORKERS, PoolSimulation
 
 LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
 
@@ -23,14 +23,14 @@ LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
 def test_worker_loss_and_return_are_reported_once_after_planner_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     def told() -> list[tuple[Kind, str]]:
         return [(kind, text) for kind, _, text in farm.notices if kind in LOSSES]
 
     async def story() -> None:
         await asyncio.sleep(20)
-        gone = NodeId(farm.touched[0].split()[1])
+        gone = NodeId(farm.actions[0].split()[1])
         farm.kill(gone)
         farm.kill(NodeId("a"))
         await asyncio.sleep(20)
@@ -57,7 +57,7 @@ def test_worker_loss_and_return_are_reported_once_after_planner_change(
 def test_worker_return_is_reported_when_other_node_reported_loss(
     away_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         await asyncio.sleep(20)
@@ -75,10 +75,10 @@ def test_worker_return_is_reported_when_other_node_reported_loss(
 
 
 def test_non_planner_does_not_show_instances_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def states() -> list[str]:
-        (pool,) = await farm.planners[NodeId("b")].show()
+        (pool,) = await farm.coordinators[NodeId("b")].show()
         return sorted(each.state for each in pool.instances)
 
     async def story() -> None:
@@ -95,7 +95,7 @@ def test_non_planner_does_not_show_instances_as_lost(tmp_path: Path, monkeypatch
 
 
 def test_rollout_blocked_by_dead_worker_emits_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, min_size=4)
     w1, *others = WORKERS
 
     async def story() -> None:
@@ -104,13 +104,13 @@ def test_rollout_blocked_by_dead_worker_emits_notice(tmp_path: Path, monkeypatch
         await asyncio.sleep(10)
         farm.apply("another")
         await asyncio.sleep(60)
-        assert farm.taken_up == []
-        (text,) = farm.showing("workers-wait")
+        assert farm.activations == []
+        (text,) = farm.notices_showing("workers-wait")
         until = english("up-or-removed", pool="shop", node=w1)
         assert text == english("workers-wait", digest="another", nodes=", ".join(others), until=until)
         farm.start(w1)
         await asyncio.sleep(60)
-        assert {node for node, _ in farm.taken_up} == set(WORKERS)
+        assert {node for node, _ in farm.activations} == set(WORKERS)
 
     farm.run(story)
 
@@ -119,11 +119,13 @@ def test_rollout_blocked_by_dead_worker_emits_notice(tmp_path: Path, monkeypatch
 def test_alarm_is_raised_when_lost_instance_is_not_replaced(
     mode: Mode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, min_size=4)
 
     async def story() -> None:
         await asyncio.sleep(60)
-        assert (await farm.planners[NodeId("a")].order(Order(pool=SHOP, do="mode", mode=mode.value))).accepted
+        assert (
+            await farm.coordinators[NodeId("a")].execute(Order(pool=SHOP, do="mode", mode=mode.value))
+        ).accepted
         farm.notices.clear()
         farm.kill(WORKERS[0])
         await asyncio.sleep(300)
@@ -139,16 +141,16 @@ def test_alarm_is_raised_when_lost_instance_is_not_replaced(
 
 
 def test_proposal_notice_explains_how_to_respond(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
+    farm = PoolSimulation(tmp_path, Mode.SUPERVISED, 1, monkeypatch, min_size=1)
     farm.noise = 0.3  # The least loaded worker changes constantly.
 
     async def story() -> None:
         await asyncio.sleep(60)
-        (asked,) = farm.planners[NodeId("a")].open()
+        (asked,) = farm.coordinators[NodeId("a")].pending_tasks()
         ((_, _, text),) = farm.notices
         number = asked.task.number
         assert text == english("how-to-answer", question=asked.task.question, number=number)
-        assert (await asked.take(True)).accepted
+        assert (await asked.decide(True)).accepted
 
     farm.run(story)
 
@@ -156,15 +158,15 @@ def test_proposal_notice_explains_how_to_respond(tmp_path: Path, monkeypatch: py
 def test_unanswered_proposal_expires_and_is_repeated_after_same_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
+    farm = PoolSimulation(tmp_path, Mode.SUPERVISED, 1, monkeypatch, min_size=1)
 
     async def story() -> None:
         is_open = list[bool]()
         for pause_s in (60, 900, 600, 300):  # A proposal expires after 15 minutes.
             await asyncio.sleep(pause_s)
-            is_open.append(bool([*farm.planners[NodeId("a")].open()]))
+            is_open.append(bool([*farm.coordinators[NodeId("a")].pending_tasks()]))
         assert is_open == [True, False, False, True]
-        assert farm.touched == []
+        assert farm.actions == []
 
     farm.run(story)
 
@@ -172,20 +174,20 @@ def test_unanswered_proposal_expires_and_is_repeated_after_same_delay(
 def test_proposal_is_withdrawn_when_its_reason_disappears(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         await asyncio.sleep(20)
-        planner = farm.planners[NodeId("a")]
-        assert (await planner.order(Order(pool=SHOP, do="mode", mode="supervised"))).accepted
+        planner = farm.coordinators[NodeId("a")]
+        assert (await planner.execute(Order(pool=SHOP, do="mode", mode="supervised"))).accepted
         farm.cpu = 0.95
         await asyncio.sleep(70)
-        (asked,) = planner.open()
+        (asked,) = planner.pending_tasks()
         farm.cpu = 0.7
         await asyncio.sleep(10)
-        assert [*planner.open()] == []
-        assert not (await asked.take(True)).accepted, "who read it before is too late"
-        assert len(farm.touched) == 2
+        assert [*planner.pending_tasks()] == []
+        assert not (await asked.decide(True)).accepted, "who read it before is too late"
+        assert len(farm.actions) == 2
 
     farm.run(story)
 
@@ -193,13 +195,13 @@ def test_proposal_is_withdrawn_when_its_reason_disappears(
 def test_notices_are_translated_while_responses_and_state_stay_english(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, min_size=4)
     farm.language = "ja"
 
     async def story() -> None:
-        planner = farm.planners[NodeId("a")]
+        planner = farm.coordinators[NodeId("a")]
         await asyncio.sleep(60)
-        done = await planner.order(Order(pool=SHOP, do="roll", user="aoi"))
+        done = await planner.execute(Order(pool=SHOP, do="roll", user="aoi"))
         assert shows(done.text, "roll-begun", pool="shop")
         await asyncio.sleep(10)
         farm.kill(WORKERS[0])
@@ -207,10 +209,10 @@ def test_notices_are_translated_while_responses_and_state_stay_english(
         (pool,) = await planner.show()
         assert pool.rolling.startswith("halted: ")
         assert shows(pool.rolling, "halt-no-room", least=4)
-        assert farm.told(f"{WORKERS[0]} で起動します")
-        assert farm.told("の順に変更します")
-        assert len(farm.told("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1
-        assert farm.told(f"{WORKERS[0]} から応答がありません。そこでは shop が動いていました")
-        assert farm.told("最低 4 個必要ですが、現在は 3 個です")
+        assert farm.notices_containing(f"{WORKERS[0]} で起動します")
+        assert farm.notices_containing("の順に変更します")
+        assert len(farm.notices_containing("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1
+        assert farm.notices_containing(f"{WORKERS[0]} から応答がありません。そこでは shop が動いていました")
+        assert farm.notices_containing("最低 4 個必要ですが、現在は 3 個です")
 
     farm.run(story)

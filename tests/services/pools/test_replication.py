@@ -13,7 +13,7 @@ from agent.pools.reports import Order
 from agent.services.pools import replication
 from agent.services.pools.messages import AGREE
 from tests.support.messages import english, shows
-from tests.support.virtual_pools import SHOP, Farm
+from tests.support.virtual_pools import SHOP, PoolSimulation
 
 A, B, C = (NodeId(each) for each in "abc")
 
@@ -21,7 +21,7 @@ A, B, C = (NodeId(each) for each in "abc")
 def test_response_names_node_that_cannot_persist_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
     full = {"b"}
 
     def write(path: Path, data: bytes) -> None:
@@ -32,13 +32,13 @@ def test_response_names_node_that_cannot_persist_state(
     async def story() -> None:
         await asyncio.sleep(20)
         monkeypatch.setattr(replication, "replace_file", write)
-        said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
+        said = await farm.coordinators[A].execute(Order(pool=SHOP, do="stop"))
         assert said.accepted
         assert shows(said.text, "pools-unsaved", nodes="b")
         full.clear()
         await asyncio.sleep(10)
         assert (tmp_path / "b" / "pools.json").read_bytes() == (tmp_path / "a" / "pools.json").read_bytes()
-        assert "disk" not in (await farm.planners[A].order(Order(pool=SHOP, do="stop"))).text
+        assert "disk" not in (await farm.coordinators[A].execute(Order(pool=SHOP, do="stop"))).text
 
     farm.run(story)
 
@@ -46,13 +46,13 @@ def test_response_names_node_that_cannot_persist_state(
 def test_change_without_majority_is_reported_as_unconfirmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         await asyncio.sleep(20)
         for node in (B, C):
-            farm.tellers[node].pop(AGREE.topic)
-        said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
+            farm.handlers[node].pop(AGREE.topic)
+        said = await farm.coordinators[A].execute(Order(pool=SHOP, do="stop"))
         assert not said.accepted
         assert said.text == english("pools-unconfirmed")
 
@@ -62,24 +62,24 @@ def test_change_without_majority_is_reported_as_unconfirmed(
 def test_halted_rolling_change_is_reported_once_after_replication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         await asyncio.sleep(20)
-        first = NodeId(min(farm.touched).split()[1])  # The rolling change starts with this node.
+        first = NodeId(min(farm.actions).split()[1])  # The rolling change starts with this node.
         farm.start_s = 60.0
-        assert (await farm.planners[A].order(Order(pool=SHOP, do="roll"))).accepted
+        assert (await farm.coordinators[A].execute(Order(pool=SHOP, do="roll"))).accepted
         await asyncio.sleep(80)
-        assert farm.touched[-1] == f"start {first}", "after one more elsewhere"
-        silent = {node: farm.tellers[node].pop(AGREE.topic) for node in (B, C)}
+        assert farm.actions[-1] == f"start {first}", "after one more elsewhere"
+        silent = {node: farm.handlers[node].pop(AGREE.topic) for node in (B, C)}
         farm.instances[first].failure = "shop-app: exit 1"
         await asyncio.sleep(20)
-        assert farm.showing("halted") == [], "nobody has agreed"
+        assert farm.notices_showing("halted") == [], "nobody has agreed"
         for node, teller in silent.items():
-            farm.tellers[node][AGREE.topic] = teller
+            farm.handlers[node][AGREE.topic] = teller
         await asyncio.sleep(20)
-        assert len(farm.showing("halted")) == 1
+        assert len(farm.notices_showing("halted")) == 1
         why = english("instance-failed", node=first, why="shop-app: exit 1")
-        assert farm.showing("instance-moves", stop=first, why=why)
+        assert farm.notices_showing("instance-moves", stop=first, why=why)
 
     farm.run(story)

@@ -10,40 +10,40 @@ import pytest
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
 from agent.pools.reports import Order
-from tests.support.virtual_pools import SHOP, VOTERS, Farm
+from tests.support.virtual_pools import SHOP, VOTERS, PoolSimulation
 
 
 def test_returning_instance_keeps_running_until_replacement_is_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, min_size=1)
 
     async def story() -> None:
         await asyncio.sleep(20)
-        first = NodeId(farm.touched[0].split()[1])
+        first = NodeId(farm.actions[0].split()[1])
         farm.start_s = 120.0
         farm.kill(first)
         await asyncio.sleep(8)
-        farm.start(first, runs_on=True)
+        farm.start(first, keep_instance=True)
         await asyncio.sleep(100)
-        assert farm.touched[2:] == [], "another one starts, which takes its time"
+        assert farm.actions[2:] == [], "another one starts, which takes its time"
         await asyncio.sleep(30)
-        assert farm.touched[2:] == [f"stop {first}"]
+        assert farm.actions[2:] == [f"stop {first}"]
 
     farm.run(story)
 
 
 def test_operator_stop_does_not_wait_for_replacement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, min_size=1)
 
     async def story() -> None:
         await asyncio.sleep(20)
-        (first,) = (NodeId(each.split()[1]) for each in farm.touched)
+        (first,) = (NodeId(each.split()[1]) for each in farm.actions)
         farm.start_s = 120.0
         order = Order(pool=SHOP, do="stop", node=first)
-        assert (await farm.planners[NodeId("a")].order(order)).accepted
+        assert (await farm.coordinators[NodeId("a")].execute(order)).accepted
         await asyncio.sleep(5)
-        assert f"stop {first}" in farm.touched
+        assert f"stop {first}" in farm.actions
 
     farm.run(story)
 
@@ -51,12 +51,12 @@ def test_operator_stop_does_not_wait_for_replacement(tmp_path: Path, monkeypatch
 def test_instances_keep_running_after_all_voters_lose_pool_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
 
     async def story() -> None:
         farm.cpu = 0.95
         await asyncio.sleep(100)
-        assert farm.up() == 3
+        assert farm.healthy_count() == 3
         for node in VOTERS:
             farm.kill(node)
             (tmp_path / node / "pools.json").unlink()
@@ -64,6 +64,6 @@ def test_instances_keep_running_after_all_voters_lose_pool_state(
         for node in VOTERS:
             farm.start(node)
         await asyncio.sleep(30)
-        assert [each.split()[0] for each in farm.touched] == ["start"] * 3, farm.touched
+        assert [each.split()[0] for each in farm.actions] == ["start"] * 3, farm.actions
 
     farm.run(story)

@@ -13,11 +13,11 @@ import pytest
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
 from agent.runtime.result import Result
-from agent.services.pools.cpu_usage import Usage
-from agent.services.pools.messages import Assignment, Errand, Ran, WorkerReport
-from agent.services.pools.worker import WorkerDuty
+from agent.services.pools.cpu_usage import CpuSampler
+from agent.services.pools.messages import Assignment, HookResult, UpdateHook, WorkerReport
+from agent.services.pools.worker import PoolWorker
 from tests.support.services import NoConsumption, make_config, make_context
-from tests.support.virtual_pools import VOTERS, Farm
+from tests.support.virtual_pools import VOTERS, PoolSimulation
 from tests.support.waiting import on_loop, until
 
 
@@ -38,16 +38,20 @@ class Worker:
             rpc=SimpleNamespace(register=lambda *_: None, call=self._call),
             cluster=SimpleNamespace(local_hierarchies=dict, node_maintenance=lambda _: None),
         )
-        self.duty = WorkerDuty(
-            context, activate=self._work, run_program=self._work, consumption=NoConsumption(), usage=Usage()
+        self.duty = PoolWorker(
+            context,
+            activate=self._work,
+            run_program=self._work,
+            usage_meter=NoConsumption(),
+            cpu_sampler=CpuSampler(),
         )
-        self.ran: dict[str, Ran] = {}
+        self.ran: dict[str, HookResult] = {}
 
     async def _call(self, _voter: NodeId, _method: object, report: WorkerReport, **_: object) -> Assignment:
         if self.report_fails:
             raise RuntimeError("injected")
         self.ran = dict(report.ran)
-        hook = Errand(pool="shop", roll=7, program="upgrade")
+        hook = UpdateHook(pool="shop", roll=7, program="upgrade")
         return Assignment(ask="a", number=1, runs=[], errands=[hook], config="text", digest="new")
 
     async def _work(self, what: str, **_: object) -> Result:
@@ -79,7 +83,7 @@ async def test_assigned_work_survives_restart_of_worker_task(tmp_path: Path) -> 
     worker.release.set()
     await until(lambda: worker.ran)
     task.cancel()
-    assert worker.ran == {"shop": Ran(roll=7, trouble="")}
+    assert worker.ran == {"shop": HookResult(roll=7, trouble="")}
     assert worker.started.count("upgrade") == 1
 
 
@@ -103,17 +107,17 @@ async def test_failure_of_assigned_work_is_raised_by_worker_task(tmp_path: Path)
 
 
 def test_failed_coordinator_assigns_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, 0, monkeypatch)
+    farm = PoolSimulation(tmp_path, Mode.AUTOMATIC, 0, monkeypatch)
 
     async def fail() -> NoReturn:
         raise RuntimeError("injected")
 
     async def story() -> None:
         await asyncio.sleep(30)
-        coordinator, report = farm.planners[VOTERS[0]], Worker(tmp_path).duty._how_it_is()
-        assert (await coordinator._hear(report)).runs is not None
+        coordinator, report = farm.coordinators[VOTERS[0]], Worker(tmp_path).duty._build_report()
+        assert (await coordinator._handle_report(report)).runs is not None
         monkeypatch.setattr(coordinator, "_plan", fail)
         await asyncio.sleep(5)
-        assert (await coordinator._hear(report)).runs is None
+        assert (await coordinator._handle_report(report)).runs is None
 
     farm.run(story)

@@ -17,11 +17,11 @@ from botocore.exceptions import BotoCoreError, ClientError
 KEY = "cluster.key"
 REPLICATION_PATH = '\ncomm_path = "replication"\n'
 CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 3})
-WHY = {
+ERROR_HINTS = {
     "ParameterNotFound": "it does not exist yet. Terraform writes it after the resources that it names",
     "AccessDeniedException": "this node's role may not read it, or not yet",
 }
-HOUR = (
+KEY_ACCESS_HINT = (
     "The cluster key can be read for an hour from the instance's creation. Copy cluster.key from another "
     "node, or run `terraform apply -replace=ADDRESS` with the address of this node's terraform_data.created"
 )
@@ -44,7 +44,7 @@ def main() -> None:
     for file, parameter in parameters.items():
         if file != KEY or not (folder / KEY).exists():
             text = fetch(ssm, parameter)
-            put(folder / file, text if file == KEY else for_installed_release(text))
+            write_atomically(folder / file, text if file == KEY else for_installed_release(text))
 
 
 def fetch(ssm: Any, parameter: str) -> str:
@@ -53,8 +53,8 @@ def fetch(ssm: Any, parameter: str) -> str:
         return ssm.get_parameter(Name=parameter, WithDecryption=True)["Parameter"]["Value"]
     except ClientError as error:
         code = error.response["Error"]["Code"]
-        hint = f". {HOUR}" if code == "AccessDeniedException" and parameter.endswith(KEY) else ""
-        sys.exit(f"kagemusha-configure: {parameter}: {WHY.get(code, error)}{hint}")
+        hint = f". {KEY_ACCESS_HINT}" if code == "AccessDeniedException" and parameter.endswith(KEY) else ""
+        sys.exit(f"kagemusha-configure: {parameter}: {ERROR_HINTS.get(code, error)}{hint}")
     except (BotoCoreError, RuntimeError) as error:  # RuntimeError: the clock is not set yet.
         sys.exit(f"kagemusha-configure: {parameter}: {error}")
 
@@ -75,7 +75,7 @@ def agent_knows_comm_path() -> bool:
         return True
 
 
-def put(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str) -> None:
     """Replace the file atomically. The new file is readable only by root from the moment it is created."""
     new = path.with_name(path.name + ".new")
     new.unlink(missing_ok=True)

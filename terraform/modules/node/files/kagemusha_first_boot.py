@@ -36,7 +36,7 @@ SUPPORTED = {  # ID in /etc/os-release -> VERSION_ID prefixes.
     "amzn": ("2023",),
     "rhel": ("9", "10"),
 }
-NOT_HERE = 78  # The exit code for which the unit does not retry.
+UNSUPPORTED = 78  # The exit code for which the unit does not retry.
 MIRROR = ("mdadm", "xfsprogs")
 MIB, SECTOR = 1 << 20, 512
 CHECKS = Path("/etc/default/mdadm")  # Debian only.
@@ -44,11 +44,11 @@ SECOND = "kagemusha-second"  # The NetworkManager connection of the second inter
 SSM_VERSION = "3.3.5390.0"  # Signed with SSM_KEY. AWS changes the key every year or two.
 SSM_KEY = "/usr/local/share/keyrings/amazon-ssm-agent.gpg"
 SSM_UNITS = ("amazon-ssm-agent.service", "snap.amazon-ssm-agent.amazon-ssm-agent.service")
-LIMIT_S, ANSWER_S = 1_500, 30
+COMMAND_TIMEOUT_S, TIMEOUT_S = 1_500, 30
 METADATA = os.environ.get("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://169.254.169.254").rstrip("/")
 
 
-class Missing(Exception):
+class SetupError(Exception):
     """A setup step failed."""
 
 
@@ -63,56 +63,56 @@ def main(arguments: list[str]) -> None:
     stripped from a node's copy (see first_boot.tf), so put longer explanations there rather than in comments.
     """
     try:
-        packages = packages_of(Path("/etc/os-release").read_text())
-    except Missing as error:
-        say(str(error))
-        sys.exit(NOT_HERE)
+        packages = package_manager(Path("/etc/os-release").read_text())
+    except SetupError as error:
+        log(str(error))
+        sys.exit(UNSUPPORTED)
     settings = json.loads(SETTINGS.read_text())
     try:
         if arguments == ["shells"]:
-            offer_shells(packages, settings)
+            install_ssm_agent(packages, settings)
         elif arguments:
             install(packages, arguments[0], arguments[1], settings)
             install_nbdkit_if_needed(packages)
         else:
             first_boot(packages, settings)
-    except Missing as error:
+    except SetupError as error:
         sys.exit(f"kagemusha-first-boot: {error}")
 
 
-def first_boot(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
+def first_boot(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
     """Run all steps. Start the agent even if the network, SSM agent or data volume step fails."""
     failures = []
     for label, step in (
         ("second comm path", set_up_network),
-        ("shell by Session Manager", lambda: offer_shells(packages, wanted)),
-        ("initialised data volume", lambda: initialise(wanted.get("new_disk"))),
+        ("shell by Session Manager", lambda: install_ssm_agent(packages, settings)),
+        ("initialised data volume", lambda: initialise(settings.get("new_disk"))),
     ):
         try:
             step()
-        except Missing as error:
+        except SetupError as error:
             failures.append(f"no {label}: {error}")
-            say(failures[-1])
-    for folder in wanted.get("folders", ()):
+            log(failures[-1])
+    for folder in settings.get("folders", ()):
         Path(folder).mkdir(parents=True, exist_ok=True)
-    bring_agent(packages, wanted)
+    set_up_agent(packages, settings)
     if failures:
-        raise Missing(f"the agent is running, but there is {'; '.join(failures)}")
+        raise SetupError(f"the agent is running, but there is {'; '.join(failures)}")
     run("systemctl", "disable", "kagemusha-first-boot.service")
-    say("the agent is running")
+    log("the agent is running")
 
 
-def bring_agent(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
+def set_up_agent(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
     """Install the mirror's prerequisites and the agent, fetch its configuration and key, and start it."""
     install_for_mirrors(packages, *MIRROR)
     prepare_mirrors(packages.mdadm)
     if not packages.has("kagemusha"):
-        if not wanted["package"]:
-            raise Missing("the image has no kagemusha package, and `package` is not set")
-        install(packages, wanted["package"]["source"], wanted["package"]["sha256"], wanted)
+        if not settings["package"]:
+            raise SetupError("the image has no kagemusha package, and `package` is not set")
+        install(packages, settings["package"]["source"], settings["package"]["sha256"], settings)
     install_nbdkit_if_needed(packages)
     if not has_configuration():
-        say("fetching cluster.toml and the cluster key")
+        log("fetching cluster.toml and the cluster key")
         run("kagemusha-configure")
     # The node works without these units, and `kage doctor` reports their absence.
     succeeds("systemctl", "enable", "--now", "kagemusha-softdog.service", "kagemusha-metadata.service")
@@ -122,15 +122,15 @@ def bring_agent(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
 def install_for_mirrors(packages: Apt | Dnf, *names: str) -> None:
     """Install the named distribution packages that are missing, and warn about any that are unavailable."""
     if missing := [name for name in names if not packages.has(name)]:
-        say(f"installing {', '.join(missing)}")
+        log(f"installing {', '.join(missing)}")
         packages.install(*missing)
         if missing := [name for name in missing if not packages.has(name)]:
-            say(f"the distribution has no {', '.join(missing)}, which a mirror needs")
+            log(f"the distribution has no {', '.join(missing)}, which a mirror needs")
 
 
 def install_nbdkit_if_needed(packages: Apt | Dnf) -> None:
     """Install nbdkit if the agent's package suggests it, as the packages of earlier releases do."""
-    if "nbdkit" in told(*packages.suggestions, "kagemusha"):
+    if "nbdkit" in output(*packages.suggestions, "kagemusha"):
         install_for_mirrors(packages, "nbdkit")
 
 
@@ -144,10 +144,10 @@ def initialise(disk: str | None) -> None:
     if not disk or (done.exists() and done.read_text() == disk):
         return
     try:
-        say(f"{disk}: {zero_head_if_random(disk)}")
+        log(f"{disk}: {zero_head_if_random(disk)}")
         done.write_text(disk)
     except (OSError, subprocess.SubprocessError) as error:  # The volume may not be attached yet.
-        raise Missing(f"{disk}: {error}") from error
+        raise SetupError(f"{disk}: {error}") from error
 
 
 def zero_head_if_random(disk: str) -> str:
@@ -160,7 +160,7 @@ def zero_head_if_random(disk: str) -> str:
         raise
     with os.fdopen(descriptor, "r+b") as device:
         wipefs = ("wipefs", "--no-act", "--", disk)
-        if subprocess.run(wipefs, stdout=subprocess.PIPE, timeout=ANSWER_S, check=True).stdout:
+        if subprocess.run(wipefs, stdout=subprocess.PIPE, timeout=TIMEOUT_S, check=True).stdout:
             return "left unchanged, because wipefs finds a signature"
         head = device.read(MIB)
         if not looks_random(head):
@@ -194,9 +194,9 @@ def has_configuration() -> bool:
 def set_up_network() -> None:
     """Make systemd-networkd or NetworkManager load the second interface's settings from the user data."""
     keep_addresses(Path("/run/systemd/netif/links"), Path("/etc/systemd/network"))
-    if shutil.which("nmcli") and told("nmcli", "--get-values", "RUNNING", "general") == "running\n":
+    if shutil.which("nmcli") and output("nmcli", "--get-values", "RUNNING", "general") == "running\n":
         state = ("nmcli", "--get-values", "GENERAL.STATE", "connection", "show", SECOND)
-        if told(*state) != "activated\n":  # Reactivating it would interrupt the comm path.
+        if output(*state) != "activated\n":  # Reactivating it would interrupt the comm path.
             run("nmcli", "connection", "reload")
             run("nmcli", "connection", "up", SECOND)
 
@@ -213,14 +213,14 @@ def keep_addresses(links: Path, network: Path) -> None:
         run("networkctl", "reload")  # This does not affect links whose files are unchanged.
 
 
-def offer_shells(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
+def install_ssm_agent(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
     """Install and start the SSM agent if it is absent, for shell access without SSH or a bastion host."""
-    if any(told("systemctl", "cat", unit) for unit in SSM_UNITS):
+    if any(output("systemctl", "cat", unit) for unit in SSM_UNITS):
         return
-    region, machine = wanted["region"], {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
-    base_url = f"https://s3.{region}.{wanted['domain']}/amazon-ssm-{region}/{SSM_VERSION}"
-    pinned = wanted["ssm_agent"] or {"source": f"{base_url}/{packages.ssm.format(machine)}", "sha256": None}
-    install(packages, pinned["source"], pinned["sha256"], wanted)
+    region, machine = settings["region"], {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
+    base_url = f"https://s3.{region}.{settings['domain']}/amazon-ssm-{region}/{SSM_VERSION}"
+    pinned = settings["ssm_agent"] or {"source": f"{base_url}/{packages.ssm.format(machine)}", "sha256": None}
+    install(packages, pinned["source"], pinned["sha256"], settings)
     run("systemctl", "enable", "--now", SSM_UNITS[0])
 
 
@@ -261,7 +261,7 @@ class Apt:
 
     def has(self, package: str) -> bool:
         """Return whether the package is installed."""
-        return told("dpkg-query", "--show", "--showformat=${db:Status-Status}", package) == "installed"
+        return output("dpkg-query", "--show", "--showformat=${db:Status-Status}", package) == "installed"
 
     def install(self, *packages: str) -> None:
         """Install packages from the distribution's repositories."""
@@ -284,7 +284,7 @@ class Dnf:
 
     def has(self, package: str) -> bool:
         """Return whether the package is installed."""
-        return told("rpm", "--query", package) != ""
+        return output("rpm", "--query", package) != ""
 
     def install(self, *packages: str) -> None:
         """Install packages from the distribution's repositories, and skip any that are unavailable.
@@ -300,7 +300,7 @@ class Dnf:
             run(*command)
 
 
-def packages_of(os_release: str) -> Apt | Dnf:
+def package_manager(os_release: str) -> Apt | Dnf:
     """Return the package manager for the content of /etc/os-release. Raise SetupError if it is
     unsupported.
     """
@@ -311,39 +311,39 @@ def packages_of(os_release: str) -> Apt | Dnf:
             if f"{facts.get('VERSION_ID')}.".startswith(f"{version}."):
                 return Apt() if system in {"debian", "ubuntu"} else Dnf()
     known = ", ".join(f"{system} {version}" for system, versions in SUPPORTED.items() for version in versions)
-    raise Missing(
+    raise SetupError(
         f"{facts.get('PRETTY_NAME', 'this system')} is not supported. Use an image of one of: {known}"
     )
 
 
-def install(packages: Apt | Dnf, source: str, sha256: str | None, wanted: dict[str, Any]) -> None:
+def install(packages: Apt | Dnf, source: str, sha256: str | None, settings: dict[str, Any]) -> None:
     """Download a package, verify it, and install it with its dependencies.
 
     The package is verified against `sha256`, or against AWS's signature if `sha256` is None.
     """
     if not source.endswith(packages.suffix):
-        raise Missing(f"{source}: this system needs a {packages.suffix} file")
+        raise SetupError(f"{source}: this system needs a {packages.suffix} file")
     if sha256 is None and shutil.which("gpgv") is None:
-        say("installing gpgv to verify AWS's signature")
+        log("installing gpgv to verify AWS's signature")
         try:
             packages.install(packages.gpgv)
-        except Missing as error:
+        except SetupError as error:
             remedy = "use an image with gpgv, or set `ssm_agent` with its SHA-256"
-            raise Missing(f"gpgv is missing, and {error}. To verify the SSM agent, {remedy}") from error
-    say(f"installing {source}")
+            raise SetupError(f"gpgv is missing, and {error}. To verify the SSM agent, {remedy}") from error
+    log(f"installing {source}")
     with tempfile.TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)  # apt reads the file as another user.
         file, signature = Path(directory, f"package{packages.suffix}"), Path(directory, "signature")
         try:
-            file.write_bytes(fetch(source, wanted["region"], wanted["domain"]))
+            file.write_bytes(fetch(source, settings["region"], settings["domain"]))
             if sha256 is None:
-                signature.write_bytes(fetch(f"{source}.sig", wanted["region"], wanted["domain"]))
+                signature.write_bytes(fetch(f"{source}.sig", settings["region"], settings["domain"]))
         except (OSError, ValueError) as error:
-            raise Missing(f"{source}: {error}") from error
+            raise SetupError(f"{source}: {error}") from error
         if sha256 is None:
             run("gpgv", "--keyring", SSM_KEY, str(signature), str(file))
         elif hashlib.sha256(file.read_bytes()).hexdigest() != sha256:
-            raise Missing(f"{source} does not match the SHA-256 {sha256}")
+            raise SetupError(f"{source} does not match the SHA-256 {sha256}")
         packages.install_file(str(file))
 
 
@@ -353,12 +353,12 @@ def fetch(source: str, region: str, domain: str) -> bytes:
         return read(urllib.request.Request(source))
     path = "/" + urllib.parse.quote(source[len("s3://") :])
     try:
-        return read(signed(f"s3.{region}.{domain}", path, region, role()))
+        return read(signed(f"s3.{region}.{domain}", path, region, role_credentials()))
     except urllib.error.HTTPError as error:
         bucket_region = error.headers.get("x-amz-bucket-region", region)
         if bucket_region == region:
             raise
-        return read(signed(f"s3.{bucket_region}.{domain}", path, bucket_region, role()))
+        return read(signed(f"s3.{bucket_region}.{domain}", path, bucket_region, role_credentials()))
 
 
 def read(request: urllib.request.Request) -> bytes:
@@ -375,17 +375,17 @@ def read(request: urllib.request.Request) -> bytes:
     ):
         opener.add_handler(getattr(urllib.request, handler)())
     opener.add_handler(urllib.request.UnknownHandler())
-    with opener.open(request, timeout=ANSWER_S) as response:
+    with opener.open(request, timeout=TIMEOUT_S) as response:
         return response.read()
 
 
-def role() -> dict[str, str]:
+def role_credentials() -> dict[str, str]:
     """Return the temporary credentials of the node's role from the instance metadata service (IMDSv2)."""
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def call(path: str, headers: dict[str, str], method: str = "GET") -> str:
         request = urllib.request.Request(f"{METADATA}/latest/{path}", method=method, headers=headers)
-        with direct.open(request, timeout=ANSWER_S) as response:
+        with direct.open(request, timeout=TIMEOUT_S) as response:
             return response.read().decode()
 
     token = {
@@ -421,32 +421,34 @@ def run(*command: str) -> None:
     """Run a command without capturing its output. Raise SetupError if it fails or times out."""
     env, line = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}, " ".join(command)
     try:
-        result = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, timeout=LIMIT_S, check=False)
+        result = subprocess.run(
+            command, env=env, stdin=subprocess.DEVNULL, timeout=COMMAND_TIMEOUT_S, check=False
+        )
     except subprocess.TimeoutExpired as error:
-        raise Missing(f"`{line}` timed out after {LIMIT_S} s") from error
+        raise SetupError(f"`{line}` timed out after {COMMAND_TIMEOUT_S} s") from error
     except FileNotFoundError as error:
-        raise Missing(f"{command[0]} is not installed") from error
+        raise SetupError(f"{command[0]} is not installed") from error
     if result.returncode:
-        raise Missing(f"`{line}` failed")
+        raise SetupError(f"`{line}` failed")
 
 
 def succeeds(*command: str) -> bool:
     """Run a command and return whether it succeeded. A failure is logged instead of raised."""
     try:
         run(*command)
-    except Missing as error:
-        say(str(error))
+    except SetupError as error:
+        log(str(error))
         return False
     return True
 
 
-def told(*command: str) -> str:
+def output(*command: str) -> str:
     """Run a command and return its standard output, or "" if it fails."""
-    result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     return "" if result.returncode else result.stdout
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Print a message, which the unit sends to the journal and the host's console."""
     print(f"kagemusha-first-boot: {text}", flush=True)
 

@@ -17,8 +17,9 @@ from recovery_kits.mirror.convert.conversion import Conversion, ConversionError,
 from recovery_kits.mirror.convert.filesystems import parse_filesystem
 from recovery_kits.mirror.convert.layout import BLOCK, MIB, Layout, parse_label
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from tests.kits.fakes import Table, failed
-from tests.kits.mirror.converted import (
+from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.converted_images import (
     FILESYSTEM_BYTES,
     converted_image,
     filesystem_image,
@@ -26,12 +27,11 @@ from tests.kits.mirror.converted import (
     layout_of,
 )
 from tests.kits.mirror.disk_images import RANDOM, inspect
-from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.legs import SPARE
 from tests.support.waiting import on_loop
 
 KINDS = pytest.mark.parametrize("kind", ["ext4", "xfs"])
-ROOMY = Request(peer_disk_bytes={"db-02": 11 * MIB})
+LARGE_PEER_REQUEST = Request(peer_disk_bytes={"db-02": 11 * MIB})
 
 
 class World:
@@ -41,11 +41,11 @@ class World:
         self.kind, self.disk, self.header = kind, folder / "disk", first_leg().image()
         self.disk.write_bytes(content)
         self.in_sync: tuple[str, ...] = ()
-        self.run = Table()
-        self.run.answer("modprobe")
-        self.run.answer("sh", by="    log tail: 10 head: 10 state: <CLEAN>\n")
+        self.run = ScriptedRunner()
+        self.run.respond("modprobe")
+        self.run.respond("sh", response="    log tail: 10 head: 10 state: <CLEAN>\n")
         tools = SimpleNamespace(run=self.run, replicas=SimpleNamespace(in_sync=lambda: self.in_sync))
-        place = replace(PLACE, disk=str(self.disk), node="db-01", peers={"db-02": ()})
+        place = replace(SPEC, disk=str(self.disk), node="db-01", peers={"db-02": ()})
         self.conversion = Conversion(place, self, self, tools)  # type: ignore[arg-type]
         monkeypatch.setattr(os, "O_DIRECT", 0)  # tmpfs does not support O_DIRECT.
         monkeypatch.setattr(conversion, "device_size_bytes", lambda path: path.stat().st_size)
@@ -130,14 +130,14 @@ async def check_every_cut(world: World, cuts: PowerCuts, files: bytes, *, forwar
     for content in cuts.contents():
         world.disk.write_bytes(content)
         found = await world.inspect()
-        assert (found.filesystem is not None) != (found.holds is DiskContent.LEG)
+        assert (found.filesystem is not None) != (found.content is DiskContent.LEG)
         assert world.files() == files
-        outcomes.add(found.holds)
+        outcomes.add(found.content)
         if not forward:
             await world.unconvert()
         elif found.filesystem is not None:
             await world.convert()
-        assert (await world.inspect()).holds is (DiskContent.LEG if forward else DiskContent.FOREIGN)
+        assert (await world.inspect()).content is (DiskContent.LEG if forward else DiskContent.FOREIGN)
         assert world.files() == files
     assert outcomes == {DiskContent.LEG, DiskContent.FOREIGN}
 
@@ -213,7 +213,7 @@ async def test_converted_disk_needs_no_plan(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
     world = World(monkeypatch, tmp_path, kind, converted_image(kind))
-    assert await world.conversion.plan(await world.inspect(), ROOMY) is None
+    assert await world.conversion.plan(await world.inspect(), LARGE_PEER_REQUEST) is None
 
 
 @pytest.mark.parametrize(
@@ -226,10 +226,13 @@ async def test_converted_disk_needs_no_plan(
         ({"found": FoundDisk(DiskContent.FOREIGN, "it holds btrfs")}, "btrfs; only .* copy the files"),
         ({"found": FoundDisk(DiskContent.BLANK)}, "is blank: use kage mirror create"),
         ({"found": FoundDisk(DiskContent.LEG)}, "already holds a copy"),
-        ({"request": replace(ROOMY, filesystem="xfs")}, "holds ext4, but the configuration mounts xfs"),
+        (
+            {"request": replace(LARGE_PEER_REQUEST, filesystem="xfs")},
+            "holds ext4, but the configuration mounts xfs",
+        ),
         ({"request": Request.parse({"disk_bytes": f"db-02={11 * MIB - 512}"})}, "db-02 .* at least 11 MiB"),
         ({"in_sync": ("db-01", "db-02")}, "already exists.*--lose-writes-of db-02$"),
-        ({"modprobe": failed("modprobe")}, "no module dm-zero"),
+        ({"modprobe": command_failure("modprobe")}, "no module dm-zero"),
     ],
 )
 @on_loop
@@ -240,10 +243,12 @@ async def test_plan_refuses_with_a_next_step(
     content = case.get("content", filesystem_image(kind)) + bytes(case.get("spare", 9 * MIB))
     world = World(monkeypatch, tmp_path, kind, content)
     world.in_sync = case.get("in_sync", ())
-    world.run.answer("sh", by=case.get("log", ""))
-    world.run.answer("modprobe", by=case.get("modprobe", ""))
+    world.run.respond("sh", response=case.get("log", ""))
+    world.run.respond("modprobe", response=case.get("modprobe", ""))
     with pytest.raises(ConversionError, match=reason):
-        await world.conversion.plan(case.get("found") or await world.inspect(), case.get("request", ROOMY))
+        await world.conversion.plan(
+            case.get("found") or await world.inspect(), case.get("request", LARGE_PEER_REQUEST)
+        )
 
 
 def test_request_with_malformed_sizes_is_refused() -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem
 from recovery_kits.mirror.convert.layout import BLOCK, LABEL_OFFSETS, MIB, LabelError, Layout, parse_label
 from recovery_kits.mirror.disk import DiskContent
-from tests.kits.mirror.converted import (
+from tests.kits.mirror.converted_images import (
     FILESYSTEM_BYTES,
     converted_image,
     filesystem_image,
@@ -138,18 +138,18 @@ async def test_converted_disk_is_classified_by_header_after_filesystem(
     kind: str, header: bytes, expected: DiskContent, mapped: bool
 ) -> None:
     found = await inspect(converted_image(kind, header))
-    assert (found.holds, found.layout) == (expected, layout_of(kind) if mapped else None)
+    assert (found.content, found.layout) == (expected, layout_of(kind) if mapped else None)
 
 
 @on_loop
 async def test_disk_with_damaged_label_is_unreadable() -> None:
     found = await inspect(converted_image("xfs").replace(b" 6144 ", b" 8192 "))
-    assert found.holds is DiskContent.UNREADABLE
+    assert found.content is DiskContent.UNREADABLE
 
 
 @on_loop
 async def test_filesystem_is_convertible_only_if_it_is_the_only_signature() -> None:
     found = await inspect(filesystem_image("xfs"), '{"signatures": [{"type": "xfs"}]}')
     assert found.filesystem is not None
-    assert (found.holds, found.filesystem.size_bytes) == (DiskContent.FOREIGN, FILESYSTEM_BYTES)
+    assert (found.content, found.filesystem.size_bytes) == (DiskContent.FOREIGN, FILESYSTEM_BYTES)
     assert (await inspect(filesystem_image("xfs"), XFS_AND_DOS)).filesystem is None

@@ -19,7 +19,7 @@ def members(chunks: Chunks) -> set[int]:
 
 def chunks_of(numbers: set[int]) -> Chunks:
     """Build a `Chunks` object from individual chunk numbers."""
-    return Chunks.of((number, number) for number in numbers)
+    return Chunks.from_ranges((number, number) for number in numbers)
 
 
 @given(SETS, SETS)
@@ -46,7 +46,7 @@ def test_from_bits_reads_least_significant_bit_first(bits: bytes, count: int) ->
 
 @given(SETS, st.integers(16, 80))
 def test_format_ranges_lists_all_chunks_in_pieces_within_length_limit(numbers: set[int], limit: int) -> None:
-    pieces = list(chunks_of(numbers).words(limit))
+    pieces = list(chunks_of(numbers).format_ranges(limit))
     assert all(0 < len(piece) <= limit for piece in pieces)
     said = set[int]()
     for word in " ".join(pieces).split():

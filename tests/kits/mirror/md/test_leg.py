@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
-from recovery_kits.mirror.md.superblock import Instead, NoLeg, superblock_checksum
+from recovery_kits.mirror.md.superblock import NoLeg, NoLegKind, superblock_checksum
 from tests.kits.mirror.legs import ARRAY, FAULTY, MIB, SPARE, DiskLeg, Image
 
 
@@ -71,7 +71,7 @@ def test_device_number_beyond_role_table_has_no_slot() -> None:
 )
 def test_bitmap_that_md_would_reject_is_none(disk: DiskLeg, why: str) -> None:
     leg = leg_of(disk)
-    assert (leg.bitmap, leg.why) == (None, why)
+    assert (leg.bitmap, leg.problem) == (None, why)
 
 
 def test_bitmap_extending_into_data_area_is_not_read() -> None:
@@ -81,7 +81,7 @@ def test_bitmap_extending_into_data_area_is_not_read() -> None:
     disk = Image(bytes(image))
     leg = asyncio.run(read_leg(disk))
     assert isinstance(leg, Leg)
-    assert leg.why == "the bitmap doesn't fit before the data"
+    assert leg.problem == "the bitmap doesn't fit before the data"
     assert disk.bytes_read <= 8192
 
 
@@ -89,10 +89,10 @@ def test_bitmap_truncated_by_end_of_device_is_none() -> None:
     big = DiskLeg(size_sectors=4 << 30 >> 9, chunk=4096)
     leg = read(big.image()[: 8192 + 8192])
     assert isinstance(leg, Leg)
-    assert leg.why == "the bitmap is cut off by the device's end"
+    assert leg.problem == "the bitmap is cut off by the device's end"
 
 
-class Written:
+class ChangingLeg:
     """A leg of a running array whose bitmap is rewritten between two reads."""
 
     def __init__(self, *disks: DiskLeg) -> None:
@@ -109,47 +109,49 @@ class Written:
 
 
 def test_bitmap_updated_during_read_returns_latest_content() -> None:
-    leg = asyncio.run(read_leg(Written(DiskLeg(), DiskLeg(cleared=40, dirty=[7]))))
+    leg = asyncio.run(read_leg(ChangingLeg(DiskLeg(), DiskLeg(cleared=40, dirty=[7]))))
     assert isinstance(leg, Leg)
     assert leg.bitmap is not None
     assert (leg.bitmap.header.events_cleared, leg.bitmap.dirty) == (40, Chunks(((7, 7),)))
 
 
 def test_bitmap_recreated_during_read_is_none() -> None:
-    leg = asyncio.run(read_leg(Written(DiskLeg(), DiskLeg(chunk=131072))))
+    leg = asyncio.run(read_leg(ChangingLeg(DiskLeg(), DiskLeg(chunk=131072))))
     assert isinstance(leg, Leg)
-    assert (leg.bitmap, leg.why) == (None, "the bitmap was recreated while it was read")
+    assert (leg.bitmap, leg.problem) == (None, "the bitmap was recreated while it was read")
 
 
 @pytest.mark.parametrize(
     ("at", "value", "what"),
     [
-        (0, b"XFSB", Instead.FOREIGN),
-        (4, struct.pack("<I", 0), Instead.FOREIGN),
-        (200, b"\xff", Instead.DAMAGED),  # Changing the event counter invalidates the checksum.
-        (220, struct.pack("<I", 1 << 31), Instead.DAMAGED),
+        (0, b"XFSB", NoLegKind.FOREIGN),
+        (4, struct.pack("<I", 0), NoLegKind.FOREIGN),
+        (200, b"\xff", NoLegKind.DAMAGED),  # Changing the event counter invalidates the checksum.
+        (220, struct.pack("<I", 1 << 31), NoLegKind.DAMAGED),
     ],
 )
-def test_invalid_superblock_is_classified_as_foreign_or_damaged(at: int, value: bytes, what: Instead) -> None:
+def test_invalid_superblock_is_classified_as_foreign_or_damaged(
+    at: int, value: bytes, what: NoLegKind
+) -> None:
     image = bytearray(DiskLeg().image())
     image[4096 + at : 4096 + at + len(value)] = value
     found = read(bytes(image))
     assert isinstance(found, NoLeg)
-    assert found.what is what
+    assert found.kind is what
 
 
 @pytest.mark.parametrize("level", [0, 5, 10])
 def test_other_raid_level_is_foreign(level: int) -> None:
     found = read(DiskLeg(level=level).image())
     assert isinstance(found, NoLeg)
-    assert found.what is Instead.FOREIGN
+    assert found.kind is NoLegKind.FOREIGN
 
 
 def test_zeroes_are_blank_and_a_short_device_is_damaged() -> None:
-    assert read(bytes(MIB)) == NoLeg(Instead.BLANK, "there is no superblock")
+    assert read(bytes(MIB)) == NoLeg(NoLegKind.BLANK, "there is no superblock")
     short = read(DiskLeg().image()[:6000])
     assert isinstance(short, NoLeg)
-    assert short.what is Instead.DAMAGED
+    assert short.kind is NoLegKind.DAMAGED
 
 
 @given(st.binary(max_size=4096), st.integers(4096, 12000))

@@ -37,7 +37,7 @@ def images(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 def test_mark_resumable_preserves_uncopied_chunks_after_every_write(images: list[bytes]) -> None:
     resume.mark_resumable(Path("nbd0"), parse(images[0]))
     legs = [parse(image) for image in images]
-    assert [leg.superblock.is_in_full_copy for leg in legs] == [True, True, False]
+    assert [leg.superblock.is_in_full_resync for leg in legs] == [True, True, False]
     for leg in legs:
         assert leg.superblock.is_recovering
         assert leg.bitmap is not None

@@ -10,16 +10,16 @@ from uuid import UUID
 
 import pytest
 
-from agent.system.blocking import Blocking
+from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.md.array import Array, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.md.sysfs import InFlight, find, read_state
-from tests.kits.fakes import Table
+from tests.kits.fakes import ScriptedRunner
 from tests.kits.mirror.legs import DiskLeg, Image
 
-OURS = array_uuid("garoon", "mirror-r0")
+ARRAY_UUID = array_uuid("garoon", "mirror-r0")
 STARTED = {
     "array_state": "active", "raid_disks": "2", "degraded": "1", "sync_action": "recover",
     "sync_completed": "1024 / 4096", "sync_speed": "2048", "mismatch_cnt": "128", "last_sync_action": "check",
@@ -47,20 +47,25 @@ def write(folder: Path, attributes: dict[str, str]) -> None:
         (folder / name).write_text(f"{value}\n")
 
 
-def array_in(sys_block: Path, run: Table) -> Array:
+def array_in(sys_block: Path, run: ScriptedRunner) -> Array:
     """Return the `Array` of the mirror under test, using `sys_block` in place of /sys/block."""
     return Array(
-        "/dev/md/r0", OURS, "/dev/vda", run=run, blocking=Blocking("r0", limit_s=10), sys_block=sys_block
+        "/dev/md/r0",
+        ARRAY_UUID,
+        "/dev/vda",
+        run=run,
+        blocking=BlockingRunner("r0", timeout_s=10),
+        sys_block=sys_block,
     )
 
 
 def test_read_state_reports_members_and_resync_progress(tmp_path: Path) -> None:
-    block = add_array(tmp_path, "md127", OURS, STARTED)
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
     add_member(block, "vda", "in_sync", "0")
     add_member(block, "nbd0", "write_mostly", "1")
     state = read_state(block)
-    assert (state.name, state.uuid, state.state, state.degraded) == ("md127", OURS, "active", 1)
-    assert (state.part, state.sync_bytes_per_s, state.mismatch_bytes) == (0.25, 2 << 20, 65536)
+    assert (state.name, state.uuid, state.state, state.degraded) == ("md127", ARRAY_UUID, "active", 1)
+    assert (state.sync_fraction, state.sync_bytes_per_s, state.mismatch_bytes) == (0.25, 2 << 20, 65536)
     assert (state.size_bytes, state.in_flight) == (4 << 20, InFlight(1, 2))
     disk, copied_to = state.member("vda"), state.member("nbd0")
     assert disk
@@ -72,7 +77,7 @@ def test_read_state_reports_members_and_resync_progress(tmp_path: Path) -> None:
     assert copied_to.in_flight == InFlight(0, 3)
 
 
-class Changing(io.RawIOBase):
+class ChangingAttribute(io.RawIOBase):
     """A sysfs attribute that changes between reads. As in md, each read continues at the previous read's
     offset.
     """
@@ -94,7 +99,7 @@ class Changing(io.RawIOBase):
 def test_attribute_that_changes_during_read_is_not_torn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    block = add_array(tmp_path, "md127", OURS, STARTED)
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
     add_member(block, "nbd0", "", "1")
     changing = {
         "sync_completed": (b"512 / 4096\n", b"1024 / 4096\n"),
@@ -106,16 +111,16 @@ def test_attribute_that_changes_during_read_is_not_torn(
     def opened(path: Path, mode: str = "r", **options: Any) -> io.IOBase:
         if path.name not in changing:
             return real(path, mode, **options)
-        raw = Changing(*changing[path.name])
+        raw = ChangingAttribute(*changing[path.name])
         return raw if "b" in mode else io.TextIOWrapper(io.BufferedReader(raw))
 
     monkeypatch.setattr(Path, "open", opened)
     state = read_state(block)
-    assert (state.part, state.sync_action, state.members[0].in_sync) == (0.125, "idle", True)
+    assert (state.sync_fraction, state.sync_action, state.members[0].in_sync) == (0.125, "idle", True)
 
 
 def test_unparsable_attribute_raises_os_error(tmp_path: Path) -> None:
-    block = add_array(tmp_path, "md127", OURS, STARTED | {"degraded": ""})
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED | {"degraded": ""})
     with pytest.raises(OSError, match="md127 tells something unexpected"):
         read_state(block)
 
@@ -125,12 +130,12 @@ def test_partly_assembled_array_is_found_by_local_disk_and_stopped(tmp_path: Pat
     for name, disk in (("md126", "vdb"), ("md127", "vda")):
         block = add_array(tmp_path, name, UUID(int=0), {"array_state": "inactive", "raid_disks": ""})
         add_member(block, disk, "spare", "none")
-    run = Table()
-    run.answer("mdadm")
+    run = ScriptedRunner()
+    run.respond("mdadm")
     array = array_in(tmp_path, run)
     state = asyncio.run(array.state())
     assert state is not None
-    assert (state.is_started, state.part, state.sync_action) == (False, 0.0, "idle")
+    assert (state.is_started, state.sync_fraction, state.sync_action) == (False, 0.0, "idle")
     asyncio.run(array.stop())
     assert run.calls == [("mdadm", "--stop", "/dev/md127")]
 
@@ -138,23 +143,23 @@ def test_partly_assembled_array_is_found_by_local_disk_and_stopped(tmp_path: Pat
 def test_running_array_is_found_only_by_uuid(tmp_path: Path) -> None:
     add_member(add_array(tmp_path, "md126", UUID(int=1), STARTED), "vda", "in_sync", "0")
     write(tmp_path / "md125/md", {"uuid": "", "array_state": "clear"})
-    assert find(OURS, "vda", tmp_path) is None
-    assert asyncio.run(array_in(tmp_path, Table()).state()) is None
-    block = add_array(tmp_path, "md127", OURS, STARTED)
-    assert find(OURS, "vda", tmp_path) == block
+    assert find(ARRAY_UUID, "vda", tmp_path) is None
+    assert asyncio.run(array_in(tmp_path, ScriptedRunner()).state()) is None
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    assert find(ARRAY_UUID, "vda", tmp_path) == block
 
 
 def test_re_add_aborts_and_thaws_array_if_dirty_bits_are_not_persisted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     idle = {"sync_action": "idle", "bitmap_set_bits": "", "resync_start": "0"}
-    block, run = add_array(tmp_path, "md127", OURS, STARTED | idle), Table()
+    block, run = add_array(tmp_path, "md127", ARRAY_UUID, STARTED | idle), ScriptedRunner()
     array = array_in(tmp_path, run)
 
     async def read_clean_leg(_device: Path) -> Leg | NoLeg:
-        return await read_leg(Image(DiskLeg(array=OURS).image()))
+        return await read_leg(Image(DiskLeg(array=ARRAY_UUID).image()))
 
-    monkeypatch.setattr(array, "_look", read_clean_leg)
+    monkeypatch.setattr(array, "_read_metadata", read_clean_leg)
     with pytest.raises(OSError, match="7 of 7 chunks weren't marked"):
         asyncio.run(array.re_add("nbd0", Chunks(((3, 9),))))
     assert (block / "md/bitmap_set_bits").read_text().startswith("3-9")
@@ -163,17 +168,17 @@ def test_re_add_aborts_and_thaws_array_if_dirty_bits_are_not_persisted(
 
 
 def test_array_uuid_is_derived_from_cluster_and_tag() -> None:
-    assert array_uuid("garoon", "mirror-r0") == OURS
+    assert array_uuid("garoon", "mirror-r0") == ARRAY_UUID
     assert len({array_uuid("garoon", "a"), array_uuid("garoon", "b"), array_uuid("other", "a")}) == 3
 
 
 def test_set_raid_disks_writes_only_changed_value(tmp_path: Path) -> None:
-    block = add_array(tmp_path, "md127", OURS, STARTED)
-    array, places = array_in(tmp_path, Table()), block / "md/raid_disks"
-    asyncio.run(array.make_room(3))
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    array, places = array_in(tmp_path, ScriptedRunner()), block / "md/raid_disks"
+    asyncio.run(array.set_raid_disks(3))
     assert places.read_text().strip() == "3"
     before = places.stat().st_mtime_ns
-    asyncio.run(array.make_room(3))
+    asyncio.run(array.set_raid_disks(3))
     assert places.stat().st_mtime_ns == before
 
 
@@ -184,7 +189,7 @@ def test_set_raid_disks_writes_only_changed_value(tmp_path: Path) -> None:
 def test_speed_limit_also_lowers_minimum_sync_speed(
     tmp_path: Path, limit_bytes_per_s: int | None, least: str, most: str
 ) -> None:
-    block = add_array(tmp_path, "md127", OURS, {**STARTED, "sync_speed_min": "", "sync_speed_max": ""})
-    asyncio.run(array_in(tmp_path, Table()).set_speed_limit(limit_bytes_per_s))
+    block = add_array(tmp_path, "md127", ARRAY_UUID, {**STARTED, "sync_speed_min": "", "sync_speed_max": ""})
+    asyncio.run(array_in(tmp_path, ScriptedRunner()).set_speed_limit(limit_bytes_per_s))
     written = [(block / f"md/sync_speed_{end}").read_text().strip() for end in ("min", "max")]
     assert written == [least, most]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.mirror.nbd import devices, genetlink
-from recovery_kits.mirror.nbd.devices import DeadLinks, find
+from recovery_kits.mirror.nbd.devices import DeadLinkListener, find
 from recovery_kits.mirror.nbd.genetlink import Message, attribute, attributes, nested, u32, u64
 from recovery_kits.mirror.nbd.protocol import NbdError
 
@@ -25,20 +25,20 @@ def event(command: int, payload: bytes, *, kind: int = 30) -> bytes:
 
 
 def test_family_lookup_returns_number_and_multicast_groups() -> None:
-    control = genetlink.family("nlctrl")  # Every kernel has this family.
+    control = genetlink.get_family("nlctrl")  # Every kernel has this family.
     assert control.number == 16
     assert control.groups["notify"] > 0
-    with genetlink.listener(control, "notify") as sock:
+    with genetlink.subscribe(control, "notify") as sock:
         assert not sock.getblocking()
 
 
 def test_unknown_family_group_or_command_raises_os_error() -> None:
     with pytest.raises(FileNotFoundError):
-        genetlink.family("kage-none")
+        genetlink.get_family("kage-none")
     with pytest.raises(FileNotFoundError):
-        genetlink.listener(genetlink.family("nlctrl"), "no such group")
+        genetlink.subscribe(genetlink.get_family("nlctrl"), "no such group")
     with pytest.raises(OSError, match="not supported"):
-        genetlink.ask(genetlink.family("nlctrl"), 200, b"")
+        genetlink.send_command(genetlink.get_family("nlctrl"), 200, b"")
 
 
 def test_attributes_are_padded_and_round_trip() -> None:
@@ -60,12 +60,12 @@ def test_attribute_with_invalid_length_raises(length: int) -> None:
 @pytest.mark.parametrize("length", [0, 15, 1_000])
 def test_message_with_invalid_length_raises(length: int) -> None:
     with pytest.raises(OSError, match=f"a message of {length} bytes"):
-        genetlink.events(struct.pack("=IHHII", length, 30, 0, 0, 0) + bytes(4))
+        genetlink.parse_events(struct.pack("=IHHII", length, 30, 0, 0, 0) + bytes(4))
 
 
 def test_multiple_messages_in_one_datagram_are_split() -> None:
     data = event(LINK_DEAD, u32(1, 3)) + event(STATUS, b"")
-    first, second = genetlink.events(data)
+    first, second = genetlink.parse_events(data)
     assert first == Message(LINK_DEAD, {1: struct.pack("=I", 3)})
     assert second == Message(STATUS, {})
 
@@ -74,7 +74,7 @@ def test_dead_links_yields_only_link_dead_events_in_order() -> None:
     async def scenario() -> None:
         kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         ours.setblocking(False)
-        with kernel, DeadLinks(ours) as dead:
+        with kernel, DeadLinkListener(ours) as dead:
             kernel.send(event(STATUS, u32(1, 9)))
             kernel.send(event(LINK_DEAD, u32(1, 3)) + event(LINK_DEAD, u32(1, 5)))
             kernel.send(event(LINK_DEAD, u32(1, 3)))
@@ -117,11 +117,11 @@ def test_request_that_hangs_in_kernel_times_out(
             with pytest.raises(
                 NbdError, match=r"^nbd4: disconnect: the kernel hasn't done it within 0\.05 s"
             ):
-                await devices.disconnect(4, limit_s=0.05)
+                await devices.disconnect(4, timeout_s=0.05)
         finally:
             done.set()
 
-    monkeypatch.setattr(genetlink, "family", hang)
+    monkeypatch.setattr(genetlink, "get_family", hang)
     asyncio.run(scenario())
 
 
@@ -129,7 +129,7 @@ def test_kernel_error_names_device_and_operation(monkeypatch: pytest.MonkeyPatch
     def refuse(name: str) -> genetlink.Family:
         raise OSError(16, "Device or resource busy")
 
-    monkeypatch.setattr(genetlink, "family", refuse)
+    monkeypatch.setattr(genetlink, "get_family", refuse)
     with pytest.raises(NbdError, match=r"^nbd4: status: Device or resource busy$") as caught:
-        asyncio.run(devices.connected(4))
+        asyncio.run(devices.is_connected(4))
     assert caught.value.errno == 16

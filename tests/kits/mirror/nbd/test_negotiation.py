@@ -16,28 +16,28 @@ from tests.kits.mirror.nbd_servers import (
     GREETING,
     IMAGE_BYTES,
     REFUSED_UNKNOWN,
-    Place,
-    answer,
-    export,
-    saying,
+    NbdSandbox,
+    export_info,
+    option_reply,
+    scripted_server,
 )
 from tests.support.ports import free_port
 
-PATIENT_S, HASTY_S = 20.0, 0.3
+LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 20.0, 0.3
 
 
 async def negotiation_with(
-    script: bytes, *, limit_s: float = PATIENT_S, then: Literal["close", "silence", "repeat"] = "close"
+    script: bytes, *, limit_s: float = LONG_TIMEOUT_S, then: Literal["close", "silence", "repeat"] = "close"
 ) -> None:
-    with saying(script, then=then) as port:
-        (await negotiate("127.0.0.1", port, "dir1", limit_s=limit_s)).close()
+    with scripted_server(script, then=then) as port:
+        (await negotiate("127.0.0.1", port, "dir1", timeout_s=limit_s)).close()
 
 
-def test_session_negotiates_export_and_reads_any_range(place: Place) -> None:
+def test_session_negotiates_export_and_reads_any_range(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
-        async with await negotiate("127.0.0.1", leg.port, "dir1", limit_s=PATIENT_S) as session:
+        async with await negotiate("127.0.0.1", leg.port, "dir1", timeout_s=LONG_TIMEOUT_S) as session:
             assert session.size_bytes == IMAGE_BYTES
             assert (session.flags, session.sector_bytes) == (Flag.HAS_FLAGS, 512)
             image = place.image.read_bytes()
@@ -53,12 +53,12 @@ def test_session_negotiates_export_and_reads_any_range(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_rewrite_leaves_disk_content_unchanged(place: Place) -> None:
+def test_rewrite_leaves_disk_content_unchanged(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
         before = place.image.read_bytes()
-        async with await negotiate("127.0.0.1", leg.port, "dir1", limit_s=PATIENT_S) as session:
+        async with await negotiate("127.0.0.1", leg.port, "dir1", timeout_s=LONG_TIMEOUT_S) as session:
             await session.rewrite(4_096, 4_096)
             assert await session.read(0, 4_096) == before[:4_096], "the line is in order"
         assert place.image.read_bytes() == before
@@ -66,11 +66,11 @@ def test_rewrite_leaves_disk_content_unchanged(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_detached_socket_is_at_message_boundary_with_linger_zero(place: Place) -> None:
+def test_detached_socket_is_at_message_boundary_with_linger_zero(place: NbdSandbox) -> None:
     async def scenario() -> socket.socket:
         leg = place.export()
         await place.server(leg).start()
-        session = await negotiate("127.0.0.1", leg.port, "dir1", limit_s=PATIENT_S)
+        session = await negotiate("127.0.0.1", leg.port, "dir1", timeout_s=LONG_TIMEOUT_S)
         await session.read(0, 512)
         sock = session.detach(user_timeout_ms=5_000)
         session.close()
@@ -83,7 +83,7 @@ def test_detached_socket_is_at_message_boundary_with_linger_zero(place: Place) -
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 5_000
         assert struct.unpack("ii", sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8)) == (1, 0)
-        sock.settimeout(PATIENT_S)
+        sock.settimeout(LONG_TIMEOUT_S)
         sock.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 0, 77, 512, 512))
         found = b""
         while len(found) < 16 + 512:
@@ -91,19 +91,19 @@ def test_detached_socket_is_at_message_boundary_with_linger_zero(place: Place) -
         assert found == struct.pack(">IIQ", 0x67446698, 0, 77) + (1).to_bytes(4, "big") * 128
 
 
-def test_server_refuses_unknown_export(place: Place) -> None:
+def test_server_refuses_unknown_export(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
         with pytest.raises(NbdError, match=rf"^127\.0\.0\.1:{leg.port}/dir2: the server refused: "):
-            await negotiate("127.0.0.1", leg.port, "dir2", limit_s=PATIENT_S)
+            await negotiate("127.0.0.1", leg.port, "dir2", timeout_s=LONG_TIMEOUT_S)
 
     asyncio.run(scenario())
 
 
 def test_refused_connection_reports_os_error() -> None:
     with pytest.raises(NbdError, match="Connection refused") as caught:
-        asyncio.run(negotiate("127.0.0.1", free_port(), "dir1", limit_s=PATIENT_S))
+        asyncio.run(negotiate("127.0.0.1", free_port(), "dir1", timeout_s=LONG_TIMEOUT_S))
     assert caught.value.errno != 0
 
 
@@ -118,16 +118,19 @@ def test_refused_connection_reports_os_error() -> None:
         (GREETING, "closed the connection"),
         (GREETING + bytes(20), "something else than the answer to an option"),
         (GREETING + struct.pack(">QIII", 0x3E889045565A9, 6, ACK, 0), "something else than the answer"),
-        (GREETING + answer(ACK), "without saying the export's size"),
-        (GREETING + export(4_096)[:-1], "closed the connection"),
-        (GREETING + answer(3, b"\x00\x00" + bytes(8)), "in 10 bytes instead of 12"),
-        (GREETING + answer(3, b"\x00\x00" + bytes(900)), "in 902 bytes instead of 12"),
-        (GREETING + export(1 << 63), "has 9223372036854775808 bytes"),
-        (GREETING + answer(3, b"x"), "closed the connection"),
-        (GREETING + answer(REFUSED_UNKNOWN, b"\xff" * 4_000), "refused: '\N{REPLACEMENT CHARACTER}{200}'"),
-        (GREETING + answer(ACK, length=4_097), "4097 bytes long"),
-        (GREETING + answer(3, length=0xFFFFFFFF), "4294967295 bytes long"),
-        (GREETING + 40 * export(4_096), "32 answers"),
+        (GREETING + option_reply(ACK), "without saying the export's size"),
+        (GREETING + export_info(4_096)[:-1], "closed the connection"),
+        (GREETING + option_reply(3, b"\x00\x00" + bytes(8)), "in 10 bytes instead of 12"),
+        (GREETING + option_reply(3, b"\x00\x00" + bytes(900)), "in 902 bytes instead of 12"),
+        (GREETING + export_info(1 << 63), "has 9223372036854775808 bytes"),
+        (GREETING + option_reply(3, b"x"), "closed the connection"),
+        (
+            GREETING + option_reply(REFUSED_UNKNOWN, b"\xff" * 4_000),
+            "refused: '\N{REPLACEMENT CHARACTER}{200}'",
+        ),
+        (GREETING + option_reply(ACK, length=4_097), "4097 bytes long"),
+        (GREETING + option_reply(3, length=0xFFFFFFFF), "4294967295 bytes long"),
+        (GREETING + 40 * export_info(4_096), "32 answers"),
     ],
 )
 def test_malformed_server_handshake_raises_descriptive_error(script: bytes, reason: str) -> None:
@@ -135,15 +138,17 @@ def test_malformed_server_handshake_raises_descriptive_error(script: bytes, reas
         asyncio.run(negotiation_with(script))
 
 
-@pytest.mark.parametrize("script", [b"", GREETING, GREETING + export(4_096), GREETING + export(4_096)[:9]])
+@pytest.mark.parametrize(
+    "script", [b"", GREETING, GREETING + export_info(4_096), GREETING + export_info(4_096)[:9]]
+)
 def test_negotiation_with_silent_server_times_out(script: bytes) -> None:
     with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
-        asyncio.run(negotiation_with(script, limit_s=HASTY_S, then="silence"))
+        asyncio.run(negotiation_with(script, limit_s=SHORT_TIMEOUT_S, then="silence"))
 
 
 def test_negotiation_with_trickling_server_times_out() -> None:
     with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
-        asyncio.run(negotiation_with(b"N", limit_s=HASTY_S, then="repeat"))
+        asyncio.run(negotiation_with(b"N", limit_s=SHORT_TIMEOUT_S, then="repeat"))
 
 
 @pytest.mark.parametrize(
@@ -158,8 +163,8 @@ def test_negotiation_with_trickling_server_times_out() -> None:
 )
 def test_failed_read_closes_session(reply: bytes, reason: str) -> None:
     async def scenario() -> None:
-        with saying(GREETING + export(4_096) + answer(ACK) + reply) as port:
-            session = await negotiate("127.0.0.1", port, "dir1", limit_s=PATIENT_S)
+        with scripted_server(GREETING + export_info(4_096) + option_reply(ACK) + reply) as port:
+            session = await negotiate("127.0.0.1", port, "dir1", timeout_s=LONG_TIMEOUT_S)
             with pytest.raises(NbdError, match=reason):
                 await session.read(1_024, 512)
             with pytest.raises(NbdError, match="the session is closed"):
@@ -170,8 +175,8 @@ def test_failed_read_closes_session(reply: bytes, reason: str) -> None:
 
 def test_cancelled_read_closes_session() -> None:
     async def scenario() -> None:
-        with saying(GREETING + export(4_096) + answer(ACK), then="silence") as port:
-            session = await negotiate("127.0.0.1", port, "dir1", limit_s=PATIENT_S)
+        with scripted_server(GREETING + export_info(4_096) + option_reply(ACK), then="silence") as port:
+            session = await negotiate("127.0.0.1", port, "dir1", timeout_s=LONG_TIMEOUT_S)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await session.read(0, 512)

@@ -9,23 +9,28 @@ from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.server.export import Export
-from tests.kits.mirror.nbd_servers import Place
+from tests.kits.mirror.nbd_servers import NbdSandbox
 
-LIMIT_S = 20.0
-OURS, OTHERS = bytes(range(32)), bytes(32)
-NODE = credentials([OURS])
+TIMEOUT_S = 20.0
+CLUSTER_KEY, OTHER_CLUSTER_KEY = bytes(range(32)), bytes(32)
+NODE_CREDENTIALS = credentials([CLUSTER_KEY])
 SECRET = b"a line of somebody's diary. " * 40
 
 
-async def opened(
-    place: Place, leg: Export, shown: RelayCredentials | None, *, port: int = 0, limit_s: float = LIMIT_S
+async def open_via_relay(
+    place: NbdSandbox,
+    leg: Export,
+    client_credentials: RelayCredentials | None,
+    *,
+    port: int = 0,
+    timeout_s: float = TIMEOUT_S,
 ) -> Session:
-    relays = place.relays(shown)
+    relays = place.relays(client_credentials)
     where = port or leg.port
-    return await relays.open("127.0.0.1", where, leg.name, limit_s=limit_s, user_timeout_ms=5_000)
+    return await relays.open("127.0.0.1", where, leg.name, timeout_s=timeout_s, user_timeout_ms=5_000)
 
 
-def relays_of(place: Place) -> list[int]:
+def relay_pids(place: NbdSandbox) -> list[int]:
     """Return the pids of the running relays that use the runtime directory of this test."""
     pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):

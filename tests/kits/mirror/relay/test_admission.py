@@ -13,12 +13,12 @@ import pytest
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, FUA, REPLY, REQUEST, WRITE
 from recovery_kits.mirror.relay import write_behind
-from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
+from recovery_kits.mirror.relay.backlog import LagLimit, WriteRecord
 from tests.support.virtual_time import VirtualTime
 
 MB = 1 << 20
 DROP_AFTER_S = 1.0  # With the balanced preset, a leg is dropped if it stalls a resync for this long.
-DEFAULT = Bound(64 * MB, 5_000)
+DEFAULT = LagLimit(64 * MB, 5_000)
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ Run = Callable[..., Kernel]
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    def run(disk: Disk, *workloads: Workload, bound: Bound = DEFAULT) -> Kernel:
+    def run(disk: Disk, *workloads: Workload, bound: LagLimit = DEFAULT) -> Kernel:
         clock = VirtualTime()
         target = Target(clock, disk)
         kernel = Kernel(clock, target, workloads)
@@ -142,7 +142,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         with asyncio.Runner(loop_factory=clock.loop) as runner:
             assert runner.run(relay.run()) == ""
         assert target.durable_bytes == kernel.acknowledged_bytes
-        assert kernel.max_lag_bytes <= bound.most_bytes
+        assert kernel.max_lag_bytes <= bound.max_bytes
         return kernel
 
     return run
@@ -166,10 +166,12 @@ def test_server_of_earlier_release_is_not_flushed_after_every_write(run: Run) ->
 
 
 @pytest.mark.parametrize("released", [False, True])
-@pytest.mark.parametrize("bound", [DEFAULT, Bound(MB, 100), Bound(64 * MB, 100), Bound(256 * MB, 60_000)])
+@pytest.mark.parametrize(
+    "bound", [DEFAULT, LagLimit(MB, 100), LagLimit(64 * MB, 100), LagLimit(256 * MB, 60_000)]
+)
 @pytest.mark.parametrize("mb_per_s", [2, 8, 30])
 def test_slow_target_throttles_resync_without_stalling_it(
-    run: Run, bound: Bound, mb_per_s: int, released: bool
+    run: Run, bound: LagLimit, mb_per_s: int, released: bool
 ) -> None:
     kernel = run(Disk(mb_per_s, released=released), copy := Workload(8), bound=bound)
     assert kernel.longest_wait_s[copy] < DROP_AFTER_S

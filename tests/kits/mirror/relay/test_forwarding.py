@@ -11,14 +11,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from recovery_kits.mirror.relay.forwarding import carry
+from recovery_kits.mirror.relay.forwarding import forward
 
-LIMIT_S = 20.0
-MUCH = os.urandom(1 << 20)  # This exceeds the socket buffers.
+TIMEOUT_S = 20.0
+LARGE_PAYLOAD = os.urandom(1 << 20)  # This exceeds the socket buffers.
 
 
 @dataclass
-class Carried:
+class ForwardedPair:
     """Two client sockets, the relay's ends of their connections, and the future of the forwarding thread."""
 
     near: socket.socket
@@ -28,13 +28,13 @@ class Carried:
 
 
 @pytest.fixture
-def carried() -> Iterator[Carried]:
+def carried() -> Iterator[ForwardedPair]:
     (near, near_end), (far, far_end) = socket.socketpair(), socket.socketpair()
     with near, far, near_end, far_end, ThreadPoolExecutor() as pool:
         for sock in (near, far):
-            sock.settimeout(LIMIT_S)
+            sock.settimeout(TIMEOUT_S)
         try:
-            yield Carried(near, far, (near_end, far_end), pool.submit(carry, near_end, far_end))
+            yield ForwardedPair(near, far, (near_end, far_end), pool.submit(forward, near_end, far_end))
         finally:
             near.close()
             far.close()
@@ -45,28 +45,28 @@ def fill(sock: socket.socket) -> None:
     sock.settimeout(0.1)
     with suppress(TimeoutError):
         while True:
-            sock.send(MUCH)
-    sock.settimeout(LIMIT_S)
+            sock.send(LARGE_PAYLOAD)
+    sock.settimeout(TIMEOUT_S)
 
 
-def test_all_data_is_forwarded_before_close(carried: Carried) -> None:
+def test_all_data_is_forwarded_before_close(carried: ForwardedPair) -> None:
     with ThreadPoolExecutor() as pool, carried.far.makefile("rb") as heard:
-        sending = pool.submit(carried.near.sendall, MUCH)
-        assert heard.read(len(MUCH)) == MUCH
-        sending.result(LIMIT_S)
+        sending = pool.submit(carried.near.sendall, LARGE_PAYLOAD)
+        assert heard.read(len(LARGE_PAYLOAD)) == LARGE_PAYLOAD
+        sending.result(TIMEOUT_S)
         carried.near.sendall(b"the last word")
         carried.near.close()
         assert heard.read(13) == b"the last word"
-    assert carried.ended.result(LIMIT_S) is carried.ends[0]
+    assert carried.ended.result(TIMEOUT_S) is carried.ends[0]
 
 
-def test_replies_are_forwarded_while_opposite_direction_is_blocked(carried: Carried) -> None:
+def test_replies_are_forwarded_while_opposite_direction_is_blocked(carried: ForwardedPair) -> None:
     fill(carried.near)
     carried.far.sendall(b"an answer")
     assert carried.near.recv(100) == b"an answer"
 
 
-def test_sender_close_is_detected_while_receiver_is_blocked(carried: Carried) -> None:
+def test_sender_close_is_detected_while_receiver_is_blocked(carried: ForwardedPair) -> None:
     fill(carried.near)
     carried.near.close()
-    assert carried.ended.result(LIMIT_S) is carried.ends[0]
+    assert carried.ended.result(TIMEOUT_S) is carried.ends[0]

@@ -19,36 +19,44 @@ from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.handshake import RelayCredentials
-from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, Place, saying
-from tests.kits.mirror.relay.helpers import LIMIT_S, NODE, OTHERS, OURS, SECRET, opened, relays_of
-from tests.kits.mirror.server.helpers import processes
+from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, NbdSandbox, scripted_server
+from tests.kits.mirror.relay.helpers import (
+    CLUSTER_KEY,
+    NODE_CREDENTIALS,
+    OTHER_CLUSTER_KEY,
+    SECRET,
+    TIMEOUT_S,
+    open_via_relay,
+    relay_pids,
+)
+from tests.kits.mirror.server.helpers import wait_for_processes
 from tests.support.waiting import on_loop, until
 
 
-def started(place: Place) -> int:
+def started_relays(place: NbdSandbox) -> int:
     """Return the number of running relays, or 0 while a relay is still starting."""
-    found = len(relays_of(place))
+    found = len(relay_pids(place))
     return 0 if not found or any((place.runtime / ".relay").iterdir()) else found
 
 
-def words(pid: int) -> str:
+def cmdline(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_text()
 
 
 @asynccontextmanager
-async def tapped(port: int, heard: bytearray) -> AsyncIterator[int]:
+async def capturing_proxy(port: int, captured: bytearray) -> AsyncIterator[int]:
     """Run a TCP proxy to `port` that appends all traffic to `captured`, and yield the proxy's port."""
 
-    async def one_way(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while piece := await reader.read(65_536):
-            heard.extend(piece)
+            captured.extend(piece)
             writer.write(piece)
 
-    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
         tasks = [
-            asyncio.create_task(one_way(reader, upstream_writer)),
-            asyncio.create_task(one_way(upstream_reader, writer)),
+            asyncio.create_task(forward(reader, upstream_writer)),
+            asyncio.create_task(forward(upstream_reader, writer)),
         ]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
@@ -59,29 +67,32 @@ async def tapped(port: int, heard: bytearray) -> AsyncIterator[int]:
         finished.set()
 
     finished = asyncio.Event()
-    server = await asyncio.start_server(pass_on, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle_client, "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
-        await asyncio.wait_for(finished.wait(), LIMIT_S)
+        await asyncio.wait_for(finished.wait(), TIMEOUT_S)
 
 
 def test_credentials_are_deterministic_and_repr_hides_private_key() -> None:
-    assert credentials([OURS]) == NODE
-    assert credentials([OTHERS]).certificate != NODE.certificate
-    assert NODE.private_key not in repr(NODE)
-    both = credentials([OTHERS, OURS])
-    assert both.certificate == credentials([OTHERS]).certificate
-    assert both.trusted == both.certificate + NODE.certificate
+    assert credentials([CLUSTER_KEY]) == NODE_CREDENTIALS
+    assert credentials([OTHER_CLUSTER_KEY]).certificate != NODE_CREDENTIALS.certificate
+    assert NODE_CREDENTIALS.private_key not in repr(NODE_CREDENTIALS)
+    both = credentials([OTHER_CLUSTER_KEY, CLUSTER_KEY])
+    assert both.certificate == credentials([OTHER_CLUSTER_KEY]).certificate
+    assert both.trusted == both.certificate + NODE_CREDENTIALS.certificate
 
 
 @on_loop
 async def test_relay_encrypts_reads_and_writes_on_wire(
-    place: Place,
+    place: NbdSandbox,
 ) -> None:
     leg, heard = place.export(tls=True), bytearray()
     place.image.write_bytes(SECRET + bytes(IMAGE_BYTES - len(SECRET)))
-    await place.server(leg, NODE).start()
-    async with tapped(leg.port, heard) as port, await opened(place, leg, NODE, port=port) as session:
+    await place.server(leg, NODE_CREDENTIALS).start()
+    async with (
+        capturing_proxy(leg.port, heard) as port,
+        await open_via_relay(place, leg, NODE_CREDENTIALS, port=port) as session,
+    ):
         assert session.size_bytes == IMAGE_BYTES
         assert (await session.read(0, 2 << 20)).startswith(SECRET)
         with session.detach(user_timeout_ms=5_000) as sock:
@@ -95,60 +106,65 @@ async def test_relay_encrypts_reads_and_writes_on_wire(
 
 def _write(sock: socket.socket, offset: int, data: bytes) -> None:
     """Send an NBD write on a detached socket and check the reply, as the kernel would."""
-    sock.settimeout(LIMIT_S)
+    sock.settimeout(TIMEOUT_S)
     sock.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 1, 7, offset, len(data)) + data)
     assert sock.recv(16, socket.MSG_WAITALL) == struct.pack(">IIQ", 0x67446698, 0, 7)
 
 
 @on_loop
-async def test_data_is_visible_on_wire_without_tls(place: Place) -> None:
+async def test_data_is_visible_on_wire_without_tls(place: NbdSandbox) -> None:
     leg, heard = place.export(), bytearray()
     place.image.write_bytes(SECRET + bytes(IMAGE_BYTES - len(SECRET)))
     await place.server(leg).start()
-    async with tapped(leg.port, heard) as port, await opened(place, leg, None, port=port) as session:
+    async with (
+        capturing_proxy(leg.port, heard) as port,
+        await open_via_relay(place, leg, None, port=port) as session,
+    ):
         await session.read(0, 4_096)
     assert SECRET in heard
 
 
 @on_loop
-async def test_both_ends_reject_key_of_another_cluster(place: Place) -> None:
-    leg, strange = place.export(tls=True), credentials([OTHERS])
-    await place.server(leg, NODE).start()
+async def test_both_ends_reject_key_of_another_cluster(place: NbdSandbox) -> None:
+    leg, strange = place.export(tls=True), credentials([OTHER_CLUSTER_KEY])
+    await place.server(leg, NODE_CREDENTIALS).start()
     with pytest.raises(NbdError, match=r"TLS: certificate verify failed: do all nodes have the same"):
-        await opened(place, leg, strange)
+        await open_via_relay(place, leg, strange)
     # This client trusts the server's certificate, but the server must still reject the client's.
-    gullible = RelayCredentials(strange.certificate, strange.private_key, NODE.trusted)
+    gullible = RelayCredentials(strange.certificate, strange.private_key, NODE_CREDENTIALS.trusted)
     with pytest.raises(NbdError, match=r"TLS|closed the connection|reset"):
-        await opened(place, leg, gullible)
-    async with await opened(place, leg, NODE) as session:
+        await open_via_relay(place, leg, gullible)
+    async with await open_via_relay(place, leg, NODE_CREDENTIALS) as session:
         assert len(await session.read(0, 512)) == 512
 
 
 @on_loop
-async def test_running_server_accepts_old_and_new_key_after_rotation(place: Place) -> None:
+async def test_running_server_accepts_old_and_new_key_after_rotation(place: NbdSandbox) -> None:
     leg = place.export(tls=True)
-    await place.server(leg, NODE).start()
-    rotated = place.server(leg, credentials([OTHERS, OURS]))
-    assert await rotated.running()
+    await place.server(leg, NODE_CREDENTIALS).start()
+    rotated = place.server(leg, credentials([OTHER_CLUSTER_KEY, CLUSTER_KEY]))
+    assert await rotated.is_running()
     with pytest.raises(NbdError):
-        await opened(place, leg, credentials([OTHERS, OURS]))  # The server has not loaded the new key yet.
-    await rotated.renew()
-    for secrets in ([OURS, OTHERS], [OTHERS, OURS], [OTHERS]):
-        async with await opened(place, leg, credentials(secrets)) as session:
+        await open_via_relay(
+            place, leg, credentials([OTHER_CLUSTER_KEY, CLUSTER_KEY])
+        )  # The server has not loaded the new key yet.
+    await rotated.update_credentials()
+    for secrets in ([CLUSTER_KEY, OTHER_CLUSTER_KEY], [OTHER_CLUSTER_KEY, CLUSTER_KEY], [OTHER_CLUSTER_KEY]):
+        async with await open_via_relay(place, leg, credentials(secrets)) as session:
             assert len(await session.read(0, 512)) == 512
 
 
 @on_loop
-async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: Place) -> None:
+async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: NbdSandbox) -> None:
     closed, clear = place.export(tls=True), place.export("dir2")
-    await place.server(closed, NODE).start()
+    await place.server(closed, NODE_CREDENTIALS).start()
     await place.server(clear).start()
     with pytest.raises(NbdError, match="wants TLS: `tls` differs"):
-        await negotiate("127.0.0.1", closed.port, "dir1", limit_s=LIMIT_S)
+        await negotiate("127.0.0.1", closed.port, "dir1", timeout_s=TIMEOUT_S)
     with pytest.raises(NbdError, match="wants TLS: `tls` differs"):
-        await opened(place, closed, None)
+        await open_via_relay(place, closed, None)
     with pytest.raises(NbdError, match="has no TLS: `kage mirror encrypt`"):
-        await opened(place, clear, NODE)
+        await open_via_relay(place, clear, NODE_CREDENTIALS)
 
 
 @pytest.mark.parametrize(
@@ -162,83 +178,89 @@ async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: Place) -> 
 )
 @on_loop
 async def test_relay_reports_malformed_server_handshake_and_exits(
-    place: Place, script: bytes, reason: str
+    place: NbdSandbox, script: bytes, reason: str
 ) -> None:
-    with saying(script) as port, pytest.raises(NbdError, match=rf"^127\.0\.0\.1:\d+/dir1: .*{reason}"):
-        await opened(place, place.export(tls=True), NODE, port=port)
-    await until(lambda: not relays_of(place))
+    with (
+        scripted_server(script) as port,
+        pytest.raises(NbdError, match=rf"^127\.0\.0\.1:\d+/dir1: .*{reason}"),
+    ):
+        await open_via_relay(place, place.export(tls=True), NODE_CREDENTIALS, port=port)
+    await until(lambda: not relay_pids(place))
 
 
 @on_loop
-async def test_relay_times_out_on_silent_server(place: Place) -> None:
-    with saying(GREETING, then="silence") as port, pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
-        await opened(place, place.export(tls=True), NODE, port=port, limit_s=0.3)
+async def test_relay_times_out_on_silent_server(place: NbdSandbox) -> None:
+    with (
+        scripted_server(GREETING, then="silence") as port,
+        pytest.raises(NbdError, match=r"no answer within 0\.3 s"),
+    ):
+        await open_via_relay(place, place.export(tls=True), NODE_CREDENTIALS, port=port, timeout_s=0.3)
 
 
 @on_loop
-async def test_open_raises_if_relay_cannot_start(place: Place) -> None:
+async def test_open_raises_if_relay_cannot_start(place: NbdSandbox) -> None:
     place.runtime.write_text("no directory")
     with pytest.raises((NbdError, OSError)):
-        await opened(place, place.export(), NODE)
+        await open_via_relay(place, place.export(), NODE_CREDENTIALS)
 
 
 @on_loop
-async def test_relay_is_daemonized_and_exits_when_socket_closes(place: Place) -> None:
+async def test_relay_is_daemonized_and_exits_when_socket_closes(place: NbdSandbox) -> None:
     leg = place.export(tls=True)
-    await place.server(leg, NODE).start()
-    session = await opened(place, leg, NODE)
-    (pid,) = relays_of(place)
+    await place.server(leg, NODE_CREDENTIALS).start()
+    session = await open_via_relay(place, leg, NODE_CREDENTIALS)
+    (pid,) = relay_pids(place)
     assert os.getsid(pid) != os.getsid(0)
-    assert "PRIVATE" not in words(pid)
+    assert "PRIVATE" not in cmdline(pid)
     assert os.listdir(place.runtime / ".relay") == []  # noqa: PTH208
     with session.detach(user_timeout_ms=5_000) as sock:
-        await processes(place, leg, children=1)
-        assert relays_of(place) == [pid]
+        await wait_for_processes(place, leg, children=1)
+        assert relay_pids(place) == [pid]
         assert sock.family == socket.AF_UNIX
-    await until(lambda: not relays_of(place))
-    await processes(place, leg)  # The server's connection process has exited too.
+    await until(lambda: not relay_pids(place))
+    await wait_for_processes(place, leg)  # The server's connection process has exited too.
 
 
 @on_loop
 async def test_prestarted_relay_serves_next_session_and_is_not_leaked(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recovery_kits.mirror.relay.launcher._PAUSE_S", 0)
-    leg, relays, log = place.export(tls=True), place.relays(NODE), list[str]()
-    await place.server(leg, NODE).start()
+    monkeypatch.setattr("recovery_kits.mirror.relay.launcher._SPARE_DELAY_S", 0)
+    leg, relays, log = place.export(tls=True), place.relays(NODE_CREDENTIALS), list[str]()
+    await place.server(leg, NODE_CREDENTIALS).start()
     keeping = asyncio.create_task(relays.keep_ready(leg.name, log.append))
-    await until(lambda: started(place) == 1)
-    (ready,) = relays_of(place)
+    await until(lambda: started_relays(place) == 1)
+    (ready,) = relay_pids(place)
     address = ("127.0.0.1", leg.port, leg.name)
-    async with await relays.open(*address, limit_s=LIMIT_S, user_timeout_ms=5_000) as session:
-        await until(lambda: started(place) == 2)
-        os.kill(next(pid for pid in relays_of(place) if pid != ready), signal.SIGKILL)
+    async with await relays.open(*address, timeout_s=TIMEOUT_S, user_timeout_ms=5_000) as session:
+        await until(lambda: started_relays(place) == 2)
+        os.kill(next(pid for pid in relay_pids(place) if pid != ready), signal.SIGKILL)
         assert len(await session.read(0, 512)) == 512  # The prestarted relay serves this read.
         keeping.cancel()
         await asyncio.wait({keeping})
-    await until(lambda: not relays_of(place))
+    await until(lambda: not relay_pids(place))
     assert log == []
 
 
 @pytest.mark.parametrize("who", ["relay", "server"])
 @on_loop
-async def test_killing_relay_or_server_closes_kernel_socket(place: Place, who: str) -> None:
+async def test_killing_relay_or_server_closes_kernel_socket(place: NbdSandbox, who: str) -> None:
     leg = place.export(tls=True)
-    await place.server(leg, NODE).start()
-    session = await opened(place, leg, NODE)
+    await place.server(leg, NODE_CREDENTIALS).start()
+    session = await open_via_relay(place, leg, NODE_CREDENTIALS)
     assert len(await session.read(0, 512)) == 512
-    _, served = await processes(place, leg, children=1)
-    (pid,) = relays_of(place)
+    _, served = await wait_for_processes(place, leg, children=1)
+    (pid,) = relay_pids(place)
     with session.detach(user_timeout_ms=5_000) as sock:
         os.kill(pid if who == "relay" else served.pid, signal.SIGKILL)
-        sock.settimeout(LIMIT_S)
-        assert await asyncio.to_thread(_ended, sock)
-    await until(lambda: not relays_of(place))
-    async with await opened(place, leg, NODE) as again:
+        sock.settimeout(TIMEOUT_S)
+        assert await asyncio.to_thread(_is_closed, sock)
+    await until(lambda: not relay_pids(place))
+    async with await open_via_relay(place, leg, NODE_CREDENTIALS) as again:
         assert len(await again.read(0, 512)) == 512
 
 
-def _ended(sock: socket.socket) -> bool:
+def _is_closed(sock: socket.socket) -> bool:
     try:
         return sock.recv(1) == b""
     except ConnectionResetError:

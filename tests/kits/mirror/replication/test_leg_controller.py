@@ -10,12 +10,12 @@ import pytest
 from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.md.recognition import Refused
-from recovery_kits.mirror.replication.leg_policy import Member, Usable
-from recovery_kits.mirror.replication.resync_queue import Queued
-from tests.kits.mirror.keeper_world import PLACE, STEP_MS, World, healthy
+from recovery_kits.mirror.md.recognition import LegRefusedError
+from recovery_kits.mirror.replication.leg_policy import AgreedStatus, MemberStatus
+from recovery_kits.mirror.replication.resync_queue import ResyncQueuedError
+from tests.kits.mirror.controller_harness import SPEC, STEP_MS, World, healthy
 from tests.kits.mirror.legs import FAULTY, MIB, DiskLeg
-from tests.kits.mirror.voters import telling
+from tests.kits.mirror.voters import reporting_to_voters
 from tests.support.waiting import on_loop, until
 
 
@@ -29,13 +29,13 @@ async def test_unresponsive_leg_is_detached_only_after_voters_agree(world: World
     async with healthy(world):
         world.voters.open.clear()
         world.waiting = 3
-        await world.live(40)
-        assert world.voters.asked[-1] == {"db-01"}
-        assert world.done == []  # The leg stays attached for as long as the voters have not agreed.
+        await world.run_steps(40)
+        assert world.voters.requested[-1] == {"db-01"}
+        assert world.actions == []  # The leg stays attached for as long as the voters have not agreed.
         world.voters.open.set()
-        await until(lambda: world.copies.counted("db-02") is Usable.NO)
-        await world.live(1)
-        assert world.done == ["fail nbd0", "disconnect", "remove nbd0"]
+        await until(lambda: world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO)
+        await world.run_steps(1)
+        assert world.actions == ["fail nbd0", "disconnect", "remove nbd0"]
 
 
 @on_loop
@@ -43,8 +43,8 @@ async def test_leg_is_disconnected_even_if_md_fail_blocks_on_pending_io(world: W
     world.fail_hangs = True
     async with healthy(world):
         world.waiting = 3
-        await world.live(15)
-        assert world.done == ["disconnect", "fail nbd0", "remove nbd0"]
+        await world.run_steps(15)
+        assert world.actions == ["disconnect", "fail nbd0", "remove nbd0"]
 
 
 @on_loop
@@ -52,20 +52,20 @@ async def test_dead_link_is_reconnected_and_replica_stays_in_sync(world: World) 
     world.image = DiskLeg().image()
     async with healthy(world):
         world.dead = True
-        await world.live(2)
-        assert world.done == ["reconnect"]
+        await world.run_steps(2)
+        assert world.actions == ["reconnect"]
         world.answered += 1
-        await world.live(20)
-        assert world.copies.counted("db-02") is Usable.YES
+        await world.run_steps(20)
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
 
 
 @on_loop
 async def test_leg_that_accepts_connections_but_never_responds_is_detached(world: World) -> None:
-    world.image, world.deaf = DiskLeg().image(), True
+    world.image, world.unresponsive = DiskLeg().image(), True
     async with healthy(world):
         world.dead = True
-        await world.live(30)  # The waiting requests do not appear in the device's counters.
-        assert world.done[:4] == ["reconnect", "fail nbd0", "disconnect", "remove nbd0"]
+        await world.run_steps(30)  # The waiting requests do not appear in the device's counters.
+        assert world.actions[:4] == ["reconnect", "fail nbd0", "disconnect", "remove nbd0"]
 
 
 @on_loop
@@ -73,8 +73,8 @@ async def test_link_with_possibly_missed_dead_event_is_reconnected_once(world: W
     world.image = DiskLeg().image()
     async with healthy(world):
         world.heard_all, world.waiting = False, 3
-        await world.live(8)
-        assert world.done == ["reconnect"]
+        await world.run_steps(8)
+        assert world.actions == ["reconnect"]
         assert not world.dead
 
 
@@ -83,61 +83,61 @@ async def test_leg_that_diverged_while_disconnected_is_detached_and_re_added(wor
     world.image = DiskLeg(roles=[FAULTY, 1], dirty=(7,)).image()
     async with healthy(world):
         world.dead = True
-        await world.live(10)
-        assert world.done[:3] == ["fail nbd0", "disconnect", "remove nbd0"]
-        await world.live(10)
-        assert world.done[3:] == ["connect", "re-add nbd0"]
-        assert world.copies.counted("db-02") is Usable.NO  # The resync is still running.
+        await world.run_steps(10)
+        assert world.actions[:3] == ["fail nbd0", "disconnect", "remove nbd0"]
+        await world.run_steps(10)
+        assert world.actions[3:] == ["connect", "re-add nbd0"]
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO  # The resync is still running.
 
 
 @on_loop
 async def test_replica_joins_in_sync_set_when_md_finishes_resync(world: World) -> None:
     world.leg, world.index = None, None
     world.image = bytes(1 << 20)
-    async with telling(world.copies):
-        await world.live(8)
-        assert world.done == ["connect", "add nbd0"]
-        assert world.keeper.details()["state"] == "copying"
-        assert world.copies.counted("db-02") is Usable.NO
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(8)
+        assert world.actions == ["connect", "add nbd0"]
+        assert world.controller.details()["state"] == "copying"
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO
         world.leg = {"slot": 1}
-        await world.live(3)
-        assert world.copies.counted("db-02") is Usable.YES
-        assert world.keeper.details()["state"] == "in-sync"
-        assert world.keeper.last is not None
-        assert world.keeper.last.kind == "full"
+        await world.run_steps(3)
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
+        assert world.controller.details()["state"] == "in-sync"
+        assert world.controller.last_resync is not None
+        assert world.controller.last_resync.kind == "full"
 
 
 @on_loop
 async def test_unreachable_target_is_reported_and_retried(world: World) -> None:
     world.leg, world.index = None, None
-    async with telling(world.copies):
-        await world.live(100)
-        assert world.keeper.details()["state"] == "unreachable"
-        assert "Connection refused" in world.keeper.details()["why"]
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+        assert world.controller.details()["state"] == "unreachable"
+        assert "Connection refused" in world.controller.details()["why"]
         world.image = DiskLeg().image()
-        await world.live(60)
-        assert world.done == ["connect", "re-add nbd0"]
+        await world.run_steps(60)
+        assert world.actions == ["connect", "re-add nbd0"]
 
 
 @on_loop
 async def test_foreign_disk_is_refused_and_never_connected(world: World) -> None:
     world.leg, world.index = None, None
     world.image = b"XFSB" * (1 << 18)
-    async with telling(world.copies):
-        await world.live(100)
-        assert world.keeper.details()["state"] == "refused"
-        assert world.done == []
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+        assert world.controller.details()["state"] == "refused"
+        assert world.actions == []
 
 
 @on_loop
 async def test_undersized_disk_is_refused_and_never_connected(world: World) -> None:
     world.leg, world.index = None, None
     world.image, world.size_bytes = bytes(MIB), 32 * MIB
-    async with telling(world.copies):
-        await world.live(100)
-        assert world.keeper.details()["state"] == "refused"
-        assert "it is too small" in world.keeper.details()["why"]
-        assert world.done == []
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+        assert world.controller.details()["state"] == "refused"
+        assert "it is too small" in world.controller.details()["why"]
+        assert world.actions == []
 
 
 @pytest.mark.parametrize(
@@ -156,52 +156,52 @@ async def test_blank_disk_is_refused_if_its_sector_size_differs(
 ) -> None:
     world.leg, world.index = None, None
     world.image, world.peer_sector_bytes = image, peer_sector_bytes
-    async with telling(world.copies):
-        await world.live(3)
-    assert world.done == done
-    assert ("4096-byte logical sectors" in world.keeper.details()["why"]) == (not done)
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(3)
+    assert world.actions == done
+    assert ("4096-byte logical sectors" in world.controller.details()["why"]) == (not done)
 
 
 @on_loop
 async def test_interrupted_full_resync_resumes_at_checkpoint(world: World) -> None:
     world.leg, world.index = None, None
     world.image = DiskLeg(features=1 | 2, recovery_offset=48 * MIB // 512).image()
-    async with telling(world.copies):
-        await world.live(3)
-        assert (world.done, world.chunks) == (["connect", "re-add nbd0"], Chunks(((768, 1023),)))
-        assert world.keeper.details()["percent"] == 75.0
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(3)
+        assert (world.actions, world.chunks) == (["connect", "re-add nbd0"], Chunks(((768, 1023),)))
+        assert world.controller.details()["percent"] == 75.0
         world.leg = {"slot": 1}
-        await world.live(3)
-    last = world.keeper.details()["last_resync"]
+        await world.run_steps(3)
+    last = world.controller.details()["last_resync"]
     assert (last["kind"], last["bytes"], last["resumed"]) == ("full", 16 * MIB, True)
 
 
 @on_loop
 async def test_local_disk_error_does_not_mark_target_as_refused(world: World) -> None:
     async def damaged() -> Leg:
-        raise Refused("this node's own disk: the superblock's checksum is wrong")
+        raise LegRefusedError("this node's own disk: the superblock's checksum is wrong")
 
     world.leg, world.index, world.image = None, None, DiskLeg().image()
-    world.keeper._hands = replace(world.keeper._hands, read_local=damaged)
-    async with telling(world.copies):
-        await world.live(100)
-        assert world.keeper.details()["state"] == "unreachable"
-        assert world.keeper.details()["why"].startswith("db-01: this node's own disk")
-        assert world.done == []
+    world.controller._context = replace(world.controller._context, read_local=damaged)
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+        assert world.controller.details()["state"] == "unreachable"
+        assert world.controller.details()["why"].startswith("db-01: this node's own disk")
+        assert world.actions == []
 
 
 @on_loop
 async def test_unwritable_target_disk_is_not_added_to_array(world: World) -> None:
     world.leg, world.index = None, None
-    world.image, world.full = DiskLeg().image(), True
-    async with telling(world.copies):
-        await world.live(100)
-        assert world.done == []
-        assert world.keeper.details()["state"] == "unreachable"
-        assert "its disk takes no write: no answer within 5 s" in world.keeper.details()["why"]
-        world.full = False
-        await world.live(60)
-        assert world.done == ["connect", "re-add nbd0"]
+    world.image, world.disk_full = DiskLeg().image(), True
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(100)
+        assert world.actions == []
+        assert world.controller.details()["state"] == "unreachable"
+        assert "its disk takes no write: no answer within 5 s" in world.controller.details()["why"]
+        world.disk_full = False
+        await world.run_steps(60)
+        assert world.actions == ["connect", "re-add nbd0"]
 
 
 @on_loop
@@ -212,11 +212,11 @@ async def test_leg_that_stalls_during_resync_is_retried_with_backoff(
     world.leg, world.index = None, None
     world.image = DiskLeg().image()
     begun = list[Instant]()
-    async with telling(world.copies):
+    async with reporting_to_voters(world.in_sync_set):
         for _ in range(2_000):
-            await world.live(1)
-            if "re-add nbd0" in world.done:
-                world.done.clear()
+            await world.run_steps(1)
+            if "re-add nbd0" in world.actions:
+                world.actions.clear()
                 begun.append(world.now)
             world.waiting = 3 * (world.device != "")
     pauses = [after - first for first, after in pairwise(begun)]
@@ -229,36 +229,36 @@ async def test_leg_that_stalls_during_resync_is_retried_with_backoff(
 async def test_paused_leg_stays_detached_until_resumed(world: World) -> None:
     world.image = DiskLeg().image()
     async with healthy(world):
-        world.keeper.paused = True
-        await world.live(60)
-        assert world.done == ["fail nbd0", "disconnect", "remove nbd0"]
-        assert world.keeper.details()["state"] == "paused"
-        world.keeper.paused = False
-        await world.live(3)
-        assert world.done[3:] == ["connect", "re-add nbd0"]
+        world.controller.paused = True
+        await world.run_steps(60)
+        assert world.actions == ["fail nbd0", "disconnect", "remove nbd0"]
+        assert world.controller.details()["state"] == "paused"
+        world.controller.paused = False
+        await world.run_steps(3)
+        assert world.actions[3:] == ["connect", "re-add nbd0"]
 
 
 @on_loop
 async def test_leg_with_bad_blocks_is_removed(world: World) -> None:
     async with healthy(world):
         world.leg = {"slot": 1, "bad_blocks": True}
-        await world.live(3)
-        assert world.keeper.member in {Member.FAULTY, Member.ABSENT}
-        assert "remove nbd0" in world.done
+        await world.run_steps(3)
+        assert world.controller.member in {MemberStatus.FAULTY, MemberStatus.ABSENT}
+        assert "remove nbd0" in world.actions
 
 
 @on_loop
 async def test_replica_joins_in_sync_set_only_after_its_bitmap_is_written(world: World) -> None:
     world.leg, world.index, world.image = None, None, DiskLeg().image()
-    async with telling(world.copies):
-        await world.live(5)
-        world.leg, world.unshared = {"slot": 1}, 2
-        await world.live(1)
-        assert world.copies.counted("db-02") is Usable.NO
-        assert "hasn't noted 3 chunks" in world.keeper.details()["why"]
-        await world.live(30)
-        assert world.copies.counted("db-02") is Usable.YES
-        assert world.keeper.details()["why"] == ""
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(5)
+        world.leg, world.bitmap_failures = {"slot": 1}, 2
+        await world.run_steps(1)
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO
+        assert "hasn't noted 3 chunks" in world.controller.details()["why"]
+        await world.run_steps(30)
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
+        assert world.controller.details()["why"] == ""
 
 
 @on_loop
@@ -266,56 +266,56 @@ async def test_restarted_agent_excludes_new_replica_until_its_bitmap_is_written(
     """The previous agent may have exited after the resync finished but before the leg's bitmap was
     written.
     """
-    world.unshared = 1 << 30
-    async with telling(world.copies):
-        await world.live(5)
-    assert world.voters.asked == [{"db-01"}]
+    world.bitmap_failures = 1 << 30
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(5)
+    assert world.voters.requested == [{"db-01"}]
 
 
 @on_loop
 async def test_full_resync_is_preempted_by_bitmap_resync_of_another_leg(world: World) -> None:
     world.leg, world.index, world.image = None, None, bytes(1 << 20)
-    async with telling(world.copies):
-        await world.live(5)
-        assert world.keeper.details()["state"] == "copying"
-        with pytest.raises(Queued, match="until db-02 has a complete copy"):
-            world.queue.take("db-03", full=False)
-        await world.live(5)
-        assert world.done == ["connect", "add nbd0", "fail nbd0", "disconnect", "remove nbd0"]
-        world.queue.take("db-03", full=False)
-        await world.live(60)
-        assert world.keeper.details()["state"] == "queued"
-        assert world.keeper.details()["why"] == "it waits until db-03 has a complete copy"
-        assert len(world.done) == 5
-        world.queue.leave("db-03")
-        await world.live(2)
-        assert world.done[5:] == ["connect", "add nbd0"]
+    async with reporting_to_voters(world.in_sync_set):
+        await world.run_steps(5)
+        assert world.controller.details()["state"] == "copying"
+        with pytest.raises(ResyncQueuedError, match="until db-02 has a complete copy"):
+            world.queue.acquire("db-03", full=False)
+        await world.run_steps(5)
+        assert world.actions == ["connect", "add nbd0", "fail nbd0", "disconnect", "remove nbd0"]
+        world.queue.acquire("db-03", full=False)
+        await world.run_steps(60)
+        assert world.controller.details()["state"] == "queued"
+        assert world.controller.details()["why"] == "it waits until db-03 has a complete copy"
+        assert len(world.actions) == 5
+        world.queue.release("db-03")
+        await world.run_steps(2)
+        assert world.actions[5:] == ["connect", "add nbd0"]
 
 
-async def answer(world: World, each_ms: int, for_ms: int) -> None:
+async def complete_requests(world: World, latency_ms: int, duration_ms: int) -> None:
     """Complete requests sequentially, each with a latency of `latency_ms`, for `duration_ms`."""
-    for passed_ms in range(0, for_ms, STEP_MS):
-        if passed_ms % each_ms < STEP_MS:
-            world.answered, world.busy_ms = world.answered + 1, world.busy_ms + each_ms
-        await world.live(1)
+    for passed_ms in range(0, duration_ms, STEP_MS):
+        if passed_ms % latency_ms < STEP_MS:
+            world.answered, world.busy_ms = world.answered + 1, world.busy_ms + latency_ms
+        await world.run_steps(1)
 
 
 @on_loop
 async def test_slow_leg_is_reported_and_stays_attached_by_default(world: World) -> None:
     async with healthy(world):
-        await answer(world, 800, 10_000)
-        assert 700 < world.keeper.slow_ms < 900
-        assert world.keeper.details()["answer_ms"] == world.keeper.slow_ms
-        assert world.done == []
-        assert world.copies.counted("db-02") is Usable.YES
-        await answer(world, STEP_MS, 10_000)
-        assert world.keeper.slow_ms == 0
+        await complete_requests(world, 800, 10_000)
+        assert 700 < world.controller.slow_ms < 900
+        assert world.controller.details()["answer_ms"] == world.controller.slow_ms
+        assert world.actions == []
+        assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
+        await complete_requests(world, STEP_MS, 10_000)
+        assert world.controller.slow_ms == 0
 
 
 @pytest.fixture
 def strict(monkeypatch: pytest.MonkeyPatch) -> World:
     """Return a harness whose mirror is configured to drop slow legs."""
-    return World(monkeypatch, replace(PLACE, drops_slow=True))
+    return World(monkeypatch, replace(SPEC, drops_slow=True))
 
 
 @on_loop
@@ -323,35 +323,37 @@ async def test_slow_leg_is_dropped_if_configured_and_retried_later(strict: World
     strict.image = DiskLeg().image()
     async with healthy(strict):
         strict.voters.open.clear()
-        await answer(strict, 800, 20_000)
-        assert strict.done == []  # The leg stays attached for as long as the voters have not agreed.
+        await complete_requests(strict, 800, 20_000)
+        assert strict.actions == []  # The leg stays attached for as long as the voters have not agreed.
         strict.voters.open.set()
-        await until(lambda: strict.copies.counted("db-02") is Usable.NO)
-        await strict.live(2)
-        assert strict.done == ["fail nbd0", "disconnect", "remove nbd0"]
-        await strict.live(20)
-        assert strict.keeper.details()["state"] == "slow"
-        assert "ms for an answer; it is tried again after 5 min" in strict.keeper.details()["why"]
-        assert len(strict.done) == 3
-        await strict.live(300_000 // STEP_MS)
-        assert strict.done[3:] == ["connect", "re-add nbd0"]
+        await until(lambda: strict.in_sync_set.agreed_status("db-02") is AgreedStatus.NO)
+        await strict.run_steps(2)
+        assert strict.actions == ["fail nbd0", "disconnect", "remove nbd0"]
+        await strict.run_steps(20)
+        assert strict.controller.details()["state"] == "slow"
+        assert "ms for an answer; it is tried again after 5 min" in strict.controller.details()["why"]
+        assert len(strict.actions) == 3
+        await strict.run_steps(300_000 // STEP_MS)
+        assert strict.actions[3:] == ["connect", "re-add nbd0"]
         strict.leg = {"slot": 1}
         strict.busy_ms += 1 << 20  # The resync kept the device busy.
         strict.answered += 1_000
-        await strict.live(60)
-        assert strict.copies.counted("db-02") is Usable.YES  # Only the latency after the resync is evaluated.
+        await strict.run_steps(60)
+        assert (
+            strict.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
+        )  # Only the latency after the resync is evaluated.
 
 
 @on_loop
 async def test_operator_command_reattaches_slow_leg_immediately(strict: World) -> None:
     strict.image = DiskLeg().image()
     async with healthy(strict):
-        await answer(strict, 800, 10_000)
-        await strict.live(10)
-        assert strict.keeper.details()["state"] == "slow"
-        strict.keeper.try_now()
-        await strict.live(2)
-        assert strict.done[3:] == ["connect", "re-add nbd0"]
+        await complete_requests(strict, 800, 10_000)
+        await strict.run_steps(10)
+        assert strict.controller.details()["state"] == "slow"
+        strict.controller.retry_now()
+        await strict.run_steps(2)
+        assert strict.actions[3:] == ["connect", "re-add nbd0"]
 
 
 # The local disk is equally slow, hung, or not measured.
@@ -360,21 +362,21 @@ async def test_operator_command_reattaches_slow_leg_immediately(strict: World) -
 async def test_slow_leg_is_kept_unless_local_disk_is_faster(strict: World, disk_ms: int | None) -> None:
     async with healthy(strict):
         strict.disk_ms = disk_ms
-        await answer(strict, 800, 30_000)
-        assert strict.keeper.slow_ms == 0
-        assert strict.done == []
-        assert strict.copies.counted("db-02") is Usable.YES
+        await complete_requests(strict, 800, 30_000)
+        assert strict.controller.slow_ms == 0
+        assert strict.actions == []
+        assert strict.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
 
 
 @on_loop
 async def test_requests_delayed_by_dead_link_do_not_mark_leg_slow(strict: World) -> None:
     strict.image = DiskLeg().image()
     async with healthy(strict):
-        await answer(strict, STEP_MS, 6_000)
+        await complete_requests(strict, STEP_MS, 6_000)
         strict.waiting, strict.dead = 20, True
-        await strict.live(5)
-        assert strict.done == ["reconnect"]
+        await strict.run_steps(5)
+        assert strict.actions == ["reconnect"]
         strict.waiting, strict.answered, strict.busy_ms = 0, strict.answered + 20, strict.busy_ms + 30_000
-        await strict.live(60)
-        assert strict.done == ["reconnect"]
-        assert strict.keeper.slow_ms == 0
+        await strict.run_steps(60)
+        assert strict.actions == ["reconnect"]
+        assert strict.controller.slow_ms == 0

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 from typing import cast
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.nbd.io_stats import Answers
+from recovery_kits.mirror.nbd.io_stats import IoCounters
 from recovery_kits.mirror.replication.leg_health import LegHealth
 from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.spec import MirrorSpec
 
-DEAD_AFTER_MS, KERNEL_WAITS_MS, LOOK_MS = 10_000, 4_000, 200
+DEAD_AFTER_MS, KERNEL_TIMEOUT_MS, POLL_INTERVAL_MS = 10_000, 4_000, 200
 
 
 class Leg:
@@ -22,83 +22,85 @@ class Leg:
         self._health = LegHealth(cast(MirrorSpec, place), lambda: None)
         self.now, self.waiting, self.done, self.dead = Instant(1_000_000), 0, 0, False
 
-    def pass_ms(self, ms: int, *, answered_each: int = 0) -> int:
+    def advance_ms(self, ms: int, *, completions_per_poll: int = 0) -> int:
         """Poll the leg for `ms`, and return how many milliseconds it has been unresponsive at the end."""
-        for _ in range(0, ms, LOOK_MS):
-            self.now, self.done = Instant(self.now + LOOK_MS), self.done + answered_each
-            self.look()
-        return self._health.ms
+        for _ in range(0, ms, POLL_INTERVAL_MS):
+            self.now, self.done = Instant(self.now + POLL_INTERVAL_MS), self.done + completions_per_poll
+            self.poll()
+        return self._health.stalled_ms
 
     def attached(self) -> None:
         """Simulate attaching a new NBD device, which has not completed any request yet."""
-        self._health.attached()
+        self._health.record_attach()
         self.done = 0
 
-    def look(self) -> int:
+    def poll(self) -> int:
         """Poll the leg once at the current time, and return how many milliseconds it has been
         unresponsive.
         """
         link = SimpleNamespace(
-            answers=lambda: Answers(self.waiting, self.done), dead=self.dead, heard_all=True
+            answers=lambda: IoCounters(self.waiting, self.done), dead=self.dead, heard_all=True
         )
-        self._health.look(self.now, cast(Link, link), whole=True, excluded=False)
-        return self._health.ms
+        self._health.update(self.now, cast(Link, link), in_sync=True, excluded=False)
+        return self._health.stalled_ms
 
 
 def test_outage_from_stuck_flush_is_measured_from_last_completion() -> None:
     leg = Leg()
-    leg.pass_ms(5_000, answered_each=3)
-    assert leg.pass_ms(KERNEL_WAITS_MS - LOOK_MS) == 0  # A pending flush does not appear in any counter.
+    leg.advance_ms(5_000, completions_per_poll=3)
+    assert (
+        leg.advance_ms(KERNEL_TIMEOUT_MS - POLL_INTERVAL_MS) == 0
+    )  # A pending flush does not appear in any counter.
     leg.dead = True
-    assert leg.pass_ms(LOOK_MS) == KERNEL_WAITS_MS + 1
-    assert leg.pass_ms(DEAD_AFTER_MS - KERNEL_WAITS_MS) == DEAD_AFTER_MS + 1
+    assert leg.advance_ms(POLL_INTERVAL_MS) == KERNEL_TIMEOUT_MS + 1
+    assert leg.advance_ms(DEAD_AFTER_MS - KERNEL_TIMEOUT_MS) == DEAD_AFTER_MS + 1
 
 
 def test_outage_of_busy_link_starts_when_link_dies() -> None:
     leg = Leg()
-    leg.pass_ms(5_000, answered_each=3)
+    leg.advance_ms(5_000, completions_per_poll=3)
     leg.dead = True
-    assert leg.look() == 1
+    assert leg.poll() == 1
 
 
 def test_outage_of_idle_link_is_backdated_by_at_most_kernel_timeout() -> None:
     leg = Leg()
-    leg.pass_ms(60_000)
+    leg.advance_ms(60_000)
     leg.dead = True
-    assert leg.look() == KERNEL_WAITS_MS + 1
+    assert leg.poll() == KERNEL_TIMEOUT_MS + 1
 
 
 def test_outage_of_newly_attached_device_is_not_backdated() -> None:
     leg = Leg()
-    leg.pass_ms(60_000)
+    leg.advance_ms(60_000)
     leg.attached()
     leg.dead = True
-    assert leg.pass_ms(LOOK_MS) == 1
+    assert leg.advance_ms(POLL_INTERVAL_MS) == 1
 
 
 def test_gap_between_polls_does_not_count_as_outage() -> None:
     leg = Leg()
-    leg.pass_ms(5_000, answered_each=3)
+    leg.advance_ms(5_000, completions_per_poll=3)
     leg.now, leg.dead = Instant(leg.now + 60_000), True
-    assert leg.look() == 1
+    assert leg.poll() == 1
 
 
 def test_outage_ends_at_first_completion_and_not_at_reconnect() -> None:
     leg = Leg()
-    leg.pass_ms(5_000, answered_each=3)
+    leg.advance_ms(5_000, completions_per_poll=3)
     leg.dead = True
-    leg.pass_ms(1_000)
+    leg.advance_ms(1_000)
     leg.dead = False
-    assert leg.pass_ms(1_000) == 2_000 + 1
-    assert leg.pass_ms(LOOK_MS, answered_each=1) == 0
+    assert leg.advance_ms(1_000) == 2_000 + 1
+    assert leg.advance_ms(POLL_INTERVAL_MS, completions_per_poll=1) == 0
 
 
 def test_stuck_write_among_successful_ones_counts_as_one_continuous_outage() -> None:
     leg, outages_ms = Leg(), []
     for _ in range(3):
-        leg.pass_ms(DEAD_AFTER_MS // 2, answered_each=3)
+        leg.advance_ms(DEAD_AFTER_MS // 2, completions_per_poll=3)
         leg.dead = True  # the stuck write has timed out
-        outages_ms.append(leg.look())
+        outages_ms.append(leg.poll())
         leg.dead = False
     assert outages_ms == [1, DEAD_AFTER_MS // 2 + 1, DEAD_AFTER_MS + 1]
 
@@ -106,7 +108,7 @@ def test_stuck_write_among_successful_ones_counts_as_one_continuous_outage() -> 
 def test_connection_that_dies_long_after_a_reconnect_starts_a_new_outage() -> None:
     leg = Leg()
     for _ in range(2):
-        leg.pass_ms(DEAD_AFTER_MS, answered_each=3)
+        leg.advance_ms(DEAD_AFTER_MS, completions_per_poll=3)
         leg.dead = True
-        assert leg.look() == 1
+        assert leg.poll() == 1
         leg.dead = False

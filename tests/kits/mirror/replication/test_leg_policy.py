@@ -8,16 +8,23 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.replication.leg_policy import Facts, LegStep, Member, Retry, Usable, decide
+from recovery_kits.mirror.replication.leg_policy import (
+    AgreedStatus,
+    Backoff,
+    LegFacts,
+    LegStep,
+    MemberStatus,
+    decide,
+)
 
 DEAD_AFTER_MS = 2_000
 
 
-def facts(**different: Any) -> Facts:
-    """Return the `Facts` of a healthy leg, with `overrides` applied."""
+def facts(**overrides: Any) -> LegFacts:
+    """Return the `LegFacts` of a healthy leg, with `overrides` applied."""
     healthy = {
-        "member": Member.IN_SYNC,
-        "counted": Usable.YES,
+        "member": MemberStatus.IN_SYNC,
+        "counted": AgreedStatus.YES,
         "connected": True,
         "link_dead": False,
         "troubled_ms": 0,
@@ -26,22 +33,24 @@ def facts(**different: Any) -> Facts:
         "slow": False,
         "may_try": True,
     }
-    return Facts(**{**healthy, **different})
+    return LegFacts(**{**healthy, **overrides})
 
 
-ALL = [
-    Facts(
+ALL_FACTS = [
+    LegFacts(
         member=member,
-        counted=counted,
+        agreed_status=counted,
         connected=connected,
         link_dead=link_dead,
-        troubled_ms=troubled_ms,
+        stalled_ms=troubled_ms,
         paused=paused,
-        afresh=afresh,
+        must_reattach=afresh,
         slow=slow,
         may_try=may_try,
     )
-    for member, counted, troubled_ms in itertools.product(Member, Usable, (0, 100, 1_999, 2_000, 9_000))
+    for member, counted, troubled_ms in itertools.product(
+        MemberStatus, AgreedStatus, (0, 100, 1_999, 2_000, 9_000)
+    )
     for connected, link_dead, paused, afresh, slow, may_try in itertools.product((True, False), repeat=6)
 ]
 
@@ -50,77 +59,90 @@ ALL = [
     ("seen", "step"),
     [
         (facts(), LegStep.REST),
-        (facts(counted=Usable.NO), LegStep.INCLUDE),
-        (facts(counted=Usable.UNKNOWN), LegStep.INCLUDE),
+        (facts(counted=AgreedStatus.NO), LegStep.INCLUDE),
+        (facts(counted=AgreedStatus.UNKNOWN), LegStep.INCLUDE),
         (facts(troubled_ms=500), LegStep.REST),  # The leg is slow but connected.
         (facts(troubled_ms=500, link_dead=True), LegStep.RECONNECT),
         (facts(troubled_ms=500, link_dead=True, may_try=False), LegStep.REST),
         (facts(troubled_ms=2_000, link_dead=True), LegStep.EXCLUDE),
         (facts(troubled_ms=2_000), LegStep.EXCLUDE),  # The leg is connected but unresponsive.
-        (facts(troubled_ms=2_000, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
-        (facts(troubled_ms=2_000, counted=Usable.NO), LegStep.DETACH),
+        (facts(troubled_ms=2_000, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (facts(troubled_ms=2_000, counted=AgreedStatus.NO), LegStep.DETACH),
         (facts(paused=True), LegStep.EXCLUDE),
-        (facts(paused=True, counted=Usable.NO), LegStep.DETACH),
+        (facts(paused=True, counted=AgreedStatus.NO), LegStep.DETACH),
         (facts(afresh=True), LegStep.EXCLUDE),
-        (facts(afresh=True, counted=Usable.NO), LegStep.DETACH),
+        (facts(afresh=True, counted=AgreedStatus.NO), LegStep.DETACH),
         (facts(slow=True), LegStep.EXCLUDE),
-        (facts(slow=True, counted=Usable.NO), LegStep.DETACH),
-        (facts(member=Member.FAULTY), LegStep.EXCLUDE),
-        (facts(member=Member.FAULTY, counted=Usable.NO), LegStep.DETACH),
-        (facts(member=Member.COPYING, counted=Usable.NO), LegStep.REST),
-        (facts(member=Member.COPYING, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
-        (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=999), LegStep.REST),
-        (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=1_000), LegStep.DETACH),
-        (facts(member=Member.ABSENT, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
-        (facts(member=Member.ABSENT, counted=Usable.NO), LegStep.DETACH),  # An NBD device was left over.
-        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False), LegStep.ATTACH),
-        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, may_try=False), LegStep.REST),
-        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, paused=True), LegStep.REST),
+        (facts(slow=True, counted=AgreedStatus.NO), LegStep.DETACH),
+        (facts(member=MemberStatus.FAULTY), LegStep.EXCLUDE),
+        (facts(member=MemberStatus.FAULTY, counted=AgreedStatus.NO), LegStep.DETACH),
+        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO), LegStep.REST),
+        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO, troubled_ms=999), LegStep.REST),
+        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO, troubled_ms=1_000), LegStep.DETACH),
+        (facts(member=MemberStatus.ABSENT, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (
+            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO),
+            LegStep.DETACH,
+        ),  # An NBD device was left over.
+        (facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False), LegStep.ATTACH),
+        (
+            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False, may_try=False),
+            LegStep.REST,
+        ),
+        (
+            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False, paused=True),
+            LegStep.REST,
+        ),
     ],
 )
-def test_decide_returns_expected_step_for_each_leg_state(seen: Facts, step: LegStep) -> None:
+def test_decide_returns_expected_step_for_each_leg_state(seen: LegFacts, step: LegStep) -> None:
     assert decide(seen, DEAD_AFTER_MS) is step
 
 
 @pytest.mark.parametrize("step", [LegStep.DETACH, LegStep.ATTACH])
 def test_leg_is_attached_or_detached_only_outside_agreed_in_sync_set(step: LegStep) -> None:
-    touched = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is step]
+    touched = [seen for seen in ALL_FACTS if decide(seen, DEAD_AFTER_MS) is step]
     assert touched
-    assert {seen.counted for seen in touched} == {Usable.NO}
+    assert {seen.agreed_status for seen in touched} == {AgreedStatus.NO}
 
 
 def test_leg_is_included_only_if_in_sync_and_responsive() -> None:
-    included = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is LegStep.INCLUDE]
-    assert {seen.member for seen in included} == {Member.IN_SYNC}
-    assert {seen.troubled_ms for seen in included} == {0}
-    assert not any(seen.paused or seen.afresh or seen.slow for seen in included)
+    included = [seen for seen in ALL_FACTS if decide(seen, DEAD_AFTER_MS) is LegStep.INCLUDE]
+    assert {seen.member for seen in included} == {MemberStatus.IN_SYNC}
+    assert {seen.stalled_ms for seen in included} == {0}
+    assert not any(seen.paused or seen.must_reattach or seen.slow for seen in included)
 
 
 def test_leg_unresponsive_for_dead_after_is_always_excluded_or_detached() -> None:
-    late = [seen for seen in ALL if seen.member is not Member.ABSENT and seen.troubled_ms >= DEAD_AFTER_MS]
+    late = [
+        seen
+        for seen in ALL_FACTS
+        if seen.member is not MemberStatus.ABSENT and seen.stalled_ms >= DEAD_AFTER_MS
+    ]
     assert {decide(seen, DEAD_AFTER_MS) for seen in late} == {LegStep.EXCLUDE, LegStep.DETACH}
 
 
 def test_retry_backs_off_and_resets_after_success() -> None:
-    retry, now, waits = Retry(500, 1_000, 5_000), Instant(0), list[int]()
+    retry, now, waits = Backoff(500, 1_000, 5_000), Instant(0), list[int]()
     for _ in range(5):
         assert retry.may_try(now)
-        retry.failed(now)
+        retry.record_failure(now)
         began = now
         while not retry.may_try(now):
             now = Instant(now + 100)
         waits.append(now - began)
     assert waits == [500, 1_000, 5_000, 5_000, 5_000]
-    retry.failed(now)
-    retry.over()
+    retry.record_failure(now)
+    retry.reset()
     assert retry.may_try(now)
 
 
 def test_retry_hold_lasts_until_deadline_or_reset() -> None:
-    retry = Retry(500)
-    retry.hold(Instant(300_000))
+    retry = Backoff(500)
+    retry.defer(Instant(300_000))
     assert not retry.may_try(Instant(299_999))
     assert retry.may_try(Instant(300_000))
-    retry.hold(Instant(600_000))
-    retry.over()
+    retry.defer(Instant(600_000))
+    retry.reset()
     assert retry.may_try(Instant(300_000))

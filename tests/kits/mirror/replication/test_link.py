@@ -12,8 +12,8 @@ import pytest
 from recovery_kits.linux.sockets import connected
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.replication.link import Link
-from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.nbd_servers import Place
+from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.nbd_servers import NbdSandbox
 from tests.support.waiting import on_loop
 
 
@@ -29,16 +29,16 @@ def test_connected_finds_address_of_established_connection(address: str, other: 
 
 
 def test_link_detects_connection_that_died_while_agent_was_down(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(devices, "find", lambda _identifier: 0)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        here = replace(PLACE, port=server.getsockname()[1], peers={"db-02": ("127.0.0.1",)})
+        here = replace(SPEC, port=server.getsockname()[1], peers={"db-02": ("127.0.0.1",)})
         with socket.create_connection(server.getsockname()):
             alive = Link(here, "db-02", place.relays())
-            alive.find()
+            alive.find_device()
         dead = Link(here, "db-02", place.relays())
-        dead.find()
+        dead.find_device()
     assert not alive.dead
     assert dead.dead
 
@@ -53,13 +53,13 @@ def test_link_detects_connection_that_died_while_agent_was_down(
 )
 @on_loop
 async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
-    place: Place, preferred: int, listening: tuple[str, ...], used: str
+    place: NbdSandbox, preferred: int, listening: tuple[str, ...], used: str
 ) -> None:
     sources = ("127.0.0.3", "127.0.0.4")
     leg = replace(place.export(peers=sources), listen=listening)
     await place.server(leg).start()
     here = replace(
-        PLACE,
+        SPEC,
         tag=leg.name,
         port=leg.port,
         own_addresses=sources,
@@ -67,7 +67,7 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
         preferred_path=preferred,
     )
     link = Link(here, "db-02", place.relays(only_tls=lambda: False))
-    async with await link.open(limit_s=20):
+    async with await link.open(timeout_s=20):
         assert link.address == used
         assert link.preferred_address == here.peers["db-02"][preferred]
 
@@ -75,11 +75,15 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
 @pytest.mark.parametrize(("sector_bytes", "current"), [(512, True), (None, False)])
 @on_loop
 async def test_release_of_the_server_is_known_after_an_agent_restart_until_the_disconnect(
-    place: Place, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sector_bytes: int | None, current: bool
+    place: NbdSandbox,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    sector_bytes: int | None,
+    current: bool,
 ) -> None:
     monkeypatch.setattr(devices, "connect", AsyncMock(return_value=0))
     monkeypatch.setattr(devices, "find", lambda _identifier: None)
-    here = replace(PLACE, runtime=tmp_path)
+    here = replace(SPEC, runtime=tmp_path)
     await Link(here, "db-02", place.relays()).connect(MagicMock(sector_bytes=sector_bytes))
     restarted = Link(here, "db-02", place.relays())
     assert restarted.has_current_server is current

@@ -43,7 +43,7 @@ def test_resumed_full_resync_continues_percentage_and_reports_only_own_bytes() -
     assert (progress.details()["percent"], progress.details()["bytes_left"]) == (75.0, 40 * MIB)
     progress.update(Instant(200), 0.5, 0)  # md has skipped clean chunks
     assert progress.details()["bytes_left"] == 36 * MIB
-    assert progress.done(Instant(9_000)) == Resync("full", 40 * MIB, 9.0, resumed=True)
+    assert progress.summary(Instant(9_000)) == Resync("full", 40 * MIB, 9.0, resumed=True)
 
 
 def test_bytes_after_a_position_match_a_count_of_the_chunks() -> None:
@@ -51,5 +51,5 @@ def test_bytes_after_a_position_match_a_count_of_the_chunks() -> None:
     for _ in range(200):
         dirty = {chunk for chunk in range(20) if random.random() < 0.4}
         size, position = 200 - random.randrange(10), random.randrange(190)
-        extents = Extents(size, Chunks.of((chunk, chunk) for chunk in dirty), 10)
+        extents = Extents(size, Chunks.from_ranges((chunk, chunk) for chunk in dirty), 10)
         assert extents.bytes_after(position / size) == sum(at // 10 in dirty for at in range(position, size))

@@ -15,9 +15,9 @@ import pytest
 
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import REPLY, REQUEST, WRITE, NbdError
-from tests.kits.mirror.nbd_servers import Place
-from tests.kits.mirror.relay.helpers import NODE, opened
-from tests.kits.mirror.server.helpers import LIMIT_S, client
+from tests.kits.mirror.nbd_servers import NbdSandbox
+from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
+from tests.kits.mirror.server.helpers import TIMEOUT_S, client
 from tests.support.waiting import on_loop
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs and use loop devices")
@@ -38,7 +38,7 @@ class HalfBrokenDisk:
 
 
 def run(*argv: str | Path) -> str:
-    return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=LIMIT_S).stdout.strip()
+    return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=TIMEOUT_S).stdout.strip()
 
 
 @contextmanager
@@ -79,7 +79,7 @@ def acknowledged(sock: socket.socket, count: int, quiet_s: float) -> list[int]:
 
 @on_loop
 async def test_concurrent_write_that_the_disk_refused_is_acknowledged_only_after_a_successful_retry(
-    place: Place, tmp_path: Path
+    place: NbdSandbox, tmp_path: Path
 ) -> None:
     """A multithreaded server that writes through the page cache would acknowledge nearly all of the failed
     writes.
@@ -87,21 +87,21 @@ async def test_concurrent_write_that_the_disk_refused_is_acknowledged_only_after
     writes = {number % 2 * MIB + number * 2 * BLOCK: os.urandom(BLOCK) for number in range(32)}
     with half_broken_disk(tmp_path / "disk") as disk:
         leg = place.export(device=disk.device, tls=True)
-        await place.server(leg, NODE).start()
-        with (await opened(place, leg, NODE)).detach(user_timeout_ms=5_000) as sock:
+        await place.server(leg, NODE_CREDENTIALS).start()
+        with (await open_via_relay(place, leg, NODE_CREDENTIALS)).detach(user_timeout_ms=5_000) as sock:
             for offset, data in writes.items():
                 sock.sendall(REQUEST.pack(protocol.REQUEST_MAGIC, 0, WRITE, offset, offset, BLOCK) + data)
             early = await asyncio.to_thread(acknowledged, sock, len(writes), 1.5)
             assert all(os.pread(disk.image, BLOCK, offset) == writes[offset] for offset in early)
             assert all(offset < MIB for offset in early)
             disk.repair()
-            late = await asyncio.to_thread(acknowledged, sock, len(writes) - len(early), LIMIT_S)
+            late = await asyncio.to_thread(acknowledged, sock, len(writes) - len(early), TIMEOUT_S)
         assert sorted(early + late) == sorted(writes)
         assert all(os.pread(disk.image, BLOCK, offset) == data for offset, data in writes.items())
 
 
 @on_loop
-async def test_refused_write_is_reported_in_async_mode(place: Place, tmp_path: Path) -> None:
+async def test_refused_write_is_reported_in_async_mode(place: NbdSandbox, tmp_path: Path) -> None:
     with half_broken_disk(tmp_path / "disk") as disk:
         leg = place.export(device=disk.device, mode="async")
         await place.server(leg).start()
@@ -112,7 +112,7 @@ async def test_refused_write_is_reported_in_async_mode(place: Place, tmp_path: P
 
 @on_loop
 async def test_disk_with_4k_sectors_reports_them_and_accepts_smaller_writes(
-    place: Place, tmp_path: Path
+    place: NbdSandbox, tmp_path: Path
 ) -> None:
     """The kernel's NBD device has 512-byte sectors, so md writes its metadata in that unit."""
     with half_broken_disk(tmp_path / "disk", sector_bytes=4_096) as disk:
@@ -123,5 +123,5 @@ async def test_disk_with_4k_sectors_reports_them_and_accepts_smaller_writes(
         with session.detach(user_timeout_ms=5_000) as sock:
             for offset, data in ((0, b"a" * 2 * BLOCK), (BLOCK - 512, b"b" * 1_024)):
                 sock.sendall(REQUEST.pack(protocol.REQUEST_MAGIC, 0, WRITE, 0, offset, len(data)) + data)
-            assert len(await asyncio.to_thread(acknowledged, sock, 2, LIMIT_S)) == 2
+            assert len(await asyncio.to_thread(acknowledged, sock, 2, TIMEOUT_S)) == 2
         assert os.pread(disk.image, 2 * BLOCK, 0) == b"a" * 3_584 + b"b" * 1_024 + b"a" * 3_584

@@ -7,12 +7,12 @@ import os
 
 from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import PEERS
-from tests.kits.mirror.nbd_servers import Place
-from tests.kits.mirror.server.helpers import LIMIT_S, client, known, processes
+from tests.kits.mirror.nbd_servers import NbdSandbox
+from tests.kits.mirror.server.helpers import TIMEOUT_S, client, known_processes, wait_for_processes
 from tests.support.waiting import until
 
 
-def test_server_expires_only_without_agent_and_client(place: Place) -> None:
+def test_server_expires_only_without_agent_and_client(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         server, directory = place.server(leg), place.runtime / leg.name
@@ -22,14 +22,14 @@ def test_server_expires_only_without_agent_and_client(place: Place) -> None:
             await until(lambda: not expiry.has_expired(directory))
             assert len(await session.read(0, 512)) == 512
             os.utime(directory / PEERS, (0, 0))
-            server.tell_peers()
+            server.update_peers()
             assert not expiry.has_expired(directory)
-        await processes(place, leg)
-        async with asyncio.timeout(LIMIT_S):
-            while await known(place, leg):
+        await wait_for_processes(place, leg)
+        async with asyncio.timeout(TIMEOUT_S):
+            while await known_processes(place, leg):
                 os.utime(directory / PEERS, (0, 0))
                 await asyncio.sleep(0.1)
         await server.start()
-        assert await server.running()
+        assert await server.is_running()
 
     asyncio.run(scenario())

@@ -18,24 +18,24 @@ import pytest
 
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
-from recovery_kits.mirror.server.leg_server import Server
+from recovery_kits.mirror.server.leg_server import DiskServer
 from recovery_kits.mirror.server.processes import kill
-from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
-from tests.kits.mirror.server.helpers import LIMIT_S, client, known, processes
+from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
+from tests.kits.mirror.server.helpers import TIMEOUT_S, client, known_processes, wait_for_processes
 from tests.support.waiting import until
 
 BIGGER_BYTES = 5 << 20
 
 
-def test_server_serves_after_start_and_cleans_up_after_stop(place: Place) -> None:
+def test_server_serves_after_start_and_cleans_up_after_stop(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
-        assert not await server.running()
+        assert not await server.is_running()
         await server.start()
-        assert await server.running()
+        assert await server.is_running()
         async with await client(leg) as session:
-            listening, serves = await processes(place, leg, children=1)
+            listening, serves = await wait_for_processes(place, leg, children=1)
             assert _threads(serves.pid) == 1, (
                 "a process with more threads is a zombie before they have exited"
             )
@@ -44,9 +44,9 @@ def test_server_serves_after_start_and_cleans_up_after_stop(place: Place) -> Non
             await server.stop()
             with pytest.raises(NbdError, match="closed the connection"):
                 await session.read(0, 512)
-        assert await known(place, leg) == []
+        assert await known_processes(place, leg) == []
         assert list(place.runtime.iterdir()) == []
-        assert not await server.running()
+        assert not await server.is_running()
         with pytest.raises(NbdError, match="Connection refused"):
             await client(leg)
         await server.stop()
@@ -54,23 +54,23 @@ def test_server_serves_after_start_and_cleans_up_after_stop(place: Place) -> Non
     asyncio.run(scenario())
 
 
-def test_restarted_agent_adopts_server_without_disturbing_client(place: Place) -> None:
+def test_restarted_agent_adopts_server_without_disturbing_client(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
         async with await client(leg) as session:
-            before = await processes(place, leg, children=1)
+            before = await wait_for_processes(place, leg, children=1)
             again = place.server(leg)
-            assert await again.running()
+            assert await again.is_running()
             await again.start()
-            assert await processes(place, leg, children=1) == before
+            assert await wait_for_processes(place, leg, children=1) == before
             assert len(await session.read(0, 512)) == 512
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("other", ["device", "port"])
-def test_changed_export_replaces_server(place: Place, other: str) -> None:
+def test_changed_export_replaces_server(place: NbdSandbox, other: str) -> None:
     async def scenario() -> None:
         leg = place.export()
         changes: dict[str, Export] = {
@@ -78,22 +78,22 @@ def test_changed_export_replaces_server(place: Place, other: str) -> None:
             "port": place.export(),
         }
         await place.server(leg).start()
-        (old,) = await processes(place, leg)
+        (old,) = await wait_for_processes(place, leg)
         changed = place.server(changes[other])
-        assert not await changed.running()
+        assert not await changed.is_running()
         await changed.start()
-        (new,) = await processes(place, leg)
+        (new,) = await wait_for_processes(place, leg)
         assert new.pid != old.pid
         async with await client(changes[other]) as session:
             assert session.size_bytes == (BIGGER_BYTES if other == "device" else IMAGE_BYTES)
-        assert not await place.server(leg).running()
+        assert not await place.server(leg).is_running()
 
     bigger = place.image.with_name("bigger")
     bigger.write_bytes(bytes(BIGGER_BYTES))
     asyncio.run(scenario())
 
 
-def test_client_receives_reason_when_disk_cannot_be_opened(place: Place) -> None:
+def test_client_receives_reason_when_disk_cannot_be_opened(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -104,21 +104,21 @@ def test_client_receives_reason_when_disk_cannot_be_opened(place: Place) -> None
     asyncio.run(scenario())
 
 
-def test_servers_of_two_legs_are_independent(place: Place) -> None:
+def test_servers_of_two_legs_are_independent(place: NbdSandbox) -> None:
     async def scenario() -> None:
         one, two = place.export("dir1"), place.export("dir2")
         first, second = place.server(one), place.server(two)
         await asyncio.gather(first.start(), second.start())
         await first.stop()
-        assert not await first.running()
-        assert await second.running()
+        assert not await first.is_running()
+        assert await second.is_running()
         async with await client(two) as session:
             assert len(await session.read(0, 512)) == 512
 
     asyncio.run(scenario())
 
 
-def test_unknown_address_is_rejected_without_disturbing_client(place: Place) -> None:
+def test_unknown_address_is_rejected_without_disturbing_client(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export(peers=("127.0.0.5",))
         await place.server(leg).start()
@@ -130,19 +130,19 @@ def test_unknown_address_is_rejected_without_disturbing_client(place: Place) -> 
     asyncio.run(scenario())
 
 
-def test_new_client_kills_previous_connection_process(place: Place) -> None:
+def test_new_client_kills_previous_connection_process(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg, other = place.export(), place.export("dir2")
         for each in (leg, other):
             await place.server(each).start()
         async with await client(leg) as first, await client(other) as bystander:
             assert len(await first.read(0, 512)) == 512
-            listening, old = await processes(place, leg, children=1)
+            listening, old = await wait_for_processes(place, leg, children=1)
             os.kill(old.pid, signal.SIGSTOP)  # The stopped process cannot even read its socket.
             async with await client(leg) as second:
                 assert len(await second.read(0, 512)) == 512
-                assert not _lives(old.pid)
-                assert _lives(listening.pid)
+                assert not _is_alive(old.pid)
+                assert _is_alive(listening.pid)
             with pytest.raises(NbdError):
                 await first.read(0, 512)
             assert len(await bystander.read(0, 512)) == 512
@@ -150,17 +150,17 @@ def test_new_client_kills_previous_connection_process(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_client_can_reconnect_after_connection_process_is_killed(place: Place) -> None:
+def test_client_can_reconnect_after_connection_process_is_killed(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
         await server.start()
         async with await client(leg) as session:
-            _, child = await processes(place, leg, children=1)
+            _, child = await wait_for_processes(place, leg, children=1)
             os.kill(child.pid, signal.SIGKILL)
             with pytest.raises(NbdError, match=r"closed the connection|reset"):
                 await session.read(0, 512)
-        assert await server.running()
+        assert await server.is_running()
         async with await client(leg) as session:
             assert len(await session.read(0, 512)) == 512
 
@@ -168,20 +168,20 @@ def test_client_can_reconnect_after_connection_process_is_killed(place: Place) -
 
 
 @pytest.mark.parametrize("then", ["start", "stop"])
-def test_start_and_stop_kill_orphaned_connection_process(place: Place, then: str) -> None:
+def test_start_and_stop_kill_orphaned_connection_process(place: NbdSandbox, then: str) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
         await server.start()
         async with await client(leg):
-            listening, child = await processes(place, leg, children=1)
+            listening, child = await wait_for_processes(place, leg, children=1)
             os.kill(child.pid, signal.SIGSTOP)  # The stopped process cannot exit by itself.
             os.kill(listening.pid, signal.SIGKILL)
-            await until(lambda: not _lives(listening.pid))
-            assert not await server.running()
+            await until(lambda: not _is_alive(listening.pid))
+            assert not await server.is_running()
             await (server.start() if then == "start" else server.stop())
-            assert not _lives(child.pid)
-            assert await server.running() == (then == "start")
+            assert not _is_alive(child.pid)
+            assert await server.is_running() == (then == "start")
 
     asyncio.run(scenario())
 
@@ -198,25 +198,25 @@ def bystander(*argv: str) -> Iterator[int]:
         process.kill()
 
 
-def test_process_with_similar_arguments_is_not_mistaken_for_server(place: Place) -> None:
+def test_process_with_similar_arguments_is_not_mistaken_for_server(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
         await server.start()
-        (old,) = await processes(place, leg)
-        with bystander("-s", "-P", str(place.runtime / "dir1/pid"), leg.text()) as pid:
+        (old,) = await wait_for_processes(place, leg)
+        with bystander("-s", "-P", str(place.runtime / "dir1/pid"), leg.to_json()) as pid:
             os.kill(old.pid, signal.SIGKILL)
-            await until(lambda: not _lives(old.pid))
-            assert not await server.running()
-            await kill([replace(old, pid=pid)], limit_s=LIMIT_S)  # Simulate reuse of the server's pid.
+            await until(lambda: not _is_alive(old.pid))
+            assert not await server.is_running()
+            await kill([replace(old, pid=pid)], timeout_s=TIMEOUT_S)  # Simulate reuse of the server's pid.
             await server.stop()
-            assert _lives(pid)
+            assert _is_alive(pid)
 
     asyncio.run(scenario())
 
 
 @pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="needs to create a loop device")
-def test_server_claims_block_device_exclusively(place: Place) -> None:
+def test_server_claims_block_device_exclusively(place: NbdSandbox) -> None:
     """mount, mdadm and mkfs open a device with O_EXCL, as `claimed` does."""
 
     @contextmanager
@@ -239,14 +239,14 @@ def test_server_claims_block_device_exclusively(place: Place) -> None:
             pass
 
     argv = ("losetup", "--find", "--show", str(place.image))
-    loop = subprocess.run(argv, check=True, capture_output=True, text=True, timeout=LIMIT_S).stdout.strip()
+    loop = subprocess.run(argv, check=True, capture_output=True, text=True, timeout=TIMEOUT_S).stdout.strip()
     try:
         asyncio.run(scenario())
     finally:
-        subprocess.run(("losetup", "--detach", loop), check=True, timeout=LIMIT_S)
+        subprocess.run(("losetup", "--detach", loop), check=True, timeout=TIMEOUT_S)
 
 
-def test_start_reports_port_in_use_and_unassigned_address(place: Place) -> None:
+def test_start_reports_port_in_use_and_unassigned_address(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -259,7 +259,7 @@ def test_start_reports_port_in_use_and_unassigned_address(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_start_reports_missing_program_and_startup_timeout(place: Place) -> None:
+def test_start_reports_missing_program_and_startup_timeout(place: NbdSandbox) -> None:
     async def is_missing(*argv: str, **_: object) -> str:
         raise FileNotFoundError(2, "No such file or directory", argv[0])
 
@@ -269,9 +269,9 @@ def test_start_reports_missing_program_and_startup_timeout(place: Place) -> None
 
     async def scenario() -> None:
         with pytest.raises(NbdError, match=r"^dir1: .*No such file or directory"):
-            await Server(place.export(), place.runtime, is_missing).start()
+            await DiskServer(place.export(), place.runtime, is_missing).start()
         with pytest.raises(NbdError, match=r"^dir1: .*doesn't listen after 0\.1 s"):
-            await Server(place.export(), place.runtime, hangs).start(limit_s=0.1)
+            await DiskServer(place.export(), place.runtime, hangs).start(timeout_s=0.1)
 
     asyncio.run(scenario())
 
@@ -289,12 +289,12 @@ def test_start_reports_missing_program_and_startup_timeout(place: Place) -> None
         {"listen": ("10.0.3.4, 0.0.0.0",)},
     ],
 )
-def test_export_rejects_invalid_settings(place: Place, wrong: dict[str, object]) -> None:
+def test_export_rejects_invalid_settings(place: NbdSandbox, wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         replace(place.export(), **wrong)  # type: ignore[arg-type]
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"

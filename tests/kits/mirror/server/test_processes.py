@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.mirror.server import processes as module
-from recovery_kits.mirror.server.processes import Serving, serving
-from tests.kits.mirror.nbd_servers import Place
+from recovery_kits.mirror.server.processes import ServerProcess, find_server_processes
+from tests.kits.mirror.nbd_servers import NbdSandbox
 
 STARTS = 300  # Some runs catch none of these in exec; the later tests cover that case deterministically.
 PID = 4711
 PROGRAM = "nbdkit"  # the connection process of earlier releases
 
 
-def test_starting_server_is_not_mistaken_for_exiting_server(place: Place, tmp_path: Path) -> None:
+def test_starting_server_is_not_mistaken_for_exiting_server(place: NbdSandbox, tmp_path: Path) -> None:
     here, there = socket.socketpair()
     line = there.fileno()
     command = (PROGRAM, "-s", "-P", str(tmp_path / "pid-127.0.0.1"), "file", f"file={place.image}")
@@ -31,10 +31,10 @@ def test_starting_server_is_not_mistaken_for_exiting_server(place: Place, tmp_pa
         while len(servers) < STARTS:
             servers.append(subprocess.Popen(command, stdin=line, stdout=line))
 
-    async def look() -> list[Serving]:
-        found = list[Serving]()
+    async def look() -> list[ServerProcess]:
+        found = list[ServerProcess]()
         while not starting.done():
-            found += await serving(tmp_path / "another")
+            found += await find_server_processes(tmp_path / "another")
         return found
 
     with here, there, ThreadPoolExecutor(1) as threads:
@@ -61,40 +61,40 @@ def executed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], No
     (process / "cmdline").write_bytes(b"")
     monkeypatch.setattr(module, "_PROC", tmp_path / "proc")
 
-    def tell() -> None:
+    def finish_exec() -> None:
         (process / "cmdline").write_bytes(b"nbdkit\0-s\0-P\0/run/dir1/pid\0")
 
-    return tell
+    return finish_exec
 
 
 @pytest.mark.parametrize(
-    ("directory", "found"), [("/run/dir1", [Serving(PID, Path("/run/dir1"))]), ("/run/dir2", [])]
+    ("directory", "found"), [("/run/dir1", [ServerProcess(PID, Path("/run/dir1"))]), ("/run/dir2", [])]
 )
 def test_process_in_exec_is_polled_until_arguments_identify_its_leg(
-    executed: Callable[[], None], monkeypatch: pytest.MonkeyPatch, directory: str, found: list[Serving]
+    executed: Callable[[], None], monkeypatch: pytest.MonkeyPatch, directory: str, found: list[ServerProcess]
 ) -> None:
     monkeypatch.setattr("time.sleep", lambda _: executed())
-    assert asyncio.run(serving(Path(directory))) == found
+    assert asyncio.run(find_server_processes(Path(directory))) == found
 
 
 def test_server_process_of_another_user_is_ignored(executed: Callable[[], None], tmp_path: Path) -> None:
     executed()
-    assert asyncio.run(serving(Path("/run/dir1")))
+    assert asyncio.run(find_server_processes(Path("/run/dir1")))
     (tmp_path / f"proc/{PID}/status").write_text(f"Uid:\t{os.getuid() + 1}\t0\t0\t0\n")
-    assert not asyncio.run(serving(Path("/run/dir1")))
+    assert not asyncio.run(find_server_processes(Path("/run/dir1")))
 
 
 @pytest.mark.usefixtures("executed")
 def test_process_stuck_in_exec_is_reported_with_unknown_leg(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_EXEC_S", 0.05)
-    assert asyncio.run(serving(Path("/run/dir1"))) == [Serving(PID, None)]
+    monkeypatch.setattr(module, "_EXEC_TIMEOUT_S", 0.05)
+    assert asyncio.run(find_server_processes(Path("/run/dir1"))) == [ServerProcess(PID, None)]
 
 
-@pytest.mark.parametrize(("state", "found"), [("D", [Serving(PID, None)]), ("Z", [])])
+@pytest.mark.parametrize(("state", "found"), [("D", [ServerProcess(PID, None)]), ("Z", [])])
 def test_exiting_connection_process_counts_until_its_disk_io_has_completed(
-    executed: Callable[[], None], tmp_path: Path, state: str, found: list[Serving]
+    executed: Callable[[], None], tmp_path: Path, state: str, found: list[ServerProcess]
 ) -> None:
     process = tmp_path / "proc" / str(PID)
     (process / "exe").unlink()
     (process / "stat").write_text(f"{PID} (kage-nbd) {state} 1")
-    assert asyncio.run(serving(Path("/run/dir1"))) == found
+    assert asyncio.run(find_server_processes(Path("/run/dir1"))) == found

@@ -1,9 +1,0 @@
-"""Extraction of the `<text>` elements of an SVG image, for tests of charts."""
-
-from __future__ import annotations
-
-from xml.etree import ElementTree as ET
-
-
-def words(picture: str) -> list[str]:
-    return [element.text or "" for element in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]

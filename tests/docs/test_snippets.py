@@ -1,0 +1,87 @@
+"""Tests that the `kage` commands and TOML blocks in the documentation are syntactically valid."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import tomllib
+from argparse import ArgumentParser, _SubParsersAction
+from collections.abc import Iterator
+
+import pytest
+
+from agent.cli.parser import build_parser
+from tests.docs.site import ROOT, pages
+
+NOT_LITERAL = re.compile(r"[…|<>\[\]{}]|ACTION")  # Matches a usage pattern or a shell pipeline.
+KAGE = re.compile(r"`kage ([^`]+)`|^(?:\S*\$ +)?(?:sudo )?kage (\S.*?)(?: +#.*)?$", re.MULTILINE)
+PARSER = build_parser()
+BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+
+
+def documented_commands() -> Iterator[tuple[str, str]]:
+    """Yield (page, command) for each literal `kage` command in the documentation.
+
+    The reference pages are skipped, because they show usage patterns.
+    """
+    for page in pages():
+        if page.parent.name == "reference":
+            continue
+        for found in KAGE.findall(page.read_text()):
+            command = next(filter(None, found))
+            if not NOT_LITERAL.search(command):
+                yield str(page.relative_to(ROOT)), command
+
+
+def parse_error(command: str) -> str:
+    """Return an error if the `kage` parser rejects the command, or "" if the parser accepts it.
+
+    A bare subcommand name is accepted even if that subcommand has required arguments.
+    """
+    words, parser = shlex.split(command), PARSER
+    for number, word in enumerate(words):
+        verbs = _subparsers(parser)
+        if word not in verbs:
+            break
+        parser = verbs[word]
+        if number == len(words) - 1:
+            return ""
+    try:
+        PARSER.parse_args(words)
+    except SystemExit as end:
+        return f"{command} exits with status {end.code}" if end.code else ""
+    return ""
+
+
+def _subparsers(parser: ArgumentParser) -> dict[str, ArgumentParser]:
+    for action in parser._actions:
+        if isinstance(action, _SubParsersAction):
+            return dict(action.choices)
+    return {}
+
+
+def test_parser_accepts_every_documented_kage_command() -> None:
+    shown = sorted(set(documented_commands()))
+    assert len(shown) > 50
+    assert [(page, why) for page, command in shown if (why := parse_error(command))] == []
+
+
+def test_command_check_detects_invalid_kage_commands() -> None:
+    assert parse_error("stauts")
+    assert parse_error("in-service groupware --nodes db-02")
+    assert parse_error("mirror pause mirror-dir1")
+    assert parse_error("mirror pause") == ""  # A bare subcommand name needs no arguments.
+
+
+def code_blocks(language: str) -> list[tuple[str, str]]:
+    return [
+        (str(page.relative_to(ROOT)), text)
+        for page in pages()
+        for kind, text in BLOCK.findall(page.read_text())
+        if kind == language
+    ]
+
+
+@pytest.mark.parametrize(("page", "text"), code_blocks("toml"))
+def test_every_documented_toml_block_parses(page: str, text: str) -> None:
+    assert tomllib.loads(text), page

@@ -1,0 +1,128 @@
+"""Scenarios for the `filesystem` kit with holders, which are processes that keep a mount busy."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import psutil
+
+from tests.kits.filesystem.sandbox import (
+    IGNORES_SIGTERM,
+    MountSandbox,
+    expect_kit_error,
+    libc_path,
+    scenario,
+    sh,
+)
+from tests.support.waiting import until
+
+LONG_GRACE_MS = 30_000  # On a busy host, a process can take long to exit after SIGTERM.
+
+
+@scenario
+async def remove_fails_while_mounted_in_other_namespace(place: MountSandbox) -> None:
+    """Keep the filesystem mounted in another namespace, as a container with a bind mount does."""
+    with place.ext4() as loop:
+        kit = place.kit(loop)
+        await kit.restore()
+        with place.holder(
+            "exec unshare --mount --propagation private sh -c 'echo; exec sleep 600'", cwd=place.folder
+        ) as container:
+            assert "still in use" in await expect_kit_error(kit.remove())
+            assert not place.mounted
+            assert "still in use" in await expect_kit_error(kit.force_remove())
+            container.kill()
+        await kit.remove()
+
+
+@scenario
+async def holders_get_sigterm_first(place: MountSandbox) -> None:
+    kit = place.tmpfs(holders_grace_ms=LONG_GRACE_MS)
+    await kit.restore()
+    cleaned = place.folder / "cleaned"
+    os.mkfifo(place.folder / "never")
+    # The script starts no child: the child would also be a holder, and the shell would print its exit.
+    script = f"trap ': >{cleaned}; exit 0' TERM; echo; read _ <>{place.folder}/never"
+    with place.holder(script) as polite:
+        await kit.remove()
+        assert polite.wait(10) == 0
+    assert cleaned.exists()
+    assert any(f"SIGTERM to {polite.pid} sh cwd" in line for line in place.lines)
+
+
+@scenario
+async def holder_ignoring_sigterm_is_killed(place: MountSandbox) -> None:
+    kit = place.tmpfs()
+    await kit.restore()
+    with place.holder(IGNORES_SIGTERM) as deaf:
+        await kit.remove()
+        assert deaf.wait(10) == -9
+    assert not place.mounted
+
+
+@scenario
+async def a_zombie_does_not_hide_a_holder(place: MountSandbox) -> None:
+    kit = place.tmpfs()
+    await kit.restore()
+    with place.holder("exit") as zombie, place.holder(IGNORES_SIGTERM) as deaf:
+        await until(lambda: psutil.Process(zombie.pid).status() == psutil.STATUS_ZOMBIE)
+        assert zombie.pid < deaf.pid
+        await kit.remove()
+        assert deaf.wait(10) == -9
+
+
+def _sleeps(process: psutil.Process) -> bool:
+    """Return whether `sleep` is sleeping. The name alone is set before its libraries are loaded."""
+    return process.name() == "sleep" and process.status() == psutil.STATUS_SLEEPING
+
+
+@scenario
+async def process_with_open_or_mapped_file_is_holder(place: MountSandbox) -> None:
+    kit = place.tmpfs("size=8m", holders_grace_ms=LONG_GRACE_MS)
+    await kit.restore()
+    for how, script in (
+        ("fd 7", "exec 7> file; cd /; echo; exec sleep 600"),
+        ("exe", "cd /; echo; exec $OLDPWD/sleep 600"),
+        ("mapped", "export LD_PRELOAD=$PWD/library.so; cd /; echo; exec sleep 600"),
+    ):
+        sh("cp", "/bin/sleep", str(place.mount_point / "sleep"))
+        sh("cp", libc_path(), str(place.mount_point / "library.so"))
+        with place.holder(script) as process:
+            await until(partial(_sleeps, psutil.Process(process.pid)))
+            await kit.remove()
+            assert process.wait(10) == -15, how
+        assert (
+            place.lines[-1] == f"SIGTERM to {process.pid} sleep {how}, which keeps {place.mount_point} busy"
+        )
+        await kit.restore()
+
+
+@scenario
+async def remove_spares_agent_and_unrelated_processes(place: MountSandbox) -> None:
+    kit = place.tmpfs()
+    await kit.restore()
+    os.chdir(place.mount_point)
+    try:
+        with place.holder("echo; exec sleep 600", cwd=place.folder) as bystander:
+            problem = await expect_kit_error(kit.remove())
+            assert f"{os.getpid()} python" in problem
+            assert "(spared)" in problem
+            assert bystander.poll() is None
+            await expect_kit_error(kit.force_remove())
+    finally:
+        os.chdir("/")
+    await kit.remove()
+
+
+@scenario
+async def force_remove_verifies_device_is_free_after_lazy_unmount(place: MountSandbox) -> None:
+    with place.ext4() as loop:
+        kit = place.kit(loop)
+        await kit.restore()
+        os.chdir(place.mount_point)  # The kit never kills its own process.
+        assert "still in use" in await expect_kit_error(kit.force_remove())
+        assert not place.mounted  # The mount is detached, but the device is still in use.
+        assert "still in use" in await expect_kit_error(kit.remove())
+        os.chdir("/")
+        await kit.remove()

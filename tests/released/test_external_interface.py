@@ -1,0 +1,85 @@
+"""Tests that the current version keeps each release's external interface. A failure names the breaking
+change.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.config.load import load
+from recovery_kits.registry import kits
+from tests.released.answers import answers
+from tests.released.checkout import RELEASED, ROOT, recorded
+from tests.released.offered import breaking_changes, offered
+from tests.released.plain import missing, plain
+
+HERE = Path(__file__).parent
+# A mirror that a release created stays unencrypted. A new mirror is encrypted.
+TLS_DEFAULT_CHANGE = ".tls: False became None"
+# An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
+CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
+CORRECTED = {  # Intentional changes that fix wrong defaults of a release.
+    "kage: kage keygen: 5: file: default is gone",  # The default is now the configuration's key_file.
+    "cluster.toml: hierarchy.*.resource.* MirrorParameters: tls: default: False became None",
+    "cluster.toml: hierarchy.*.resource.* MirrorParameters: bitmap_chunk_kib: default: 64 became None",
+    *(  # The default of 60 s expired while a database was still recovering.
+        f"kage: kage {verb}: --timeout: default is gone"
+        for verb in ("in-service", "out-of-service", "recover", "confirm", "mirror force")
+    ),
+}
+released = pytest.mark.parametrize("commit", RELEASED)
+
+
+@released
+def test_external_interface_of_release_has_no_breaking_changes(
+    commit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("KAGE_CONFIG", "KAGE_SOCKET"):
+        monkeypatch.delenv(name, raising=False)
+    assert set(breaking_changes(offered(ROOT), recorded(commit, "offered.json"))) <= CORRECTED
+
+
+@released
+def test_json_output_of_every_subcommand_keeps_its_fields(commit: str, tmp_path: Path) -> None:
+    assert list(breaking_changes(dict(answers(tmp_path)), recorded(commit, "answers.json"))) == []
+
+
+@pytest.mark.parametrize(
+    ("commit", "name"),
+    [(commit, path.stem) for commit in RELEASED for path in sorted((HERE / commit / "files").glob("*.toml"))],
+)
+def test_released_configuration_files_keep_meaning_and_digest(commit: str, name: str) -> None:
+    config, then = (
+        load(HERE / commit / "files" / f"{name}.toml", kits()),
+        recorded(commit, "files.json")[name],
+    )
+    digest = then.pop("digest")
+    assert [
+        each
+        for each in missing(plain(config), then)
+        if not each.endswith((TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE))
+    ] == []
+    assert digest in {config.digest, config.text_digest}, (
+        "by which its agents tell whether peers have the same"
+    )
+
+
+def test_removed_changed_and_newly_required_names_are_reported() -> None:
+    then = {"kage status": {"--watch": {"optional": True}, "--json": {"optional": True}}, "codes": {"OK": 0}}
+    now = {
+        "kage status": {
+            "--watch": {"optional": False},
+            "--to": {"optional": False},
+            "--in": {"optional": True},
+        },
+        "codes": {"OK": 1, "NEW": 2},
+    }
+    assert list(breaking_changes(now, then)) == [
+        "kage status: --watch has to be given",
+        "kage status: --json is gone",
+        "kage status: --to is new and has to be given",
+        "codes: OK: 0 became 1",
+    ]
+    assert list(breaking_changes(then, then)) == []

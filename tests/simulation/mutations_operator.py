@@ -1,0 +1,28 @@
+"""Mutants that disable the protections against operator mistakes, such as renamed hierarchies and lost
+disks.
+"""
+
+from __future__ import annotations
+
+from agent.core import identity_conflicts, initial_state
+from tests.simulation.mutations import Patch, mutant
+
+
+@mutant
+def identity_conflict_ignored() -> list[Patch]:
+    """Let a node start a hierarchy although a peer has the same resources under another hierarchy name."""
+    return [(identity_conflicts, "why_not", lambda state, spec, vouched_off: "")]
+
+
+@mutant
+def new_hierarchy_does_not_wait_for_peers() -> list[Patch]:
+    """Start a newly named hierarchy with a mere majority, although a node outside it may run it under its old
+    name.
+    """
+    return [(identity_conflicts, "is_new", lambda state, name: False)]
+
+
+@mutant
+def voter_with_lost_state_skips_rejoin() -> list[Patch]:
+    """Let a voter that has lost its durable state vote at once, without the rejoin procedure."""
+    return [(initial_state, "_learning", lambda durable, machine, cluster, at: None)]

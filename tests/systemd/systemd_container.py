@@ -1,0 +1,153 @@
+"""A container that runs systemd as PID 1 on an overlay of the host's root filesystem.
+
+Writes are discarded at shutdown, except those to /mnt/disk. The units that are enabled on the host do not
+start. The container stops with its `Machine`, and `SystemdContainer.close` removes its control groups.
+Settings that the kernel enforces, such as `MemoryMin=`, are not tested with it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+from tests.machines.machine import PROJECT, Machine, Process, wait_until
+from tests.support.reset_guard import COVER
+
+SYSTEMD = Path("/lib/systemd/systemd")
+TIMEOUT_S = 240.0  # Generous, because steps that take seconds are much slower on a busy host.
+# Arguments: $1 is the name of the control group, $2 the directory to overlay on the root filesystem, and $3 a
+# directory that must stay visible even if it is under /tmp, which is replaced.
+_BOOT = f"""
+mkdir -p /mnt/cg /mnt/box
+mount -t cgroup2 cgroup2 /mnt/cg
+mkdir "/mnt/cg/$1"
+echo $$ >"/mnt/cg/$1/cgroup.procs"
+exec unshare --cgroup --mount --pid --fork --kill-child --mount-proc bash -euc '
+mount -t tmpfs tmpfs /mnt/box
+mkdir /mnt/box/work /mnt/box/new
+cp -a "$0" /mnt/box/upper
+mount -t overlay -o lowerdir=/,upperdir=/mnt/box/upper,workdir=/mnt/box/work overlay /mnt/box/new
+cd /mnt/box/new
+mount -t proc proc proc
+mount -t sysfs sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount -t tmpfs -o mode=755 tmpfs dev
+for each in null zero full random urandom tty; do touch dev/$each; mount --bind /dev/$each dev/$each; done
+mkdir dev/shm; ln -s /proc/self/fd dev/fd
+for each in run mnt tmp var/tmp; do mount -t tmpfs tmpfs $each; done
+test -e ".$1" || {{ mkdir -p ".$1"; mount --bind "$1" ".$1"; }}
+rm -rf etc/systemd/system/*.wants
+rm -f var/lib/man-db/auto-update # else each install indexes all manual pages of the host
+mkdir mnt/disk mnt/old
+mount --bind /mnt/disk mnt/disk
+pivot_root . mnt/old
+cd /
+umount -l /mnt/old
+{COVER}
+exec env -i container=lab PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --log-target=console
+' "$2" "$3"
+"""
+
+
+def skip_reason() -> str:
+    """Return the reason why systemd cannot run in a container on this host, or "" if it can."""
+    if os.geteuid() != 0:
+        return "systemd in namespaces needs root"
+    if not SYSTEMD.exists() or not shutil.which("dbus-daemon"):
+        return "systemd or dbus isn't installed: run requirements/bootstrap.sh"
+    return "" if cgroup2_mount() is not None else "systemd needs a cgroup v2 hierarchy of the host"
+
+
+def cgroup2_mount() -> Path | None:
+    """Return the host's cgroup v2 mount point, or None if there is none."""
+    for line in Path("/proc/self/mounts").read_text().splitlines():
+        _, place, kind, *_ = line.split()
+        if kind == "cgroup2":
+            return Path(place)
+    return None
+
+
+class SystemdContainer:
+    """A systemd container on `machine`, which is off until `boot`. `tree` is overlaid on the host's files."""
+
+    def __init__(self, machine: Machine, tree: Path) -> None:
+        self.machine, self._tree = machine, tree
+        self._group = f"kage-{os.getpid()}-{machine.name}"
+        self._process: Process | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Return whether the container's systemd is running."""
+        return self._process is not None and self._process.running
+
+    @property
+    def init_pid(self) -> int:
+        """Return the host PID of the container's systemd."""
+        assert self._process
+        pid = self._process.nsenter_pid
+        for _ in ("unshare", "systemd"):
+            pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
+        return pid
+
+    def boot(self) -> None:
+        """Start systemd and wait until its state is "running" or "degraded"."""
+        assert not self.is_running, f"{self.machine.name} is on"
+        self._remove_cgroups()
+        argv = ("bash", "-euc", _BOOT, "boot", self._group, str(self._tree), str(PROJECT))
+        self._process = self.machine.spawn(*argv, log=f"{self.machine.name}.systemd.log")
+        wait_until(self._is_up, TIMEOUT_S, f"{self.machine.name}: systemd is up", 0.2)
+
+    def run(
+        self,
+        *argv: str,
+        env: Mapping[str, str] | None = None,
+        timeout_s: float = TIMEOUT_S,
+        check: bool = True,
+    ) -> str:
+        """Run a command in the container and return its stdout. Raise `CalledProcessError` if `check` is set
+        and the command fails.
+        """
+        done = subprocess.run(
+            ["nsenter", f"--target={self.init_pid}", "--all", "--wd=/", *argv],
+            env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", **(env or {})},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=check,
+        )
+        return done.stdout.strip()
+
+    def unit_property(self, unit: str, name: str) -> str:
+        """Return the value of the property `name` of a systemd unit."""
+        return self.run("systemctl", "show", f"--property={name}", "--value", unit)
+
+    def path(self, inside: str) -> Path:
+        """Return the host path of the container's file `inside`."""
+        return Path(f"/proc/{self.init_pid}/root{inside}")
+
+    def shut_down(self, verb: str) -> None:
+        """Run `systemctl poweroff` or `systemctl reboot`, and wait until the container has stopped."""
+        self.run("systemctl", "--no-block", verb)
+        wait_until(lambda: not self.is_running, TIMEOUT_S, f"{self.machine.name} is off", 0.1)
+
+    def close(self) -> None:
+        """Remove the container's control groups. Its `Machine` must be powered off first."""
+        self._remove_cgroups()
+
+    def _is_up(self) -> bool:
+        if not self.is_running:
+            raise AssertionError(f"{self.machine.name}: systemd ended")
+        try:
+            return self.run("systemctl", "is-system-running", check=False) in {"running", "degraded"}
+        except (IndexError, FileNotFoundError, ProcessLookupError):
+            return False  # The container's processes have not started yet.
+
+    def _remove_cgroups(self) -> None:
+        place = cgroup2_mount()
+        assert place is not None
+        for folder, _, _ in os.walk(place / self._group, topdown=False):
+            Path(folder).rmdir()
