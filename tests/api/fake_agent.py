@@ -86,7 +86,9 @@ class FakeAgent:
             tasks=_Tasks(self),
             explainer=_Explainer(self),
             drills=_Drills(self),
-            **dict.fromkeys(("announcements", "only_cluster", "health", "planning")),  # No route uses these.
+            **dict.fromkeys(
+                ("announcements", "collision_detector", "health", "planner")
+            ),  # No route uses these.
         )
 
     def status(self) -> StatusReport:
@@ -141,11 +143,11 @@ class FakeAgent:
             cluster="garoon", node="db-01", nodes=nodes, secrets=["5a" * 32], rights=["6b" * 32]
         )
 
-    async def plan(self, wanted: PlanWanted) -> PlanReport:
+    async def plan(self, plan_request: PlanWanted) -> PlanReport:
         await self._start_call()
         if self.plan_error:
             raise LookupError(self.plan_error)
-        return move_plan(wanted)
+        return move_plan(plan_request)
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
         await self._start_call()
@@ -208,17 +210,17 @@ class _ConfigCoordinator(_Service):
         self.versions = Versions(Path("/nowhere"))
         self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
 
-    async def apply(self, text: str, *, dry_run: bool, instead_of: str, name: str, user: str) -> Result:
+    async def apply(self, text: str, *, dry_run: bool, base_digest: str, name: str, user: str) -> Result:
         await self._agent._start_call()
         self._agent.applied += [] if dry_run else [text]
         return Result.from_answer("refuse" not in text, f"{'would' if dry_run else 'did'}: {text}")
 
-    async def of(self, node: str) -> str | Rejection:
-        return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is called {node}")
+    async def fetch_text(self, node: str) -> str | Rejection:
+        return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is named {node}")
 
 
 class _Explainer(_Service):
-    async def all(self, name: str) -> list[Explanation]:
+    async def collect(self, name: str) -> list[Explanation]:
         await self._agent._start_call()
         return [
             Explanation(node="db-01", owns=True, reason="owner-runs-it", why="this node owns it"),
@@ -228,7 +230,7 @@ class _Explainer(_Service):
 
 
 class _Tasks(_Service):
-    async def all(self) -> tuple[list[Task], dict[str, str]]:
+    async def collect(self) -> tuple[list[Task], dict[str, str]]:
         await self._agent._start_call()
         return [Task(**asdict(view)) for view in self._agent.pending_tasks], {}
 
@@ -237,10 +239,10 @@ class _Tasks(_Service):
 
 
 class _Drills(_Service):
-    async def start(self, wanted: PlanWanted, user: str) -> Result:
-        return await self._record(self._agent.drills, wanted)
+    async def start(self, plan_request: PlanWanted, user: str) -> Result:
+        return await self._record(self._agent.drills, plan_request)
 
-    async def keep(self, report: DrillReport, user: str) -> DrillReport:
+    async def save_report(self, report: DrillReport, user: str) -> DrillReport:
         saved = replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg")
         await self._record(self._agent.drill_reports, saved)
         return saved
@@ -256,10 +258,10 @@ class _Pools(_Service):
         snapshots = self._agent.pool_snapshots
         return snapshots.pop(0) if len(snapshots) > 1 else snapshots[0]
 
-    async def order(self, order: Order) -> Result:
+    async def execute(self, order: Order) -> Result:
         return await self._record(self._agent.orders, order)
 
-    async def together(self, balancers: Collection[str]) -> list[Together]:
+    async def start_order(self, balancers: Collection[str]) -> list[Together]:
         await self._agent._start_call()
         return self._agent.start_order_items
 
