@@ -133,7 +133,7 @@ def _prepare() -> None:
     # All later sessions reuse the model.
     import_module("agent.aws.setup").new_session().get_service_model("ec2")
     if os.geteuid() != 0:  # Only the host's root could inspect or freeze a non-dumpable agent.
-        vars(import_module("agent.comm.keys"))["keep_from_dumps"] = lambda: None
+        vars(import_module("agent.comm.keys"))["disable_core_dumps"] = lambda: None
     gc.freeze()
     gc.enable()
     assert threading.active_count() == 1
