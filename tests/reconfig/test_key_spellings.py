@@ -1,0 +1,65 @@
+"""Tests that a change may introduce the preferred spelling of a key only if every node can read it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.comm import comm
+from agent.core.protocol_version import KEY_ALIASES
+from tests.support.in_process_agent import PEER
+from tests.support.in_process_pair import WEB, running_pair, text
+from tests.support.messages import fields
+from tests.support.waiting import on_loop, until, wait_until
+from tests.support.workers import POOL_TIMEOUT_S, WORKERS, WorkerCluster
+
+__all__ = ["text"]
+
+ORIGINAL, PREFERRED = (f'{WEB}{key}.restore = "3min"\n' for key in ("limits", "timeouts"))
+
+
+@on_loop
+async def test_respelling_is_applied_everywhere_and_keeps_digest(tmp_path: Path, text: str) -> None:
+    async with running_pair(tmp_path, text) as (a, b):
+        assert (await a.coordinator.apply(text + ORIGINAL, dry_run=False)).accepted
+        digest = a.digest
+        result = await a.coordinator.apply(text + PREFERRED, dry_run=False)
+        assert result.accepted, result.text
+        assert (a.digest, b.digest, b.file.read_text()) == (digest, digest, text + PREFERRED)
+
+
+@on_loop
+async def test_preferred_spelling_is_rejected_while_older_peer_is_down(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(comm, "CURRENT_VERSION", KEY_ALIASES - 1)
+    async with running_pair(tmp_path, text) as (a, b):
+        await until(lambda: a.node_context.state.peers[PEER].vocabulary == KEY_ALIASES - 1)
+        assert not (await a.coordinator.apply(text + PREFERRED, dry_run=False)).accepted
+        assert a.file.read_text() == b.file.read_text() == text
+        b.agent.stop()
+        await until(lambda: a.agent.rpc.unavailable_reason(PEER))
+        a.file.write_text(text + PREFERRED)
+        rejection = fields(await a.reloader.reload(), "config-alias-unsupported")
+        assert (list(rejection["keys"]), rejection["nodes"]) == (
+            ["hierarchy.app.resource.web.timeouts"],
+            [PEER],
+        )
+        a.file.write_text(text + ORIGINAL)
+        assert (await a.reloader.reload()).accepted
+
+
+@pytest.mark.slow
+def test_preferred_spelling_is_rejected_until_every_worker_confirms_its_version(tmp_path: Path) -> None:
+    cluster = WorkerCluster(tmp_path)
+    respelled = (tmp_path / "cluster.toml").read_text().replace("least = 2", "min = 2")
+    try:
+        cluster.start_agents("a", "b", *WORKERS[:2])
+        api = cluster.agents["a"].api
+        wait_until(lambda: cluster.pool("a"), POOL_TIMEOUT_S)
+        wait_until(lambda: "than w3 is" in api.apply_config(respelled, dry_run=True).text, POOL_TIMEOUT_S)
+        cluster.start_agents("w3")
+        wait_until(lambda: api.apply_config(respelled, dry_run=True).accepted, POOL_TIMEOUT_S)
+    finally:
+        cluster.close()
