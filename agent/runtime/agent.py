@@ -96,7 +96,7 @@ class Agent:
     ) -> Agent:
         """Load the state of the previous run and construct the agent.
 
-        Raise StoreError if the state cannot be loaded, or KitBroken if a recovery kit cannot be instantiated.
+        Raise StoreError if the state cannot be loaded, or KitCreationError if a recovery kit cannot be instantiated.
         """
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
@@ -345,7 +345,7 @@ class Agent:
         return await self._pending_commands.submit(command, user)
 
     def build_kits(self, config: Config) -> Mapping[Tag, Kit[Any]]:
-        """Instantiate the recovery kits of `config` without activating them. Raise KitBroken on failure."""
+        """Instantiate the recovery kits of `config` without activating them. Raise KitCreationError on failure."""
         return self._kits.build(config)
 
     def activate_config(
@@ -361,7 +361,7 @@ class Agent:
 
         `agent.reconfig.reload` decides which resources are affected; see `ConfigLoaded` for `changed`,
         `grown` and `altered`. If `kits` from `build_kits` are not given, they are built first. That may raise
-        KitBroken, in which case the previous configuration stays active.
+        KitCreationError, in which case the previous configuration stays active.
         """
         self._kits.use(kits if kits is not None else self.build_kits(config))
         if self._executor is not None:
