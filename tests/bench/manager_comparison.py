@@ -58,7 +58,8 @@ def figures(times: int, idle_s: float) -> Iterator[Figure]:
     (PROJECT / "build").mkdir(exist_ok=True)
     (PROJECT / "build/peers.svg").write_text(comparison.draw(results))
     print(
-        f"\nFor docs/explanation/comparison.md, with build/peers.svg as docs/images/peers.svg:\n\n{comparison.table(results)}\n"
+        "\nFor docs/reference/benchmarks.md, with build/peers.svg as docs/images/peers.svg:\n\n"
+        f"{comparison.table(results)}\n"
     )
 
 

@@ -1,6 +1,7 @@
 """Compare the write performance of the mirror with DRBD protocol C and the bare disk, on a model of EBS.
 
-docs/reference/benchmarks.md describes the method. Each device is measured in a new pair of guests, one pair at a time.
+docs/reference/benchmarks.md describes the method. Each device is measured in a new pair of guests, one pair
+at a time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Results of the mirror benchmark, as `Figure` objects and as a Markdown table for docs/reference/benchmarks.md."""
+"""Mirror benchmark results, as `Figure` objects and as a Markdown table for docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class Comparison:
 def markdown(rows: Sequence[Comparison]) -> str:
     """Format comparisons as a Markdown table. All of them must have the same subject and baseline."""
     names = list(dict.fromkeys(name for row in rows for name in row.cells))
-    head = ["workload", "unit", *names, f"{rows[0].subject} / {rows[0].baseline}", "budget"]
+    head = ["workload", "unit", *names, f"{rows[0].subject} / {rows[0].baseline}"]
     lines = [head, ["---"] * len(head)]
     for row in rows:
         rates = (str(row.cells.get(name, "-")) for name in names)
-        lines.append([row.title, row.unit, *rates, f"{row.ratio:.2f}", str(row.min_ratio or "-")])
+        lines.append([row.title, row.unit, *rates, f"{row.ratio:.2f}"])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

@@ -36,4 +36,4 @@ def test_busy_fraction_covers_all_processors_and_excludes_waiting_for_io() -> No
 def test_table_marks_only_saturated_cell_as_cpu_bound(busy: CpuLoad) -> None:
     cells = {"DRBD": Cell(1_000, CpuLoad(0.1, 0.1, 0.2)), "mirror": Cell(500, busy)}
     table = markdown([Comparison("copy", "MB/s", cells, "mirror", "DRBD", 0.4)])
-    assert table.splitlines()[-1] == "| copy | MB/s | 1,000 | 500 (CPU-bound) | 0.50 | 0.4 |"
+    assert table.splitlines()[-1] == "| copy | MB/s | 1,000 | 500 (CPU-bound) | 0.50 |"

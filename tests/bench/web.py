@@ -37,8 +37,8 @@ REQUEST_MIX = [
 GOALS_S = {"platinum": 1.25, "gold": 3.0}
 QUEUED: Settings = {
     **BALANCER_SETTINGS,
-    "pool.shop.requests_at_once": BACKEND_CONCURRENCY,
-    "pool.shop.queue_most": QUEUE,
+    "pool.shop.max_concurrent_requests": BACKEND_CONCURRENCY,
+    "pool.shop.max_queued": QUEUE,
 }
 CLASSES: Settings = {
     "class.platinum": {"importance": 1, "goal": "1250ms", "paths": ["/orders/*"]},
@@ -98,7 +98,7 @@ def _overload(seconds: float) -> Iterator[Figure]:
     build = PROJECT / "build"
     build.mkdir(exist_ok=True)
     (build / "overload.svg").write_text(overload.draw(results, GOALS_S))
-    print("\nFor recovery_kits/haproxy/README.md, with build/overload.svg as docs/images/overload.svg:\n")
+    print("\nFor docs/reference/benchmarks.md, with build/overload.svg as docs/images/overload.svg:\n")
     print(overload.table(results), end="\n\n")
 
 

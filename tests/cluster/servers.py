@@ -84,7 +84,7 @@ http { access_log off; server { listen 80; location / { return 200 "it serves"; 
     ),
     "apache": Server(
         table=ocf("apache", httpd="/usr/sbin/apache2", configfile=f"{SERVER_DIR}/apache.conf")
-        | {"limits": {"restore": "20s", "recover": "20s"}},
+        | {"timeouts": {"restore": "20s", "recover": "20s"}},
         user="root",
         config="apache.conf",
         text="""
@@ -115,7 +115,7 @@ SetHandler server-status
             user="nobody",
             rundir="/run/redis",
         )
-        | {"limits": {"restore": "20s", "recover": "20s"}},
+        | {"timeouts": {"restore": "20s", "recover": "20s"}},
         user="nobody",
         config="redis.conf",
         text="""

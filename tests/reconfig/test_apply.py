@@ -53,7 +53,7 @@ async def test_apply_activates_and_writes_configuration_on_every_node(tmp_path: 
 @on_loop
 async def test_dry_run_and_apply_report_only_new_warnings(tmp_path: Path, text: str) -> None:
     unwise = f'{text}{WEB}check_interval = "5s"\n'
-    warning = "\nwarning: web has no check, so its check_interval is ignored."
+    warning = "\nwarning: The resource web has no health check, so its check_interval is ignored."
     async with running_pair(tmp_path, text) as (a, _):
         for dry_run in (True, False):
             result = await a.coordinator.apply(unwise, dry_run=dry_run)
@@ -126,7 +126,7 @@ async def test_apply_fails_promptly_when_peer_stops_during_validation(tmp_path: 
         b.agent.stop()
         async with asyncio.timeout(VALIDATE_TIMEOUT_S / 2):
             refused = await applying
-        assert "b: it isn't heard" in refused.text
+        assert "b: the node is unreachable" in refused.text
 
 
 @on_loop
@@ -153,7 +153,7 @@ async def test_rejected_voter_change_does_not_advise_restart_with_running_servic
         )
         assert not refused.accepted
         assert f"a: {english('restart-all-by-hand', source=a.file)}" in refused.text
-        assert "applications keep running" not in refused.text
+        assert "applications keep running" not in refused.text.lower()
         assert not any(shows(refused.text, id_) for id_ in ("config-used-by-owners", "restart-for-config"))
 
 
@@ -164,16 +164,19 @@ async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path,
             with_replacement_host(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False
         )
         assert result.accepted, result.text
-        assert "away" not in result.text
+        assert "is unreachable" not in result.text
 
 
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'), "a may not run it any more"),
+        (
+            lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'),
+            "the new configuration does not allow a to run it",
+        ),
         (lambda text: text.replace("hierarchy.app", "hierarchy.shop"), "the new configuration"),
-        (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration doesn't have it"),
-        (lambda text: with_replacement_host(text, ME, {}), "another machine would take the place of a"),
+        (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration deletes it"),
+        (lambda text: with_replacement_host(text, ME, {}), "the new configuration replaces the host of a"),
     ],
     ids=["unextended", "renamed", "deleted", "replaced"],
 )
@@ -186,7 +189,7 @@ async def test_disruptive_change_is_rejected_even_if_combined_with_restart(
         other = change(text).replace(f'dead_after = "{DEAD_AFTER}"', 'dead_after = "9s"')
         refused = await a.coordinator.apply(other, dry_run=False)
         assert not refused.accepted
-        assert f"a: app is in service on a, and {why}" in refused.text
+        assert f"a: cannot change app while it is in service on a: {why}" in refused.text
         assert (a.file.read_text(), a.reloader.rolling_restart.pending_config) == (text, None)
 
 
@@ -198,7 +201,7 @@ async def test_explain_returns_one_explanation_from_each_node(tmp_path: Path, te
         owner, other = sorted(await explaining.collect(NAME), key=lambda each: not each.owns)
         assert (owner.owns, other.owns, other.reason) == (True, False, "owner-runs-it")
         assert {owner.node, other.node} == {"a", "b"}
-        assert other.why == "its owner is alive"
+        assert other.why == "b is a standby; app is active on a"
 
 
 @on_loop
@@ -289,8 +292,8 @@ async def test_activation_notice_states_version_and_origin(tmp_path: Path, text:
         a.file.write_text(text)
         assert (await a.reloader.reload()).accepted
         assert [each.notice.text for each in notices_of_kind(a.agent, "config-loaded")] == [
-            "version 2, applied on b to all nodes, is in force",
-            "version 3, from this node's file, is in force",
+            "Activated configuration version 2, applied from b to all nodes.",
+            "Activated configuration version 3 from this node's file.",
         ]
 
 

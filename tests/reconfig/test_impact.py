@@ -66,10 +66,10 @@ async def test_file_is_rejected_if_check_exceeds_new_timeout(tmp_path: Path) -> 
     async with running(agent):
         await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, (f'"{slow}"', f'"{slow}"\nlimits.quick_check = "20ms"'))
-        assert "db works, and" in (why := await rejection_on_save(reloader))
-        assert "its check isn't done within 20ms (limits.quick_check)" in why
+        assert "db is working, but" in (why := await rejection_on_save(reloader))
+        assert "the check timed out after 20ms (timeouts.quick_check)" in why
         rewrite(tmp_path, (f'"{slow}"', f'"{hangs}"'), ('"20ms"', '"300ms"'))
-        assert "its check isn't done within 300ms" in await rejection_on_save(reloader)
+        assert "the check timed out after 300ms" in await rejection_on_save(reloader)
         rewrite(tmp_path, (f'"{hangs}"', f'"{slow}"'), ('"300ms"', '"10s"'))
         assert (await reloader.reload()).accepted
         assert not notices_of_kind(agent, "resource-failed")
@@ -88,7 +88,7 @@ async def test_validation_waits_for_slow_check_beyond_response_timeout(
         rewrite(tmp_path, (CHECK, f'quick_check = "{fails}"'))
         for text in (None, (tmp_path / "cluster.toml").read_text()):
             would = await reloader.preview(text)
-            assert "with its new parameters its check fails" in would.text, "a slow check is waited for"
+            assert "its quick check fails with the new parameters" in would.text, "a slow check is waited for"
         assert (await reloader.reload()).message == message("reload-in-progress")
         await until(lambda: reloader.rejection is not None)
         assert not notices_of_kind(agent, "config-loaded")
@@ -97,10 +97,13 @@ async def test_validation_waits_for_slow_check_beyond_response_timeout(
 @pytest.mark.parametrize(
     ("limits", "why"),
     [
-        ('restore = "60ms"', "db: limits.restore would be 60ms, and the action took "),
+        ('restore = "60ms"', "db: timeouts.restore would be 60ms, but the action recently took "),
         (
             'remove = "10ms"',
-            "db: limits.remove would be 10ms, and this action never ran here: write at least 1s",
+            (
+                "db: timeouts.remove would be 10ms, but the action has never run on this node. "
+                "Set it to at least 1s"
+            ),
         ),
     ],
 )
@@ -189,7 +192,7 @@ async def test_change_that_moves_hierarchy_needs_explicit_reload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for asker in (module, validation):
-        monkeypatch.setattr(asker, "moved_by", lambda *_: ["app moves to b"])
+        monkeypatch.setattr(asker, "describe_moves", lambda *_: ["app moves to b"])
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)
     async with running(agent):
@@ -214,12 +217,12 @@ async def test_change_that_stops_pool_instance_needs_explicit_reload(tmp_path: P
     async with running(agent):
         await until(lambda: notices_of_kind(agent, "in-service"))
         rewrite(tmp_path, ('["w1", "w2"]\nleast', '["w1"]\nleast'))
-        assert english("saving-stops-no-pool", clauses="pool shop ends on w2") in await rejection_on_save(
-            reloader
-        )
+        assert english(
+            "saving-stops-no-pool", clauses="pool shop will stop on w2"
+        ) in await rejection_on_save(reloader)
         rewrite(tmp_path, ("pool.shop", "pool.store"))
-        assert "pool shop ends on w1, w2" in await rejection_on_save(reloader)
-        assert "pool shop ends on w1, w2" in (await reloader.preview()).text
+        assert "pool shop will stop on w1, w2" in await rejection_on_save(reloader)
+        assert "pool shop will stop on w1, w2" in (await reloader.preview()).text
         assert (await reloader.reload()).accepted
 
 
@@ -227,4 +230,4 @@ async def test_change_that_stops_pool_instance_needs_explicit_reload(tmp_path: P
 def test_removing_last_in_sync_replica_is_rejected(copies: tuple[str, ...], refused: bool) -> None:
     world = running_mirror(nodes=(A, B, C), replicas=copies)
     after = replace(world.cluster, hierarchies=(replicated(nodes=(B, C)),))
-    assert ("in sync (db-01)" in "".join(describe_lost_replicas(world.node(B), after))) is refused
+    assert ("in-sync replicas (db-01)" in "".join(describe_lost_replicas(world.node(B), after))) is refused

@@ -47,7 +47,7 @@ async def test_invalid_key_file_is_rejected_without_disclosing_its_contents(tmp_
         write_keys(tmp_path, KEY, KEY)
         assert "the same key twice" in (await reloader.reload()).text
         write_keys(tmp_path, b"\x02" * KEY_BYTES)
-        assert "none of the keys in force" in (await reloader.reload()).text
+        assert "none of the keys in use" in (await reloader.reload()).text
         path.chmod(0o644)
         assert f"chmod 0400 {path}" in (await reloader.reload()).text
         path.unlink()

@@ -77,7 +77,7 @@ async def test_invalid_file_is_rejected_with_all_errors_and_changes_nothing(tmp_
             path.write_bytes(broken)
             assert not (await reloader.reload()).accepted
         path.unlink()
-        assert "doesn't exist" in (await reloader.reload()).text
+        assert "does not exist" in (await reloader.reload()).text
         assert agent.config is before
         write_config(tmp_path, port=port)
         assert fields(await reloader.reload(), "changed-nothing")
@@ -94,7 +94,7 @@ async def test_file_without_local_node_is_rejected_with_single_error(tmp_path: P
     async with running(agent):
         rewrite(tmp_path, ('a = "127.92', 'c = "127.92'), ('["a", "b"]', '["c", "b"]'))
         refused = (await build_reloader(agent).reload()).text
-        assert refused == f"{tmp_path}/cluster.toml: this machine is a, and the file has only b, c"
+        assert refused == f"{tmp_path}/cluster.toml does not define this node, a; it defines only b, c"
 
 
 @on_loop
@@ -106,7 +106,7 @@ async def test_hierarchy_rename_is_rejected_until_out_of_service(tmp_path: Path)
         rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
         result = await reloader.reload()
         assert not result.accepted
-        assert "app is in service on a, and the new configuration calls it shop" in result.text
+        assert "app while it is in service on a: the new configuration renames it to shop" in result.text
         assert agent.config is before
         assert is_rejected(reloader, result.text)
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
@@ -136,7 +136,7 @@ async def test_stopping_agent_does_not_reload(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("was", "now", "why"),
     [
-        ("hierarchy.app", "hierarchy.shop", "app is in service on a"),
+        ("hierarchy.app", "hierarchy.shop", "cannot change app while it is in service on a"),
         ('id = "x"', 'id = "z"', english("started-meanwhile", tag="db")),
     ],
     ids=["renamed", "changed"],
@@ -179,8 +179,8 @@ async def test_changed_check_script_must_pass_and_restarts_nothing(tmp_path: Pat
         done = len(notices_of_kind(agent, "action-finished"))
         rewrite(tmp_path, ('quick_check = "/bin/true"', 'quick_check = "/bin/false"'))
         refused = (await reloader.reload()).text
-        assert "with its new parameters its check fails" in refused
-        assert "if db really doesn't work: kage stop db --above" in refused
+        assert "its quick check fails with the new parameters" in refused
+        assert "if db really is broken, run kage stop db --above" in refused
         rewrite(tmp_path, ('quick_check = "/bin/false"', 'quick_check = "/bin/echo"\ninfo = "other"'))
         assert (await reloader.reload()).accepted
         assert len(notices_of_kind(agent, "action-finished")) == done
@@ -240,7 +240,7 @@ async def test_reload_is_rejected_when_disk_read_times_out(
     async with running(agent):
         # Shorten the timeout only while the disk hangs.
         with patch.object(reloader._disk._runner, "_timeout_s", 0.05):
-            assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
+            assert "the disk did not respond within 0.05 s" in (await reloader.reload()).text
         await reloader.handle_file_change()
         back.set()
         await until(lambda: not reloader._disk.pending_count)
@@ -336,7 +336,10 @@ async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (("hierarchy.app", "hierarchy.shop"), "app is in service on a, and the new configuration calls it"),
+        (
+            ("hierarchy.app", "hierarchy.shop"),
+            "app while it is in service on a: the new configuration renames it",
+        ),
         (('id = "x"', 'id = "z"'), "db would change while in service"),
     ],
     ids=["renamed", "another resource"],
@@ -386,7 +389,7 @@ async def test_oversized_file_is_rejected_without_being_read(tmp_path: Path) -> 
     async with running(agent):
         os.truncate(tmp_path / "cluster.toml", 1 << 40)
         await reloader.handle_file_change()
-        assert is_rejected(reloader, "is larger than 1 MiB")
+        assert is_rejected(reloader, "exceeds the limit of 1 MiB")
 
 
 @on_loop
@@ -406,7 +409,7 @@ async def test_deleted_file_is_reported_once_until_restored(tmp_path: Path) -> N
             await reloader.handle_file_change()
             assert refused() is None
         configuration, keys = (each.notice.text for each in notices_of_kind(agent, "config-refused"))
-        assert f"{tmp_path}/cluster.toml: doesn't exist" in configuration
+        assert f"{tmp_path}/cluster.toml: the file does not exist" in configuration
         assert (
             english("keys-missing", path=tmp_path / "cluster.key", copy=tmp_path / "state" / SAVED_KEYS_FILE)
             in keys

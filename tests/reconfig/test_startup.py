@@ -100,7 +100,7 @@ def test_startup_uses_saved_configuration_instead_of_edited_file(tmp_path: Path)
     path.unlink()
     beginning = select_startup_config(path, tmp_path / "state", VERSION)
     assert beginning.config.text == text
-    assert "doesn't exist" in beginning.rejection_reason
+    assert "does not exist" in beginning.rejection_reason
 
 
 @on_loop
@@ -144,7 +144,9 @@ def test_startup_rejects_restart_change_combined_with_resource_change(tmp_path: 
     rewrite(tmp_path, ('"50ms"', '"60ms"'), ('quick_check = "/bin/true"', checks))
     beginning = select_startup_config(path, tmp_path / "state", VERSION)
     assert beginning.config.text == text
-    assert "make this change separately from those that need a restart" in beginning.rejection_reason
+    assert (
+        "Apply this change separately from the changes that require a restart" in beginning.rejection_reason
+    )
 
 
 def test_standby_startup_activates_restart_and_resource_changes_together(tmp_path: Path) -> None:
@@ -179,7 +181,7 @@ def test_startup_rejects_mistyped_local_address(tmp_path: Path) -> None:
     rewrite(tmp_path, ('a = "127.92.1.1"', 'a = "192.0.2.1"'))
     beginning = select_startup_config(path, tmp_path / "state", VERSION)
     assert beginning.config.text == text
-    assert "this machine has 127.92.1.1, and not 192.0.2.1" in beginning.rejection_reason
+    assert "this host has the address 127.92.1.1, not 192.0.2.1" in beginning.rejection_reason
 
 
 def test_startup_uses_saved_configuration_if_new_port_is_in_use(tmp_path: Path) -> None:
@@ -191,7 +193,7 @@ def test_startup_uses_saved_configuration_if_new_port_is_in_use(tmp_path: Path) 
         beginning = select_startup_config(path, tmp_path / "state", VERSION)
         assert beginning.config.text == text
         assert (
-            f"comm_path.lo1: port {port} of 127.92.1.1 can't be used: Address already in use"
+            f"comm_path.lo1: cannot use port {port} on 127.92.1.1: Address already in use"
             in beginning.rejection_reason
         )
     assert select_startup_config(path, tmp_path / "state", VERSION).config.text == path.read_text()
@@ -222,7 +224,7 @@ def test_startup_rejects_change_of_last_working_comm_path(
         save_config(tmp_path / "state", read_config(path), 1.0)
         rewrite(tmp_path, ("127.92.1.2", "127.92.1.22"))
         assert (
-            "b would be heard on none of them"
+            "b would be unreachable on all of them"
             in select_startup_config(path, tmp_path / "state", VERSION).rejection_reason
         )
         save_config(tmp_path / "state", read_config(path), 1.0)
@@ -235,9 +237,7 @@ def test_first_file_after_upgrade_must_define_running_hierarchies(tmp_path: Path
     save_registers(tmp_path / "state", register_owned_by_peer())
     assert select_startup_config(path, tmp_path / "state", VERSION).config.text == path.read_text()
     rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
-    with pytest.raises(
-        MissingHierarchyError, match=r"there is no hierarchy app, and .* it is in service on b"
-    ):
+    with pytest.raises(MissingHierarchyError, match=r"hierarchy app is missing, but .* in service on b"):
         select_startup_config(path, tmp_path / "state", VERSION)
 
 
@@ -253,11 +253,11 @@ def test_startup_uses_file_if_first_release_ran_since_last_save(tmp_path: Path) 
 def test_new_validation_error_is_grandfathered_in_previously_active_file(tmp_path: Path) -> None:
     twice = WEB.replace('id = "y"', 'id = "x"')
     path = write_config(tmp_path, more=twice)
-    with pytest.raises(ConfigError, match="belongs to hierarchy"):
+    with pytest.raises(ConfigError, match="is already managed by hierarchy"):
         select_startup_config(path, tmp_path / "state", VERSION)
     save_registers(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, owner=ME))
     beginning = select_startup_config(path, tmp_path / "state", VERSION)
-    assert any("belongs to hierarchy.app.resource.db" in note for note in beginning.config.notes)
+    assert any("is already managed by hierarchy.app.resource.db" in note for note in beginning.config.notes)
 
 
 def test_damaged_saved_configuration_is_ignored(tmp_path: Path) -> None:
@@ -305,7 +305,7 @@ def test_startup_uses_saved_keys_if_key_file_is_damaged(tmp_path: Path) -> None:
     config.key_file.write_text("")
     assert select_startup_keys(config, tmp_path / "state").ids == Keyring([KEY]).ids
     (tmp_path / "state" / SAVED_KEYS_FILE).unlink()
-    with pytest.raises(KeyFileError, match="holds 0 keys"):
+    with pytest.raises(KeyFileError, match="contains 0 keys"):
         select_startup_keys(config, tmp_path / "state")
 
 
@@ -410,5 +410,5 @@ async def test_missing_file_at_startup_is_reported_once(tmp_path: Path) -> None:
     async with running(agent):
         await reloader.start()
         assert reloader.rejection is not None
-        assert "doesn't exist" in reloader.rejection.reason
+        assert "does not exist" in reloader.rejection.reason
         assert len(notices_of_kind(agent, "config-refused")) == 1

@@ -180,7 +180,7 @@ async def test_failed_kit_construction_keeps_previous_kits_and_configuration(
         with monkeypatch.context() as patched:
             patched.setattr(GenericKit, "__init__", refuse)
             with pytest.raises(
-                KitCreationError, match="db: the kit generic can't be made: ZeroDivisionError: oops"
+                KitCreationError, match="db: cannot initialize the generic kit: ZeroDivisionError: oops"
             ):
                 agent.activate_config(other)
             with pytest.raises(KitCreationError):

@@ -178,13 +178,13 @@ async def test_fencing_success_and_failure_are_reported_as_events(
     asked.external.fence(OTHER)
     ended = await asked.next_event()
     assert isinstance(ended, FencingEnded)
-    assert (ended.node, ended.fenced, ended.text) == (OTHER, True, "b is fenced by power: b is stopped")
+    assert (ended.node, ended.fenced, ended.text) == (OTHER, True, "b was fenced by power: b is stopped")
     asked.fence_fails = True
     asked.external.fence(OTHER)
     ended = await asked.next_event()
     assert isinstance(ended, FencingEnded)
     assert not ended.fenced
-    assert ended.text == "b is not fenced: power: not permitted (give the right)"
+    assert ended.text == "could not fence b: power: not permitted (give the right)"
     await asked.external.close()
 
 

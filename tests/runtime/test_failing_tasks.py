@@ -69,6 +69,6 @@ async def test_caller_of_failed_handler_is_referred_to_events(tmp_path: Path) ->
     method = Method("broken", EMPTY, EMPTY, 10.0)
     async with running_pair(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
         b.agent.context.rpc.register(method, fail)
-        with pytest.raises(PeerUnavailableError, match=r"failed there .*kage events"):
+        with pytest.raises(PeerUnavailableError, match=r"hit an error.*kage events"):
             await a.agent.context.rpc.call(PEER, method, None)
         b.agent.supervisor._failures.clear()  # The test expects this failure.

@@ -85,7 +85,9 @@ async def test_notices_replicate_to_every_node_in_order(tmp_path: Path) -> None:
         a.emit("one", "two")
         b.emit("three")
         for node in (a, b, c):
-            await until(lambda node=node: (node.knows(A), node.knows(B)) == (["one", "two"], ["three"]))
+            await until(
+                lambda node=node: (node.notices_from(A), node.notices_from(B)) == (["one", "two"], ["three"])
+            )
 
 
 @pytest.mark.usefixtures("patient")
@@ -100,7 +102,7 @@ async def test_notices_of_dead_node_are_relayed_by_its_peers(tmp_path: Path) -> 
         async with c.running():  # Node c was down while a was running.
             await until(lambda: c.notices_from(A) == ["its last words"])
             sources = await c.sources()
-            assert sources[A].error == "it isn't heard"
+            assert sources[A].error == "the node is unreachable"
             assert sources[B].error == ""
 
 
@@ -180,7 +182,7 @@ async def test_refresh_times_out_and_reports_unresponsive_peer(tmp_path: Path) -
         await c.wait_connected(A, B)
         b.emit("all is well")
         sources = await c.sources()
-        waited = re.fullmatch(r"no answer within (\S+) s", sources[A].error)
+        waited = re.fullmatch(r"the node did not reply within (\S+) s", sources[A].error)
         assert waited is not None
         assert float(waited[1]) <= REFRESH_TIMEOUT_S
         assert (sources[B].error, c.notices_from(B)) == ("", ["all is well"])
@@ -225,7 +227,7 @@ async def test_malformed_request_is_rejected_and_replication_continues(tmp_path:
             (module.EVENTS.topic, b'{"after": 5}'),
             ("weather", b""),
         ):
-            with pytest.raises(module.PeerUnavailableError, match="another version"):
+            with pytest.raises(module.PeerUnavailableError, match="a different version"):
                 await b.rpc._exchange(A, topic, body, 5.0)
         a.emit("still here")
         await until(lambda: b.notices_from(A) == ["still here"])

@@ -95,9 +95,9 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
                 (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.about == "db"
         assert shortfall.problem.startswith(
-            "the file /bin/true isn't the same as on a: contents 0123 here, contents "
+            "the file /bin/true differs: contents 0123 on this standby, contents "
         )
-        assert shortfall.remedy == "make it the same on both nodes: scp -p a:/bin/true /bin/true"
+        assert shortfall.remedy == "copy the file from the owner: scp -p a:/bin/true /bin/true"
         (event,) = notices_of_kind(standby, "standby-not-ready")
         assert event.notice.text == f"db: {shortfall.problem}"
         assert notices_of_kind(standby, "standby-ready") == []
@@ -129,8 +129,8 @@ async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
         monkeypatch.setattr(standby.readiness._facts, "fingerprints", nothing_here)
         found = await check_now(standby)
     assert found.compared_with == ME
-    said = [each.problem.partition(";")[0] for each in found.shortfalls]
-    assert said == ([f"the {needed.kind} {needed.name} isn't here"] if missed else [])
+    said = [each.problem.partition(" (")[0] for each in found.shortfalls]
+    assert said == ([f"the {needed.kind} {needed.name} is missing on this standby"] if missed else [])
 
 
 @on_loop
@@ -150,7 +150,7 @@ async def test_standby_that_cannot_reach_backends_is_not_ready(
         name = node(standby).state.cluster.hierarchies[0].name
         await until(lambda: reach_of.lead(node(standby).context, name, ME) > 0)
         (shortfall,) = (await check_now(standby)).shortfalls
-        assert shortfall.problem == "a reaches 1 of 1 targets, and this node 0"
+        assert shortfall.problem == "a reaches 1 of 1 targets and b reaches 0"
 
 
 @on_loop
@@ -162,7 +162,7 @@ async def test_unresponsive_owner_leaves_readiness_unknown_and_warning_uncleared
         owner.rpc._handlers.clear()
         found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == ("", [])
-        assert found.why_not.startswith("nothing could be compared with a: ")
+        assert found.why_not.startswith("cannot compare this standby with a: ")
         assert notices_of_kind(standby, "standby-ready") == []
 
 

@@ -107,8 +107,8 @@ class RecordingGuardian:
     def __init__(self) -> None:
         self.deadlines = list[Instant | None]()
 
-    def set(self, harmless_by: Instant | None) -> None:
-        self.deadlines.append(harmless_by)
+    def set_deadline(self, deadline: Instant | None) -> None:
+        self.deadlines.append(deadline)
 
 
 def test_agent_with_lost_state_does_not_disarm_guardian(tmp_path: Path) -> None:
@@ -139,4 +139,4 @@ def test_unwritable_left_running_record_logs_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     LeftRunningFile(tmp_path / "missing" / "note").write(UNATTENDED_REGISTERS)
-    assert "the next agent can't be told" in caplog.text
+    assert "Cannot record the hierarchies left running" in caplog.text

@@ -12,7 +12,7 @@ from tests.machines.lab import HIERARCHY
 pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 MOVES = ("failover-begun", "move-begun", "ownership-released", "ownership-lost")
-SHORT_CHECK_TIMEOUT = {f"{RESOURCE}.cyde_5_0.limits": {"quick_check": "5s"}}
+SHORT_CHECK_TIMEOUT = {f"{RESOURCE}.cyde_5_0.timeouts": {"quick_check": "5s"}}
 
 
 @pytest.mark.parametrize("tag", ["cyde_5_0", "cyss_cbgrn"])
@@ -57,7 +57,7 @@ def test_failed_takeover_is_rolled_back_and_not_retried_until_cleared(
     assert "/mnt/DIR1" not in cluster.machines["db-02"].run("cat", "/proc/self/mounts").split()
     refused = cluster.api("db-01").bring_in_service(HIERARCHY, "db-02")
     assert not refused.accepted
-    assert "cyde_5_0 failed there" in refused.text
+    assert "cyde_5_0 failed on the node" in refused.text
 
     cluster.clear_faults()
     cluster.kage("db-01", "recover", "cyde_5_0")
@@ -95,7 +95,7 @@ def test_quick_check_fails_resource_only_after_second_timeout(cluster: Cluster) 
 
     cluster.inject_fault("db-01", "cyde_5_0", "quick-check", "sleep 1000")
     failed = cluster.wait_for_event(mark, "db-01", "resource-failed", tag="cyde_5_0")
-    assert failed.text == "quick-check timed out 2 times (limit 5000 ms)"
+    assert failed.text == "quick-check timed out 2 times (timeout 5000 ms)"
     cluster.clear_faults()
     cluster.wait_for_event(mark, "db-01", "resource-recovered", tag="cyde_5_0")
     assert not cluster.events_since(mark, "db-01", *MOVES)

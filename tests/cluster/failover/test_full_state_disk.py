@@ -54,7 +54,7 @@ def test_full_state_disk_keeps_services_running_but_blocks_takeover(
     )
     refused = dark.api("db-02").bring_in_service(SECOND, "db-01")
     assert not refused.accepted
-    assert "its state can't be written" in refused.text
+    assert "the node cannot write its state" in refused.text
 
     machine.run("rm", f"{STATE}/filler")
     dark.wait_for_event(mark, "db-01", "store-mended")

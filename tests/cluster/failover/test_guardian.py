@@ -62,7 +62,7 @@ def test_host_frozen_during_takeover_self_fences_on_resume(cluster: Cluster) -> 
     cluster.machines["db-01"].thaw()
     cluster.wait_off("db-01")
     ran_ms = cluster.last_pulse_ms("db-01") - thawed
-    assert ran_ms < 4 * MARGIN_MS, "what docs/explanation/failures.md says it may, and time for a busy machine"
+    assert ran_ms < 4 * MARGIN_MS, "the limit in docs/explanation/failures.md, plus slack for a busy host"
     assert cluster.in_service("db-02")
     assert cluster.mutations() == before
     assert cluster.routes_lead_to("db-02")

@@ -130,7 +130,7 @@ exec /lib/systemd/systemd-networkd
 @pytest.mark.parametrize(
     ("taken", "by"),
     # ip may already have exited.
-    [(REMOVE_ADDRESS_COMMAND, "(ip|somebody)"), (START_NETWORKD_SCRIPT, "systemd-network")],
+    [(REMOVE_ADDRESS_COMMAND, "(ip|an unknown process)"), (START_NETWORKD_SCRIPT, "systemd-network")],
     ids=["ip", "networkd"],
 )
 def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster, taken: str, by: str) -> None:
@@ -157,7 +157,8 @@ def test_removed_virtual_address_is_restored_within_one_second(cluster: Cluster,
     client.stop()
     assert len(back()) == len(waits)
     assert all(
-        re.search(rf"{by} .*removed 10.1.0.10/32 from eth0; it was added again", each.text) for each in back()
+        re.search(rf"{by} .*removed 10.1.0.10/32 from eth0; the address has been added again", each.text)
+        for each in back()
     )
     assert median(waits) < 1.0, waits  # The address returns without waiting for the next check.
     assert not [event for node in cluster.nodes for event in cluster.events_since(mark, node, *MOVES)]

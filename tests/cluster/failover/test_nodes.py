@@ -139,7 +139,7 @@ def test_last_owner_starts_service_after_full_cluster_restart(cluster: Cluster) 
     assert cluster.states("db-01") == {"OSU"}
 
 
-@pytest.mark.parametrize("cluster", [{f"{RESOURCE}.cyde_5_0.limits": {"remove": "500ms"}}], indirect=True)
+@pytest.mark.parametrize("cluster", [{f"{RESOURCE}.cyde_5_0.timeouts": {"remove": "500ms"}}], indirect=True)
 def test_node_self_fences_after_failed_remove_and_peer_takes_over(cluster: Cluster) -> None:
     cluster.inject_fault("db-01", "cyde_5_0", "remove", "sleep 1000")
     cluster.inject_fault("db-01", "cyde_5_0", "force-remove", "sleep 1000")
@@ -151,7 +151,7 @@ def test_node_self_fences_after_failed_remove_and_peer_takes_over(cluster: Clust
     assert cluster.calls("db-01", "force-remove") == ["cyde_5_0 force-remove"], "tried before fencing"
     log = (cluster.logs / "db-01.agent.log").read_text()
     # The last log line before the reset may be lost.
-    assert "cyde_5_0 can't be removed: not done within 0.5 s" in log
+    assert "cyde_5_0 cannot be removed: timed out after 0.5 s" in log
     lost = cluster.wait_for_event(mark, "db-02", "peer-lost")
     restored = cluster.events_since(mark, "db-02", "action-finished")
     assert {each.action for each in restored} == {"restore"}

@@ -23,7 +23,7 @@ FAILED = Rule(operation="dynamodb:*", fault="error", status=500, code="InternalS
 HANGS = Rule(operation="dynamodb:*", fault="hang")
 ARBITER_OUTAGE_S = float(os.environ.get("KAGE_AWAY_S", "30"))
 STOP_MS = 4_000
-STOP = {"cluster.on_authority_lost": "stop", "cluster.stop_within": f"{STOP_MS}ms"}
+STOP = {"cluster.on_authority_lost": "stop", "cluster.stop_timeout": f"{STOP_MS}ms"}
 FAST = {  # The "fast" preset, with a larger margin for the pauses of a busy host.
     "cluster.heartbeat_interval": "37ms",
     "cluster.dead_after": "300ms",
@@ -52,7 +52,7 @@ def test_partition_with_reachable_arbiter_keeps_service_on_owner(cluster: Cluste
     owner, other = (cluster.kage_text(node, "status") for node in NODES)
     assert f"{HIERARCHY}  {english('headline.in-service', node='db-01')}" in owner
     assert f"{english('why.no-standby')}; {english('why.lost', node='db-02')}" in owner
-    assert f"{HIERARCHY}  owned by db-01, which doesn't answer" in other
+    assert f"{HIERARCHY}  {english('headline.silent', node='db-01')}" in other
     assert "dead, lost" in other
 
     cluster.network.heal()

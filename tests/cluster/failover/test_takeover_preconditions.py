@@ -22,14 +22,14 @@ FENCING: Settings = {
     "fencing.level.switch.priority": 1,
     "fencing.level.switch.kind": "agent",
     "fencing.level.switch.agent": FENCE_AGENT,
-    "fencing.level.switch.limit": "60s",
+    "fencing.level.switch.timeout": "60s",
     **{f"fencing.level.switch.node.{node}.options": [f"plug={node}"] for node in NODES},
 }
 CONFIRM: Settings = {
-    f"hierarchy.{HIERARCHY}.confirm_failover.within": "10min",
+    f"hierarchy.{HIERARCHY}.confirm_failover.timeout": "10min",
     f"hierarchy.{HIERARCHY}.confirm_failover.default": "no",
 }
-SHORT_CONFIRM_TIMEOUT: Settings = {**CONFIRM, f"hierarchy.{HIERARCHY}.confirm_failover.within": "2s"}
+SHORT_CONFIRM_TIMEOUT: Settings = {**CONFIRM, f"hierarchy.{HIERARCHY}.confirm_failover.timeout": "2s"}
 ISOLATION_TARGETS = [f"{cloud.ADDRESS}:{cloud.PORT}"]
 
 

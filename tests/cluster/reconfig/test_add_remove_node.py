@@ -51,7 +51,7 @@ def test_nodes_are_added_and_removed_while_service_runs(three: ThreeNodeCluster)
     three.kage(NEW, "in-service", "database", "--node", NEW)
     running = three.application_pid(NEW)
     assert running
-    with pytest.raises(CommandFailedError, match=f"{FIRST} is still heard"):
+    with pytest.raises(CommandFailedError, match=f"the agent on {FIRST} is still running"):
         three.kage(SECOND, "node", "remove", FIRST)
     three.agents[FIRST].stop()
     three.kage(SECOND, "node", "remove", FIRST)

@@ -90,7 +90,7 @@ def test_changed_running_resource_restarts_alone_and_only_on_explicit_reload(clu
     for node in NODES:
         refused = cluster.wait_for_event(mark, node, "config-refused")
         assert english("saving-stops-no-resource", tags="ip-vip") in refused.text
-    assert "isn't in force" in cluster.kage_text("db-01", "status").splitlines()[0]
+    assert f"{CONFIG} was rejected at" in cluster.kage_text("db-01", "status").splitlines()[0]
     assert cluster.in_service("db-01")
 
     behind = english("config-peer-behind", clauses=english("resources-on", tags="ip-vip", node="db-01"))
@@ -110,7 +110,7 @@ def test_change_of_resource_with_running_dependents_is_rejected(cluster: Cluster
     mark = now_ms()
     cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/mnt/DIR2"})
     refused = cluster.wait_for_event(mark, "db-01", "config-refused")
-    assert "fs-dir1 is in service on db-01, and it changes, and" in refused.text
+    assert "cannot change fs-dir1 while it is in service on db-01: restarting it" in refused.text
     assert f"kage out-of-service {HIERARCHY}" in refused.text
     assert cluster.in_service("db-01")
 
@@ -144,7 +144,7 @@ def test_renamed_hierarchy_never_runs_twice_in_any_restart_order(
         mark = now_ms()  # The previous run may have rejected the file too.
         cluster.agents[node].start()
         refused = cluster.wait_for_event(mark, node, "config-refused")
-        assert "the new configuration calls it collaboration" in refused.text
+        assert "the new configuration renames it to collaboration" in refused.text
         cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "the service is looked after")
     assert cluster.hierarchy("db-02").owner == "db-01"
     cluster.wait_down("db-02")  # The node's initial checks may still be running.

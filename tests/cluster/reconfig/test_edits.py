@@ -59,19 +59,23 @@ def in_resource(tag: str, *pairs: str) -> Edit:
 
 MISTAKES = {
     "hierarchy renamed": Mistake(
-        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office"
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "renames it to office"
     ),
     "renamed on one node": Mistake(
-        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "calls it office", (OTHER,)
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "renames it to office", (OTHER,)
     ),
-    "resource renamed": Mistake(replace_text("cyde_5_0", "cyde_5_1"), "calls it cyde_5_1"),
-    "hierarchy copied": Mistake(copy_table(HIERARCHY_TABLE, replace_text(HIERARCHY, "copy")), "belongs to"),
-    "hierarchy deleted": Mistake(delete_table_tree(HIERARCHY_TABLE), "doesn't have it"),
+    "resource renamed": Mistake(replace_text("cyde_5_0", "cyde_5_1"), "renames it to cyde_5_1"),
+    "hierarchy copied": Mistake(
+        copy_table(HIERARCHY_TABLE, replace_text(HIERARCHY, "copy")), "is already managed by"
+    ),
+    "hierarchy deleted": Mistake(delete_table_tree(HIERARCHY_TABLE), "the new configuration deletes it"),
     "resource deleted": Mistake(
         chain_edits(delete_table(f"{RESOURCE}.route-vip"), replace_text('"route-vip"', '"cyss_cbgrn"')),
-        "doesn't have it",
+        "deleting it would also stop",
     ),
-    "node left out": Mistake(replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), "may not run it any more"),
+    "node left out": Mistake(
+        replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), f"does not allow {ONE} to run it"
+    ),
     "start script mistyped": Mistake(
         in_resource("cyde_5_0", 'restore = "/mnt', 'restore = "/mtn'), "cyde_5_0"
     ),
@@ -80,12 +84,12 @@ MISTAKES = {
         "/bin/false",
         refused_by=(ONE,),
     ),
-    "another mount point": Mistake(in_resource("fs-dir1", "/mnt/DIR1", "/mnt/DIR2"), "would have to stop"),
+    "another mount point": Mistake(in_resource("fs-dir1", "/mnt/DIR1", "/mnt/DIR2"), "would also stop"),
     "a node's own address": Mistake(
-        in_resource("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "belongs to one node"
+        in_resource("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "is the fixed address of a node"
     ),
     "another address": Mistake(
-        in_resource("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "taken out of service"
+        in_resource("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "would take ip-vip out of service"
     ),
     "new resource, script mistyped": Mistake(
         append_text(f'{NEW}restore = "/opt/strat"\nremove = "/opt/stop"\n'), "/opt/strat", refused_by=(ONE,)
@@ -147,7 +151,10 @@ class Service:
 
     def wait_drift_reported(self) -> None:
         """Wait until both nodes warn that their configurations differ, and point to the rejection."""
-        for node, words in ((ONE, "this node refused it"), (OTHER, f"if {ONE} refused this one")):
+        for node, words in (
+            (ONE, f"{ONE} rejected that configuration"),
+            (OTHER, f"on {ONE} to see whether it rejected"),
+        ):
             self._cluster.wait_until(
                 lambda node=node, words=words: any(
                     words in each for each in self._cluster.status(node).warnings

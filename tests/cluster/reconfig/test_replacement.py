@@ -41,7 +41,7 @@ def test_host_with_new_addresses_replaces_lost_node_without_outage(
     client = cluster.start_client()
     cluster.wait_served(client)
     with pytest.raises(
-        CommandFailedError, match="db-02 is still heard"
+        CommandFailedError, match="the agent on db-02 is still running"
     ):  # Rejected even if no address changes.
         cluster.kage_text("db-01", "node", "replace", "db-02")
     cluster.power_off("db-01")
@@ -126,7 +126,7 @@ def test_single_apply_migrates_to_new_arbiter_without_outage(cluster: Cluster) -
     text = overlay(cluster.kage("db-01", "config", "show")["text"], {"arbiter.table": "another"})
     cluster.write_config(text, "db-01")
     # The table does not exist yet.
-    with pytest.raises(CommandFailedError, match=r"(?s)the new arbiter(?!.*by hand)"):
+    with pytest.raises(CommandFailedError, match=r"(?s)the new arbiter(?!.*change manually)"):
         cluster.kage_text("db-01", "config", "apply", CONFIG, timeout_s=60)
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), timeout_s=60)
     assert english("both-arbiters-vote") in cluster.kage_text(

@@ -7,12 +7,23 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.cluster.cluster import MAX_OUTAGE_S, TIMEOUT_S, Cluster, now_ms
+from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
-from tests.machines.settings import overlay
+from tests.machines.settings import Settings, overlay
 from tests.released.checkout import FIRST_RELEASE, RELEASED
 
 pytestmark = pytest.mark.cluster
+
+# Released agents read only the original spellings of keys, and the example uses the preferred ones.
+ORIGINAL_SPELLINGS: Settings = {
+    f"{RESOURCE}.cyde_5_0.timeouts": None,
+    f"{RESOURCE}.cyde_5_0.limits": {
+        "restore": "60s",
+        "remove": "30s",
+        "quick_check": "10s",
+        "recover": "60s",
+    },
+}
 
 
 @contextmanager
@@ -99,6 +110,7 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
     assert {cluster.kage(peer, "config", "show")["text"] for peer in NODES} == {text}
 
 
+@pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
 @pytest.mark.parametrize("release", RELEASED)
 def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, release: str) -> None:
     for node in NODES:

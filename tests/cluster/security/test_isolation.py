@@ -130,15 +130,15 @@ def test_local_users_other_clusters_and_noise_cannot_read_or_disrupt_cluster(
     before, touched, mark = stable_status(cluster), cluster.mutations(), now_ms()
     noise = dropped(cluster)
     agents = {node: cluster.agents[node].pid() for node in NODES}
-    program = (sys.executable, str(HERE / "trespass.py"), SECONDS)
-    namesake = (sys.executable, str(HERE / "namesake.py"), HIERARCHY)
-    cluster.machines["db-02"].run(*namesake, env=environment("db-02"))
+    program = (sys.executable, str(HERE / "unprivileged_user.py"), SECONDS)
+    foreign_vote = (sys.executable, str(HERE / "foreign_vote.py"), HIERARCHY)
+    cluster.machines["db-02"].run(*foreign_vote, env=environment("db-02"))
     with neighbour(cluster):
         flood = (sys.executable, str(HERE.parent / "comm/flood.py"), SECONDS, str(recording), str(PORT))
         wire = cluster.vpc.spawn(*flood, *ADDRESSES.split(","), log="flood.log")
         users = [
             cluster.machines[node].spawn(
-                *program, str(agents[node]), str(PORT), ADDRESSES, *PRIVATE, log=f"{node}.trespass.log"
+                *program, str(agents[node]), str(PORT), ADDRESSES, *PRIVATE, log=f"{node}.unprivileged.log"
             )
             for node in NODES
         ]

@@ -68,7 +68,7 @@ def test_premature_key_promotion_and_invalid_key_file_are_rejected(cluster: Clus
     cluster.kage("db-01", "keygen", KEY_FILE, "--add")  # The new key is not copied to db-02.
     cluster.kage("db-01", "keygen", KEY_FILE, "--promote")
     refused = cluster.wait_for_event(mark, "db-01", "config-refused")
-    assert "db-02 doesn't hold key" in refused.text
+    assert "db-02 does not have key" in refused.text
 
     write(cluster, "db-01", b"broken\n")
     with pytest.raises(CommandFailedError, match="key 1 is not 64 hex digits") as caught:
@@ -92,7 +92,7 @@ def test_agent_restarted_with_invalid_key_file_keeps_managing_service(
     cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "the service is looked after")
     cluster.wait_connected()
     cluster.wait_until(lambda: cluster.status("db-01").keys_refused, TIMEOUT_S, "what is wrong is told")
-    assert f"{KEY_FILE} isn't in force" in cluster.kage_text("db-01", "status").splitlines()[0]
+    assert f"{KEY_FILE} was rejected at" in cluster.kage_text("db-01", "status").splitlines()[0]
     write(cluster, "db-01", before)
     cluster.wait_until(lambda: not cluster.status("db-01").keys_refused, TIMEOUT_S, "it is over")
     assert cluster.mutations() == touched

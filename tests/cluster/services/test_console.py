@@ -29,8 +29,8 @@ pytestmark = pytest.mark.cluster
 
 FIRST_PORT = free_port(consecutive=len(NODES))
 SERVE = (
-    "import asyncio, sys; from pathlib import Path; from agent.console import places, server; "
-    "places.FIRST_PORT = int(sys.argv[1]); asyncio.run(server.serve(Path(sys.argv[2])))"
+    "import asyncio, sys; from pathlib import Path; from agent.console import ports, server; "
+    "ports.FIRST_PORT = int(sys.argv[1]); asyncio.run(server.serve(Path(sys.argv[2])))"
 )
 
 
@@ -73,9 +73,9 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
         page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01").wait_for()
         since = cluster.status("db-02").time
         with page.expect_response("**/v1/plan") as answer:
-            page.get_by_text("Move to db-02…").click()
+            page.get_by_text("Switch over to db-02…").click()
         (planned,) = answer.value.json()["hierarchies"]
-        page.get_by_text("Move to db-02 now").click()
+        page.get_by_text("Switch over to db-02 now").click()
         page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-02").wait_for()
         (known,) = cluster.api("db-02").availability(HistoryQuery(since=since)).hierarchies
         measured_ms = 1_000 * known.planned_s
@@ -89,7 +89,7 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
         heading = page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01")
         late_s = duration_s(heading.wait_for)
         print(f"the headline is right {late_s:.1f} s after a power cut; dead_after is {GRANT_MS} ms")
-        page.get_by_text("live from db-01").wait_for()
+        page.get_by_text("Live from db-01").wait_for()
 
 
 def test_administrator_runs_node_lost_drill_through_console(

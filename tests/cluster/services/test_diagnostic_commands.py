@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from agent.storage.replay import DIFFERENT
 from tests.cluster.cluster import GRANT_MS, TIMEOUT_S, Cluster
 from tests.machines.lab import CONFIG, HIERARCHY
 from tests.machines.machine import CommandFailedError
@@ -23,8 +24,8 @@ def test_journal_replay_of_failover_reproduces_decisions(cluster: Cluster) -> No
     cluster.wait_in_service("db-02")
     cluster.agents["db-02"].stop()  # Stopping the agent flushes its journal.
     lines: list[str] = cluster.kage("db-02", "replay", "/mnt/disk/state/journal/journal-0.jsonl")
-    assert lines[0].startswith("node db-02, ")
-    assert not [line for line in lines if "decides otherwise" in line or "cut off" in line]
+    assert lines[0].startswith("Journal of node db-02, ")
+    assert not [line for line in lines if DIFFERENT in line or "is truncated" in line]
     # db-02 may have been the first owner at startup.
     story = "\n".join(lines).rpartition("ownership-released")[2]
     found = [
@@ -62,7 +63,7 @@ def test_events_of_dead_node_and_missed_events_are_replicated(cluster: Cluster) 
     (outage,) = (
         each
         for each in cluster.kage("db-01", "report")["hierarchies"][0]["spans"]
-        if each["why"].startswith("db-01: silent on every comm path")
+        if each["why"].startswith(f"db-01: {opening('silent')}")
     )
     assert outage["kind"] == "failure"
     assert GRANT_MS / 1_000 <= outage["length_s"] < TIMEOUT_S
@@ -84,9 +85,8 @@ def test_standby_with_different_script_is_reported_not_ready(cluster: Cluster) -
     before = script.read_text()
     script.write_text(before + "# edited here alone\n")
     cluster.wait_until(lambda: lacks("cyde_5_0", "cyss_cbgrn"), TIMEOUT_S, "the difference is found")
-    assert found[0]["problem"].startswith(
-        "the file /mnt/disk/etc/script.sh isn't the same as on db-01: contents "
-    )
+    assert found[0]["problem"].startswith("the file /mnt/disk/etc/script.sh differs: contents ")
+    assert found[0]["problem"].endswith(" on db-01")
     cluster.wait_for_event(0, "db-02", "standby-not-ready")
     assert cluster.in_service("db-01"), "it is told, and nothing else"
     script.write_text(before)

@@ -282,4 +282,4 @@ def test_broken_update_halts_at_first_worker_without_failed_requests(shop: Shop)
         return [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
 
     wait_until(told, POOL_TIMEOUT_S)  # The alarm follows the status change, once the halt is on disk.
-    assert told() == [f"shop: the rolling change halted: it failed on {broken}"]
+    assert told() == [f"The rolling change of shop has halted: the instance on {broken} failed"]

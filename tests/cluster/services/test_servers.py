@@ -141,7 +141,7 @@ def test_database_at_connection_limit_raises_alarm_without_failover(running: Clu
     for number in range(CLIENTS):
         running.vpc.spawn(*server.hold_command, log=f"holding-{number}")
     alarm = running.wait_for_event(mark, "db-01", "resource-unknown", tag="server", within_s=SERVER_TIMEOUT_S)
-    assert "it takes connections, but not this one" in alarm.text
+    assert "accepts connections but rejected the health check" in alarm.text
     running.wait_past(alarm.at_ms + 5_000)  # Let several more checks run.
     done = running.events_since(
         mark, "db-01", "resource-failed", "resource-recovered", "failover-begun", "move-begun"
