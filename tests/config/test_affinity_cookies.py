@@ -34,7 +34,7 @@ def read(shop: str, images: str, rule: str = RULE) -> None:
 )
 def test_same_cookie_for_two_pools_is_rejected(shop: str, images: str) -> None:
     with pytest.raises(
-        ConfigError, match=r'pool.images.affinity_cookie: pool "shop" has the cookie "\w+" too'
+        ConfigError, match=r'pool.images.affinity_cookie: pool "shop" also uses the cookie "\w+"'
     ):
         read(shop, images)
 

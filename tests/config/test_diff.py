@@ -12,14 +12,14 @@ from agent.core.ids import NodeId, Tag
 from tests.config.parsing import parsed
 
 NODE = NodeId("db-01")
-RESTART = "restart the agent: systemctl restart kagemusha; applications keep running"
+RESTART = "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
 RESTART_ALL_REMEDY = (
-    "nodes that differ in it could both have a majority: undo the change, apply it to all nodes "
-    "(kage config apply FILE), or take every hierarchy out of service, then restart all agents"
+    "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
+    "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all agents."
 )
 STOP_REMEDY = (
-    "undo the change, or stop {0} for it: kage out-of-service {0}, "
-    "then kage config apply FILE (or kage config reload on every node)"
+    "Undo the change, or stop {0} with `kage out-of-service {0}`, "
+    "then run `kage config apply FILE` (or `kage config reload` on every node)"
 )
 EMPTY_PLAN = Plan((), (), (), (), (), (), ())
 ARBITER = '\n[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
@@ -85,9 +85,9 @@ def test_policies_change_while_resources_are_in_service(old: str, new: str) -> N
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
-        ('"10.0.6.4"', '"10.0.7.4"', "the comm paths changed"),
-        ("priority = 2", "priority = 3", "the comm paths changed"),
-        ('name = "shop"', 'name = "shop"\nport = 7401', "the comm paths changed"),
+        ('"10.0.6.4"', '"10.0.7.4"', "the comm path configuration changed"),
+        ("priority = 2", "priority = 3", "the comm path configuration changed"),
+        ('name = "shop"', 'name = "shop"\nport = 7401', "the comm path configuration changed"),
         ("/etc/kagemusha/cluster.key", "/etc/kagemusha/new.key", "cluster.key_file changed"),
         (
             'name = "shop"',
@@ -118,11 +118,11 @@ def test_settings_read_at_startup_require_agent_restart(old: str, new: str, reas
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
-        ("db-02", "db-03", "the nodes changed"),
+        ("db-02", "db-03", "the set of nodes changed"),
         ('name = "shop"', 'name = "shop"\nreplaced = ["db-02"]', "cluster.replaced changed"),
         ('name = "shop"', 'name = "shop"\ndead_after = "3s"', "cluster.dead_after changed"),
         ('name = "shop"', 'name = "shop"\ntakeover_margin = "1s"', "cluster.takeover_margin changed"),
-        ('name = "shop"', f'name = "shop"\n{STOP}', "cluster.stop_within changed"),
+        ('name = "shop"', f'name = "shop"\n{STOP}', "cluster.stop_timeout changed"),
         ('table = "kagemusha"', 'table = "votes"', "[arbiter] changed"),
         ("[comm_path.front]", '[aws]\nregion = "eu-west-1"\n[comm_path.front]', "[arbiter] changed"),
         # The arbiter's records are keyed by the cluster name.
@@ -154,27 +154,30 @@ def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
     """Return the expected rejection and remedy. `then` is the hierarchy's new name, or "" if it is
     deleted.
     """
-    start = f", then kage in-service {then}" if then else ""
-    return f"{what} is in service on db-01, and {why}", f"{STOP_REMEDY.format(hierarchy)}{start}"
+    start = f", then run `kage in-service {then}`" if then else ""
+    return (
+        f"cannot change {what} while it is in service on db-01: {why}",
+        f"{STOP_REMEDY.format(hierarchy)}{start}.",
+    )
 
 
 def test_deleting_hierarchy_in_service_is_rejected() -> None:
     before = parsed(append=WEB)
-    why = "the new configuration doesn't have it"
+    why = "the new configuration deletes it"
     assert plan_change(before, parsed(), "mail").refusals == refusal("web", why, "web", "")
     assert plan_change(before, parsed(), "vip", "server") == EMPTY_PLAN
 
 
 def test_renaming_hierarchy_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("hierarchy.web", "hierarchy.post").replace("mail", "letters"))
-    why = "the new configuration calls it post: a hierarchy keeps its name while it runs"
+    why = "the new configuration renames it to post"
     assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("web", why, "web", "post")
     assert plan_change(parsed(append=WEB), renamed, "vip") == EMPTY_PLAN
 
 
 def test_renaming_resource_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("resource.mail", "resource.letters"))
-    why = "the new configuration calls it letters: a resource keeps its tag while it runs"
+    why = "the new configuration renames it to letters"
     assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("mail", why, "web", "web")
     assert plan_change(parsed(append=WEB), renamed) == EMPTY_PLAN
 
@@ -182,7 +185,7 @@ def test_renaming_resource_in_service_is_rejected() -> None:
 def test_moving_resource_in_service_to_other_hierarchy_is_rejected() -> None:
     before = parsed(append=WEB + OTHER)
     moved = parsed(append=WEB.replace(MAIL, "") + OTHER + MAIL.replace("hierarchy.web", "hierarchy.app"))
-    why = "moves from hierarchy web to app"
+    why = "the new configuration moves it from hierarchy web to app"
     assert plan_change(before, moved, "mail").refusals == refusal("mail", why, "web", "web")
     assert plan_change(before, moved, "vip", "server") == EMPTY_PLAN
 
@@ -195,7 +198,7 @@ def test_moving_managed_object_in_service_to_other_hierarchy_is_rejected(
     web, app = address.format("web"), address.format("app")
     before = parsed(append=WEB + web)
     after = parsed(append=WEB + (web.replace(*stays) if stays else "") + app)
-    why = "address 10.1.0.11 goes from hierarchy web to app"
+    why = "the new configuration moves address 10.1.0.11 from hierarchy web to app"
     assert plan_change(before, after, "mail", "web-ip").refusals == refusal("web-ip", why, "web", "web")
     assert plan_change(before, after, "mail", "vip", "server").refusals == (), "it isn't in service"
 
@@ -206,10 +209,13 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     """
     both, nodes = parsed(append=WEB), 'nodes = ["db-01", "db-02"]'
     first, second = (parsed(append=WEB.replace(nodes, f'nodes = ["{each}"]')) for each in ("db-01", "db-02"))
-    why = "db-01 may not run it any more"
+    why = "the new configuration does not allow db-01 to run it"
     assert plan_change(both, second, "mail").refusals == (
-        f"web is in service on db-01, and {why}",
-        "undo the change, or move web first: kage in-service web --node db-02; then make the change again",
+        f"cannot change web while it is in service on db-01: {why}",
+        (
+            "Undo the change, or first move web with `kage in-service web "
+            "--node db-02` and then make the change again."
+        ),
     )
     assert plan_change(first, second, "mail").refusals == refusal("web", why, "web", "web")
 
@@ -241,7 +247,7 @@ def test_parameter_change_for_standby_only_gives_empty_plan() -> None:
 
 def test_replacing_dependency_of_unchanged_running_resource_is_rejected() -> None:
     other = parsed(('restore = "/opt/server/restore"', 'restore = "/opt/server/begin"'))
-    why = "it changes, and vip would have to stop for that"
+    why = "restarting it with the new parameters would also stop the resources that depend on it: vip"
     assert plan_change(parsed(), other, "vip", "server").refusals == refusal("server", why, "app", "app")
     assert plan_change(parsed(), other, "server").refusals == ()
     both = parsed(
@@ -255,8 +261,8 @@ def test_deleting_dependency_is_rejected_with_two_step_remedy() -> None:
     more = MAIL.replace("hierarchy.web", "hierarchy.app")
     below = parsed(('depends_on = ["server"]', 'depends_on = ["server", "mail"]'), append=more)
     refusals = plan_change(below, parsed(), "vip", "server", "mail").refusals
-    assert "vip would have to stop for that" in refusals[0]
-    assert "to avoid the stop: keep mail in the file, but remove it from every depends_on" in refusals[1]
+    assert "would also stop the resources that depend on it: vip" in refusals[0]
+    assert "To delete mail without stopping its dependents, keep it in the file but remove it" in refusals[1]
     assert plan_change(below, parsed(append=more), "vip", "server", "mail") == EMPTY_PLAN
     assert plan_change(parsed(append=more), parsed(), "vip", "server", "mail").removed == (Tag("mail"),)
 

@@ -99,7 +99,9 @@ def test_per_node_settings_are_updated_in_place_or_appended() -> None:
     assert with_node_overrides(OWN, "b", {"stop.action": "reboot"}).endswith(
         'node.b]\ninstance = "i-2"\naction = "reboot"\n'
     )
-    with pytest.raises(ConfigEditError, match=r"dta\.disk: name one .* there are: data, stop"):
+    with pytest.raises(
+        ConfigEditError, match=r"dta\.disk: .* must name exactly one .* Choose from: data, stop"
+    ):
         with_node_overrides(OWN, "b", {"dta.disk": "/dev/new"})
 
 

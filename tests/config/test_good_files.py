@@ -181,12 +181,12 @@ def test_resources_are_ordered_by_dependency_then_file_order() -> None:
 
 def test_risky_or_ignored_settings_cause_warnings() -> None:
     (note,) = parsed().notes
-    assert note.startswith("no [watchdog]: ")
+    assert note.startswith("No watchdog is configured")
     one_path = GOOD[: GOOD.index("[comm_path.back]")] + GOOD[GOOD.index("[hierarchy.app]") :]
     first, _ = parse(one_path, SOURCE, KITS).notes
-    assert first.startswith("front is the only comm path: ")
+    assert first.startswith("The cluster has only one comm path (front)")
     ignored = parsed(('kit = "script"', 'kit = "script"\ncheck_interval = "1s"')).notes[-1]
-    assert ignored == "server has no check, so its check_interval is ignored."
+    assert ignored == "The resource server has no health check, so its check_interval is ignored."
 
 
 def test_aws_and_self_fencing_can_be_set() -> None:

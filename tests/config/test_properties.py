@@ -134,7 +134,7 @@ def test_valid_duration_is_parsed_to_milliseconds(text: str, ms: int) -> None:
     ],
 )
 def test_invalid_duration_is_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match="not a duration"):
+    with pytest.raises(ValueError, match="invalid duration"):
         parse_duration(text)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.config.aliases import resolve_aliases
 from agent.config.load import load
 from agent.config.resolve.pool_references import read_pools
 from agent.config.resolve.resources import read_resource
@@ -52,6 +53,7 @@ def test_web_example_loads_without_warnings() -> None:
 def test_example_of_each_built_in_kit_is_valid(kind: str) -> None:
     text = (ROOT / "recovery_kits" / kind.replace("-", "_") / "example.toml").read_text()
     document, problems = tomllib.loads(text), Problems(find_lines(text))
+    resolve_aliases(document, kits(), problems)
     pools, nodes = read_pools(document, problems), [NodeId("db-01"), NodeId("db-02")]
     for name, hierarchy in document["hierarchy"].items():
         for tag, table in hierarchy["resource"].items():

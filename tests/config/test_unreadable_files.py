@@ -26,22 +26,28 @@ def refusal(path: Path) -> str:
 
 
 def test_missing_file_is_rejected(tmp_path: Path) -> None:
-    assert refusal(tmp_path / "a.toml") == "a.toml: doesn't exist: create it, or name another file"
+    assert (
+        refusal(tmp_path / "a.toml")
+        == "a.toml: the file does not exist. Create it, or specify another configuration file."
+    )
 
 
 def test_empty_file_is_rejected_with_remedy(tmp_path: Path) -> None:
     (tmp_path / "a.toml").touch()
-    assert refusal(tmp_path / "a.toml").endswith("just after it was written; copy it from another node")
+    assert refusal(tmp_path / "a.toml").endswith("just after it was written. Copy it from another node.")
 
 
 def test_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").mkdir()
-    assert refusal(tmp_path / "a.toml") == "a.toml: is not a regular file; name the cluster's TOML file"
+    assert (
+        refusal(tmp_path / "a.toml")
+        == "a.toml: not a regular file. Specify the path of the cluster's TOML file."
+    )
 
 
 def test_fifo_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "a.toml")
-    assert "is not a regular file" in refusal(tmp_path / "a.toml")
+    assert "not a regular file" in refusal(tmp_path / "a.toml")
 
 
 def test_too_many_resources_are_rejected() -> None:
@@ -49,13 +55,13 @@ def test_too_many_resources_are_rejected() -> None:
     with pytest.raises(ConfigError) as refused:
         parse(tables, SOURCE, KITS)
     assert str(refused.value).endswith(
-        "hierarchy: there are 1,001 resources, and an agent supports at most 1,000: "
-        "split them into two clusters"
+        "hierarchy: the configuration has 1,001 resources, but an agent supports at most 1,000. "
+        "Split them into two clusters."
     )
 
 
 def test_too_many_hierarchies_are_rejected() -> None:
-    with pytest.raises(ConfigError, match="there are 101 hierarchies, and an agent supports at most 100: "):
+    with pytest.raises(ConfigError, match=r"has 101 hierarchies, but an agent supports at most 100\. "):
         parse("".join(f"[hierarchy.h{number}]\n" for number in range(101)), SOURCE, KITS)
 
 
@@ -64,7 +70,9 @@ def test_too_many_hierarchies_are_rejected() -> None:
     [("[pool.p{}]\n", 101, "101 pools"), ("[pool.shop.resource.r{}]\n", 1_001, "1,001 resources of pools")],
 )
 def test_too_many_pools_or_pool_resources_are_rejected(table: str, count: int, what: str) -> None:
-    with pytest.raises(ConfigError, match=f"pool: there are {what}, and an agent supports at most"):
+    with pytest.raises(
+        ConfigError, match=f"pool: the configuration has {what}, but an agent supports at most"
+    ):
         parse("".join(map(table.format, range(count))), SOURCE, KITS)
 
 
@@ -83,7 +91,7 @@ def test_more_than_32_voters_are_rejected(workers: str, refused: bool) -> None:
     nodes = "".join(f'n{number} = "10.0.0.{number + 1}"\n' for number in range(33))
     with pytest.raises(ConfigError) as found:  # The file has other errors in both cases.
         parse(f"[cluster]\n{workers}\n[comm_path.lan]\n{nodes}", SOURCE, KITS)
-    assert ("nodes that vote, and a cluster supports at most 32" in str(found.value)) is refused
+    assert ("voting nodes, but a cluster supports at most 32" in str(found.value)) is refused
 
 
 def _cluster_of(nodes: int, hierarchies: int) -> str:
@@ -113,12 +121,17 @@ def test_loopback_address_in_active_configuration_only_warns() -> None:
 
 def test_file_larger_than_1_mib_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text(GOOD + "#" * (1 << 20))
-    assert refusal(tmp_path / "a.toml") == "a.toml: is larger than 1 MiB; a configuration is a few kilobytes"
+    assert refusal(tmp_path / "a.toml") == (
+        "a.toml: the file exceeds the limit of 1 MiB. Check the path: a "
+        "typical configuration is only a few kilobytes."
+    )
 
 
 def test_invalid_utf8_is_rejected_with_line_number(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_bytes(b"# one\n# two \xff\n")
-    assert refusal(tmp_path / "a.toml") == "a.toml:2: is not UTF-8 text; save the file as UTF-8"
+    assert (
+        refusal(tmp_path / "a.toml") == "a.toml:2: the file is not valid UTF-8. Save it with UTF-8 encoding."
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
@@ -130,11 +143,11 @@ def test_windows_encodings_give_same_digest(tmp_path: Path, encoding: str) -> No
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ('name =\u00a0"shop"', "column 7 holds the character NO-BREAK SPACE"),
-        ('\u3000name = "shop"', "column 1 holds the character IDEOGRAPHIC SPACE"),
-        ("name = \u201cshop\u201d", "column 8 holds the character LEFT DOUBLE QUOTATION MARK"),
-        ('name = "shop"\u200b', "column 14 holds the character ZERO WIDTH SPACE"),
-        ('# ours\rname = "shop"', "save the file with the line ends of Unix or Windows"),
+        ('name =\u00a0"shop"', "Column 7 contains the character NO-BREAK SPACE"),
+        ('\u3000name = "shop"', "Column 1 contains the character IDEOGRAPHIC SPACE"),
+        ("name = \u201cshop\u201d", "Column 8 contains the character LEFT DOUBLE QUOTATION MARK"),
+        ('name = "shop"\u200b', "Column 14 contains the character ZERO WIDTH SPACE"),
+        ('# ours\rname = "shop"', "Save the file with Unix (LF) or Windows (CRLF) line endings"),
     ],
 )
 def test_error_names_invisible_or_lookalike_character(tmp_path: Path, line: str, says: str) -> None:
@@ -145,13 +158,16 @@ def test_error_names_invisible_or_lookalike_character(tmp_path: Path, line: str,
 
 def test_integer_with_thousands_of_digits_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text("a = 1" + "0" * 5_000)
-    assert refusal(tmp_path / "a.toml").startswith("a.toml: is not valid TOML: Exceeds the limit")
+    assert refusal(tmp_path / "a.toml").startswith("a.toml: invalid TOML: Exceeds the limit")
 
 
 @pytest.mark.parametrize("opening", ["[", "{a="])
 def test_deeply_nested_brackets_are_rejected(tmp_path: Path, opening: str) -> None:
     (tmp_path / "a.toml").write_text("a = " + opening * 50_000)
-    assert refusal(tmp_path / "a.toml") == "a.toml: is nested too deeply to be a configuration"
+    assert (
+        refusal(tmp_path / "a.toml")
+        == "a.toml: cannot parse the file: its lists or tables are nested too deeply"
+    )
 
 
 def test_file_without_read_permission_is_rejected(tmp_path: Path) -> None:
@@ -159,7 +175,7 @@ def test_file_without_read_permission_is_rejected(tmp_path: Path) -> None:
     path.write_text(GOOD)
     path.chmod(0)
     if not os.access(path, os.R_OK):
-        assert refusal(path) == "a.toml: can't be read: Permission denied"
+        assert refusal(path) == "a.toml: cannot read the file: Permission denied"
         return
     # Root can read every file, so load it as an unprivileged user in a subprocess.
     for folder in (tmp_path, *tmp_path.parents[:2]):
@@ -174,4 +190,4 @@ def test_file_without_read_permission_is_rejected(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", script, str(path)], capture_output=True, text=True, timeout=60, check=True
     )
-    assert done.stdout == f"{path}: can't be read: Permission denied\n"
+    assert done.stdout == f"{path}: cannot read the file: Permission denied\n"

@@ -21,7 +21,7 @@ from tests.console.conftest import Node
 PAGE_TIMEOUT_S = 90
 CHECK_ALL = os.environ.get("KAGE_PAGES") == "all"
 WIDTHS = (320, 390, 1440) if CHECK_ALL else (320, 1440)
-LANGUAGES = {"en-GB": "term {}", "ja-JP": "第 {} 期"}
+LANGUAGES = {"en-GB": "term {}", "ja-JP": "ターム {}"}
 THEMES_AND_LANGUAGES = (
     list(product(("light", "dark"), LANGUAGES)) if CHECK_ALL else [("light", "en-GB"), ("dark", "ja-JP")]
 )

@@ -39,22 +39,43 @@ def make_event(
 
 
 EVENTS = [
-    make_event(1, LOST_TIME - 90_000, "db-01", "in-service", "in service here (9400 ms)"),
+    make_event(1, LOST_TIME - 90_000, "db-01", "in-service", "The hierarchy is in service."),
     make_event(
-        2, LOST_TIME + 2, "db-02", "peer-lost", "silent on every comm path for 2000 ms", "alarm", peer="db-01"
+        2,
+        LOST_TIME + 2,
+        "db-02",
+        "peer-lost",
+        "No heartbeat was received from the peer on any comm path for 2000 ms.",
+        "alarm",
+        peer="db-01",
     ),
-    make_event(3, LOST_TIME + 2.1, "db-02", "ownership-taken", "a majority grants term 4"),
-    make_event(4, LOST_TIME + 11.5, "db-02", "in-service", "in service here (9400 ms)"),
-    make_event(5, SWITCHBACK_TIME - 1_200, "db-02", "peer-alive", "heard again after 10080 s", peer="db-01"),
+    make_event(
+        3,
+        LOST_TIME + 2.1,
+        "db-02",
+        "ownership-taken",
+        "Acquired ownership for term 4 with a majority of the votes.",
+    ),
+    make_event(4, LOST_TIME + 11.5, "db-02", "in-service", "The hierarchy is in service."),
+    make_event(
+        5,
+        SWITCHBACK_TIME - 1_200,
+        "db-02",
+        "peer-alive",
+        "The peer is reachable (previous state: lost).",
+        peer="db-01",
+    ),
     make_event(6, SWITCHBACK_TIME, "db-02", "command", "in-service groupware --node db-01"),
-    make_event(7, SWITCHBACK_TIME + 2, "db-02", "out-of-service", "out of service here (2100 ms)"),
-    make_event(8, SWITCHBACK_TIME + 11.4, "db-01", "in-service", "in service here (9400 ms)"),
+    make_event(
+        7, SWITCHBACK_TIME + 2, "db-02", "out-of-service", "The hierarchy is out of service on this node."
+    ),
+    make_event(8, SWITCHBACK_TIME + 11.4, "db-01", "in-service", "The hierarchy is in service."),
 ]
 FAILOVER = TimelineReport(
     hierarchy="groupware",
     node="db-02",
     cause="failover",
-    why="its owner is lost",
+    why="the owner is lost",
     start_time=LOST_TIME,
     total_ms=11_540,
     complete=True,

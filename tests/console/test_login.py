@@ -65,7 +65,7 @@ def test_login_form_accepts_only_correct_password(secured: TlsNode, browser: Any
     page.get_by_label("User").fill("m.sato")
     page.get_by_label("Password").fill("guessed")
     page.get_by_role("button", name="Sign in").click()
-    page.get_by_text("no user has this name and password").wait_for()
+    page.get_by_text("incorrect user name or password").wait_for()
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_role("button", name="Sign in").click()
     page.get_by_text("m.sato, guest").wait_for()

@@ -32,18 +32,18 @@ def test_switchover_can_be_cancelled_and_confirmed_by_keyboard(node: Node, brows
             if focused() == text:
                 return
             keys.press("Tab")
-        raise AssertionError(f"{text} can't be reached")
+        raise AssertionError(f"{text} cannot be reached")
 
-    go_to("Move to db-02…")
+    go_to("Switch over to db-02…")
     keys.press("Enter")
-    window.wait_for("Clients wait for about 400 ms")
-    window.wait_for("Guessed, as it was never measured: stop ip-vip.")
+    window.wait_for("The expected downtime is about 400 ms")
+    window.wait_for("their durations are estimates: stop ip-vip.")
     keys.press("Escape")
     assert not node.agent.commands
     window.page.locator("dialog").wait_for(state="detached")
-    go_to("Move to db-02…")
+    go_to("Switch over to db-02…")
     keys.press("Enter")
-    go_to("Move to db-02 now")
+    go_to("Switch over to db-02 now")
     keys.press("Enter")
     window.wait_for("begun")
     window.page.close()
@@ -53,7 +53,7 @@ def test_switchover_can_be_cancelled_and_confirmed_by_keyboard(node: Node, brows
 
 def test_switchover_is_rejected_after_concurrent_move(node: Node, browser: Any) -> None:
     window = ConsolePage(browser, node)
-    window.page.get_by_text("Move to db-02…").click()
+    window.page.get_by_text("Switch over to db-02…").click()
     window.wait_for(english("page.steps"))
 
     def move(request: Any) -> None:
@@ -63,7 +63,7 @@ def test_switchover_is_rejected_after_concurrent_move(node: Node, browser: Any) 
 
     window.page.route("**/in-service", move)
     window.page.evaluate("document.querySelector('dialog .main').click()")
-    window.wait_for("has moved since you looked")
+    window.wait_for("has changed since you read its status")
     window.page.close()
     assert not node.agent.commands
 
@@ -74,7 +74,7 @@ def test_replication_is_paused_after_confirmation_and_resumed(node: Node, browse
     window = ConsolePage(browser, node)
     window.page.evaluate("location.hash = '#/data'")
     window.page.get_by_text("Pause…").click()
-    window.wait_for("db-02 can't take over")
+    window.wait_for("db-02 cannot take over")
     window.page.get_by_role("button", name="Pause", exact=True).click()
     window.wait_for("begun")
     node.agent.details["db-01"] = source_details(state="paused")
@@ -94,9 +94,9 @@ def test_operator_can_accept_task_and_start_instance(node: Node, browser: Any) -
     window = ConsolePage(browser, node)
     window.wait_for(question)
     with window.page.expect_response("**/tasks/4711"):
-        window.page.get_by_role("button", name=f"Yes {question}").click()
+        window.page.get_by_role("button", name=f"Accept {question}").click()
     window.page.evaluate("location.hash = '#/pools'")
-    window.wait_for("Up on app-01; 2 to 3 are wanted.")
+    window.wait_for("Instances are up on app-01 (minimum 2, maximum 3).")
     assert window.page.get_by_role("button", name=english("page.stop-pool")).count() == 0
     window.page.get_by_role("button", name="Start on app-03").click()
     window.wait_for("kage pool start shop --node app-03")
@@ -111,7 +111,7 @@ def test_operator_can_accept_task_and_start_instance(node: Node, browser: Any) -
 def test_administrator_stops_service_after_confirmation(node: Node, browser: Any) -> None:
     page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text(english("page.stop-it")).click()
-    page.get_by_text("no node starts it automatically").wait_for()
+    page.get_by_text("No node will start it automatically").wait_for()
     page.get_by_text(english("page.stop-now")).click()
     page.get_by_text("begun").wait_for()
     page.close()
@@ -124,16 +124,16 @@ def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, 
     ]
     node.agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
     page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
-    page.get_by_text("live from db-01").wait_for()
+    page.get_by_text("Live from db-01").wait_for()
     page.evaluate("location.hash = '#/data'")
     page.get_by_role("button", name="Wipe… db-02").click()
     go = page.get_by_role("button", name="Wipe", exact=True)
     assert go.is_disabled()
-    page.get_by_label("Type db-02 to continue").fill("db-02")
+    page.get_by_label("Type db-02 to confirm").fill("db-02")
     with page.expect_response("**/wipe"):
         go.click()
     page.evaluate("location.hash = '#/nodes'")
-    page.get_by_role("button", name="Change the configuration…").click()
+    page.get_by_role("button", name="Edit the configuration…").click()
     page.get_by_label(english("page.configure-how")).fill("refuse")
     page.get_by_text(english("page.look-first")).click()
     page.get_by_text("would: refuse").wait_for()
@@ -149,13 +149,13 @@ def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, 
 def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> None:
     node.agent.statuses = [status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))]
     page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
-    page.get_by_text("live from db-01").wait_for()
+    page.get_by_text("Live from db-01").wait_for()
     page.evaluate("location.hash = '#/nodes'")
-    page.get_by_role("button", name="If db-02 is lost…").click()
-    page.get_by_text("db-02 isn't known to be ready for groupware").wait_for()
+    page.get_by_role("button", name="Preview the loss of db-02…").click()
+    page.get_by_text("db-02 is not confirmed to be ready to take over groupware").wait_for()
     go = page.get_by_role("button", name=english("page.reset"))
     assert go.is_disabled()
-    page.get_by_label("Type db-02 to continue").fill("db-02")
+    page.get_by_label("Type db-02 to confirm").fill("db-02")
     go.click()
     page.locator(".said", has_text="groupware is in service on db-02").wait_for()
     page.close()
@@ -164,7 +164,7 @@ def test_node_lost_drill_requires_typed_node_name(node: Node, browser: Any) -> N
 
 def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
     page = open_page(browser, f"{node.url}/#token={node.link('guest')}")
-    page.get_by_text("live from db-01").wait_for()
+    page.get_by_text("Live from db-01").wait_for()
     names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")
     page.close()
     assert names == ["日本語", english("page.summary"), english("page.trouble")]

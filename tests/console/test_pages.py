@@ -62,10 +62,12 @@ def test_event_is_translated_or_falls_back_to_stored_text(node: Node, browser: A
         ),
     ]
     window = ConsolePage(browser, node, locale="ja-JP")
-    window.wait_for("b なしで書き込みを続けます。ほかのいずれかのノード に譲りました")
+    window.wait_for(
+        "b を同期済みレプリカから外し、書き込みを続けます。所有権を ほかのいずれかのノード に渡しました"
+    )
     window.wait_for("of a later version")
     window.wait_for("with other facts")
-    window.wait_for("shop を a、b の順に変更します")
+    window.wait_for("shop のローリング変更を a、b の順に行います")
     window.page.close()
     assert window.errors == []
 
@@ -206,7 +208,7 @@ def test_downtime_starts_at_stop_or_self_fence(node: Node, browser: Any) -> None
         told(5, "db-01", "in-service", 100.5, 242),
     ]
     window = ConsolePage(browser, node)
-    window.wait_for("893 ms without service")
+    window.wait_for("893 ms of downtime")
     window.page.close()
 
 
@@ -218,7 +220,7 @@ def test_moved_service_is_not_shown_as_uninterrupted_before_events_arrive(
     node.agent.stored_events = [structs.replace(event(1), node=began_on, **began)]
     window = ConsolePage(browser, node)  # The status shows groupware on db-01.
     window.page.locator(".ran .lane i.on").nth(0 if unbroken else 1).wait_for(state="attached")
-    assert window.page.get_by_text("without interruption").count() == unbroken
+    assert window.page.get_by_text(english("page.unbroken")).count() == unbroken
     window.page.close()
 
 
@@ -226,8 +228,8 @@ def test_moved_service_is_not_shown_as_uninterrupted_before_events_arrive(
 @pytest.mark.parametrize("owner", ["db-02", "db-01"])
 def test_progress_message_is_cleared_when_move_ends(node: Node, browser: Any, owner: str) -> None:
     window = ConsolePage(browser, node)
-    window.page.get_by_text("Move to db-02…").click()
-    window.page.get_by_text("Move to db-02 now").click()
+    window.page.get_by_text("Switch over to db-02…").click()
+    window.page.get_by_text("Switch over to db-02 now").click()
     window.wait_for("begun")
     phases = ("running", "stopped") if owner == "db-01" else ("stopped", "running")
     node.agent.statuses = [with_term(status(hierarchy(owner, phases)), 5)]
@@ -243,9 +245,9 @@ def test_page_reconnects_to_next_node_when_its_node_stops(tmp_path: Path, ports:
     try:
         second.agent.statuses = [structs.replace(status(), node="db-02")]
         window = ConsolePage(browser, first)
-        window.wait_for("live from db-01")
+        window.wait_for("Live from db-01")
         first.stop()
-        window.wait_for("live from db-02")
+        window.wait_for("Live from db-02")
         second.stop_agent()
         window.wait_for(english("page.silent"))
         window.wait_for(f"ago: groupware is {english('headline.in-service', node='db-01')}")

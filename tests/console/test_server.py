@@ -95,7 +95,7 @@ def test_sign_in_link_is_rejected_on_other_node_or_after_restart(
     with monkeypatch.context() as patched:
         patched.setattr("time.time", lambda: now - 100)
         earlier = node.link()
-    for link, why in ((others, "for db-02's console"), (earlier, "restarted")):
+    for link, why in ((others, "only for the console of db-02"), (earlier, "restarted")):
         answer = console_request(node, "POST", "/v1/session", link)
         assert answer.status == 401
         assert why in answer.json["error"]
@@ -158,7 +158,7 @@ def test_drill_requires_admin_token_and_saves_report(node: Node) -> None:
     assert kept["name"] == "db-02"
     by_its_word = console_request(node, "POST", "/v1/drills", session_token("administrator"), body)
     assert by_its_word.status == 409
-    assert "administrator's right" in by_its_word.json["text"]
+    assert "requires a valid admin token" in by_its_word.json["text"]
     assert len(node.agent.drills) == 1
 
 
@@ -191,7 +191,7 @@ def test_special_characters_in_name_cannot_alter_proxied_request(node: Node) -> 
     answer = console_request(
         node, "POST", "/v1/hierarchies/x%20HTTP%2f1.1%3fy/in-service", session_token("operator"), b"{}"
     )
-    assert (answer.status, answer.json["error"]) == (404, 'nothing is called "x HTTP/1.1?y"')
+    assert (answer.status, answer.json["error"]) == (404, 'no hierarchy or resource is named "x HTTP/1.1?y"')
     broken = console_request(
         node, "POST", "/v1/hierarchies/x%0d%0aHost:%20y/in-service", session_token("operator"), b"{}"
     )

@@ -56,7 +56,7 @@ class ScratchRoot(ManagedEnvironment):
         fails.
         """
         inside = ("chroot", str(self._place / "root"), "sh", "-ec", f"exec 2>&1\n{script}", "sh", *arguments)
-        return self.machine.run(*inside, env={"HOME": "/root", "LANG": "C.UTF-8"}, within_s=TIMEOUT_S)
+        return self.machine.run(*inside, env={"HOME": "/root", "LANG": "C.UTF-8"}, timeout_s=TIMEOUT_S)
 
     def copy_in(self, source: Path) -> str:
         """Copy a file into the root's /tmp, and return its path inside the root."""

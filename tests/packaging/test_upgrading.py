@@ -61,7 +61,7 @@ class Node:
     def sh(self, script: str, code: int = 0) -> str:
         """Run `script`, assert that it exits with `code`, and return its stdout and stderr combined."""
         wrapper = f'exec 2>&1\n({script}\n) || ended=$?\necho "ended with ${{ended:-0}}"'
-        output, _, status = self.box.run("sh", "-c", wrapper, within_s=TIMEOUT_S).rpartition("ended with ")
+        output, _, status = self.box.run("sh", "-c", wrapper, timeout_s=TIMEOUT_S).rpartition("ended with ")
         assert int(status) == code, output
         return output
 
@@ -100,7 +100,7 @@ def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) 
         node.start()
         yield node
     finally:
-        node.end()
+        node.stop()
 
 
 @pytest.mark.cluster
@@ -127,7 +127,7 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     # The agent would otherwise fall back to this configuration.
     node.sh("rm -f /var/lib/kagemusha/accepted.json")
     said = node.sh("dpkg --install /opt/new.deb", code=1)
-    assert "the agent was running before and doesn't start now; what it protects goes on" in said
+    assert "failed to start after the upgrade. The protected applications keep running" in said
     node.sh("cp /opt/cluster.toml /etc/kagemusha; dpkg --configure kagemusha")
     node.wait_in_service()
     assert node.sh("kage --version") == f"kage {wheel_version(built.wheel)}\n"

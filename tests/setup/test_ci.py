@@ -31,13 +31,13 @@ def ci(tmp_path: Path, fails: str, audit_output: str = "") -> tuple[int, list[st
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "AUDIT_SAYS": audit_output}
     command = ["bash", tmp_path / ".ci/run"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
-    return done.returncode, done.stdout.partition("ci: what each part took\n")[2].splitlines()
+    return done.returncode, done.stdout.partition("ci: duration of each step\n")[2].splitlines()
 
 
 def test_every_step_is_run_and_timed(tmp_path: Path) -> None:
     code, summary = ci(tmp_path, "nothing")
     assert code == 0
-    assert [line for line in summary if not re.match(r" +\d+ s  (passed   make \S|in all$)", line)] == []
+    assert [line for line in summary if not re.match(r" +\d+ s  (passed   make \S|total$)", line)] == []
     run = {word for line in summary for word in line[18:].split()}
     assert {"test", "test-slow", "test-lab", "simulate", "demo", "audit"} <= run
 
@@ -67,6 +67,6 @@ def test_summary_repeats_location_and_cause_of_failed_test(tmp_path: Path) -> No
     command = ["bash", tmp_path / ".ci/run"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
     assert (
-        "tests failed\ntest_sum.py::test_sum, line 2\n    AssertionError: assert (1 + 1) == 3\n"
+        "tests that failed\ntest_sum.py::test_sum, line 2\n    AssertionError: assert (1 + 1) == 3\n"
         in done.stdout
     )

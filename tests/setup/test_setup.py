@@ -151,10 +151,10 @@ def test_network_failure_is_reported_and_marks_setup_incomplete(
     done = checkout.run("demo")
     index.hangs_up = False
     assert done.returncode == 1
-    assert "setup: Python packages couldn't be installed" in done.stderr
+    assert "setup: cannot install the Python packages" in done.stderr
     assert "Traceback" not in done.stderr
     record = prepare.read_manifest(checkout.folder / ".venv")
-    assert prepare.rebuild_reason(checkout.folder / ".venv", record, {}) == "its setup was cut short"
+    assert prepare.rebuild_reason(checkout.folder / ".venv", record, {}) == "its setup was interrupted"
 
 
 def test_pip_target_setting_is_rejected_with_remedy(new: Path, tmp_path: Path) -> None:
@@ -163,7 +163,7 @@ def test_pip_target_setting_is_rejected_with_remedy(new: Path, tmp_path: Path) -
         settings.write(f"target = {tmp_path / 'elsewhere'}\n")
     done = Checkout(tmp_path / "checkout").run("demo")
     assert done.returncode == 1
-    assert "unset PIP_TARGET, or take target out of pip's files" in done.stderr
+    assert "unset PIP_TARGET, or remove target from pip's configuration files" in done.stderr
     assert not (tmp_path / "elsewhere").exists()
 
 
@@ -179,16 +179,19 @@ def test_venv_is_stale_after_move_lock_change_or_lost_python(ready: Checkout, tm
     shutil.copytree(venv / "bin", moved / "bin", symlinks=True)
     shutil.copy(venv / "pyvenv.cfg", moved)
     (moved / "lib").symlink_to(venv / "lib")
-    assert prepare.rebuild_reason(moved, record, record.locks) == "it was made elsewhere, and moved here"
+    assert prepare.rebuild_reason(moved, record, record.locks) == "it was moved from another location"
     python = (venv / "bin/python").readlink()
     (venv / "bin/python").unlink()
-    assert prepare.rebuild_reason(venv, record, record.locks) == "its Python is gone, too old, or without pip"
+    assert (
+        prepare.rebuild_reason(venv, record, record.locks)
+        == "its Python is missing, is too old or has no pip"
+    )
     (venv / "bin/python").symlink_to(python)
 
 
 def test_unknown_target_error_lists_known_targets(new: Path) -> None:
     done = Checkout(new / "checkout").run("dmeo")
-    assert done.stderr == "setup: requirements/needs.toml has no dmeo; it has demo, lint\n"
+    assert done.stderr == "setup: unknown target dmeo. requirements/needs.toml defines: demo, lint\n"
 
 
 def test_path_not_encodable_in_locale_is_rejected_with_remedy(new: Path, tmp_path: Path) -> None:

@@ -33,20 +33,20 @@ asyncio.run(serve_console(FakeAgent(moved), pathlib.Path("/run/kagemusha-console
 """
 DRILL = """
 import json, urllib.request
-from agent.console import tokens
+from agent.api.transport import tokens
 def ask(target, token, body):
     said = {"Authorization": "Bearer " + token}
     request = urllib.request.Request("http://127.0.0.1:7441" + target, json.dumps(body).encode(), said)
     return json.load(urllib.request.urlopen(request, timeout=200))
-right = tokens.write(tokens.make("right", "m.sato", "administrator"), bytes.fromhex("6b" * 32))
-link = tokens.make("link", "m.sato", "administrator", node="db-01", right=right)
-session = ask("/v1/session", tokens.write(link, bytes.fromhex("5a" * 32)), {})["token"]
+right = tokens.encode_token(tokens.issue_token("right", "m.sato", "administrator"), bytes.fromhex("6b" * 32))
+link = tokens.issue_token("link", "m.sato", "administrator", node="db-01", right=right)
+session = ask("/v1/session", tokens.encode_token(link, bytes.fromhex("5a" * 32)), {})["token"]
 print(ask("/v1/drills", session, {"event": "node-lost", "name": "db-02"})["text"])
 """
 HOLDER = """
-from recovery_kits.linux.sockets import holders, strangers
-assert not strangers("127.0.0.1", 7441, ("kagemusha-console",))  # kage console goes by that
-print(*holders("127.0.0.1", 7441))
+from recovery_kits.linux.sockets import foreign_port_holders, port_holders
+assert not foreign_port_holders("127.0.0.1", 7441, ("kagemusha-console",))  # `kage console` makes this check.
+print(*port_holders("127.0.0.1", 7441))
 """
 
 
@@ -84,7 +84,7 @@ def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Pat
         assert said == "groupware is in service on db-02"
         pid = node.unit_property("kagemusha-console", "MainPID")
         holder = node.run(sys.executable, "-c", HOLDER, env={"PYTHONPATH": str(PROJECT)})
-        assert holder.endswith(f" (pid {pid}) of the user kagemusha-console")
+        assert holder.endswith(f" (pid {pid}, user kagemusha-console)")
         status = node.run("cat", f"/proc/{pid}/status").splitlines()
         shown = dict(line.split(":\t", 1) for line in status)
         assert "0" not in shown["Uid"].split()

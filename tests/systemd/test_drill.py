@@ -1,5 +1,5 @@
-"""Tests that a drill scheduled by its systemd timer, as described in docs/how-to/monitor.md, runs and stores its
-report.
+"""Tests that a drill scheduled by its systemd timer, as described in docs/how-to/switch-over.md, runs and
+stores its report.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Tests of what happens to applications when systemd restarts or stops the agent (see docs/reference/systemd.md)."""
+"""Tests of what happens to applications when systemd restarts or stops the agent (see
+docs/reference/systemd.md).
+"""
 
 from __future__ import annotations
 
@@ -110,4 +112,4 @@ def test_unit_exposure_level_matches_documentation(capsys: pytest.CaptureFixture
     assert found, said
     with capsys.disabled():
         print(f"\nsystemd-analyze security kagemusha.service: {found[1]}")
-    assert f"says {found[1]}" in (PROJECT / "docs/reference/systemd.md").read_text()
+    assert f"exposure level of {found[1]}" in (PROJECT / "docs/reference/systemd.md").read_text()

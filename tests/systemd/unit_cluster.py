@@ -51,7 +51,7 @@ kit = "systemd"
 depends_on = ["till"]
 unit = "kagemusha-active@shop.target"
 """
-JOB = {  # The example from docs/how-to/change-configuration.md.
+JOB = {  # The example from docs/how-to/run-jobs.md.
     "report.timer": """[Unit]
 PartOf=kagemusha-active@shop.target
 [Timer]
@@ -114,7 +114,7 @@ class Cluster:
             container.close()
 
     def active_node(self, seen_by: str) -> str | None:
-        """Return the node that runs the hierarchy according to `config_for_node`, or None if it is down or
+        """Return the node that runs the hierarchy according to `seen_by`, or None if it is down or
         unknown.
         """
         socket = self.boxes[seen_by].path("/run/kagemusha/agent.sock")
@@ -125,7 +125,7 @@ class Cluster:
         return shop.owner if shop.owner and shop.nodes[shop.owner].phase == "running" else None
 
     def wait_runs_on(self, node: str, seen_by: str) -> None:
-        """Wait until the agent on `config_for_node` reports that the hierarchy runs on `node`."""
+        """Wait until the agent on `seen_by` reports that the hierarchy runs on `node`."""
         wait_until(lambda: self.active_node(seen_by) == node, TIMEOUT_S, f"it runs on {node}", 0.1)
 
     def wait_agreed(self) -> str:

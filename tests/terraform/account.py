@@ -113,7 +113,7 @@ class Account:
             if tag["Key"] == "Name"
         }
 
-    def snapshots(self) -> configure[str]:
+    def snapshots(self) -> set[str]:
         """Return the IDs of the volumes that have a snapshot."""
         return {
             snapshot["VolumeId"] for snapshot in self.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"]

@@ -59,7 +59,7 @@ class BareSystem:
     """A minimal system image and the remote files that its first boot can download."""
 
     tree: Path
-    remote_files: Path  # The directory that outside.py serves.
+    remote_files: Path  # The directory that fake_proxy.py serves.
     suffix: str  # The file extension of the system's packages.
     files: Mapping[str, str]  # Files to add to the image: repository settings and os-release.
     network_command: str  # The package manager command that fails when the network is unavailable.

@@ -50,7 +50,7 @@ class FirstBoot:
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
         self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
         self.program.CHECKS.write_text("AUTOCHECK=true\nAUTOSCAN=true\n")
-        for name in ("run", "told", "fetch"):
+        for name in ("run", "output", "fetch"):
             monkeypatch.setattr(self.program, name, getattr(self, name))
         monkeypatch.setattr("platform.machine", lambda: "x86_64")
         monkeypatch.setattr("shutil.which", {"gpgv": "/usr/bin/gpgv"}.get)
@@ -59,15 +59,15 @@ class FirstBoot:
         words = " ".join(argument for argument in command if not argument.startswith("-"))
         self.calls.append(re.sub("/tmp/.*/package", "package", words))
         if self.failing_prefix and words.startswith(self.failing_prefix):
-            raise self.program.Missing(f"`{words}` failed")
+            raise self.program.SetupError(f"`{words}` failed")
         if command[0] == "gpgv" and subprocess.run(command, capture_output=True, check=False).returncode:
-            raise self.program.Missing("it isn't signed")
+            raise self.program.SetupError("it isn't signed")
         if command[:2] == ("apt-get", "install"):
             self.installed |= {
                 argument for argument in command if argument in (*self.program.MIRROR, "nbdkit")
             }
 
-    def told(self, *command: str) -> str:
+    def output(self, *command: str) -> str:
         if command[:-1] == self.program.Apt.suggestions:
             return self.suggests
         return "installed" if command[-1].removesuffix(".service") in self.installed else ""
@@ -84,8 +84,8 @@ class FirstBoot:
         wanted = {"region": "eu-west-1", "domain": "amazonaws.com", "package": PACKAGE, "ssm_agent": None}
         try:
             self.program.first_boot(self.program.Apt(), wanted | settings)
-        except self.program.Missing as missing:
-            self.calls.append(str(missing))
+        except self.program.SetupError as error:
+            self.calls.append(str(error))
         return "\n".join(self.calls)
 
 

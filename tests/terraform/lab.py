@@ -210,7 +210,7 @@ class TerraformLab(Cluster):
         """Run a short boto3 program in the VPC's namespace, and return its output decoded as JSON."""
         start = "import boto3, json, sys\nclient = boto3.client\n"
         argv = (sys.executable, "-c", start + program, *arguments)
-        return json.loads(self.vpc.run(*argv, env=env, within_s=60))
+        return json.loads(self.vpc.run(*argv, env=env, timeout_s=60))
 
     def use_roles(self) -> None:
         """Make each agent call AWS with only the credentials of its node's IAM role."""
@@ -225,5 +225,5 @@ class TerraformLab(Cluster):
     def inventory(self) -> dict[str, list[str]]:
         """Return the IDs of all AWS resources of each type that the lab creates."""
         argv = (sys.executable, "-m", "tests.terraform.inventory")
-        found: dict[str, list[str]] = json.loads(self.vpc.run(*argv, env=OPERATOR, within_s=60))
+        found: dict[str, list[str]] = json.loads(self.vpc.run(*argv, env=OPERATOR, timeout_s=60))
         return found

@@ -66,7 +66,7 @@ def test_unavailable_parameter_fails_immediately_with_reason(
             "can be read for an hour from the instance's creation",
         ),
         ("cluster.toml", refusal("AccessDeniedException"), "may not read it, or not yet"),
-        ("cluster.toml", refusal("ParameterNotFound"), "isn't there yet"),
+        ("cluster.toml", refusal("ParameterNotFound"), "does not exist yet"),
         (
             "cluster.toml",
             RuntimeError("credentials are still expired"),

@@ -24,9 +24,9 @@ RELEASES = {  # The relevant lines of /etc/os-release, and the expected package 
     'ID="amzn"\nID_LIKE="fedora"\nVERSION_ID="2023"': ".rpm",
     'ID="rhel"\nID_LIKE="fedora"\nVERSION_ID="9.4"': ".rpm",
     'ID="rocky"\nID_LIKE="rhel centos fedora"\nVERSION_ID="10.0"': ".rpm",
-    'ID=debian\nVERSION_ID="11"\nPRETTY_NAME="Debian GNU/Linux 11"': "Debian GNU/Linux 11 isn't supported",
-    'ID=ubuntu\nID_LIKE=debian\nVERSION_ID="12.04"\nPRETTY_NAME=Ubuntu': "Ubuntu isn't supported",
-    'ID="rhel"\nVERSION_ID="8.10"\nPRETTY_NAME="RHEL 8"': "RHEL 8 isn't supported",
+    'ID=debian\nVERSION_ID="11"\nPRETTY_NAME="Debian GNU/Linux 11"': "Debian GNU/Linux 11 is not supported",
+    'ID=ubuntu\nID_LIKE=debian\nVERSION_ID="12.04"\nPRETTY_NAME=Ubuntu': "Ubuntu is not supported",
+    'ID="rhel"\nVERSION_ID="8.10"\nPRETTY_NAME="RHEL 8"': "RHEL 8 is not supported",
 }
 
 
@@ -46,8 +46,8 @@ def test_os_release_selects_package_format_or_is_rejected(
     program = FirstBoot(monkeypatch, tmp_path).program
     for release, expected in RELEASES.items():
         try:
-            found = program.packages_of(release).suffix
-        except program.Missing as refused:
+            found = program.package_manager(release).suffix
+        except program.SetupError as refused:
             found, _, known = str(refused).partition(". ")
             assert "debian 12, debian 13, ubuntu 24.04, amzn 2023, rhel 9, rhel 10" in known
         assert found == expected
@@ -107,10 +107,10 @@ def test_failed_step_is_reported_and_blocks_only_dependent_steps(
     asked = machine.boot(package=None).splitlines()
     assert "systemctl enable kagemusha.service" in asked
     assert asked[-1].startswith(
-        "the agent runs, but there is no shell by Session Manager: https://s3.eu-west"
+        "the agent is running, but there is no shell by Session Manager: https://s3.eu-west"
     )
     machine.installed.remove("kagemusha")
-    assert machine.boot(package=None).endswith("the image has no package kagemusha, and `package` names none")
+    assert machine.boot(package=None).endswith("the image has no kagemusha package, and `package` is not set")
     assert machine.boot().endswith(f"{PACKAGE['source']}: no answer")
     machine.installed.clear()
     machine.failing_prefix = "apt-get update"
@@ -122,10 +122,10 @@ def test_package_with_wrong_digest_or_format_is_not_installed(
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "amazon-ssm-agent")
     machine.downloads[PACKAGE["source"]] = b"another"
-    assert machine.boot().endswith(f"{PACKAGE['source']} isn't the file whose SHA-256 is {PACKAGE['sha256']}")
+    assert machine.boot().endswith(f"{PACKAGE['source']} does not match the SHA-256 {PACKAGE['sha256']}")
     assert not [each for each in machine.calls if "install" in each]
     rpm = PACKAGE | {"source": "https://packages.example.com/kagemusha.rpm"}
-    assert machine.boot(package=rpm).endswith("kagemusha.rpm: this system installs .deb files")
+    assert machine.boot(package=rpm).endswith("kagemusha.rpm: this system needs a .deb file")
 
 
 @pytest.mark.parametrize("lacks_something", [False, True])
@@ -138,7 +138,7 @@ def test_rpm_install_uses_repositories_only_for_missing_dependencies(
     def run(*command: str) -> None:
         asked.append("--disablerepo=*" not in command)
         if lacks_something and not asked[-1]:
-            raise program.Missing("nothing provides python3.11")
+            raise program.SetupError("nothing provides python3.11")
 
     monkeypatch.setattr(program, "run", run)
     program.Dnf().install_file("kagemusha.rpm")
@@ -152,7 +152,7 @@ def test_ssm_agent_without_digest_requires_valid_signature(
     assert "apt-get install package.deb" in machine.boot()
     machine.downloads[SSM] = b"another"
     asked = machine.boot()
-    assert asked.endswith("the agent runs, but there is no shell by Session Manager: it isn't signed")
+    assert asked.endswith("the agent is running, but there is no shell by Session Manager: it isn't signed")
     assert "install" not in asked
 
 
@@ -164,8 +164,8 @@ def test_missing_gpgv_is_installed_first_or_reported(monkeypatch: pytest.MonkeyP
     machine.failing_prefix = "apt-get update"
     machine.installed = {"mdadm", "xfsprogs", "kagemusha"}
     said = machine.boot().splitlines()[-1]
-    assert said.startswith("the agent runs, but there is no shell by Session Manager: gpgv is missing")
-    assert said.endswith("take an image that has it, or name `ssm_agent` with its SHA-256")
+    assert said.startswith("the agent is running, but there is no shell by Session Manager: gpgv is missing")
+    assert said.endswith("use an image with gpgv, or set `ssm_agent` with its SHA-256")
 
 
 def test_second_interface_failure_blocks_neither_ssm_agent_nor_agent(
@@ -173,12 +173,16 @@ def test_second_interface_failure_blocks_neither_ssm_agent_nor_agent(
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path)
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
-    monkeypatch.setattr(machine.program, "told", lambda *command: "running\n" if "general" in command else "")
+    monkeypatch.setattr(
+        machine.program, "output", lambda *command: "running\n" if "general" in command else ""
+    )
     machine.failing_prefix = "nmcli connection up"
     asked = machine.boot().splitlines()
     assert asked[:3] == ["nmcli connection reload", "nmcli connection up kagemusha-second", f"fetch {SSM}"]
     assert "systemctl enable kagemusha.service" in asked
-    assert asked[-1].startswith("the agent runs, but there is no second comm path: `nmcli connection up")
+    assert asked[-1].startswith(
+        "the agent is running, but there is no second comm path: `nmcli connection up"
+    )
 
 
 def test_readme_lists_fingerprint_of_bundled_ssm_signing_key() -> None:

@@ -47,7 +47,7 @@ def bare(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     made = red_hat(folder) if request.param == "rhel" else debian(folder, request.param)
     names = ",".join(f"DNS:{host}" for host in HOSTS)
     certificate = ("-x509", "-nodes", "-newkey", "rsa:2048", "-subj", "/CN=tests")
-    files = ("-keyout", made.world / "key.pem", "-out", made.world / "cert.pem")
+    files = ("-keyout", made.remote_files / "key.pem", "-out", made.remote_files / "cert.pem")
     run("openssl", "req", *certificate, "-addext", f"subjectAltName={names}", *files)
     (made.remote_files / "tls.pem").write_text("".join(each.read_text() for each in files[1::2]))
     return made

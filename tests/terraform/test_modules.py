@@ -76,7 +76,7 @@ def test_terraform_tests_detect_broken_module(modules: Path, tmp_path: Path) -> 
     main = folder / "main.tf"
     main.write_text(main.read_text().replace('"PAY_PER_REQUEST"', '"PROVISIONED"').replace('"id"', '"key"'))
     tool.initialise_like(modules / "lab", folder)
-    with pytest.raises(tool.TerraformError, match="Its partition key is id"):
+    with pytest.raises(tool.TerraformError, match="must have the partition key id"):
         tool.terraform(folder, "test")
 
 

@@ -66,14 +66,14 @@ def test_volume_is_unchanged_if_wipefs_fails(
     disk = tmp_path / "disk"
     disk.write_bytes(NOISE)
     monkeypatch.setattr(subprocess, "run", fail)
-    with pytest.raises(machine.program.Missing, match="wipefs"):
+    with pytest.raises(machine.program.SetupError, match="wipefs"):
         machine.program.initialise(str(disk))
     assert disk.read_bytes() == NOISE
 
 
 def test_volume_that_is_attached_late_is_initialised_by_the_retry(machine: FirstBoot, tmp_path: Path) -> None:
     disk = tmp_path / "disk"
-    assert "the agent runs, but there is no initialised data volume" in machine.boot(new_disk=str(disk))
+    assert "the agent is running, but there is no initialised data volume" in machine.boot(new_disk=str(disk))
     disk.write_bytes(NOISE)
     machine.boot(new_disk=str(disk))
     assert disk.read_bytes()[:MIB] == bytes(MIB)

@@ -44,7 +44,7 @@ def notes(way: str) -> list[str]:
 )
 def test_address_not_covered_by_route_causes_warning(way: str, network: str) -> None:
     (note,) = notes(way)
-    assert note.startswith(f"vip has the address 10.1.0.11, and way leads {network} here: ")
+    assert note.startswith(f"vip has the address 10.1.0.11, but way routes {network} to the node, ")
 
 
 @pytest.mark.parametrize(

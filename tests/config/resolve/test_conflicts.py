@@ -37,11 +37,13 @@ def test_resources_managing_same_object_are_rejected_with_both_lines(copy: str, 
     assert problem.line == line_of(text, "[hierarchy.other.resource.again]")
     assert problem.key == "hierarchy.other.resource.again"
     first = f"hierarchy.app.resource.{tag}"
-    assert problem.message.startswith(f"{thing} belongs to {first} on line {line_of(text, f'[{first}]')} ")
+    assert problem.message.startswith(
+        f"{thing} is already managed by {first} on line {line_of(text, f'[{first}]')}. "
+    )
 
 
 def test_duplicate_resource_within_hierarchy_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"belongs to hierarchy\.app\.resource\.vip on line"):
+    with pytest.raises(ConfigError, match=r"is already managed by hierarchy\.app\.resource\.vip on line"):
         parsed(append=f"[hierarchy.app.resource.copy]\n{ADDRESS}")
 
 
@@ -49,7 +51,7 @@ def test_node_local_objects_conflict_only_on_shared_node() -> None:
     apart = OTHER.replace('"db-01", "db-02"', '"db-02"')
     only_first = ('nodes = ["db-01", "db-02"]', 'nodes = ["db-01"]')
     assert parsed(only_first, append=apart + SCRIPT).borne == ()
-    with pytest.raises(ConfigError, match=r"address 10\.1\.0\.10 belongs to"):
+    with pytest.raises(ConfigError, match=r"address 10\.1\.0\.10 is already managed by"):
         parsed(only_first, append=apart + ADDRESS)
 
 
@@ -63,14 +65,14 @@ def test_per_node_parameters_are_checked_for_conflicts_per_node() -> None:
         ),
         append=OTHER + here.replace("/opt/mine", "/opt/third"),
     )
-    with pytest.raises(ConfigError, match="/opt/server/restore  belongs to"):
+    with pytest.raises(ConfigError, match="/opt/server/restore  is already managed by"):
         parsed(append=OTHER + swapped)
 
 
 @pytest.mark.parametrize("own", ["10.0.3.4/32", "10.0.14.4/24"])
 def test_comm_path_address_is_rejected_as_virtual_address(own: str) -> None:
     with pytest.raises(
-        ConfigError, match=r"belongs to one node, by comm_path\.(front\.db-01|back\.db-02) on"
+        ConfigError, match=r"fixed address of a node, set by comm_path\.(front\.db-01|back\.db-02) on"
     ):
         parsed(("10.1.0.10/32", own))
 
@@ -111,7 +113,7 @@ disk = "/dev/sdy"
 
 def test_second_mirror_on_default_port_is_rejected_with_hint() -> None:
     with pytest.raises(
-        ConfigError, match=r"port 10809 belongs to .* another port \(for a mirror, set `port`\)"
+        ConfigError, match=r"port 10809 is already managed by .* different port \(for a mirror, set `port`\)"
     ):
         parse(TWO_MIRRORS, SOURCE, kits())
     assert parse(f"{TWO_MIRRORS}port = 10819\n", SOURCE, kits()).borne == ()

@@ -192,17 +192,21 @@ REQUIRED = f"\n[fencing]\nrequired = true\n{STOP_INSTANCE}"
     ("changes", "append", "expected"),
     [
         ([], WATCHDOG, []),
-        ([], "", ["no [watchdog]: "]),
-        ([], STOP_INSTANCE, ["no [watchdog]: "]),
+        ([], "", ["No watchdog is configured"]),
+        ([], STOP_INSTANCE, ["No watchdog is configured"]),
         ([], REQUIRED, []),
-        ([FAST], "", ["watchdogs count whole seconds, so none is used with a dead_after of 300ms: "]),
-        ([FAST], WATCHDOG, ["watchdogs count whole seconds, so none is used with a dead_after of 300ms: "]),
+        ([FAST], "", ["No watchdog is used, because dead_after (300ms) is too short"]),
+        ([FAST], WATCHDOG, ["No watchdog is used, because dead_after (300ms) is too short"]),
         ([FAST], REQUIRED, []),
-        ([ONLY_POWER_OFF], WATCHDOG, ['on_authority_lost = "poweroff": ']),
-        ([*THIRD_NODE], WATCHDOG, ["with 4 votes the cluster survives the loss of 1, the same as with 3: "]),
+        ([ONLY_POWER_OFF], WATCHDOG, ['With on_authority_lost = "poweroff", ']),
+        (
+            [*THIRD_NODE],
+            WATCHDOG,
+            ["With 4 votes, the cluster tolerates the loss of 1, which is no more than with 3 votes."],
+        ),
         ([*THIRD_NODE, without_arbiter()], WATCHDOG, []),
-        ([without_arbiter('quorum = "none"')], "", ['quorum = "none": ']),
-        ([without_arbiter('quorum = "none"')], STOP_INSTANCE, ['quorum = "none": ']),
+        ([without_arbiter('quorum = "none"')], "", ["Quorum is disabled"]),
+        ([without_arbiter('quorum = "none"')], STOP_INSTANCE, ["Quorum is disabled"]),
     ],
 )
 def test_risky_quorum_and_watchdog_settings_cause_warnings(
@@ -214,15 +218,15 @@ def test_risky_quorum_and_watchdog_settings_cause_warnings(
 
 def test_no_quorum_warning_describes_effect_of_network_partition() -> None:
     alone = without_arbiter('quorum = "none"')
-    assert parsed(alone).notes[0].endswith("both may run the same hierarchy.")
+    assert parsed(alone).notes[0].endswith("both may run the same hierarchy (split-brain).")
     assert parsed(alone, append=STOP_INSTANCE).notes[0].endswith("both may be stopped.")
 
 
 def test_suggested_dead_after_clears_watchdog_warning() -> None:
     (note,) = parsed(FAST, append=WATCHDOG).notes
-    assert note.endswith('a dead_after of at least "1500ms".')
+    assert note.endswith('set dead_after to at least "1500ms".')
     (note,) = parsed(settings('dead_after = "1s"'), append=WATCHDOG).notes
-    assert note.endswith('a dead_after of at least "1500ms".')
+    assert note.endswith('set dead_after to at least "1500ms".')
     assert parsed(settings('dead_after = "1500ms"'), append=WATCHDOG).notes == ()
 
 
@@ -234,4 +238,4 @@ def test_remove_timeouts_exceeding_stop_timeout_cause_warning() -> None:
 
     assert notes("150s", "30s") == ()  # 30 s for vip, plus 120 s for the script that it depends on.
     (note,) = notes("150s", "31s")
-    assert note.startswith("app may take 151s to stop by its remove limits, more than stop_within = ")
+    assert note.startswith("The remove timeouts of app allow it 151s to stop, which exceeds stop_timeout = ")

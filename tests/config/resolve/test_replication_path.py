@@ -55,15 +55,15 @@ def plan_in_service(before: str, after: str) -> Plan:
     ("key", "name", "remedy"),
     [
         ("comm_path", "replicaton", 'did you mean "replication"?'),
-        ("comm_path", "eth1", "write one of cluster, replication, or remove the key"),
-        ("node.b.comm_path", "", "write one of cluster, replication, or remove the key"),
+        ("comm_path", "eth1", "use one of cluster, replication, or remove the key"),
+        ("node.b.comm_path", "", "use one of cluster, replication, or remove the key"),
     ],
 )
 def test_unknown_comm_path_is_reported_once_with_line_and_remedy(key: str, name: str, remedy: str) -> None:
     with pytest.raises(ConfigError) as raised:
         read(f'{key} = "{name}"\n')
     where = f"cluster.toml:{NEXT_LINE}: hierarchy.app.resource.data.{key}"
-    assert str(raised.value) == f'{where}: no comm path is called "{name}"; {remedy}'
+    assert str(raised.value) == f'{where}: unknown comm path "{name}"; {remedy}'
 
 
 @pytest.mark.parametrize("line", ["comm_path = 2", "node = 2", "node.a = 2", "node.a.comm_path = []"])
@@ -81,7 +81,7 @@ def test_changed_comm_path_leaves_the_mirror_running(before: str, after: str) ->
 
 
 def test_other_parameter_changed_together_with_comm_path_is_refused() -> None:
-    assert "it holds data" in plan_in_service("", REPLICATION + 'mode = "async"').refusals[0]
+    assert "it holds replicated data" in plan_in_service("", REPLICATION + 'mode = "async"').refusals[0]
 
 
 @pytest.mark.parametrize(("before", "after"), [(CHUNK, ""), ("", CHUNK), (CHUNK, "bitmap_chunk_kib = 4096")])
@@ -90,4 +90,4 @@ def test_changed_bitmap_chunk_leaves_the_mirror_running(before: str, after: str)
 
 
 def test_other_parameter_changed_together_with_bitmap_chunk_is_refused() -> None:
-    assert "it holds data" in plan_in_service(CHUNK, "port = 10810").refusals[0]
+    assert "it holds replicated data" in plan_in_service(CHUNK, "port = 10810").refusals[0]

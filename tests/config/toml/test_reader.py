@@ -47,12 +47,12 @@ def test_every_problem_is_reported_with_its_line() -> None:
     problems = Problems({("sample",): 4, ("sample", "wait"): 6, ("sample", "mod"): 5})
     assert read(Sample, {"mod": "x", "wait": "100ms"}, ("sample",), problems) is None
     assert problems.sorted() == [
-        Problem(4, "sample.size", "missing; write a whole number above 0"),
+        Problem(4, "sample.size", "required key is missing; expected an integer above 0"),
         Problem(5, "sample.mod", 'unknown key; did you mean "mode"?'),
         Problem(
             6,
             "sample.wait",
-            'write a duration of at least 500ms such as "250ms", "2s", "5min" or "1h", not "100ms"',
+            'expected a duration of at least 500ms such as "250ms", "2s", "5min" or "1h", but got "100ms"',
         ),
     ]
 
@@ -82,14 +82,14 @@ def test_mapping_accepts_any_keys_and_reports_invalid_values() -> None:
             IPv4Interface | IPv6Interface,
             'an IP address with its prefix length such as "10.1.0.10/32" or "fd00::10/128"',
         ),
-        (Annotated[int, Meta(gt=1, le=5)], "a whole number above 1 of at most 5"),
-        (Annotated[int | None, Meta(ge=1, le=5)], "a whole number from 1 to 5"),
+        (Annotated[int, Meta(gt=1, le=5)], "an integer above 1 of at most 5"),
+        (Annotated[int | None, Meta(ge=1, le=5)], "an integer from 1 to 5"),
         (Annotated[str, Meta(min_length=1)], "a string of at least 1 character"),
         (
             Annotated[tuple[Path, ...], Meta(max_length=2)],
-            'a list of at most 2 items, each an absolute path such as "/mnt/data"',
+            'a list of at most 2 items, where each item is an absolute path such as "/mnt/data"',
         ),
-        (Mapping[str, int], "a table, { KEY = value, … }, each value a whole number"),
+        (Mapping[str, int], "a table of the form { KEY = value, … }, where each value is an integer"),
         (Switchback, '"intelligent" or "automatic"'),
     ],
 )
@@ -112,6 +112,7 @@ def test_kit_parameter_shadowing_resource_key_is_rejected() -> None:
         Problem(
             23,
             "hierarchy.app.resource.vip.kit",
-            "address can't be used: each resource has a key failover already",
+            "the kit address cannot be used: its parameter failover has the same "
+            "name as a key that is common to all resources",
         ),
     )
