@@ -99,7 +99,8 @@ class InstancesTable:
         if self.least > len(self.nodes):
             raise BadParameter(
                 "least",
-                f"min cannot exceed the number of nodes ({len(self.nodes)}), because each node runs at most "
+                f"the minimum cannot exceed the number of nodes ({len(self.nodes)}), "
+                "because each node runs at most "
                 "one instance",
             )
         if self.most is not None and not self.least <= self.most <= len(self.nodes):

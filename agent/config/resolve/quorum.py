@@ -124,7 +124,7 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
     elif has_timeout and action in (OnAuthorityLost.REBOOT, OnAuthorityLost.POWEROFF):
         problems.add(
             ("cluster", "stop_within"),
-            f"stop_timeout has no effect, because on_authority_lost = {show(action)} acts immediately. "
+            f"this setting has no effect, because on_authority_lost = {show(action)} acts immediately. "
             'Remove it, or set on_authority_lost = "stop".',
         )
 

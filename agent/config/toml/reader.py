@@ -135,7 +135,8 @@ def reject_unknown(keys: Iterable[str], known: Iterable[str], where: KeyPath, pr
         if key in known:
             continue
         valid = [problems.spellings.get((*where, name), name) for name in known]
-        hint = did_you_mean(key, valid) or f"; valid keys: {', '.join(sorted(valid))}"
+        spellings = {*valid, *known}  # The key may be a misspelling of either spelling.
+        hint = did_you_mean(key, spellings) or f"; valid keys: {', '.join(sorted(valid))}"
         problems.add((*where, key), f"unknown key{hint}")
 
 
