@@ -51,7 +51,7 @@ def test_new_resource_with_missing_script_does_not_disturb_hierarchy() -> None:
     add_resource_with_missing_script(host)
     host.advance_time(20_000)
     assert not host.done, "nothing was moved or stopped, though another node is fit"
-    assert host.notices_containing("the other resources work here")
+    assert host.notices_containing("the other resources of the hierarchy work on this node")
 
 
 @pytest.mark.parametrize("action", [Action.RESTORE, Action.CHECK])
@@ -63,7 +63,7 @@ def test_new_resource_causes_no_failover_until_it_has_worked(action: Action) -> 
     host.handle_event(ConfigLoaded(Instant(host.now), WITH_NEW))
     host.advance_time(60_000)
     assert not {tag for _, tag in host.done} - {NEW}
-    assert host.notices_containing("it never worked with this configuration")
+    assert host.notices_containing("has never worked with this configuration")
     host.cluster = WITH_NEW
     host.start_agent(same_boot=True)
     host.receive_peer_report(standby())
@@ -158,7 +158,7 @@ def test_unremovable_hierarchy_self_fences_if_it_had_another_owner() -> None:
         host.receive_peer_report(Report(revision=revision, hierarchies=(*standby().hierarchies, there)))
         host.handle_event(ConfigLoaded(Instant(host.now), host.cluster))
     host.advance_time(5_000)
-    assert host.self_fence_reasons == ["new can't be removed: scripted"]
+    assert host.self_fence_reasons == ["new cannot be removed: scripted"]
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -175,7 +175,7 @@ def test_unremovable_new_resource_self_fences_only_during_failover(
     else:
         host.send_command(TakeOutOfService(hierarchy=DB))
     host.advance_time(20_000)
-    assert host.self_fence_reasons == (["new can't be removed: scripted"] if fails else [])
+    assert host.self_fence_reasons == (["new cannot be removed: scripted"] if fails else [])
 
 
 def test_running_resource_with_missing_scripts_is_not_considered_stopped() -> None:
@@ -187,7 +187,7 @@ def test_running_resource_with_missing_scripts_is_not_considered_stopped() -> No
     host.advance_time(5_000)
     assert APP in host.runs
     assert host.node.context.authority.register(DB).owner == ME, "nobody else may start it"
-    assert host.self_fence_reasons == ["app can't be removed: scripted"]
+    assert host.self_fence_reasons == ["app cannot be removed: scripted"]
 
 
 def test_resource_starts_automatically_once_missing_script_appears() -> None:
@@ -215,7 +215,7 @@ def test_cluster_wide_fault_alarms_without_failover() -> None:
     host.failing = {(Action.CHECK, ADDRESS): Fault.EVERYWHERE}
     host.advance_time(30_000)
     assert not host.done
-    (told,) = host.notices_containing("the same on every node")
+    (told,) = host.notices_containing("this affects every node")
     assert told.severity is Severity.ALARM
 
 
@@ -224,7 +224,7 @@ def test_unremovable_resource_self_fences_once_then_waits_for_operator() -> None
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
     host.send_command(TakeOutOfService(hierarchy=DB))
     host.advance_time(2_000)
-    assert host.self_fence_reasons == ["app can't be removed: scripted"]
+    assert host.self_fence_reasons == ["app cannot be removed: scripted"]
     host.start_agent(same_boot=False)
     assert host.with_message("was-reset", tag="app")
     assert host.runs == {DISK, APP, ADDRESS}, "nobody else runs it, so it may try again"
@@ -250,7 +250,7 @@ def test_switchover_with_unremovable_resource_suggests_manual_stop() -> None:
         host.send_command(BringInService(hierarchy=DB, node=PEER))
         host.advance_time(2_000)
     *_, answer = (each for each in host.notices if each.kind is Kind.COMMAND)
-    assert "stop it manually there, then: kage recover app" in answer.text
+    assert "Stop it manually on that node, then run: kage recover app" in answer.text
 
 
 def test_self_fence_without_reboot_does_not_count_as_done() -> None:
@@ -259,7 +259,7 @@ def test_self_fence_without_reboot_does_not_count_as_done() -> None:
     for _ in range(2):
         host.send_command(TakeOutOfService(hierarchy=DB))
         host.advance_time(2_000)
-        assert host.self_fence_reasons == ["app can't be removed: scripted"]
+        assert host.self_fence_reasons == ["app cannot be removed: scripted"]
         host.start_agent(same_boot=True)
     host.start_agent(same_boot=False)
     host.start_agent(same_boot=True)
@@ -280,7 +280,7 @@ def test_self_fenced_node_is_ineligible_until_recover() -> None:
     host.receive_peer_report(Report(revision=2, hierarchies=(runs,)))
     why = ineligibility_reason(host.node.context, DB, Instant(host.now))
     assert why == (
-        "app couldn't be removed there, and the node was reset for it; after you fix that: kage recover app"
+        "the node self-fenced because app could not be removed. Fix the cause, then run: kage recover app"
     )
     host.send_command(Recover(hierarchy=DB, tag=APP))
     assert ineligibility_reason(host.node.context, DB, Instant(host.now)) == ""
@@ -334,7 +334,7 @@ def test_node_with_lost_state_self_fences_for_unremovable_resource() -> None:
     runs = replace(standby().hierarchies[0], register=Register(hierarchy=DB, term=9, owner=PEER))
     host.receive_peer_report(Report(revision=2, hierarchies=(runs,)))
     host.advance_time(20_000)
-    assert host.self_fence_reasons == ["app can't be removed: scripted"]
+    assert host.self_fence_reasons == ["app cannot be removed: scripted"]
 
 
 def test_node_self_fences_again_if_peer_owns_its_unremovable_resource() -> None:
@@ -349,7 +349,7 @@ def test_node_self_fences_again_if_peer_owns_its_unremovable_resource() -> None:
     host.start_agent(same_boot=True)
     runs = replace(standby().hierarchies[0], register=Register(hierarchy=DB, term=20, owner=PEER))
     host.receive_peer_report(Report(revision=2, hierarchies=(runs,)))
-    assert host.self_fence_reasons == ["app can't be removed: scripted"], "both would run it"
+    assert host.self_fence_reasons == ["app cannot be removed: scripted"], "both would run it"
 
 
 @pytest.mark.parametrize("local", [True, False])
@@ -367,7 +367,7 @@ def test_hierarchy_known_to_peer_under_other_name_does_not_start(local: bool) ->
     host.advance_time(30_000)
     host.send_command(BringInService(hierarchy=DB, node=ME))
     assert not host.runs
-    assert "in b's configuration it is called database" in ineligibility_reason(
+    assert "is named database in the configuration of b" in ineligibility_reason(
         host.node.context, DB, Instant(host.now)
     )
 

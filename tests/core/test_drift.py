@@ -35,7 +35,7 @@ def test_diverged_node_takes_over_only_with_owner_is_off(settings: dict[str, Any
     world = running_with_drift(GROUPWARE, **settings)
     request = world.command(A, bring_in_service(B))
     world.run(10_000)
-    assert "its resources here differ from those on db-01" in world.answers[request].text
+    assert "the resources of groupware are configured differently on db-01" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
     world.power_off(A)
     world.run(60_000)

@@ -106,7 +106,7 @@ def test_command_unsupported_by_target_is_rejected_with_node_name(
     world = running_with_older(older=(A,))
     refused = world.answers[world.command(B, take_out_of_service())]
     assert not refused.accepted
-    assert refused.text.startswith("only db-01 can do this, and its agent is an older version")
+    assert refused.text.startswith("this command must run on db-01, whose agent is too old")
     moved = world.command(B, bring_in_service(B))
     world.run(3_000)
     assert world.answers[moved].accepted

@@ -190,7 +190,7 @@ def test_plan_reports_why_failover_would_be_blocked() -> None:
     world.run(40_000)  # Wait until the nodes notice the outage.
     _, course = predict(world, NodeLost(A))
     assert (course.before, course.after) == (A, None)
-    assert course.outage_reason == "db-02: too few voters answer to make a majority"
+    assert course.outage_reason == "db-02: no quorum: too few voters are reachable"
 
 
 def test_plan_predicts_command_rejection() -> None:

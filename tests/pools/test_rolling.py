@@ -108,7 +108,7 @@ def test_offline_spare_node_halts_update_only_after_all_others() -> None:
         assert page.roll is not None
         assert page.roll.now == THREE
     page = program_exited(page, THREE, "", 0)
-    told = ["", f"{TWO} isn't heard, and the program has yet to run there"]
+    told = ["", f"{TWO} is unreachable, and the update program has not run on it yet"]
     assert [halt_reason(page, off, idle, at_ms=UNREACHABLE_TIMEOUT_MS + each) for each in (0, 1)] == told
     back = {**workers, TWO: replace(off, heard=True)}
     for _ in range(2):
@@ -142,7 +142,7 @@ def test_instance_failing_balancer_check_is_updated_first() -> None:
     assert after(page, well, TWO, heard=False) == (ONE, TWO)
     changed = replace(page, roll=Roll(number=1, left=(ONE,)))
     assert after(changed, well, TWO) == (ONE, TWO), "the change may have broken it"
-    assert progress(changed, unready=[TWO]) == f"waits until {TWO} can take clients, 1 left"
+    assert progress(changed, unready=[TWO]) == f"waiting until {TWO} can serve clients; nodes remaining: 1"
 
 
 def test_program_failure_halts_update_and_result_from_other_node_is_ignored() -> None:

@@ -118,11 +118,14 @@ def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_p
         asked.send_signal(signal.SIGINT)
         with asked:
             told = asked.stdout.read()  # This includes the output that is already buffered.
-        assert "the agents continue with shop; not begun: app" in told, (told, asked.returncode)
+        assert "still in progress on the cluster: shop; not yet processed: app" in told, (
+            told,
+            asked.returncode,
+        )
         assert runs("web"), "what the shop needs runs while the shop does"
 
         (tmp_path / "w2.shop-app.remove.hangs").unlink()
-        assert "everything is out of service" in kage_output(made, "a", "out-of-service", "--all")
+        assert "Everything is out of service" in kage_output(made, "a", "out-of-service", "--all")
         assert not runs("web")
         assert made.active_workers() == set()
         removed = [each.split()[2] for each in made.calls(*actions_except("remove"))[before:]]
@@ -130,8 +133,8 @@ def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_p
 
         before = len(made.calls(*actions_except("restore")))
         told = kage_output(made, "b", "in-service", "--all")
-        assert "old stays out of service, as an operator stopped it alone" in told
-        assert told.endswith("everything else is in service\n")
+        assert "old stays out of service because an operator stopped it individually" in told
+        assert told.endswith("Everything else is in service.\n")
         made.wait_active_on("w1", "w2")
         restored = [each.split()[2] for each in made.calls(*actions_except("restore"))[before:]]
         assert restored[:2] == ["db", "web"]

@@ -24,7 +24,7 @@ from agent.api.reports import (
 )
 from agent.cli.main import main
 from tests.api.fake_agent import FakeAgent, served
-from tests.api.mirrored import TAG, mirrored
+from tests.api.mirror_reports import TAG, mirrored
 from tests.released.samples import filled, samples
 
 HERE = Path(__file__).parent

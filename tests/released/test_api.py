@@ -28,7 +28,9 @@ def response_shape(answer: str) -> Any:
 def not_found(target: str) -> tuple[int, bytes]:
     """Return the 404 response that every agent sends for an unknown path."""
     path = target.partition("?")[0]
-    return 404, json.dumps({"error": f"{path}: Not Found", "hint": "docs/how-to/monitor.md lists the API"}).encode()
+    return 404, json.dumps(
+        {"error": f"{path}: Not Found", "hint": "GET /v1/openapi.json lists the API"}
+    ).encode()
 
 
 @released

@@ -5,6 +5,7 @@ change.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -30,6 +31,18 @@ CORRECTED = {  # Intentional changes that fix wrong defaults of a release.
     ),
 }
 released = pytest.mark.parametrize("commit", RELEASED)
+
+
+def without_wording(value: Any) -> Any:
+    """Replace each `may_lose` text in a plain configuration with whether it is set.
+
+    The text is only displayed, so its wording may change between releases.
+    """
+    if isinstance(value, dict):
+        return {
+            key: bool(item) if key == "may_lose" else without_wording(item) for key, item in value.items()
+        }
+    return [without_wording(item) for item in value] if isinstance(value, list) else value
 
 
 @released
@@ -58,7 +71,7 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
     digest = then.pop("digest")
     assert [
         each
-        for each in missing(plain(config), then)
+        for each in missing(without_wording(plain(config)), without_wording(then))
         if not each.endswith((TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE))
     ] == []
     assert digest in {config.digest, config.text_digest}, (

@@ -93,8 +93,9 @@ METHODS = {
     method.topic: method
     for method in (
         apply.CONFIGURATION, joint_restart.NEED, joint_restart.STOP, drill_store.REPORTS, drills.DRILL,
-        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.CHECK_READINESS, readiness.GET_FINGERPRINTS,
-        approvals.ANSWER, approvals.LIST, messages.AGREE, messages.ORDER, messages.REPORT, messages.SHOW,
+        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.CHECK_READINESS,
+        readiness.GET_FINGERPRINTS, approvals.ANSWER, approvals.LIST, messages.AGREE, messages.ORDER,
+        messages.REPORT, messages.SHOW,
     )
 }  # fmt: skip
 

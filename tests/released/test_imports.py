@@ -83,7 +83,8 @@ def test_former_names_resolve_and_unknown_names_do_not() -> None:
         module = import_module(name)
         for former, current in renamed.items():
             assert former not in vars(module)
-            assert getattr(module, former).__name__ == current.rpartition(":")[2]
+            elsewhere, _, attribute = current.rpartition(":")
+            assert getattr(module, former) is vars(import_module(elsewhere or name))[attribute]
         assert not hasattr(module, "NoSuchName")
 
 

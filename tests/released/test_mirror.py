@@ -30,6 +30,9 @@ from tests.released.checkout import RELEASED, ROOT, checkout, release_environmen
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
+# The programs below use the releases' names. `agent._moved` resolves top-level names for the current code,
+# but not keyword arguments, so `run` substitutes these.
+RENAMED_KEYWORDS = {"limit_s=": "timeout_s=", '"behind":': '"async_directory":'}
 
 SOURCE = """
 import asyncio, sys
@@ -132,6 +135,9 @@ asyncio.run(main())
 
 def run(program: str, *arguments: str, commit: str | None) -> str:
     """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
+    if commit is None:
+        for former, current in RENAMED_KEYWORDS.items():
+            program = program.replace(former, current)
     where = {"PYTHONPATH": str(ROOT)} if commit is None else release_environment(commit)
     argv = [sys.executable, "-P", "-c", program, *arguments]
     done = subprocess.run(

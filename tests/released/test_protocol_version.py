@@ -95,7 +95,7 @@ def test_new_enum_values_fall_back_to_older_values() -> None:
         if entry.fallback is not None:
             assert type(entry.fallback) is type(word), word
             assert (
-                entry.before not in NEW_ENUM_MEMBERS or NEW_ENUM_MEMBERS[entry.before].since < entry.since
+                entry.fallback not in NEW_ENUM_MEMBERS or NEW_ENUM_MEMBERS[entry.fallback].since < entry.since
             ), word
 
 

@@ -50,7 +50,7 @@ def register_reported_before_persist() -> list[Patch]:
 @mutant
 def vote_sent_before_persist() -> list[Patch]:
     """Make a voter send its vote in heartbeats and vote replies before the vote is on disk."""
-    return [(Election, "told_vote", property(lambda self: self.voter.vote))]
+    return [(Election, "reported_vote", property(lambda self: self.voter.vote))]
 
 
 @mutant
@@ -61,7 +61,7 @@ def votes_are_not_persisted() -> list[Patch]:
     def forgetful(self: quorum.QuorumBased) -> Any:
         return replace(durable(self), votes=())
 
-    return [(quorum.QuorumBased, "_durable", forgetful)]
+    return [(quorum.QuorumBased, "_durable_state", forgetful)]
 
 
 @mutant
@@ -74,7 +74,7 @@ def grants_count_from_receipt() -> list[Patch]:
     def late(self: quorum.QuorumBased, event: HeartbeatHeard) -> Any:
         return original(self, replace(event, answers=event.at if event.answers is not None else None))
 
-    return [(quorum.QuorumBased, "_heard", late)]
+    return [(quorum.QuorumBased, "_handle_heartbeat", late)]
 
 
 @mutant
@@ -86,7 +86,7 @@ def restarted_voter_ignores_promise() -> list[Patch]:
     def free(vote: VoteRecord, started_at: Instant, binds: int) -> VoterState:
         return VoterState(vote=vote, bound_until=NEVER)
 
-    return [(election, "fresh", free)]
+    return [(election, "initial_voter_state", free)]
 
 
 @mutant
@@ -130,7 +130,7 @@ def voter_ignores_owner_timeouts() -> list[Patch]:
     return [
         (
             ElectionContext,
-            "binds_ms",
+            "promise_ms",
             lambda self, _candidate: voter.promise_duration_ms(self.cluster.runs_ms),
         )
     ]
@@ -144,7 +144,10 @@ def restart_forgets_owner_timeouts() -> list[Patch]:
     def forgetful(*arguments: Any, **named: Any) -> ElectionState:
         return original(*arguments, **{**named, "peers": ()})
 
-    return [(initial_state, "begin_seat", forgetful), (parts, "begin_seat", forgetful)]
+    return [
+        (initial_state, "initial_election_state", forgetful),
+        (parts, "initial_election_state", forgetful),
+    ]
 
 
 @mutant
@@ -156,9 +159,9 @@ def in_sync_is_ignored() -> list[Patch]:
         return forbidden(replace(newest, in_sync=()), claim, me)
 
     return [
-        (campaign, "_forbidden", any_replica),
-        (eligibility, "why_not_in_sync", lambda parts, name: ""),
-        (reconcile, "why_not_in_sync", lambda parts, name: ""),
+        (campaign, "_ownership_rejection", any_replica),
+        (eligibility, "out_of_sync_reason", lambda parts, name: ""),
+        (reconcile, "out_of_sync_reason", lambda parts, name: ""),
     ]
 
 
@@ -172,7 +175,7 @@ def heartbeat_without_echo_does_not_bind() -> list[Patch]:
     def skip_without_echo(self: quorum.QuorumBased, event: HeartbeatHeard) -> Any:
         return original(self, event) if event.answers is not None else []
 
-    return [(quorum.QuorumBased, "_heard", skip_without_echo)]
+    return [(quorum.QuorumBased, "_handle_heartbeat", skip_without_echo)]
 
 
 @mutant
@@ -206,7 +209,7 @@ def guardian_waits_for_extended_lease() -> list[Patch]:
         names = [name for name in self.machines if self.needs_lease(name)]
         return min((self.authority.safe_until(name) for name in names), default=FOREVER)
 
-    return [(parts.NodeContext, "harmless_by", late)]
+    return [(parts.NodeContext, "self_fence_deadline", late)]
 
 
 @mutant
@@ -214,7 +217,7 @@ def extended_lease_ignores_drift() -> list[Patch]:
     """Remove the clock drift allowance from a candidate's wait for an extended lease at the arbiter to
     expire.
     """
-    return [(arbiter_vote, "binds_ms", lambda owners_ms: owners_ms)]
+    return [(arbiter_vote, "promise_duration_ms", lambda owners_ms: owners_ms)]
 
 
 @mutant
@@ -230,7 +233,7 @@ def extended_lease_ignores_peer_version() -> list[Patch]:
     """Request an extended lease even if a peer's release cannot read it, so that the peer can never take
     over.
     """
-    return [(extended_lease, "LONG_VOTES", FIRST_VERSION)]
+    return [(extended_lease, "EXTENDED_LEASE_VERSION", FIRST_VERSION)]
 
 
 @mutant
@@ -256,7 +259,7 @@ def arbiter_grant_counts_from_response() -> list[Patch]:
         vote = original(self, event)
         return vote._replace(requested_at=event.at) if vote is not None else None
 
-    return [(arbiter_vote.ArbiterVote, "answered", late)]
+    return [(arbiter_vote.ArbiterVote, "handle_response", late)]
 
 
 @mutant
@@ -305,7 +308,10 @@ def restarted_owner_reuses_grants() -> list[Patch]:
             state.claim.lease = LeaseState(state.claim.lease.term, grants)
         return state
 
-    return [(initial_state, "begin_seat", with_fresh_grants), (parts, "begin_seat", with_fresh_grants)]
+    return [
+        (initial_state, "initial_election_state", with_fresh_grants),
+        (parts, "initial_election_state", with_fresh_grants),
+    ]
 
 
 @mutant
@@ -343,8 +349,8 @@ def candidate_ignores_voter_registers() -> list[Patch]:
         return original(self, peer, replace(message, register=local), at)
 
     return [
-        (quorum.QuorumBased, "_answered", ignore_register),
-        (parts.NodeContext, "hear_registers", lambda self, report, at: []),
+        (quorum.QuorumBased, "_handle_vote_reply", ignore_register),
+        (parts.NodeContext, "merge_registers", lambda self, report, at: []),
     ]
 
 
@@ -353,7 +359,7 @@ def register_committed_without_majority() -> list[Patch]:
     """Treat a register change as committed without a majority, so that the mirror detaches a leg too
     early.
     """
-    return [(owner, "agreed", lambda seat: seat.life.claim is not None)]
+    return [(owner, "is_committed", lambda election: election.state.claim is not None)]
 
 
 @mutant
@@ -371,13 +377,16 @@ def unattended_hierarchy_taken_over() -> list[Patch]:
         unaware = replace(view, register=replace(view.register, unattended=False), owner_status=lost)
         return why_not_ours(unaware)
 
-    return [(campaign, "_forbidden", ignore_unattended), (takeover, "why_not_ours", treat_left_as_lost)]
+    return [
+        (campaign, "_ownership_rejection", ignore_unattended),
+        (takeover, "placement_blocker", treat_left_as_lost),
+    ]
 
 
 @mutant
 def self_fencing_disabled() -> list[Patch]:
     """Disable self-fencing, so that resources keep running after their node has lost authority."""
-    return [(parts.NodeContext, "runs_on_authority", lambda self, name: False)]
+    return [(parts.NodeContext, "needs_lease", lambda self, name: False)]
 
 
 @mutant
@@ -391,7 +400,7 @@ def required_fencing_is_not_waited_for() -> list[Patch]:
     """Start the hierarchy while fencing of the previous owner is still in progress, although fencing is
     required.
     """
-    return [(preconditions, "lacks_evidence", lambda parts, name: False)]
+    return [(preconditions, "awaits_fencing", lambda parts, name: False)]
 
 
 @mutant
@@ -403,7 +412,7 @@ def lease_expiry_ignored() -> list[Patch]:
         status = original(self, hierarchy, at)
         return AuthorityStatus.HELD if status is AuthorityStatus.EXPIRED else status
 
-    return [(quorum.QuorumBased, "standing", forever)]
+    return [(quorum.QuorumBased, "status", forever)]
 
 
 @mutant
@@ -418,4 +427,4 @@ def maintenance_outranks_authority() -> list[Patch]:
         machine = node_context.machines[name]
         return machine.advance(at) if machine.state.hands_off else decide(node_context, name, at)
 
-    return [(parts.NodeContext, "runs_on_authority", unbound), (node, "reconcile", let_it_run)]
+    return [(parts.NodeContext, "needs_lease", unbound), (node, "reconcile", let_it_run)]

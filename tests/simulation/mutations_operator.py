@@ -11,7 +11,7 @@ from tests.simulation.mutations import Patch, mutant
 @mutant
 def identity_conflict_ignored() -> list[Patch]:
     """Let a node start a hierarchy although a peer has the same resources under another hierarchy name."""
-    return [(identity_conflicts, "why_not", lambda state, spec, vouched_off: "")]
+    return [(identity_conflicts, "conflict_reason", lambda state, spec, vouched_off: "")]
 
 
 @mutant
@@ -25,4 +25,4 @@ def new_hierarchy_does_not_wait_for_peers() -> list[Patch]:
 @mutant
 def voter_with_lost_state_skips_rejoin() -> list[Patch]:
     """Let a voter that has lost its durable state vote at once, without the rejoin procedure."""
-    return [(initial_state, "_learning", lambda durable, machine, cluster, at: None)]
+    return [(initial_state, "_rejoin_state", lambda durable, machine, cluster, at: None)]

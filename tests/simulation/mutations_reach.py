@@ -20,7 +20,7 @@ def handover_without_stable_lead() -> list[Patch]:
     def at_once(node_context: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
         return next(iter(node_context.machines[name].state.outreached), None)
 
-    return [(reachability, "better", at_once)]
+    return [(reachability, "handover_target", at_once)]
 
 
 @mutant
@@ -36,7 +36,7 @@ def interrupted_lead_not_reset() -> list[Patch]:
         compare(node_context, name, fit, at)
         hierarchy.outreached |= before
 
-    return [(reachability, "compare", keep_leads)]
+    return [(reachability, "track_leads", keep_leads)]
 
 
 @mutant
@@ -49,7 +49,7 @@ def unknown_reach_counts_as_zero() -> list[Patch]:
             node_context, replace(event, reach=event.reach or ReachabilityReport(reached=0, asked=1, mark=""))
         )
 
-    return [(reachability, "found", none_found)]
+    return [(reachability, "handle_probe_result", none_found)]
 
 
 @mutant
@@ -65,6 +65,6 @@ def handover_not_rate_limited() -> list[Patch]:
             node_context.state.failures = failures
 
     return [
-        (reachability, "better", forgetful),
+        (reachability, "handover_target", forgetful),
         (reachability, "has_yielded", lambda parts, name, node: False),
     ]

@@ -13,7 +13,7 @@ from tests.simulation.mutations import Patch, mutant
 @mutant
 def start_ignores_short_lease() -> list[Patch]:
     """Start resources even if the lease expires sooner than the watchdog's shortest timeout."""
-    return [(NodeContext, "is_late_to_begin", lambda self, name, at: False)]
+    return [(NodeContext, "is_lease_too_short", lambda self, name, at: False)]
 
 
 @mutant
@@ -22,7 +22,7 @@ def unattended_hierarchy_needs_lease() -> list[Patch]:
 
     Until that hierarchy has one, the self-fence deadline is not extended for any other hierarchy either.
     """
-    return [(NodeContext, "is_left_alone", lambda self, name: False)]
+    return [(NodeContext, "is_lease_exempt", lambda self, name: False)]
 
 
 @mutant
@@ -31,13 +31,13 @@ def unattended_without_consent() -> list[Patch]:
 
     A starting agent then disarms the guardian of a predecessor that exited without a goodbye.
     """
-    return [(NodeContext, "is_left_alone", NodeContext.was_left_running)]
+    return [(NodeContext, "is_lease_exempt", NodeContext.was_left_running)]
 
 
 @mutant
 def guardian_disarmed_during_cleanup() -> list[Patch]:
     """Disarm the guardian as soon as a restarted agent starts to remove the resources of its previous run."""
-    return [(HierarchyMachine, "clears_away", False)]
+    return [(HierarchyMachine, "is_cleaning_up", False)]
 
 
 @mutant
@@ -47,4 +47,10 @@ def new_guardian_assumed_armed() -> list[Patch]:
     A new guardian then receives no deadline at all while one hierarchy is waiting for its first grants.
     """
     come_back = shutdown.resume_unattended
-    return [(shutdown, "come_back", lambda parts, found: come_back(parts, replace(found, is_counting=True)))]
+    return [
+        (
+            shutdown,
+            "resume_unattended",
+            lambda parts, found: come_back(parts, replace(found, is_counting=True)),
+        )
+    ]

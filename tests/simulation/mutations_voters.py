@@ -32,7 +32,7 @@ def older_register_written_to_arbiter() -> list[Patch]:
         is_other = self.record is not None and self.record.register != register
         return lacks(self, replace(register, term=sys.maxsize) if is_other else register)
 
-    return [(arbiter_vote.ArbiterVote, "lacks", publish_any_register)]
+    return [(arbiter_vote.ArbiterVote, "needs_register", publish_any_register)]
 
 
 @mutant
@@ -42,7 +42,7 @@ def removed_host_not_recorded() -> list[Patch]:
     If a new host later reuses the name, its voter list cannot be distinguished from the list before the
     removal.
     """
-    return [(membership_change, "_forgotten", lambda before, after: [])]
+    return [(membership_change, "_missing_from_replaced", lambda before, after: [])]
 
 
 @mutant
@@ -56,19 +56,19 @@ def new_voter_does_not_wait_for_arbiter() -> list[Patch]:
 @mutant
 def new_voter_skips_rejoin() -> list[Patch]:
     """Let a new voter vote immediately, without the rejoin procedure."""
-    return [(initial_state, "_learning", lambda durable, machine, cluster, at: None)]
+    return [(initial_state, "_rejoin_state", lambda durable, machine, cluster, at: None)]
 
 
 @mutant
 def many_voters_change_at_once() -> list[Patch]:
     """Allow one membership change to add or remove any number of voters."""
-    return [(membership_change, "_too_much", lambda before, after, gone: "")]
+    return [(membership_change, "_step_rejection", lambda before, after, gone: "")]
 
 
 @mutant
 def membership_changes_overlap() -> list[Patch]:
     """Let a node activate the next voter list while some peers have not yet activated the previous one."""
-    return [(membership_change, "_is_near", lambda table, peer, after: True)]
+    return [(membership_change, "_uses_current_or_new_list", lambda table, peer, after: True)]
 
 
 @mutant
@@ -76,13 +76,13 @@ def no_delay_between_membership_changes() -> list[Patch]:
     """Allow a second membership change while a lease from the voter list before the first may still be in
     use.
     """
-    return [(membership_change, "_why_too_soon", lambda table, peer, at: "")]
+    return [(membership_change, "_recent_restart_rejection", lambda table, peer, at: "")]
 
 
 @mutant
 def change_ignores_promise_to_old_host() -> list[Patch]:
     """Let a node activate a new voter list while it is still bound by a promise to a departing host."""
-    return [(membership_change, "_why_bound", lambda seats, peer, at: "")]
+    return [(membership_change, "_promise_rejection", lambda seats, peer, at: "")]
 
 
 @mutant
@@ -104,7 +104,7 @@ def arbiter_replaced_in_one_step() -> list[Patch]:
 @mutant
 def one_of_two_arbiters_suffices() -> list[Patch]:
     """Grant the joint vote of two arbiters although one of them has voted for another node."""
-    return [(joint_arbiter, "_holder", lambda records, me: None)]
+    return [(joint_arbiter, "_merged_candidate", lambda records, me: None)]
 
 
 @mutant
@@ -118,9 +118,9 @@ def owner_may_be_removed() -> list[Patch]:
 
     def ignore_ownership(self: quorum.QuorumBased, after: Cluster, at: Instant) -> str:
         rejection = original(self, after, at)
-        return "" if "belongs to" in rejection else rejection
+        return "" if "is owned by" in rejection else rejection
 
     return [
-        (quorum.QuorumBased, "why_no_change", ignore_ownership),
+        (quorum.QuorumBased, "membership_change_rejection", ignore_ownership),
         (Election, "_is_unclaimed", property(lambda self: self.register.owner is None)),
     ]

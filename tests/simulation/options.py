@@ -23,15 +23,15 @@ MAX_DRIFT = 45
 # Factors for the balanced preset (250 ms and 2 s), and for the core's constants in `_TIMES`.
 SCALES = (1, 10, 100)
 _TIMES = (
-    (shutdown, ("RELEASE_MS",)),
-    (arbiter_vote, ("READ_EVERY_MS", "RETRY_MS", "RETRY_CALMLY_MS")),
-    (routing, ("FORWARD_LIMIT_MS",)),
-    (handlers, ("WANTED_FOR_MS",)),
-    (action_results, ("RETRY_FIRST_MS", "RETRY_MOST_MS")),
-    (preconditions, ("PROBE_LIMIT_MS", "FENCE_AGAIN_MS")),
+    (shutdown, ("RELEASE_TIMEOUT_MS",)),
+    (arbiter_vote, ("READ_INTERVAL_MS", "RETRY_MS", "SLOW_RETRY_MS")),
+    (routing, ("FORWARD_TIMEOUT_MS",)),
+    (handlers, ("COMMAND_RETRY_MS",)),
+    (action_results, ("INITIAL_RETRY_MS", "MAX_RETRY_MS")),
+    (preconditions, ("PROBE_TIMEOUT_MS", "FENCE_RETRY_MS")),
     (persistence, ("RETRY_MS",)),
-    (reachability, ("CALM_MS",)),
-    (reconcile, ("TRY_AGAIN_FIRST_MS", "TRY_AGAIN_MOST_MS")),
+    (reachability, ("STABLE_LEAD_MS",)),
+    (reconcile, ("INITIAL_RETRY_MS", "MAX_RETRY_MS")),
 )
 
 

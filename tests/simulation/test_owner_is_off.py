@@ -63,4 +63,4 @@ def test_stale_confirmation_does_not_allow_replacing_owner_host() -> None:
     scene.run(2 * GRANT_MS)
     scene.network.heal()
     scene.run(4 * GRANT_MS)
-    assert f"{SERVICE} belongs to {OWNER}" in authority.membership_change_rejection(after, FOREVER)
+    assert f"{SERVICE} is owned by {OWNER}" in authority.membership_change_rejection(after, FOREVER)

@@ -19,7 +19,8 @@ from tests.simulation.random_script import RandomScript
 
 SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # Per batch.
 
-DETECTING_SEEDS = {  # A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
+# A seed that detects each of these mutants. `make mutants` tests all mutants over many seeds.
+DETECTING_SEEDS = {
     "register_reported_before_persist": 0,
     "vote_sent_before_persist": 0,
     "votes_are_not_persisted": 0,

@@ -89,8 +89,8 @@ def test_wrong_replaced_list_is_rejected_with_correction() -> None:
     scene = MembershipScenario(replace(WITH_ARBITER, replaced=(CANDIDATE,)))
     for replaced, why in (
         ((), f"add {CANDIDATE} to cluster.replaced"),
-        ((CANDIDATE, NodeId("typo")), "cluster.replaced has typo"),
-        ((CANDIDATE, CANDIDATE), f"{CANDIDATE} is still heard"),
+        ((CANDIDATE, NodeId("typo")), "cluster.replaced lists typo"),
+        ((CANDIDATE, CANDIDATE), f"the agent on {CANDIDATE} is still running"),
     ):
         assert why in scene.change_rejection(
             OWNER, replace(scene.cluster, replaced=replaced, voters_mark="1")
@@ -121,7 +121,7 @@ def test_switchover_to_new_host_is_rejected_until_it_votes() -> None:
     scene.run(GRANT_MS // 2)
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))]
     assert not answer.accepted
-    assert "the votes of the machine that it replaces" in answer.text
+    assert "the votes of the host that it replaces" in answer.text
 
 
 def test_temporary_wait_does_not_reject_change_permanently() -> None:
@@ -130,7 +130,7 @@ def test_temporary_wait_does_not_reject_change_permanently() -> None:
     scene.crash(CANDIDATE)
     scene.start(CANDIDATE)
     scene.run(GRANT_MS // 2)
-    assert "only been heard for a short time" in scene.change_rejection(OWNER, after)
+    assert "became reachable too recently" in scene.change_rejection(OWNER, after)
     assert scene.node(OWNER).context.authority.membership_change_rejection(after, FOREVER) == ""
 
 
@@ -194,7 +194,7 @@ def test_replacement_is_rejected_if_change_also_shortens_promises() -> None:
     scene.run(4 * GRANT_MS)
     after = scene.replace_host(CANDIDATE, "1")
     assert scene.change_rejection(OWNER, replace(after, stop_within_ms=9 * GRANT_MS)) == ""
-    assert "apply one, and then the other" in scene.change_rejection(
+    assert "Apply the two separately" in scene.change_rejection(
         OWNER, replace(after, stop_within_ms=GRANT_MS)
     )
 
@@ -212,7 +212,7 @@ def test_newer_voter_list_at_arbiter_alarms_only_replaced_host() -> None:
     assert alarmed(scene) == []
     scene = replaced_host_returns()
     (text,) = alarmed(scene, since=scene.now - 10 * GRANT_MS)
-    assert "newer list of voters" in text
+    assert "newer voter list" in text
 
 
 def test_membership_change_waits_until_state_is_persisted() -> None:
@@ -256,7 +256,7 @@ def test_old_arbiter_can_be_dropped_only_after_joint_phase_completes() -> None:
         assert scene.change_rejection(node, alone), "the other node, or an arbiter, isn't as far"
         scene.run(10 * GRANT_MS)
     assert not scene.change_rejection(CANDIDATE, alone)
-    assert "must also vote" in scene.change_rejection(
+    assert "must keep voting" in scene.change_rejection(
         OWNER, replace(both, arbiters=("third",), voters_mark="2")
     )
 
@@ -384,7 +384,7 @@ def test_command_for_hierarchy_of_removed_owner_suggests_owner_is_off() -> None:
     for command in (BringInService(hierarchy=SERVICE), TakeOutOfService(hierarchy=SERVICE)):
         assert not scene.answers[scene.command(OWNER, command)].accepted
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE))]
-    assert "it was removed from the cluster" in answer.text
+    assert f"{CANDIDATE} was removed from the cluster" in answer.text
     assert f"--owner-is-off {CANDIDATE}" in answer.text
 
 

@@ -45,13 +45,17 @@ def test_only_mutating_kit_command_emits_notice() -> None:
 
 def test_unroutable_kit_command_is_rejected_with_reason() -> None:
     world = running()
+    assert send_kit_command(world, A, A, tag=Tag("nothing")).text == "groupware has no resource named nothing"
     assert (
-        send_kit_command(world, A, A, tag=Tag("nothing")).text == "groupware has no resource called nothing"
+        send_kit_command(world, A, NodeId("db-09")).text
+        == "db-09 is not configured to run groupware (configured nodes: db-01, db-02)"
     )
-    assert send_kit_command(world, A, NodeId("db-09")).text == "db-09 isn't one of its nodes: db-01, db-02"
     world.power_off(B)
     world.run(5_000)
-    assert send_kit_command(world, A, B).text == "db-02 doesn't answer: it is lost"
+    assert (
+        send_kit_command(world, A, B).text
+        == "db-02 is unreachable: the node is lost (its heartbeats stopped)"
+    )
     world.command(A, take_out_of_service())
     world.run(2_000)
-    assert send_kit_command(world, A, None).text == "groupware isn't in service on any node; name a node"
+    assert send_kit_command(world, A, None).text == "groupware is not in service on any node. Specify a node"

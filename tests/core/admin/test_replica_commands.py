@@ -47,17 +47,17 @@ def test_forged_node_argument_cannot_wipe_in_sync_replica(named: str) -> None:
         why = send_kit_command(
             world, A, verb, receiver=B, node=named, overwrite="yes", lose_writes_of="db-01,db-02"
         )
-        assert why.startswith("the copy of db-01 "), (verb, why)
+        assert why.startswith("the replica on db-01 "), (verb, why)
 
 
 def test_forcing_stale_replica_requires_lose_writes_of() -> None:
     world = running_mirror(replicas=(A,))
     world.command(A, take_out_of_service())
     world.run(2_000)
-    option = f"if you accept their loss, run on db-02: kage mirror force {FS} db-02 --lose-writes-of db-01"
+    option = f"To accept their loss, run on db-02: kage mirror force {FS} db-02 --lose-writes-of db-01"
     for lose in (None, (), (B,)):  # db-01 is reachable and has every write.
         answer = trust_replica(world, B, first=False, receiver=A, lose=lose)
-        assert (answer.accepted, answer.text) == (False, f"db-01 may have writes that db-02 lacks; {option}")
+        assert (answer.accepted, answer.text) == (False, f"db-01 may have writes that db-02 lacks. {option}")
     assert in_sync(world, B) == (A,)
     assert trust_replica(world, B, first=False, receiver=A, lose=(A,)).accepted
 
@@ -78,7 +78,7 @@ def test_create_requires_lose_writes_of_for_offline_node() -> None:
     world.run(5_000)
     report_replica(world, A, Holds.BLANK)
     assert send_kit_command(world, A, "create") == (
-        "the copy of db-02 may be complete: check that node first; if the data there is lost, add "
+        "the replica on db-02 may be complete. Check that node first. If its data is lost, add "
         "--lose-writes-of db-02"
     )
     assert send_kit_command(world, A, "create", lose_writes_of=B) == ""
@@ -94,7 +94,7 @@ def test_partially_synced_replica_cannot_be_forced() -> None:
     world.power_off(A)
     world.run(5_000)
     answer = trust_replica(world, B, first=False)
-    assert (answer.accepted, answer.text) == (False, "the copy of db-02 is incomplete and can't be used")
+    assert (answer.accepted, answer.text) == (False, "the replica on db-02 is incomplete and cannot be used")
     world.boot(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
@@ -108,11 +108,11 @@ def test_last_complete_replica_cannot_be_wiped_if_in_sync_replica_is_blank() -> 
     world.run(1_000)
     assert (
         send_kit_command(world, B, "wipe")
-        == "the copy of db-02 is the last copy that is known to be complete"
+        == "the replica on db-02 is the last one that is known to be complete"
     )
     assert (
         send_kit_command(world, B, "create", overwrite="yes")
-        == f"the copy of db-02 is complete: kage mirror force {FS} db-02"
+        == f"the replica on db-02 is complete. To use it, run: kage mirror force {FS} db-02"
     )
     assert send_kit_command(world, A, "wipe") == ""
 
@@ -129,7 +129,7 @@ def test_desync_command_is_rejected_while_replica_may_be_needed(verb: str) -> No
     )
     world = running_mirror()
     report_in_sync(world, A, B)  # The source's own disk has failed.
-    assert send_kit_command(world, A, verb, node=B) == "the copy of db-02 is the only one that is in sync"
+    assert send_kit_command(world, A, verb, node=B) == "the replica on db-02 is the only one that is in sync"
 
 
 def test_hierarchy_stays_down_on_blank_disks_until_mirror_is_created() -> None:
@@ -141,7 +141,7 @@ def test_hierarchy_stays_down_on_blank_disks_until_mirror_is_created() -> None:
         report_replica(world, node, Holds.BLANK)
     tried = len(start_times(world, Action.RESTORE))
     world.run(60_000)
-    assert ineligibility(world, A) == f"its copy of {FS} is blank"
+    assert ineligibility(world, A) == f"the node's replica of {FS} is blank"
     assert len(start_times(world, Action.RESTORE)) == tried
     assert send_kit_command(world, A, "create") == ""
     report_replica(world, A, Holds.WHOLE)
@@ -151,5 +151,5 @@ def test_hierarchy_stays_down_on_blank_disks_until_mirror_is_created() -> None:
 
 def test_executing_node_refuses_convert_and_unconvert_of_a_mirror_in_service() -> None:
     world = running_mirror(replicas=(A,))
-    assert "is in sync already" in send_kit_command(world, B, "convert")
-    assert "first: kage out-of-service" in send_kit_command(world, B, "unconvert")
+    assert "is already in sync" in send_kit_command(world, B, "convert")
+    assert "First run: kage out-of-service" in send_kit_command(world, B, "unconvert")

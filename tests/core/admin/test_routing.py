@@ -65,7 +65,7 @@ def test_command_forwarded_to_dead_node_fails_within_timeout() -> None:
     request = world.command(B, bring_in_service(C))
     world.run(TIMEOUT_MS)
     assert not world.answers[request].accepted
-    assert "db-01 didn't answer" in world.answers[request].text
+    assert "timed out waiting for db-01" in world.answers[request].text
 
 
 def test_reply_after_timeout_is_ignored() -> None:
@@ -84,12 +84,12 @@ def test_reply_after_timeout_is_ignored() -> None:
 def test_unknown_hierarchy_node_or_resource_is_rejected_immediately() -> None:
     world = running()
     wrong = (
-        (TakeOutOfService(hierarchy=HierarchyId("mail")), "no hierarchy called mail"),
+        (TakeOutOfService(hierarchy=HierarchyId("mail")), "no hierarchy named mail"),
         (
             BringInService(hierarchy=GROUPWARE, node=NodeId("db-09")),
-            "db-09 isn't one of its nodes: db-01, db-02",
+            "db-09 is not configured to run groupware (configured nodes: db-01, db-02)",
         ),
-        (recover(tag=FOREIGN), "groupware has no resource called ip-other"),
+        (recover(tag=FOREIGN), "groupware has no resource named ip-other"),
     )
     for command, text in wrong:
         request = world.command(A, command)

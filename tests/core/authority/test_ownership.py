@@ -152,7 +152,7 @@ def test_node_with_full_disk_stays_ineligible() -> None:
     for _ in range(40):  # Check at many different moments.
         world.run(150)
         if Kind.STORE_FAILED in kinds(world, B):
-            assert "state can't be written" in ineligibility_reason(
+            assert "cannot write its state to disk" in ineligibility_reason(
                 world.node(B).context, GROUPWARE, world.machines[B].clock(world.now)
             )
 

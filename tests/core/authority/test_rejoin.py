@@ -128,10 +128,10 @@ def test_each_rejoining_node_suggests_its_own_owner_is_off_command() -> None:
     world.run(60_000)
     for node in (A, B):
         assert world.in_service(GROUPWARE) == []
-        word = f"if db-03 is off permanently, run on {node}: kage in-service groupware --owner-is-off db-03"
+        word = f"If db-03 is permanently off, run on {node}: kage in-service groupware --owner-is-off db-03"
         assert (
             ineligibility(world, node)
-            == f"its stored state is new or lost, so it must first hear from db-03; {word}"
+            == f"the node's stored state is new or was lost, so it must first hear from db-03. {word}"
         )
         world.command(node, BringInService(hierarchy=GROUPWARE, owner_is_off=C))
         world.run(10_000)

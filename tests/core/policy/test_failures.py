@@ -132,7 +132,7 @@ def test_failure_record_survives_agent_restart() -> None:
     world.crash(A)
     world.start(A)
     world.run(2_000)
-    assert "cyss_cbgrn failed there" in ineligibility(world, A)
+    assert "cyss_cbgrn failed on the node" in ineligibility(world, A)
 
 
 def test_recover_command_clears_failures_immediately() -> None:
@@ -252,7 +252,7 @@ def test_self_fencing_node_rejects_out_of_service_command() -> None:
     world.run(1_000)
     asked = world.command(A, take_out_of_service())
     assert not world.answers[asked].accepted
-    assert "fences itself" in world.answers[asked].text
+    assert "that node is self-fencing" in world.answers[asked].text
 
 
 def test_retry_backoff_resets_after_one_healthy_hour() -> None:

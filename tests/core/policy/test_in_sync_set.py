@@ -33,18 +33,18 @@ def test_hierarchy_without_in_sync_replica_stays_down_with_reason() -> None:
     world = uninitialized_mirror()
     assert world.in_service(GROUPWARE) == []
     assert start_times(world, Action.RESTORE) == []
-    assert ineligibility(world, A) == ineligibility(world, B) == "no node's copy of fs-dir1 is in sync yet"
+    assert ineligibility(world, A) == ineligibility(world, B) == "no replica of fs-dir1 is in sync yet"
 
 
 def test_first_replica_chosen_by_operator_is_recorded_in_register() -> None:
     world = uninitialized_mirror()
     answer = trust_replica(world, B, first=True, receiver=A)
     assert answer.accepted
-    assert "the copy of db-02 is the valid one from now on" in answer.text
+    assert "the replica on db-02 is now authoritative" in answer.text
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
     world.run(1_000)
     assert in_sync(world, A) == in_sync(world, B) == (B,)
-    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "the node's replica is stale: db-02 may have newer writes"
 
 
 def test_create_is_rejected_when_replica_is_already_in_sync() -> None:
@@ -53,7 +53,7 @@ def test_create_is_rejected_when_replica_is_already_in_sync() -> None:
     world.run(2_000)
     answer = trust_replica(world, B, first=True)
     assert not answer.accepted
-    assert "the copy of db-01 is in sync already" in answer.text
+    assert "the replica on db-01 is already in sync" in answer.text
 
 
 def test_node_with_stale_replica_never_takes_over() -> None:
@@ -73,7 +73,7 @@ def test_lost_owner_stays_in_sync_set_until_new_owner_drops_it() -> None:
     assert in_sync(world, B) == (B,)
     world.boot(A)
     world.run(5_000)
-    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "the node's replica is stale: db-02 may have newer writes"
 
 
 def test_dropped_replica_alarms_and_resynced_replica_emits_info() -> None:
@@ -117,7 +117,8 @@ def test_possible_data_loss_is_reported_on_failover_but_not_switchover(lost: boo
     assert not taken_up.arrived
     report_in_sync(world, B, B)
     (told,) = notices_of_kind(world, Kind.REPLICAS_CHANGED, B)[-1:]
-    assert told.text.endswith("db-01; fs-dir1: the last 5 s") is lost
+    assert "db-01" in told.text
+    assert told.text.endswith("; fs-dir1: the last 5 s") is lost
     assert told.severity is (Severity.ALARM if lost else Severity.INFO)
 
 
@@ -218,7 +219,7 @@ def test_create_and_force_are_rejected_while_other_node_runs_hierarchy(first: bo
     world = running_mirror(replicas=(A,))
     answer = trust_replica(world, B, first=first)
     assert not answer.accepted
-    assert "db-01 runs it" in answer.text
+    assert "groupware is in service on db-01" in answer.text
     assert in_sync(world, B) == (A,)
 
 
@@ -228,7 +229,7 @@ def test_forced_replica_goes_in_service_and_reports_data_loss() -> None:
     world.run(5_000)
     answer = trust_replica(world, B, first=False)
     assert answer.accepted
-    assert "what only db-01 has is lost" in answer.text
+    assert "the data that exists only on db-01 is lost" in answer.text
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
     (told,) = notices_of_kind(world, Kind.REPLICA_TRUSTED, B)
     assert told.severity is Severity.ALARM
@@ -244,7 +245,7 @@ def test_freshly_booted_node_accepts_force_only_after_startup_grace() -> None:
         world.power_off(node)
     world.boot(B)
     world.run(1_000)
-    assert "may still run it" in trust_replica(world, B, first=False).text
+    assert "may still be running it" in trust_replica(world, B, first=False).text
     world.run(60_000)  # This is longer than the startup grace.
     assert trust_replica(world, B, first=False).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
@@ -260,7 +261,8 @@ def test_force_requires_owner_is_off_when_owner_agent_was_stopped() -> None:
     request = world.command(B, BringInService(hierarchy=GROUPWARE, node=None, owner_is_off=A))
     assert world.run_until(lambda: request in world.answers, within_ms=1_000)
     assert world.answers[request].text == (
-        "db-02 has recorded that db-01 is off, but no node can run it; `kage mirror status` shows why"
+        "db-02 has recorded that db-01 is powered off, but no node is eligible to "
+        "run groupware. Run `kage mirror status` to see why"
     )
     assert trust_replica(world, B, first=False).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
@@ -270,7 +272,9 @@ def test_force_is_rejected_for_in_sync_replica_or_unreplicated_hierarchy() -> No
     world = running_mirror()
     world.command(A, take_out_of_service())
     world.run(2_000)
-    assert "is in sync; to use it: kage in-service groupware" in trust_replica(world, B, first=False).text
+    assert (
+        "is in sync. To use it, run: kage in-service groupware" in trust_replica(world, B, first=False).text
+    )
     unreplicated = World(cluster())
     unreplicated.start()
     unreplicated.run(3_000)
@@ -287,7 +291,7 @@ def test_unexecuted_force_expires() -> None:
     world.machines[B].disk_full = False
     world.run(70_000)
     assert world.in_service(GROUPWARE) == []
-    assert ineligibility(world, B) == "its copy lacks writes that db-01 may have"
+    assert ineligibility(world, B) == "the node's replica is stale: db-01 may have newer writes"
 
 
 def test_former_owner_with_failed_disk_does_not_take_hierarchy_back() -> None:
@@ -357,4 +361,4 @@ def test_stale_node_with_hung_disk_preserves_newer_in_sync_set_at_arbiter() -> N
     world.boot(A)
     world.run(120_000)
     assert world.in_service(GROUPWARE) == []
-    assert ineligibility(world, A) == "its copy lacks writes that db-02 may have"
+    assert ineligibility(world, A) == "the node's replica is stale: db-02 may have newer writes"

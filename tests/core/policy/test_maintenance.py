@@ -78,7 +78,10 @@ def test_failure_in_maintenance_is_reported_and_recovered_afterwards() -> None:
     assert start_times(world, Action.RECOVER) == []
     assert len(notices_of_kind(world, Kind.RESOURCE_FAILED)) == 1
     owns, failed, left = explain(world.node(A).context, GROUPWARE, Instant(world.now)).text.split("; ")
-    assert (owns, left) == ("this node owns it", "it is in maintenance, so nothing is repaired or moved")
+    assert (owns, left) == (
+        "db-01 owns groupware",
+        "the hierarchy is in maintenance, so no recovery or failover takes place",
+    )
     assert failed.startswith(f"{CYDE} failed: ")
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
     assert len(start_times(world, Action.RECOVER)) == 1
@@ -201,7 +204,8 @@ def test_switchover_to_node_in_maintenance_suggests_ending_maintenance() -> None
     request = world.command(A, bring_in_service(B))
     world.run(1_000)
     assert world.answers[request].text == (
-        "db-02 can't take it: it is in maintenance; to end that: kage maintenance off db-02"
+        "db-02 cannot take over groupware: the node is in maintenance. To end "
+        "the maintenance, run: kage maintenance off db-02"
     )
 
 
@@ -213,14 +217,14 @@ def test_explanation_names_maintenance_instead_of_takeover_order() -> None:
     world.boot(A)
     world.run(12_000)
     found = explain(world.node(B).context, GROUPWARE, Instant(world.now))
-    assert (found.text, found.until) == ("it is in maintenance", FOREVER)
+    assert (found.text, found.until) == ("the hierarchy is in maintenance", FOREVER)
 
 
 def test_stop_for_maintenance_is_reported_as_out_of_service() -> None:
     world = running()
     maintain(world, stops=True)
     assert [each.text for each in notices_of_kind(world, Kind.MOVE_BEGUN)] == [
-        "taking it out of service: it is stopped for maintenance"
+        "Taking the hierarchy out of service: it must be stopped for maintenance."
     ]
 
 
@@ -229,7 +233,7 @@ def test_start_and_end_of_maintenance_are_each_reported_once() -> None:
     maintain(world, lasts_ms=5_000)
     world.run(10_000)
     told = [each.text for _, _, each in world.notices if each.kind is Kind.MAINTENANCE]
-    assert told == ["groupware is in maintenance for 5 s", "the maintenance of groupware is over"]
+    assert told == ["groupware is in maintenance for 5 s", "Maintenance of groupware has ended."]
 
 
 def test_maintenance_is_rejected_while_peer_runs_first_release() -> None:

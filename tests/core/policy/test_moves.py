@@ -62,7 +62,7 @@ def test_switchover_to_current_owner_does_nothing() -> None:
     request = world.command(B, bring_in_service(A))
     world.run(500)
     assert world.answers[request].accepted
-    assert "db-01 owns groupware already" in world.answers[request].text
+    assert "db-01 already owns groupware" in world.answers[request].text
     assert all(start.action is Action.CHECK for _, _, start in world.actions[seen:])
 
 
@@ -75,7 +75,7 @@ def test_switchover_to_ineligible_node_is_rejected_with_reason() -> None:
     request = world.command(B, bring_in_service(A))
     world.run(100)
     assert not world.answers[request].accepted
-    assert "db-01 can't take it: cyde_5_0 failed there" in world.answers[request].text
+    assert "db-01 cannot take over groupware: cyde_5_0 failed on the node" in world.answers[request].text
     assert "kage recover cyde_5_0" in world.answers[request].text
 
 
@@ -85,7 +85,7 @@ def test_switchover_to_lost_node_is_rejected() -> None:
     world.run(5_000)
     request = world.command(A, bring_in_service(B))
     assert not world.answers[request].accepted
-    assert "db-02 doesn't answer: it is lost" in world.answers[request].text
+    assert "db-02 is unreachable: the node is lost (its heartbeats stopped)" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
 
 
@@ -246,7 +246,7 @@ def test_in_service_is_rejected_while_owner_agent_is_stopped() -> None:
     world.run(5_000)
     request = world.command(B, bring_in_service(B))
     assert not world.answers[request].accepted
-    assert "db-01 owns it and may still run it" in world.answers[request].text
+    assert "db-01 owns groupware and may still be running it" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
 
 
@@ -345,6 +345,6 @@ def test_owner_is_off_is_rejected_for_reachable_node_or_non_owner() -> None:
     off = world.command(B, replace(bring_in_service(B), owner_is_off=A))
     other = world.command(A, replace(bring_in_service(B), owner_is_off=B))
     world.run(1_000)
-    assert "its agent answers" in world.answers[off].text
-    assert "db-01 does" in world.answers[other].text
+    assert "its agent is responding" in world.answers[off].text
+    assert "current owner: db-01" in world.answers[other].text
     assert world.in_service(GROUPWARE) == [A]

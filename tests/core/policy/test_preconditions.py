@@ -282,7 +282,7 @@ def test_returning_owner_cancels_pending_confirmation() -> None:
     request = world.command(B, Confirm(hierarchy=GROUPWARE, take=True))
     world.run(1_000)
     assert not world.answers[request].accepted
-    assert "no node waits for an answer" in world.answers[request].text
+    assert "no failover of groupware is waiting for confirmation" in world.answers[request].text
 
 
 def test_in_service_command_bypasses_confirmation_and_isolation_check() -> None:

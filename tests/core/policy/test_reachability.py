@@ -51,12 +51,13 @@ def test_owner_without_targets_hands_over_after_stable_lead() -> None:
     world.run(STABLE_LEAD_MS - 500)
     assert world.in_service(GROUPWARE) == [A]
     assert explanation(world, A) == (
-        "this node owns it; db-02 reaches 3 of 3 targets, and this node 0: it goes there if that lasts 5 s"
+        "db-01 owns groupware; db-02 reaches 3 of 3 targets and db-01 reaches 0: the "
+        "hierarchy moves to db-02 if this persists for 5 s"
     )
     world.run(1_500)
     assert world.in_service(GROUPWARE) == [B]
     told = [each.text for _, _, each in world.notices if each.kind is Kind.FAILOVER_BEGUN]
-    assert told == ["failing over to db-02: db-02 reaches 3 of 3 targets, and this node 0"]
+    assert told == ["Failing over to db-02. Cause: db-02 reaches 3 of 3 targets and db-01 reaches 0"]
 
 
 @pytest.mark.parametrize("left", [2, 0])
@@ -112,7 +113,7 @@ def test_reverse_handover_waits_for_failure_timeout() -> None:
     report_reach(world, B, 0)
     world.run(TIMEOUT_MS - LONG_MS)
     assert world.in_service(GROUPWARE) == [B]
-    assert "it stays, because it was moved recently" in explanation(world, B)
+    assert "does not move because it was moved recently" in explanation(world, B)
     assert "kage in-service groupware --node db-01" in explanation(world, B)
     world.run(LONG_MS + HANDOVER_MS)
     assert world.in_service(GROUPWARE) == [A]
@@ -164,7 +165,7 @@ def test_flapping_connectivity_causes_only_one_handover(switchback: Switchback) 
 def test_switchover_to_node_with_fewer_targets_warns_and_proceeds() -> None:
     world = running_with_reach({A: 3, B: 0})
     request = world.command(A, bring_in_service(B))
-    assert "though db-02 reaches 0 of 3 targets, and this node 3" in world.answers[request].text
+    assert "although db-02 reaches 0 of 3 targets and db-01 reaches 3" in world.answers[request].text
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [B]
 
@@ -176,7 +177,7 @@ def test_maintenance_prevents_handover() -> None:
     report_reach(world, A, 0)
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
-    assert "it stays while it is in maintenance" in explanation(world, A)
+    assert "does not move while it is in maintenance" in explanation(world, A)
 
 
 def test_handover_chooses_node_with_most_targets() -> None:
@@ -202,7 +203,7 @@ def test_handover_skips_ineligible_node() -> None:
     report_reach(world, A, 0)
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
-    assert "db-02 can't take it" in explanation(world, A)
+    assert "db-02 is not eligible to take over" in explanation(world, A)
 
 
 def test_peer_without_reach_report_receives_no_handover() -> None:

@@ -172,7 +172,7 @@ def test_unreadable_replica_is_wiped_only_if_another_is_complete(elsewhere: Hold
     why = (
         ""
         if elsewhere is Holds.WHOLE
-        else "the copy of db-01 can't be read, and may be the last complete one"
+        else "the replica on db-01 cannot be read, and may be the last complete one"
     )
     assert observed(state).rejection("wipe", "db-01") == why
 
@@ -210,12 +210,14 @@ def test_unreachable_replica_may_be_newer_if_in_sync_set_is_empty() -> None:
     state = (Disk(Holds.WHOLE, counts=False, on=True), Disk(Holds.WHOLE, counts=False, on=False))
     assert (way := observed(state).recovery_plan()) is not None
     assert (way.repair_first, way.command) == (("db-02",), f"kage mirror force {TAG} db-01")
-    assert observed(state).describe_loss("force", "db-01") == "what only db-02 has"
+    assert observed(state).describe_loss("force", "db-01") == "the data that exists only on db-02"
 
 
 def test_incomplete_replica_yields_rejection_and_recovery_plan() -> None:
     cut = (Disk(Holds.PARTIAL, counts=False, on=True), Disk(Holds.WHOLE, counts=True, on=False))
-    assert observed(cut).rejection("force", "db-01") == "the copy of db-01 is incomplete and can't be used"
+    assert (
+        observed(cut).rejection("force", "db-01") == "the replica on db-01 is incomplete and cannot be used"
+    )
     way = observed(cut).recovery_plan()
     assert way is not None
     assert way.repair_first == ("db-02",)

@@ -97,7 +97,8 @@ def test_node_shutting_down_accepts_no_switchover_or_failover() -> None:
     world.run(500)
     assert not world.answers[request].accepted
     assert world.answers[request].text == (
-        "db-02 can't take it: its machine is stopping; if it stays on, run there: systemctl restart kagemusha"
+        "db-02 cannot take over groupware: the host is shutting down. If it stays "
+        "up, run on that host: systemctl restart kagemusha"
     )
     world.power_off(A)
     world.run(20_000)

@@ -168,7 +168,10 @@ def test_exceeding_max_recoveries_within_window_causes_failover() -> None:
     world.break_resource(A, CYDE)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == [B]
-    assert "2 local recoveries" in notices_of_kind(world, Kind.FAILOVER_BEGUN)[0].text
+    assert (
+        "limit of local recoveries is reached (2 within"
+        in notices_of_kind(world, Kind.FAILOVER_BEGUN)[0].text
+    )
 
 
 def test_recoveries_outside_window_are_not_counted() -> None:

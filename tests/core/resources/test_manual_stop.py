@@ -40,7 +40,8 @@ def test_stopping_resource_with_dependents_requires_above_option() -> None:
     world = running()
     refused = send_resource_command(world, "stop", CYSS)
     assert (
-        refused.text == "route-vip, ip-vip would have to stop, too; to do that: kage stop cyss_cbgrn --above"
+        refused.text
+        == "cyss_cbgrn is needed by route-vip, ip-vip. To stop them all, run: kage stop cyss_cbgrn --above"
     )
     assert world.in_service(GROUPWARE) == [A]
     assert send_resource_command(world, "stop", CYSS, above=True).accepted
@@ -53,7 +54,8 @@ def test_stopping_all_resources_is_rejected_in_favour_of_out_of_service() -> Non
     world = running()
     refused = send_resource_command(world, "stop", FS, above=True)
     assert (
-        refused.text == "nothing of groupware would be left; to stop all of it: kage out-of-service groupware"
+        refused.text
+        == "this would stop every resource of groupware. To do that, run: kage out-of-service groupware"
     )
 
 
