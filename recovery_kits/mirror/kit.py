@@ -147,8 +147,10 @@ class MirrorKit(Kit[MirrorParameters]):
         if parameters.mode == "sync":
             return ""
         max_bytes, max_s = parameters.lag_most_bytes, parameters.lag_within_ms / 1_000
-        # This text is part of the resolved configuration, which is compared with that of earlier releases.
-        return f"what was answered last is lost: at most {max_bytes} bytes, written within {max_s:g} s"
+        return (
+            "the most recent acknowledged writes are lost: at most "
+            f"{max_bytes} bytes, written within {max_s:g} s"
+        )
 
     async def restore(self) -> None:
         """Promote this node to source by starting the array with the local replica only.

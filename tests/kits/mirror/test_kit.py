@@ -62,7 +62,7 @@ async def test_restore_completes_promotion_that_failed_at_any_step(world: World,
     [
         (FoundDisk(DiskContent.BLANK), "kage mirror create m"),
         (FoundDisk(DiskContent.FOREIGN, "/dev/sdx holds xfs"), "holds xfs"),
-        (FoundDisk(DiskContent.UNREADABLE, "/dev/sdx can't be read"), "can't be read"),
+        (FoundDisk(DiskContent.UNREADABLE, "/dev/sdx cannot be read"), "cannot be read"),
     ],
 )
 @on_loop
@@ -123,12 +123,12 @@ async def test_remove_drops_undrained_replica_from_in_sync_set(
 @pytest.mark.parametrize(
     ("state", "why"),
     [
-        (None, "doesn't run"),
-        (replace(RUNNING, state="inactive"), "doesn't run"),
+        (None, "is not running"),
+        (replace(RUNNING, state="inactive"), "is not running"),
         (replace(RUNNING, state="readonly"), "read-only"),
         (replace(RUNNING, members=(member("nbd0"),)), "has failed"),
         (replace(RUNNING, members=(member("sdx", faulty=True, in_sync=False),)), "has failed"),
-        (replace(RUNNING, members=(member("sdx", bad_blocks=True),)), "couldn't be written"),
+        (replace(RUNNING, members=(member("sdx", bad_blocks=True),)), "could not be written"),
     ],
 )
 @on_loop
@@ -151,8 +151,8 @@ async def test_hung_disk_fails_quick_check_and_local_recovery(
     world.running = RUNNING
     assert (await world.kit.quick_check()).health is Health.OK
     monkeypatch.setattr(world.kit._controls, "source", Hanging())
-    assert "has answered nothing for 10 s" in (await world.kit.quick_check()).why
-    with pytest.raises(KitError, match="another node's copy must take over"):
+    assert "has not responded for 10 s" in (await world.kit.quick_check()).why
+    with pytest.raises(KitError, match="another node must take over"):
         await world.kit.recover()
     assert world.actions == []
 
@@ -164,7 +164,7 @@ async def test_slow_disk_is_reported_without_failing_quick_check(
     class Slow:
         disk_stalled_ms = 0
         state, resync_limit = RUNNING, 0
-        disk_slow, targets_slow, differ = "", "db-02 takes 800 ms for an answer", ""
+        slow_disk_warning, slow_targets_warning, mismatch_warning = "", "db-02 is slow", ""
 
         def bitmap_details(self) -> None:
             return None
@@ -175,12 +175,12 @@ async def test_slow_disk_is_reported_without_failing_quick_check(
     world.running = RUNNING
     monkeypatch.setattr(world.kit._controls, "source", slow := Slow())
     check = await world.kit.quick_check()
-    assert (check.health, check.why) == (Health.UNKNOWN, slow.targets_slow)
+    assert (check.health, check.why) == (Health.UNKNOWN, slow.slow_targets_warning)
     assert world.kit.details()["disk"]["state"] == "ok"
-    slow.disk_slow = "/dev/sdx takes 900 ms for an answer"
+    slow.slow_disk_warning = "/dev/sdx is slow: its average latency is 900 ms"
     check = await world.kit.quick_check()
-    assert (check.health, check.why) == (Health.UNKNOWN, slow.disk_slow)
-    told = {"path": "/dev/sdx", "size_bytes": None, "state": "slow", "why": slow.disk_slow}
+    assert (check.health, check.why) == (Health.UNKNOWN, slow.slow_disk_warning)
+    told = {"path": "/dev/sdx", "size_bytes": None, "state": "slow", "why": slow.slow_disk_warning}
     told |= {"converted": False, "filesystem": ""}
     assert world.kit.details()["disk"] == told
 
@@ -194,7 +194,7 @@ async def test_details_name_holder_that_blocks_remove_until_it_succeeds(
     world.running, world.users = RUNNING, ["mounted on /run/by-hand"]
     with pytest.raises(KitError, match="in use"):
         await world.kit.remove()
-    told = "/dev/md/m is in use: mounted on /run/by-hand; stop that, then: kage recover m"
+    told = "/dev/md/m is in use: mounted on /run/by-hand; release the device, then run kage recover m"
     assert world.kit._disk_details()["why"] == told
     world.users = []
     await world.kit.remove()
@@ -255,7 +255,7 @@ def test_may_lose_describes_data_loss_only_in_async_mode() -> None:
     behind = MirrorParameters(disk=disk, mode="async", lag_most_bytes=1 << 20, lag_within_ms=1_500)
     assert MirrorKit.may_lose(MirrorParameters(disk=disk)) == ""
     assert MirrorKit.may_lose(behind) == (
-        "what was answered last is lost: at most 1048576 bytes, written within 1.5 s"
+        "the most recent acknowledged writes are lost: at most 1048576 bytes, written within 1.5 s"
     )
 
 
@@ -268,7 +268,7 @@ async def test_failed_inspection_is_logged_and_withdraw_cancels_a_running_one(
     monkeypatch.setattr(mirror, "_mapping", AsyncMock())
     monkeypatch.setattr(mirror._target, "inspect", AsyncMock(side_effect=OSError("no answer")))
     await mirror._inspect_disk()
-    assert logged == ["/dev/sdx could not be inspected: no answer"]
+    assert logged == ["cannot inspect /dev/sdx: no answer"]
     monkeypatch.setattr(mirror._target, "inspect", asyncio.Event().wait)
     await mirror.quick_check()
     inspection = mirror._inspection
