@@ -1,15 +1,15 @@
-# The documentation as a site: `make docs` writes build/docs/site. The pages are those of the repository, which
-# tests/docs/site.py lays out as they lie there, so that their links are right in both places.
+# The documentation site, which `make docs` writes to build/docs/site. tests/docs/site.py copies the pages to the
+# same relative paths as in the repository, so that their links work in both places.
 site_name: Kagemusha
 site_description: High availability on AWS for stateful services
-docs_dir: !ENV [KAGE_DOCS_SOURCE, build/docs/source] # another one in its test
+docs_dir: !ENV [KAGE_DOCS_SOURCE, build/docs/source] # The tests use a temporary directory.
 site_dir: build/docs/site
-use_directory_urls: false # readable from disk as well, but for the search, which needs a server
+use_directory_urls: false # The site can be read from disk. Only the search needs a server.
 strict: true
 
 theme:
   name: material
-  font: false # nothing is fetched from elsewhere
+  font: false # Do not load fonts from an external server.
   icon:
     logo: material/shield-sync-outline
   features:
@@ -31,7 +31,7 @@ plugins:
   - search:
       lang: [en, ja]
 hooks:
-  - tests/docs/navigation_hook.py # kits, decisions, and what nobody placed below
+  - tests/docs/navigation_hook.py # Adds the pages that `nav` does not list, such as kits and decisions.
 
 markdown_extensions:
   - tables
@@ -40,7 +40,7 @@ markdown_extensions:
   - pymdownx.highlight
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # as GitHub does
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # The same anchors as on GitHub.
 
 validation:
   omitted_files: warn
@@ -49,58 +49,79 @@ validation:
   anchors: warn
 
 nav:
-  - Why: README.md
+  - Overview: README.md
   - 日本語: README.ja.md
-  - Start:
+  - Documentation index: docs/README.md
+  - Tutorials:
       - Quick start: docs/tutorials/quickstart.md
-      - Concepts: docs/explanation/concepts.md
-      - On AWS, step by step: docs/tutorials/aws.md
-      - Packages: docs/how-to/install.md
+      - Set up a cluster on AWS: docs/tutorials/aws.md
+  - How-to guides:
+      - Install a cluster: docs/how-to/install.md
+      - Deploy with Terraform: docs/how-to/terraform.md
+      - Choose the failure detection timing: docs/how-to/choose-timing.md
+      - Set up an arbiter: docs/how-to/set-up-an-arbiter.md
+      - Set up fencing: docs/how-to/set-up-fencing.md
+      - Migrate from LifeKeeper: docs/how-to/migrate-from-lifekeeper.md
+      - Migrate from Pacemaker: docs/how-to/migrate-from-pacemaker.md
+      - Choose recovery kits: docs/how-to/choose-kits.md
+      - Write a recovery kit: docs/how-to/write-a-kit.md
+      - Run an application on several nodes: docs/how-to/pools.md
+      - Run scheduled jobs on the active node: docs/how-to/run-jobs.md
+      - Create a mirror: docs/how-to/create-a-mirror.md
+      - Convert a filesystem into a mirror: docs/how-to/convert-to-mirror.md
+      - Operate a mirror: docs/how-to/operate-a-mirror.md
+      - Back up mirrored data: docs/how-to/back-up-data.md
+      - Monitor a cluster: docs/how-to/monitor.md
+      - Use the web console: docs/how-to/console.md
+      - Send notifications: docs/how-to/notifications.md
+      - Check readiness: docs/how-to/check-readiness.md
+      - Switch over and test failover: docs/how-to/switch-over.md
+      - Troubleshooting: docs/how-to/troubleshooting.md
+      - Change the configuration: docs/how-to/change-configuration.md
+      - Add, remove or replace a node: docs/how-to/manage-nodes.md
+      - Reboot a node: docs/how-to/reboot-a-node.md
+      - Use maintenance mode: docs/how-to/maintenance-mode.md
+      - Stop and start all services: docs/how-to/stop-the-cluster.md
+      - Upgrade a cluster: docs/how-to/upgrade.md
+      - Rotate the cluster key: docs/how-to/rotate-the-key.md
+      - Back up and restore the configuration: docs/how-to/back-up-configuration.md
+  - Reference:
+      - cluster.toml reference: docs/reference/toml.md
+      - Recovery kit parameters: docs/reference/kits.md
+      - kage command reference: docs/reference/cli.md
+      - Status output: docs/reference/status.md
+      - Alarms: docs/reference/alarms.md
+      - Events: docs/reference/events.md
+      - JSON output and HTTP API: docs/reference/api.md
+      - Prometheus metrics: docs/reference/metrics.md
+      - Mirror replica states and allowed commands: docs/reference/copies.md
+      - systemd units: docs/reference/systemd.md
+      - Packages: docs/reference/packages.md
       - Supported systems: docs/reference/supported-systems.md
-      - Terraform: docs/how-to/terraform.md
-      - Coming from LifeKeeper: docs/how-to/migrate-from-lifekeeper.md
-      - Coming from Pacemaker: docs/how-to/migrate-from-pacemaker.md
-      - Compared with others: docs/explanation/comparison.md
-  - Operate:
-      - Install, watch, change: docs/how-to/change-configuration.md
-      - Failures: docs/explanation/failures.md
-      - Under systemd: docs/reference/systemd.md
-      - The console: docs/how-to/console.md
-      - The command line: docs/how-to/monitor.md
-      - JSON and the API: docs/reference/api.md
-      - Alarms, and what to do: docs/reference/alarms.md
-      - Notices: docs/how-to/notifications.md
-      - Metrics: docs/reference/metrics.md
-      - Replicated data: docs/explanation/replication.md
-      - Convert a filesystem: docs/how-to/convert-to-mirror.md
-      - Backups: docs/how-to/back-up-data.md
-      - Applications on several nodes: docs/how-to/pools.md
-      - Kits: docs/how-to/choose-kits.md
-      - Write a kit: docs/how-to/write-a-kit.md
-  - Safety:
-      - What is promised: docs/explanation/safety.md
-      - The quorum and its arbiter: docs/explanation/quorum.md
-      - Fencing: docs/explanation/fencing.md
-      - Security: docs/explanation/security.md
+      - Limits: docs/reference/limits.md
+      - Compatibility: docs/reference/compatibility.md
       - Benchmarks: docs/reference/benchmarks.md
-  - Kits: []
+      - Changelog: CHANGELOG.md
+      - Security policy: SECURITY.md
+  - Explanation:
+      - Concepts: docs/explanation/concepts.md
+      - Safety guarantees: docs/explanation/safety.md
+      - Failure handling: docs/explanation/failures.md
+      - Quorum and the arbiter: docs/explanation/quorum.md
+      - Fencing: docs/explanation/fencing.md
+      - Data replication: docs/explanation/replication.md
+      - How the AWS kits work: docs/explanation/aws-resources.md
+      - Security model: docs/explanation/security.md
+      - Comparison with other products: docs/explanation/comparison.md
+  - Recovery kits: []
   - Terraform modules: []
   - Examples: []
-  - Reference:
-      - cluster.toml: docs/reference/toml.md
-      - The kits' parameters: docs/reference/kits.md
-      - Every verb of kage: docs/reference/cli.md
-      - Events: docs/reference/events.md
-      - Limits: docs/reference/limits.md
-      - Versions: docs/reference/compatibility.md
-      - A mirror's copies: docs/reference/copies.md
-  - Project:
-      - Architecture: docs/development/architecture.md
-      - Protocol: docs/development/protocol.md
-      - Simulation: docs/development/simulation.md
-      - The lab: docs/development/lab.md
-      - Releasing: docs/development/releasing.md
+  - Development:
       - Contributing: CONTRIBUTING.md
-      - Changelog: CHANGELOG.md
-      - Reporting a vulnerability: SECURITY.md
-  - Decisions: []
+      - Architecture: docs/development/architecture.md
+      - Cluster protocol: docs/development/protocol.md
+      - Stored formats: docs/development/formats.md
+      - Cluster simulation: docs/development/simulation.md
+      - Virtual machine lab: docs/development/lab.md
+      - Releasing: docs/development/releasing.md
+  - Design decisions: []

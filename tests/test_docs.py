@@ -118,16 +118,23 @@ def test_generated_reference_page_is_up_to_date(name: str) -> None:
     assert (FOLDER / name).read_text() == PAGES[name](), "run: make reference"
 
 
-def test_reference_folder_contains_only_generated_pages() -> None:
-    assert {path.name for path in FOLDER.iterdir()} == set(PAGES)
+def test_only_generated_reference_pages_are_marked_as_generated() -> None:
+    marked = {path.name for path in FOLDER.iterdir() if "by `make reference`" in path.read_text()}
+    assert marked == set(PAGES)
+
+
+def test_index_links_to_every_page_of_the_manual() -> None:
+    index = ROOT / "docs/README.md"
+    linked = {index.parent / link for link in LINK.findall(index.read_text())}
+    assert set(ROOT.glob("docs/*/*.md")) - linked == set()
 
 
 def test_alarm_page_has_exactly_one_section_per_alarm() -> None:
-    told = re.findall(r"^### `([a-z-]+)`$", (ROOT / "docs" / "alarms.md").read_text(), re.MULTILINE)
-    assert sorted(told) == sorted(kind.value for kind in alarm_kinds())
+    sections = re.findall(r"^### `([a-z-]+)`$", (FOLDER / "alarms.md").read_text(), re.MULTILINE)
+    assert sorted(sections) == sorted(kind.value for kind in alarm_kinds())
 
 
 def test_architecture_page_names_every_package() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text()
+    page = (ROOT / "docs/development/architecture.md").read_text()
     packages = {f"`agent/{path.parent.name}`" for path in ROOT.glob("agent/*/__init__.py")}
     assert {package for package in packages if package not in page} == set()

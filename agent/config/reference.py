@@ -69,14 +69,15 @@ A pool is a group of backends behind a load balancer. A resource with the
 """
 
 _INSTANCES_NOTE = """\
-If a pool has the key `nodes`, the cluster itself runs the backends, as instances on [workers](../pools.md).
-Define the resources of an instance in `[pool.NAME.resource.TAG]`, with the same keys as in a hierarchy. The
-load balancer keys of the previous section also apply, except `members` and `members_by`.
+If a pool has the key `nodes`, the cluster itself runs the backends, as instances on
+[workers](../how-to/pools.md). Define the resources of an instance in `[pool.NAME.resource.TAG]`, with the
+same keys as in a hierarchy. The load balancer keys of the previous section also apply, except `members` and
+`members_by`.
 """
 
 _HEALTH_NOTE = """\
 A health policy restarts a hierarchy or pool instance that passes its checks but is too old, too slow, or uses
-too much memory. See [health policies](../pools.md#health-policies).
+too much memory. See [health policies](../how-to/pools.md#health-policies).
 """
 
 _RULE_NOTE = """\
@@ -104,12 +105,12 @@ the arbiter vote counts only if both arbiters grant it.
 
 _NOTIFY_NOTE = """\
 Each table defines one notification destination, and there can be any number of them. Put the parameters for
-its `kind` in the same table. [notices.md](../notices.md) describes each kind.
+its `kind` in the same table. [Send notifications](../how-to/notifications.md) describes each kind.
 """
 
 _CONSOLE_NOTE = """\
 This table makes the web consoles reachable over the network. Without it, they listen only on 127.0.0.1. See
-[how to set it up](../console.md#over-the-network).
+[how to set it up](../how-to/console.md#serve-the-console-over-the-network).
 """
 
 

@@ -52,7 +52,7 @@ class GenericParameters:
         Path | None,
         Meta(
             description="The script that checks whether the application works. Without it, the resource is "
-            "not monitored and has the state ISU (in service, unprotected)."
+            "not monitored, although it has the state ISP (in service, protected) after a restore."
         ),
     ] = None
     recover: Annotated[

@@ -22,13 +22,14 @@ INTRODUCTION = """\
 
 This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-See [cli.md](../cli.md) for the output of the subcommands and when to use each one. `kage --version` also
-prints the version.
+[Monitor a cluster](../how-to/monitor.md) and [Switch over and test failover](../how-to/switch-over.md) show
+how to use the main subcommands, and [Status output](status.md) defines everything that `kage status` prints.
+`kage --version` also prints the version.
 
 Every subcommand accepts the following options, before or after its name:
 """
 DOCTOR = f"""\
-### What `kage doctor` looks at
+### Checks of `kage doctor`
 
 The AWS account is checked only if the configuration uses AWS. Network ACLs, prefix lists and other accounts
 are not checked.

@@ -1,6 +1,6 @@
 """Table and bar chart that compare the benchmark results of Kagemusha, keepalived and Pacemaker.
 
-The table is for docs/explanation/comparison.md, and the chart is docs/images/peers.svg.
+The table is for docs/reference/benchmarks.md, and the chart is docs/images/peers.svg.
 """
 
 from __future__ import annotations

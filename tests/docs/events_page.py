@@ -13,9 +13,9 @@ INTRODUCTION = """\
 
 This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-The table lists every kind of notice. The kinds appear in `kage events` and in [notifications](../notices.md),
-and can be used in `notices = […]` filters. A kind with a link can be raised as an alarm;
-[alarms.md](../alarms.md) explains how to respond to each alarm.
+The table lists every kind of notice. The kinds appear in `kage events` and in
+[notifications](../how-to/notifications.md), and can be used in `notices = […]` filters. A kind with a link
+can be raised as an alarm; [Alarms](alarms.md) explains how to respond to each alarm.
 
 | kind | description | automatic action |
 |---|---|---|
@@ -30,6 +30,6 @@ def page() -> str:
 def _row(kind: Kind) -> str:
     name = f"`{kind.value}`"
     if kind in alarm_kinds():
-        name = f"[{name}](../alarms.md#{kind.value})"
+        name = f"[{name}](alarms.md#{kind.value})"
     description = texts().notice[kind.value]
     return f"| {name} | {description.happened} | {description.did} |"

@@ -17,7 +17,7 @@ from typing import Any
 from agent.api.analysis import timeline_svg
 from agent.api.analysis.timeline_svg import Bar, ChartRow
 
-PICTURE = Path(__file__).parents[2] / "docs" / "failover.svg"
+PICTURE = Path(__file__).parents[2] / "docs" / "images" / "failover.svg"
 
 
 def rows(timeline: dict[str, Any]) -> list[ChartRow]:

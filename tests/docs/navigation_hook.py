@@ -8,15 +8,15 @@ from typing import Any
 from mkdocs.config.defaults import MkDocsConfig
 
 SECTION_BY_FOLDER = {  # The navigation section for the pages under each folder.
-    "recovery_kits/": "Kits",
+    "recovery_kits/": "Recovery kits",
     "terraform/": "Terraform modules",
     "examples/": "Examples",
-    "docs/decisions/": "Decisions",
+    "docs/decisions/": "Design decisions",
 }
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """Add each unlisted page to the navigation section of its folder, or to "Project" by default."""
+    """Add each unlisted page to the navigation section of its folder, or to "Development" by default."""
     assert config.nav is not None
     source = Path(config.docs_dir)
     add_unlisted_pages(config.nav, sorted(str(page.relative_to(source)) for page in source.rglob("*.md")))
@@ -32,6 +32,6 @@ def add_unlisted_pages(nav: list[dict[str, Any]], pages: list[str]) -> None:
             sections[
                 next(
                     (SECTION_BY_FOLDER[folder] for folder in SECTION_BY_FOLDER if page.startswith(folder)),
-                    "Project",
+                    "Development",
                 )
             ].append(page)

@@ -1,6 +1,6 @@
 """Table and bar chart of the response times per request class when the backends of a pool are overloaded.
 
-The table is for the README of the haproxy kit, and the chart is docs/images/overload.svg.
+The table is for docs/reference/benchmarks.md, and the chart is docs/images/overload.svg.
 """
 
 from __future__ import annotations

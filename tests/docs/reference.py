@@ -1,4 +1,4 @@
-"""Entry point of `make reference`, which generates every page in docs/reference from the code."""
+"""Entry point of `make reference`, which writes the generated pages in docs/reference."""
 
 from __future__ import annotations
 

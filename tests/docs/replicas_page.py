@@ -14,7 +14,8 @@ This page is generated from the code by `make reference`. A test checks that it 
 
 For each state of a two-node mirror, the second table shows how to recover, on which node `kage mirror force`,
 `wipe` and `create` are allowed, and which data each one discards. `-` means that the subcommand is rejected
-on both nodes. [The mirror guide](../mirror.md#which-copy-can-be-used) describes the subcommands.
+on both nodes. [Operate a mirror](../how-to/operate-a-mirror.md#recover-when-no-replica-is-in-sync) describes
+the subcommands.
 
 | replica state | meaning |
 |---|---|

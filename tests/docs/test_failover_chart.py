@@ -1,6 +1,4 @@
-"""Tests that the failover chart shows the measurements of a run, and that the READMEs quote the same
-outage.
-"""
+"""Tests that the failover chart shows the results of a run, and that the READMEs quote the same outage."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ def test_failover_chart_shows_measured_steps_and_outages() -> None:
         *said
     }
     text = " ".join(said)
-    assert "2.13 s without an answer" in text
+    assert "2.13 s without a response" in text
     assert "0.16, 0.21 s" in text
     assert "<groupware>" in text
 
@@ -45,6 +43,6 @@ def test_failover_chart_shows_measured_steps_and_outages() -> None:
 def test_readme_alt_text_quotes_outage_from_failover_chart(page: str) -> None:
     outage = re.search(r": ([\d.]+) s without", " ".join(svg_texts(PICTURE.read_text())))
     assert outage is not None
-    told = re.search(r"!\[([^\]]*)\]\(docs/failover\.svg\)", (ROOT / page).read_text())
+    told = re.search(r"!\[([^\]]*)\]\(docs/images/failover\.svg\)", (ROOT / page).read_text())
     assert told is not None
     assert outage[1] in told[1]

@@ -1,4 +1,4 @@
-"""Test that the IAM policies in docs/explanation/quorum.md match the output of `kage iam-policy`.
+"""Test that the IAM policies in docs/how-to/set-up-an-arbiter.md match the output of `kage iam-policy`.
 
 A user who copies a documented policy must not grant more permissions than the generated policy does.
 """
@@ -17,7 +17,7 @@ HOME = ArnScope(region="ap-northeast-1", account="111122223333")
 
 
 def test_documented_arbiter_policies_match_generated_cluster_scoped_policies() -> None:
-    page = (PROJECT / "docs/explanation/quorum.md").read_text()
+    page = (PROJECT / "docs/how-to/set-up-an-arbiter.md").read_text()
     shown = [json.loads(text) for text in re.findall(r"```json\n(.*?)```", page, re.DOTALL)]
     arbiters: list[ArbiterParameters] = [
         DynamoDbParameters(table="kagemusha"),

@@ -15,17 +15,17 @@ from agent.storage import notice_log
 from tests.docs.site import ROOT
 
 LIMITS = {
-    "nodes that vote": [load.MAX_VOTING_NODES],
-    "hierarchies; pools": [load.MAX_HIERARCHIES],
-    "resources of all hierarchies; of all pools": [load.MAX_RESOURCES],
-    "`cluster.toml`": [load.MAX_BYTES],
-    "a file for `kage config apply`": [apply.MAX_TEXT_LENGTH],
-    "a request to the API": [responses.MAX_BODY_BYTES, responses.MAX_CONFIG_BODY_BYTES],
-    "events in one answer of the API": [event_filter.MAX_LIMIT],
-    "earlier configurations": [versions.MAX_VERSIONS, versions.MAX_TOTAL_BYTES],
-    "events on a node": [notice_log.MAX_NOTICES],
-    "reports of drills on a node": [drill_store.MAX_STORED],
-    "what a script prints into the log": [output.LINES_PER_S, output.LINE_BYTES],
+    "Voting nodes": [load.MAX_VOTING_NODES],
+    "Hierarchies; pools": [load.MAX_HIERARCHIES],
+    "Resources in all hierarchies; in all pools": [load.MAX_RESOURCES],
+    "Size of `cluster.toml`": [load.MAX_BYTES],
+    "Size of a file for `kage config apply`": [apply.MAX_TEXT_LENGTH],
+    "Size of an API request": [responses.MAX_BODY_BYTES, responses.MAX_CONFIG_BODY_BYTES],
+    "Events in one API response": [event_filter.MAX_LIMIT],
+    "Configuration history": [versions.MAX_VERSIONS, versions.MAX_TOTAL_BYTES],
+    "Events stored on a node": [notice_log.MAX_NOTICES],
+    "Drill reports stored on a node": [drill_store.MAX_STORED],
+    "Script output in the log": [output.LINES_PER_S, output.LINE_BYTES],
 }
 
 
@@ -35,5 +35,7 @@ def parse_numbers(text: str) -> list[int]:
 
 
 def test_documented_limits_match_constants_in_code() -> None:
-    rows = re.findall(r"^\| (.+?) \| (\d.*?) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| (.+?) \| (\d.*?) \|", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE
+    )
     assert {what: parse_numbers(most) for what, most in rows} == LIMITS

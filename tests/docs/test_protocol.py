@@ -1,4 +1,4 @@
-"""Tests that docs/development/protocol.md covers every field of a heartbeat report and every fallback for enum values."""
+"""Tests that docs/development/protocol.md covers every report field and every fallback for enum values."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def test_protocol_page_names_every_report_field(part: type) -> None:
 
 
 def test_protocol_page_lists_every_fallback_for_unknown_enum_values() -> None:
-    table = PAGE.partition("| heard in a report |")[2].partition("\n\n")[0]
+    table = PAGE.partition("| Field of a report |")[2].partition("\n\n")[0]
     rows = [line.split(" | ")[0] for line in table.splitlines()[2:]]
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == set(UNKNOWN_VALUE_FALLBACKS)

@@ -59,9 +59,13 @@ def test_build_fails_on_broken_links_and_anchors(tmp_path: Path) -> None:
 
 def test_unlisted_pages_are_added_to_navigation() -> None:
     changelog = {"Changelog": "CHANGELOG.md"}
-    nav: list[dict[str, Any]] = [{"Why": "README.md"}, {"Kits": []}, {"Project": [changelog]}]
+    nav: list[dict[str, Any]] = [
+        {"Overview": "README.md"},
+        {"Recovery kits": []},
+        {"Development": [changelog]},
+    ]
     add_unlisted_pages(nav, ["CHANGELOG.md", "README.md", "docs/new.md", "recovery_kits/ip/README.md"])
     assert nav[1:] == [
-        {"Kits": ["recovery_kits/ip/README.md"]},
-        {"Project": [changelog, "docs/new.md"]},
+        {"Recovery kits": ["recovery_kits/ip/README.md"]},
+        {"Development": [changelog, "docs/new.md"]},
     ]

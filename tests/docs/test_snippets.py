@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from agent.cli.parser import build_parser
+from tests.docs.reference import FOLDER, PAGES
 from tests.docs.site import ROOT, pages
 
 NOT_LITERAL = re.compile(r"[…|<>\[\]{}]|ACTION")  # Matches a usage pattern or a shell pipeline.
@@ -22,10 +23,10 @@ BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 def documented_commands() -> Iterator[tuple[str, str]]:
     """Yield (page, command) for each literal `kage` command in the documentation.
 
-    The reference pages are skipped, because they show usage patterns.
+    The generated reference pages are skipped, because they show usage patterns.
     """
     for page in pages():
-        if page.parent.name == "reference":
+        if page.parent == FOLDER and page.name in PAGES:
             continue
         for found in KAGE.findall(page.read_text()):
             command = next(filter(None, found))
@@ -63,7 +64,8 @@ def _subparsers(parser: ArgumentParser) -> dict[str, ArgumentParser]:
 def test_parser_accepts_every_documented_kage_command() -> None:
     shown = sorted(set(documented_commands()))
     assert len(shown) > 50
-    assert [(page, why) for page, command in shown if (why := parse_error(command))] == []
+    assert "docs/reference/alarms.md" in {page for page, _ in shown}
+    assert [(page, error) for page, command in shown if (error := parse_error(command))] == []
 
 
 def test_command_check_detects_invalid_kage_commands() -> None:

@@ -69,11 +69,11 @@ def test_generated_kit_matches_page_passes_contract_tests_and_runs_actions(tmp_p
     (shown_file,) = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)
     (tmp_path / "cluster.toml").write_text(shown_file.replace("/srv/", f"{tmp_path}/"))
     shown = kage("show", "symlink")[1]
-    assert "Where it leads." in shown
+    assert "The path that the link points to." in shown
     assert 'kit = "symlink"' in shown
     assert kage("new", "symlink") == (
         1,
-        'kage: there is a kit "symlink" already\n  hint: kage kit show symlink\n',
+        'kage: a kit named "symlink" already exists\n  hint: kage kit show symlink\n',
     )
     assert attempt("quick-check")[0] == 1
     for _ in range(2):
