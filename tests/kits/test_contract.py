@@ -126,10 +126,10 @@ def test_plugin_tests_kit_from_example_config_alone(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kit", "example", "on_a_node", "said"),
     [
-        (FlagParameters, "", False, "no subclass of"),
+        (FlagParameters, "", False, "not a subclass of"),
         (FlagKit, 'kit = "flag"\npath = "flag"', False, r"flag\.toml.*absolute"),
         (FlagKit, 'kit = "systemd"\nunit = "a.service"', False, 'no resource with kit = "flag"'),
-        (FlagKit, 'kit = "flag"\npath = "/flag"', True, "is a node of a cluster"),
+        (FlagKit, 'kit = "flag"\npath = "/flag"', True, "on a cluster node"),
     ],
 )
 def test_contract_of_rejects_invalid_kit_example_or_cluster_node(

@@ -102,10 +102,13 @@ def test_restore_runs_container_once_without_pull_or_restart_policy() -> None:
 @pytest.mark.parametrize(
     ("state", "why"),
     [
-        ({"Paused": True}, "it is paused"),
-        ({"Running": False, "ExitCode": 137, "OOMKilled": True}, "it has ended with code 137, out of memory"),
-        ({"Pid": 2**22 + 1}, "it is said to run, and its process is gone"),
-        ({"Health": {"Status": "unhealthy"}}, "its image's health check fails"),
+        ({"Paused": True}, "the container is paused"),
+        (
+            {"Running": False, "ExitCode": 137, "OOMKilled": True},
+            "the container exited with code 137, out of memory",
+        ),
+        ({"Pid": 2**22 + 1}, "the engine reports the container as running, but its process no longer exists"),
+        ({"Health": {"Status": "unhealthy"}}, "the image's health check is failing"),
     ],
 )
 def test_unhealthy_container_fails_check_and_is_recreated(state: dict[str, object], why: str) -> None:
@@ -131,7 +134,7 @@ def test_processes_reports_main_pid_only_while_running() -> None:
 def test_restore_reports_exit_code_and_log_of_immediate_exit() -> None:
     engine = FakeEngine()
     engine.ends = 3
-    with pytest.raises(KitError, match="res: restore: it has ended with code 3; no such table"):
+    with pytest.raises(KitError, match="res: restore: the container exited with code 3; no such table"):
         asyncio.run(kit(engine).restore())
 
 
@@ -169,7 +172,7 @@ def test_unavailable_engine_makes_check_unknown_and_actions_fail(
     shop = kit(table, engine="docker")
     assert asyncio.run(shop.quick_check()).health is Health.UNKNOWN
     for action in (shop.restore, shop.remove, shop.force_remove):
-        with pytest.raises(KitError, match="docker doesn't answer"):
+        with pytest.raises(KitError, match="docker is not responding"):
             asyncio.run(action())
 
 
@@ -180,7 +183,7 @@ def test_validate_suggests_remedy_for_each_problem(
         return [each.remedy for each in asyncio.run(kit(table, engine="docker").validate())]
 
     monkeypatch.setattr("shutil.which", lambda _name, path: None)
-    assert remedies() == ["install it (Debian: podman, docker.io), or correct `engine`"]
+    assert remedies() == ["install it (Debian package: podman or docker.io), or correct `engine`"]
     monkeypatch.setattr("shutil.which", lambda name, path: name)
     table.respond("docker", response=command_failure("docker"))
     assert remedies() == ["systemctl enable --now docker"]
@@ -200,5 +203,5 @@ def test_image_is_part_of_identity_and_floating_tag_is_noted() -> None:
 
 @pytest.mark.parametrize("option", ["--restart=always", "--name", "-d"])
 def test_options_reserved_by_kit_are_rejected(option: str) -> None:
-    with pytest.raises(BadParameter, match=f"leave out {option.partition('=')[0]}"):
+    with pytest.raises(BadParameter, match=f"remove {option.partition('=')[0]}: "):
         replace(SHOP, options=(option, "x"))

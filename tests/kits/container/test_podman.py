@@ -110,7 +110,7 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
         state = asyncio.run(inspect_container(podman, "podman", "shop"))
         return state.pid if state else 0
 
-    assert asyncio.run(kit().quick_check()).why == "there is no container shop"
+    assert asyncio.run(kit().quick_check()).why == "the container shop does not exist"
     for _ in range(2):
         asyncio.run(kit().restore())
     assert asyncio.run(kit().quick_check()).health is Health.OK
@@ -120,14 +120,17 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
     os.kill(int(told), signal.SIGKILL)  # Without conmon, Podman does not learn that the container exited.
     os.kill(first, signal.SIGKILL)
     wait_until(lambda: not is_process_running(first))
-    assert asyncio.run(kit().quick_check()).why == "shop: it is said to run, and its process is gone"
+    assert (
+        asyncio.run(kit().quick_check()).why
+        == "shop: the engine reports the container as running, but its process no longer exists"
+    )
     asyncio.run(kit().recover())
     assert pid() not in {0, first}
 
     for _ in range(2):
         asyncio.run(kit().remove())
         assert pid() == 0
-    with pytest.raises(KitError, match="it has ended with code 3; no such table"):
+    with pytest.raises(KitError, match="the container exited with code 3; no such table"):
         asyncio.run(kit("echo no such table; exit 3").restore())
     asyncio.run(kit().force_remove())
     assert pid() == 0
@@ -140,6 +143,6 @@ def test_restore_succeeds_despite_orphaned_name_in_storage(podman: Podman, tmp_p
     listed.unlink()
     parameters = ContainerParameters(name="shop", image="localhost/shop:7.1", command=("sh", "-c", SERVES))
     kit = ContainerKit(parameters, tools(podman))
-    assert asyncio.run(kit.quick_check()).why == "there is no container shop"
+    assert asyncio.run(kit.quick_check()).why == "the container shop does not exist"
     asyncio.run(kit.restore())
     assert asyncio.run(kit.quick_check()).health is Health.OK

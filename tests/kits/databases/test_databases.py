@@ -66,7 +66,7 @@ def test_check_is_unknown_when_connections_are_exhausted(database: Database) -> 
     wait_until(lambda: any(each.poll() is not None for each in clients))
     check = database.check()
     assert check.health is Health.UNKNOWN
-    assert "it takes connections, but not this one" in check.why
+    assert "accepts connections but rejected the health check" in check.why
     with pytest.raises(WorksInPart):
         database.restore()
     database.remove()
@@ -93,7 +93,7 @@ def test_standby_without_data_validates_and_removes_but_cannot_restore(database:
     assert asyncio.run(database.kit().validate()) == []
     assert database.check().health is Health.FAILED
     database.remove()
-    with pytest.raises(KitError, match=r"has no (PostgreSQL|MariaDB) data"):
+    with pytest.raises(KitError, match=r"is not a (PostgreSQL|MariaDB) data directory"):
         database.restore()
 
 

@@ -56,7 +56,9 @@ def test_locked_account_makes_check_unknown_and_shutdown_stays_clean(mariadb: Da
     mariadb.query("ALTER USER current_user() ACCOUNT LOCK")
     check = mariadb.check()
     assert check.health is Health.UNKNOWN
-    assert check.why.startswith("it takes connections, but not this one: ERROR 4151")
+    assert check.why.startswith(
+        "the database server accepts connections but rejected the health check: ERROR 4151"
+    )
     mariadb.remove()
     assert "Shutdown complete" in mariadb.kit().server.log.read_text()
 
@@ -75,7 +77,9 @@ def test_validate_reports_data_from_other_release_series(
     (told,) = mariadb.data.glob("*_upgrade_info")
     told.write_text(version)
     (found,) = asyncio.run(mariadb.kit().validate())
-    assert found.problem.startswith(f"the data is of {version}, and this node's server is 1")
+    assert found.problem.startswith(
+        f"the data was written by version {version}, but this node's server is version 1"
+    )
     assert found.note is only_a_note
 
 
@@ -103,7 +107,7 @@ def test_validate_reports_unsynced_or_host_named_binary_log(mariadb: Database) -
     mariadb.configure("log-bin")
     unsynced, named = asyncio.run(mariadb.kit().validate())
     assert unsynced.remedy == "set sync-binlog to 1"
-    assert "is named after this machine" in named.problem
+    assert "is named after this host" in named.problem
     mariadb.configure("log-bin = binlog\nsync-binlog = 1")
     assert asyncio.run(mariadb.kit().validate()) == []
 
@@ -111,7 +115,7 @@ def test_validate_reports_unsynced_or_host_named_binary_log(mariadb: Database) -
 @pytest.mark.parametrize(("folder", "note"), [("/", False), ("/sys", True)])
 def test_binary_log_on_other_filesystem_is_note_unless_on_root(folder: str, note: bool) -> None:
     (found,) = findings(Path("/proc"), {"log-bin": f"{folder}/binlog", "sync-binlog": "1"})
-    assert "isn't on the filesystem of the data" in found.problem
+    assert "is not on the same filesystem as the data" in found.problem
     assert found.note is note
 
 

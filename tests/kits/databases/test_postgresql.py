@@ -121,7 +121,7 @@ def test_validate_reports_unsafe_permissions_and_settings(postgresql: Postgresql
     postgresql.data.chmod(0o755)
     found = asyncio.run(postgresql.kit().validate())
     assert [(each.problem.partition(" ")[0], each.note) for each in found] == [
-        ("others", False),
+        ("other", False),
         ("fsync", False),
         ("synchronous_commit", False),
         ("archive_command", True),
@@ -141,13 +141,13 @@ def test_restore_succeeds_despite_empty_socket_lock_file(
 
 def test_restore_reports_server_error_for_misspelled_setting(postgresql: Postgresql) -> None:
     postgresql.configure("shared_bufers = 1GB")
-    with pytest.raises(KitError, match=r'/postgres exited with 1: .*"shared_bufers"'):
+    with pytest.raises(KitError, match=r'/postgres exited with code 1: .*"shared_bufers"'):
         postgresql.restore()
 
 
 def test_restore_rejects_data_with_standby_signal(postgresql: Postgresql) -> None:
     (postgresql.data / "standby.signal").touch()
-    with pytest.raises(KitError, match=r"delete standby.signal"):
+    with pytest.raises(KitError, match=r"Delete standby.signal"):
         postgresql.restore()
 
 
@@ -175,6 +175,6 @@ def test_restore_creates_stats_temp_directory_for_version_14(postgresql: Postgre
     program.write_text(f'#!/bin/sh\ncase "$*" in *"-C stats_temp_directory") echo {wanted} ;; esac\n')
     program.chmod(0o755)
     (postgresql.data / "PG_VERSION").write_text("14\n")
-    with pytest.raises(KitError, match="it has ended"):
+    with pytest.raises(KitError, match="exited without output"):
         asyncio.run(postgresql.kit(programs=postgresql.folder).restore())
     assert wanted.owner() == postgresql.user

@@ -48,7 +48,7 @@ async def holders_get_sigterm_first(place: MountSandbox) -> None:
         await kit.remove()
         assert polite.wait(10) == 0
     assert cleaned.exists()
-    assert any(f"SIGTERM to {polite.pid} sh cwd" in line for line in place.lines)
+    assert any(f"sent SIGTERM to process {polite.pid} sh cwd" in line for line in place.lines)
 
 
 @scenario
@@ -93,7 +93,8 @@ async def process_with_open_or_mapped_file_is_holder(place: MountSandbox) -> Non
             await kit.remove()
             assert process.wait(10) == -15, how
         assert (
-            place.lines[-1] == f"SIGTERM to {process.pid} sleep {how}, which keeps {place.mount_point} busy"
+            place.lines[-1]
+            == f"sent SIGTERM to process {process.pid} sleep {how}, which keeps {place.mount_point} busy"
         )
         await kit.restore()
 

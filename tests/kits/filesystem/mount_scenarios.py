@@ -39,7 +39,7 @@ async def label(place: MountSandbox) -> None:
         await assert_actions_are_idempotent(place, kit)
         await kit.restore()
         missing = place.kit("LABEL=no-such-label")
-        assert "no device has LABEL=no-such-label" in await expect_kit_error(missing.restore())
+        assert "no block device matches LABEL=no-such-label" in await expect_kit_error(missing.restore())
         await kit.remove()
         await missing.remove()
 
@@ -116,7 +116,7 @@ async def actions_thaw_frozen_filesystem_with_blocked_writer(place: MountSandbox
             with place.holder("echo; echo written >file"):
                 await getattr(kit, action)()
                 assert place.mounted is expect_mounted
-                assert "was frozen" in "".join(place.lines)
+                assert "had been frozen" in "".join(place.lines)
                 await kit.remove()
             place.lines.clear()
 
@@ -126,7 +126,7 @@ async def foreign_mount_fails_restore_and_survives_remove(place: MountSandbox) -
     with place.ext4() as loop:
         sh("mount", "-t", "tmpfs", "tmpfs", str(place.mount_point))
         kit = place.kit(loop)
-        assert f"tmpfs (tmpfs) is mounted on {place.mount_point}, not {loop}" in await expect_kit_error(
+        assert f"tmpfs (tmpfs) is mounted on {place.mount_point} instead of {loop}" in await expect_kit_error(
             kit.restore()
         )
         assert (await kit.quick_check()).health is Health.FAILED
@@ -184,12 +184,15 @@ async def validate_reports_wrong_type_hidden_files_and_missing_device(place: Mou
     with place.ext4() as loop:
         assert await place.kit(loop, "ext4").validate() == []
         (finding,) = await place.kit(loop, "xfs").validate()
-        assert (finding.problem, finding.remedy) == (f"{loop} holds ext4, not xfs", 'write type = "ext4"')
+        assert (finding.problem, finding.remedy) == (
+            f"the filesystem on {loop} has the type ext4, not xfs",
+            'set type = "ext4"',
+        )
         await place.kit(loop, "ext4").restore()
         assert await place.kit(loop, "ext4").validate() == []
         await place.kit(loop, "ext4").remove()
     (place.mount_point / "hidden").touch()
     (finding,) = await place.tmpfs().validate()
-    assert "holds files" in finding.problem
+    assert "contains files" in finding.problem
     (finding, _) = await place.kit("UUID=none").validate()
-    assert finding.problem == "no device has UUID=none"
+    assert finding.problem == "no block device matches UUID=none"

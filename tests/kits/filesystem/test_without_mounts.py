@@ -36,7 +36,7 @@ def test_parse_mountinfo_handles_optional_fields_and_escapes() -> None:
 
 @pytest.mark.parametrize("line", ["nonsense", "22 1 259:2 / / rw - ", "22 1 259:2 / - ext4 /dev/root rw"])
 def test_parse_mountinfo_rejects_malformed_line(line: str) -> None:
-    with pytest.raises(ValueError, match="not a line of mountinfo"):
+    with pytest.raises(ValueError, match="malformed line in mountinfo"):
         parse_mountinfo(MOUNTINFO + line)
 
 
@@ -109,7 +109,7 @@ def test_validate_reports_missing_bind_or_loop_source(
     point.mkdir()
     parameters = FilesystemParameters(device=str(source), options=options, mount_point=point)
     (found,) = asyncio.run(findings(parameters, table, tmp_path / "fstab"))
-    assert found.problem == f"{source} is not {missing} here"
+    assert found.problem == f"{source} is not {missing} on this node"
     source.mkdir() if options == "bind" else source.touch()
     assert asyncio.run(findings(parameters, table, tmp_path / "fstab")) == []
 

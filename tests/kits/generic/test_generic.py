@@ -96,7 +96,7 @@ class TestGeneric(KitContract):
 
 def test_error_includes_script_output(engine: ScriptedApplication, tmp_path: Path) -> None:
     bad = write_script(tmp_path / "bad", "#!/bin/sh\necho all is lost >&2\nexit 7\n")
-    with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with 7: all is lost$"):
+    with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with code 7: all is lost$"):
         asyncio.run(engine.kit(restore=bad).restore())
     check = asyncio.run(engine.kit(quick_check=bad).quick_check())
     assert check.health is Health.FAILED
@@ -106,7 +106,10 @@ def test_error_includes_script_output(engine: ScriptedApplication, tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("first", "why"),
-    [("#!/bin/sh\r", "has DOS line ends"), ("#!/opt/none", "is run by '/opt/none', which doesn't")],
+    [
+        ("#!/bin/sh\r", "{script} has DOS line endings"),
+        ("#!/opt/none", "the interpreter '/opt/none' of {script} does not exist"),
+    ],
 )
 def test_bad_interpreter_is_not_reported_as_missing_script(
     engine: ScriptedApplication, tmp_path: Path, first: str, why: str
@@ -114,7 +117,8 @@ def test_bad_interpreter_is_not_reported_as_missing_script(
     (tmp_path / "odd").write_bytes(f"{first}\necho it runs\n".encode())
     (tmp_path / "odd").chmod(0o755)
     kit = engine.kit(restore=tmp_path / "odd", quick_check=tmp_path / "odd")
-    with pytest.raises(KitError, match=f"res: restore: {tmp_path}/odd {why}"):
+    why = why.format(script=tmp_path / "odd")
+    with pytest.raises(KitError, match=f"res: restore: {why}"):
         asyncio.run(kit.restore())
     assert why in asyncio.run(kit.quick_check()).why
 
@@ -143,7 +147,7 @@ def test_check_is_unknown_without_quick_check_script(engine: ScriptedApplication
 def test_local_recovery_is_unavailable_without_recover_script(engine: ScriptedApplication) -> None:
     assert GenericKit.can_recover(engine.kit().parameters)
     assert not GenericKit.can_recover(engine.kit(recover=None).parameters)
-    with pytest.raises(KitError, match="there is no recover script"):
+    with pytest.raises(KitError, match="no recover script is configured"):
         asyncio.run(engine.kit(recover=None).recover())
     assert engine.lines == []  # Neither remove nor restore was attempted.
 
@@ -210,13 +214,13 @@ def is_running(pid: int) -> bool:
     ("text", "mode", "problem"),
     [
         ("#!/bin/sh\n", 0o644, "is not executable"),
-        ("#!/bin/sh\n", 0o777, "can be written to by others"),
-        ("#!/bin/sh\n", 0o775, "can be written to by others"),
-        ("#!/bin/sh\r\necho\r\n", 0o755, "has DOS line ends"),
-        ("#!/no/such/shell -e\n", 0o755, "'/no/such/shell -e', which doesn't exist"),
-        ("echo hello\n", 0o755, "doesn't name its interpreter"),
+        ("#!/bin/sh\n", 0o777, "is writable by other users"),
+        ("#!/bin/sh\n", 0o775, "is writable by other users"),
+        ("#!/bin/sh\r\necho\r\n", 0o755, "has DOS line endings"),
+        ("#!/no/such/shell -e\n", 0o755, "the interpreter '/no/such/shell -e' of"),
+        ("echo hello\n", 0o755, "has no #! line"),
         ("\ufeff#!/bin/sh\n", 0o755, "begins with a byte order mark"),
-        ("#!\n", 0o755, "which doesn't exist"),
+        ("#!\n", 0o755, "does not exist"),
     ],
 )
 def test_validate_reports_unrunnable_or_insecure_script(
@@ -244,7 +248,7 @@ def test_validate_reports_world_writable_script_folder(safe_folder: Path) -> Non
     assert script_findings(script) == []
     folder.chmod(0o777)
     (finding,) = script_findings(script)
-    assert finding.problem == f"{folder} can be written to by others"
+    assert finding.problem == f"{folder} is writable by other users"
 
 
 def test_validate_reports_missing_script_or_directory(safe_folder: Path) -> None:
@@ -274,6 +278,8 @@ def test_validate_rejects_stop_script_as_quick_check(
     """A script that dispatches on KAGE_ACTION may serve as both the remove and the quick check script."""
     stop = write_script(tmp_path / "stop", "#!/bin/sh\nexit 0\n")
     (finding,) = asyncio.run(engine.kit(**{key: stop}, quick_check=stop).validate())
-    assert finding.problem == f"`quick_check` is {stop}, the script that stops it"
+    assert (
+        finding.problem == f"`quick_check` is set to {stop}, which is the script that stops the application"
+    )
     assert asyncio.run(engine.kit(**{key: stop}).validate()) == []
     assert asyncio.run(engine.kit(force_remove=engine.script).validate()) == []

@@ -46,7 +46,7 @@ def test_class_missing_goal_emits_one_late_and_one_recovery_notice() -> None:
         in_time += 90 if 4 <= minute < 11 else 100
         classes = fared.update(SHOP, {"orders": RequestCounts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
         for event, text in fared.events("shop", classes, minute * 60.0):
-            assert "the class orders for shop" in text, "each pool of a balancer has this class"
+            assert "Request class orders of shop" in text, "each pool of a balancer has this class"
             told.append((minute, event))
         assert classes[0].is_late is (len(told) == 1)
     (began, late), (ended, again) = told

@@ -74,11 +74,11 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
                 kit(balance="round-robin").attend(),
                 lambda: "roundrobin" in admin_command(orders, "show stat"),
             )
-            with pytest.raises(KitError, match="HAProxy refuses its configuration: "):
+            with pytest.raises(KitError, match="HAProxy rejected its configuration: "):
                 await run_until(kit(check_expect="(").attend(), lambda: False)
 
             first = {"name": members[0].at}
-            assert await kit().control("drain", first) == f"{members[0].at} gets no new clients"
+            assert await kit().control("drain", first) == f"backend {members[0].at} receives no new clients"
             await kit().recover()
             await kit(balance="round-robin").recover()  # The changed setting causes a reload.
             visitor.answers.clear()
@@ -101,9 +101,9 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
             await kit().remove()
             with pytest.raises(ConnectionResetError):
                 left.recv(1)
-        assert (await kit().quick_check()).why == f"HAProxy doesn't listen on {at}"
+        assert (await kit().quick_check()).why == f"HAProxy is not listening on {at}"
         await kit().force_remove()
-        assert (await kit().quick_check()).why == "HAProxy doesn't run"
+        assert (await kit().quick_check()).why == "HAProxy is not running"
 
     asyncio.run(serve())
 

@@ -30,12 +30,12 @@ def pool_stats(drains: Mapping[str, BackendState] = MappingProxyType({}), /, **s
 
 
 def notices(*steps: PoolStats) -> list[str]:
-    """Return the notices for a sequence of pool states, each as its event kind and the first word of its
-    text.
+    """Return the notices for a sequence of pool states, each as its event kind and the name of the backend
+    or pool.
     """
     known = accumulate(steps, for_reporting)
     return [
-        f"{event} {text.split()[0]}"
+        f"{event} {text.removeprefix('Backend ').split()[0]}"
         for before, now in pairwise(known)
         for event, text in health_events("shop", before, now)
     ]
@@ -55,12 +55,15 @@ def test_each_change_emits_one_notice_with_pool_notice_after_backend() -> None:
             steps += [pool_stats(**dict.fromkeys(down[:count], "DOWN 1/2")) for count in (1, 1, 2, 3, 3)]
             steps += [pool_stats(**dict.fromkeys(set(ABC) - {*up[:count]}, "DOWN")) for count in (1, 2, 2, 3)]
             went, came = [f"member-down {each}" for each in down], [f"member-up {each}" for each in up]
-            assert notices(*steps) == [*went, "pool-down no", came[0], "pool-up shop", *came[1:]]
+            assert notices(*steps) == [*went, "pool-down shop", came[0], "pool-up shop", *came[1:]]
 
 
 def test_backend_already_down_at_takeover_emits_notice() -> None:
     (event, text), *_ = health_events("shop", PoolStats(), pool_stats(b="DOWN"))
-    assert (event, text) == ("member-down", "b of shop gets no requests (Layer4 timeout); 2 of 3 work")
+    assert (event, text) == (
+        "member-down",
+        "Backend b of shop is down and receives no requests (Layer4 timeout); 2 of 3 backends are healthy.",
+    )
 
 
 def test_stopping_drained_backend_emits_no_notice() -> None:
@@ -85,11 +88,13 @@ def test_pool_is_down_when_all_undrained_backends_fail() -> None:
     assert notices(well, ill, better) == [
         "member-down a",
         "member-down b",
-        "pool-down no",
+        "pool-down shop",
         "member-up a",
         "pool-up shop",
     ]
-    assert [text.rpartition("; ")[2] for _, text in health_events("shop", well, better)] == ["1 of 3 work"]
+    assert [text.rpartition("; ")[2] for _, text in health_events("shop", well, better)] == [
+        "1 of 3 backends are healthy."
+    ]
 
 
 def test_draining_failed_backend_does_not_emit_up_notice() -> None:

@@ -33,7 +33,7 @@ def test_reach_reports_healthy_backends_on_owner_and_standby(
                     seen.append(None)
 
     async def serve() -> None:
-        with pytest.raises(Unanswered, match="HAProxy can't be asked"):
+        with pytest.raises(Unanswered, match="cannot query HAProxy"):
             await kit.reach()
         await kit.restore()
         await until({first: True, second: True})

@@ -335,7 +335,11 @@ def test_validate_notes_unusable_lifecycle_hook_with_fix(group: Group, agent: Ag
     group.hook("short", timeout_s=300)
     group.hook("launch", transition="autoscaling:EC2_INSTANCE_LAUNCHING")
     assert agent.run(group.kit("short").validate()) == []
-    for hook, words in {"short": "waits 300 s", "launch": "has no hook", "other": "has no hook"}.items():
+    for hook, words in {
+        "short": "times out after 300 s",
+        "launch": "has no termination lifecycle hook",
+        "other": "has no termination lifecycle hook",
+    }.items():
         (found,) = agent.run(group.kit(hook, affinity="active").validate())
         assert (words in found.problem, found.note) == (True, True)
         assert f"--lifecycle-hook-name {hook} " in found.remedy

@@ -60,7 +60,7 @@ def test_balancer_rejects_managed_pool_without_port() -> None:
     (problem,) = refused.value.problems
     assert (problem.key, problem.message) == (
         "hierarchy.web.resource.lb-web.pool",
-        'pool "shop" has no `port`, where its instances answer: write one there',
+        'pool "shop" has no `port`, so a load balancer cannot reach its instances. Set `port` in the pool.',
     )
 
 
@@ -70,7 +70,7 @@ def test_unknown_or_invalid_pool_is_reported_once() -> None:
     (problem,) = refused.value.problems
     assert (problem.key, problem.message) == (
         "hierarchy.web.resource.lb-web.pool",
-        'no pool is called "shop3"; did you mean "shop"?',
+        'unknown pool "shop3"; did you mean "shop"?',
     )
     with pytest.raises(ConfigError) as refused:
         read(WEB.replace("10.0.3.21:8080", "app-01"))
@@ -155,7 +155,7 @@ answer = "status 403"
 def test_invalid_rule_response_lists_valid_forms() -> None:
     with pytest.raises(ConfigError) as refused:
         read(f'{WEB}[rule.closed]\nanswer = "shop"\n')
-    assert 'write "sorry", "status 403", ' in str(refused.value)
+    assert 'expected "sorry", "status 403", ' in str(refused.value)
 
 
 def test_balancer_includes_each_pool_named_by_rules_once() -> None:
@@ -168,7 +168,7 @@ def test_balancer_includes_each_pool_named_by_rules_once() -> None:
 
 @pytest.mark.parametrize(
     ("name", "says"),
-    [("shop3", 'no pool is called "shop3"; did you mean "shop"?'), ("shop-2", 'has protocol = "tcp"')],
+    [("shop3", 'unknown pool "shop3"; did you mean "shop"?'), ("shop-2", 'has protocol = "tcp"')],
 )
 def test_rule_for_unknown_or_tcp_pool_is_rejected_with_line(name: str, says: str) -> None:
     text = f'{WEB}protocol = "tcp"\n[rule.images]\nanswer = "pool {name}"\n'
@@ -181,31 +181,31 @@ def test_rule_for_unknown_or_tcp_pool_is_rejected_with_line(name: str, says: str
 
 def test_classes_without_a_queue_are_noted() -> None:
     text = WEB + '[class.orders]\nimportance = 1\npaths = ["/orders/*"]\n'
-    assert [note for note in read(text).notes if "classes are only counted" in note]
+    assert [note for note in read(text).notes if "classes are counted but not prioritized" in note]
     assert not [
         note
         for note in read(text.replace("[pool.shop]", "[pool.shop]\nrequests_at_once = 9")).notes
-        if "classes are only counted" in note
+        if "classes are counted but not prioritized" in note
     ]
 
 
 @pytest.mark.parametrize(
     ("keys", "wrong"),
     [
-        ('members_by = "tag:pool=shop"\nport = 80', "write either members or members_by"),
-        ("port = 80", "goes with members_by"),
-        ('check = "mysql"', 'check = "mysql" needs it: the user that the check connects as'),
-        ('check_user = "haproxy"', 'needs check = "mysql" or "pgsql"'),
-        ('tls_name = "shop.example.com"', "needs tls_authority"),
+        ('members_by = "tag:pool=shop"\nport = 80', "exactly one of members and members_by"),
+        ("port = 80", "port and members_by must be set together"),
+        ('check = "mysql"', 'check = "mysql" needs the database user to connect as'),
+        ('check_user = "haproxy"', 'requires check = "mysql" or "pgsql"'),
+        ('tls_name = "shop.example.com"', "requires tls_authority"),
         ('error_pages = ["200 /x"]', "404 /etc/kagemusha/404.html"),
-        ("replace_errors = true", "needs error_pages"),
-        ('weights = "dynamic"\nprotocol = "tcp"', 'needs protocol = "http", and another balance'),
-        ('requests_at_once = "auto"\nprotocol = "tcp"', 'needs protocol = "http"'),
-        ('drained = ["10.0.3.22:8080 23:00-06:00"]', "has to begin with one of the members"),
-        ('drained = ["10.0.3.21:8080 at night"]', 'write "22:00-06:00"'),
-        ("requests_at_once = 0", "is at least 1"),
-        ('requests_at_once = "many"', 'write "auto", or a whole number of at least 1'),
-        ('protocol = "tcp"\nerror_pages = ["5xx /x"]', 'needs protocol = "http"'),
+        ("replace_errors = true", "requires error_pages"),
+        ('weights = "dynamic"\nprotocol = "tcp"', 'requires protocol = "http" and a balance other than'),
+        ('requests_at_once = "auto"\nprotocol = "tcp"', 'requires protocol = "http"'),
+        ('drained = ["10.0.3.22:8080 23:00-06:00"]', "must start with a backend that is listed in members"),
+        ('drained = ["10.0.3.21:8080 at night"]', 'expected a time window such as "22:00-06:00"'),
+        ("requests_at_once = 0", "must be at least 1"),
+        ('requests_at_once = "many"', '"auto" or an integer of at least 1'),
+        ('protocol = "tcp"\nerror_pages = ["5xx /x"]', 'requires protocol = "http"'),
     ],
 )
 def test_invalid_pool_setting_is_rejected_with_reason(keys: str, wrong: str) -> None:

@@ -74,5 +74,5 @@ def test_restore_fails_when_announcement_cannot_be_sent() -> None:
             return AddressView({"no-such-dev": LinkState(2, "02:00:00:00:00:01", up=True)}, [self.holder])
 
     links = Nameless(AddressAssignment("no-such-dev", 128))
-    with pytest.raises(KitError, match="the address was added, but can't be announced"):
+    with pytest.raises(KitError, match="the address was added, but cannot be announced"):
         asyncio.run(kit(V6, device="no-such-dev", announced=True, links=links).restore())

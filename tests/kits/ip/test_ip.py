@@ -60,7 +60,7 @@ def test_retry_completes_action_after_any_netlink_call_fails(
 def test_other_prefix_length_fails_restore_and_check(inside: NetworkNamespace) -> None:
     inside.sh("ip address add 10.1.0.10/24 dev v0")
     vip = kit()
-    with pytest.raises(KitError, match=r"restore: 10.1.0.10 exists as /24 on v0, not /32 on v0"):
+    with pytest.raises(KitError, match=r"restore: 10.1.0.10 is configured as /24 on v0 instead of /32 on v0"):
         inside.run_action(vip.restore)
     assert inside.run_action(vip.quick_check).health is Health.FAILED
     inside.run_action(vip.remove)
@@ -80,10 +80,10 @@ def test_remove_fails_while_address_exists_on_other_device(inside: NetworkNamesp
     inside.sh("ip address add 10.1.0.10/32 dev v1; ip address add 10.1.0.10/32 dev v0")
     vip = kit()
     assert "on v1" in inside.run_action(vip.quick_check).why
-    with pytest.raises(KitError, match=r"remove: 10.1.0.10 exists as /32 on v1"):
+    with pytest.raises(KitError, match=r"remove: 10.1.0.10 is configured as /32 on v1"):
         inside.run_action(vip.remove)
     assert inside.addresses("v0") == []
-    with pytest.raises(KitError, match=r"restore: 10.1.0.10 exists as /32 on v1"):
+    with pytest.raises(KitError, match=r"restore: 10.1.0.10 is configured as /32 on v1"):
         inside.run_action(vip.restore)
     inside.run_action(vip.force_remove)
     assert inside.addresses("v1") == []
@@ -99,11 +99,13 @@ def test_remove_succeeds_when_link_is_down_or_device_is_missing(inside: NetworkN
     assert inside.addresses() == []
     inside.sh("ip link del v0")
     inside.run_action(vip.remove)
-    assert inside.run_action(vip.quick_check).why == "no such device v0"
+    assert inside.run_action(vip.quick_check).why == "network device v0 does not exist"
 
 
 def test_restore_reports_missing_or_down_device(inside: NetworkNamespace) -> None:
-    with pytest.raises(KitError, match="res: restore: no such device eth9; there are lo, v0, v1"):
+    with pytest.raises(
+        KitError, match="res: restore: network device eth9 does not exist; available devices: lo, v0, v1"
+    ):
         inside.run_action(kit(device="eth9").restore)
     inside.sh("ip link set v0 down")
     with pytest.raises(KitError, match="res: restore: v0 is down"):
@@ -120,7 +122,7 @@ def test_address_can_be_added_to_loopback(inside: NetworkNamespace) -> None:
 def test_validate_reports_problems_with_working_remedies(inside: NetworkNamespace) -> None:
     assert inside.run_action(kit().validate) == []
     (finding,) = inside.run_action(kit(device="eth9").validate)
-    assert finding.problem == "no such device eth9; there are lo, v0, v1"
+    assert finding.problem == "network device eth9 does not exist; available devices: lo, v0, v1"
     inside.sh("ip address add 10.1.0.10/24 dev v1; ip link set v0 down")
     remedies = [finding.remedy for finding in inside.run_action(kit().validate)]
     assert remedies == ["ip address del 10.1.0.10/24 dev v1", "ip link set v0 up"]
@@ -152,7 +154,7 @@ def test_failed_address_query_is_unknown_and_changes_nothing() -> None:
         silent = FaultyLinks(0, OSError(errno.EBUSY, "busy"), after=False)
         assert asyncio.run(kit(links=silent).quick_check()).health is Health.UNKNOWN
         silent.count = 0
-        with pytest.raises(KitError, match="the kernel doesn't report its addresses"):
+        with pytest.raises(KitError, match="cannot read the IP addresses from the kernel"):
             asyncio.run(getattr(kit(links=silent), action)())
         assert silent.count == 1
 
@@ -175,7 +177,9 @@ def test_attend_readds_deleted_address_and_names_process(inside: NetworkNamespac
             await process.stdout.readline()
             await until(lambda turn=turn: len(told) == turn)  # type: ignore[misc]
             assert (await vip.quick_check()).health is Health.OK
-        assert told[1].endswith(f"(process {process.pid}) removed 10.1.0.10/32 from v0; it was added again")
+        assert told[1].endswith(
+            f"(process {process.pid}) removed 10.1.0.10/32 from v0; the address has been added again"
+        )
         process.stdin.close()
         await process.wait()
         attending.cancel()
@@ -247,7 +251,7 @@ def test_attend_gives_up_when_address_is_deleted_repeatedly(monkeypatch: pytest.
     monkeypatch.setattr("recovery_kits.ip.kit.find_remover", lambda _data, _address: "networkd")
     monkeypatch.setattr("recovery_kits.ip.kit.MESSAGE_BYTES", 10)
     links = Taken(AddressAssignment("v0", 32))
-    with pytest.raises(KitError, match="removed again and again by networkd"):
+    with pytest.raises(KitError, match="removed repeatedly by networkd"):
         asyncio.run(kit(links=links).attend())
     assert len(links.changes) == MAX_READDS + 1
     links.mouth.close()
@@ -256,11 +260,11 @@ def test_attend_gives_up_when_address_is_deleted_repeatedly(monkeypatch: pytest.
 @pytest.mark.parametrize(
     ("address", "why"),
     [
-        ("224.0.0.1/32", "can't be a virtual address"),
-        ("::/128", "can't be a virtual address"),
-        ("127.0.0.9/8", "can't be a virtual address"),
-        ("10.1.0.0/24", "is the first or the last of 10.1.0.0/24"),
-        ("10.1.0.255/24", "is the first or the last of 10.1.0.0/24"),
+        ("224.0.0.1/32", "cannot be a virtual address"),
+        ("::/128", "cannot be a virtual address"),
+        ("127.0.0.9/8", "cannot be a virtual address"),
+        ("10.1.0.0/24", "is the network or broadcast address of 10.1.0.0/24"),
+        ("10.1.0.255/24", "is the network or broadcast address of 10.1.0.0/24"),
     ],
 )
 def test_unusable_virtual_address_is_rejected(address: str, why: str) -> None:

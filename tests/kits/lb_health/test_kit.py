@@ -134,7 +134,7 @@ async def test_a_killed_responder_fails_the_check_and_is_recovered(make_kit: Mak
     check = await kit.quick_check()
     assert (check.health, check.why) == (
         Health.FAILED,
-        f"Kagemusha's responder doesn't listen on port {port}",
+        f"the health check responder is not listening on port {port}",
     )
     await kit.recover()
     assert (await kit.quick_check()).health is Health.OK
@@ -160,9 +160,11 @@ async def test_port_in_use_fails_validate_and_restore(make_kit: MakeKit, port: i
     assert await kit.validate() == []
     with socket.create_server(("127.0.0.1", port)):
         (finding,) = await kit.validate()
-        assert finding.problem == f"can't listen on 0.0.0.0 port {port}: Address already in use"
+        assert finding.problem == f"cannot listen on 0.0.0.0 port {port}: Address already in use"
         assert f"ss -ltnp sport = :{port}" in finding.remedy
-        with pytest.raises(KitError, match=f"lb: restore: 0.0.0.0 port {port}: Address already in use"):
+        with pytest.raises(
+            KitError, match=f"lb: restore: cannot listen on 0.0.0.0 port {port}: Address already in use"
+        ):
             await kit.restore()
         assert (await kit.quick_check()).health is Health.FAILED  # Another listener does not count.
     await kit.restore()

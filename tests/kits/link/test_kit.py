@@ -64,7 +64,7 @@ async def test_each_unreachable_target_is_reported(
     assert await kit.reach() == {first: True, second: True}
     listeners[0].close()
     assert await kit.reach() == {first: False, second: True}
-    assert [each.problem for each in await kit.validate()] == [f"no connection to {first}"]
+    assert [each.problem for each in await kit.validate()] == [f"cannot connect to {first}"]
     assert all(each.note for each in await kit.validate())
 
 
@@ -77,7 +77,7 @@ async def test_check_is_unknown_when_targets_are_unreachable(
         each.close()
     check = await kit.quick_check()
     assert check.health is Health.UNKNOWN
-    assert "no connection to 127.0.0.1:" in check.why
+    assert "cannot connect to 127.0.0.1:" in check.why
 
 
 @on_loop

@@ -43,7 +43,7 @@ async def test_disk_is_rejected_only_if_recorded_disk_has_other_name(tmp_path: P
     await agent().save(device)
     assert await agent().describe_mismatch(device) == ""
     boot(tmp_path, nvme1n1=OTHER, nvme2n1=DATA)
-    assert f"is /dev/nvme2n1{device[12:]} now" in await agent().describe_mismatch(device)
+    assert f"is now /dev/nvme2n1{device[12:]}." in await agent().describe_mismatch(device)
     boot(tmp_path, nvme1n1=OTHER)  # The disk was replaced deliberately.
     assert await agent().describe_mismatch(device) == ""
 

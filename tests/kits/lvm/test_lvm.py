@@ -95,14 +95,17 @@ def test_remove_fails_when_volume_stays_active(lvm: FakeLvm) -> None:
     kit = LvmKit(GROUP, tools(lvm))
     asyncio.run(kit.restore())
     lvm.busy = True
-    with pytest.raises(KitError, match="res: remove: still active: my--data-db, my--data-logs"):
+    with pytest.raises(
+        KitError,
+        match="res: remove: logical volumes are still active after vgchange: my--data-db, my--data-logs",
+    ):
         asyncio.run(kit.remove())
 
 
 def test_check_fails_when_one_volume_is_inactive(lvm: FakeLvm) -> None:
     lvm.add_devices("my--data-db")
     check = asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check())
-    assert check.why == "not active: logs"
+    assert check.why == "inactive logical volumes: logs"
 
 
 def test_check_is_unknown_when_lvm_cannot_find_active_group(lvm: FakeLvm) -> None:

@@ -36,9 +36,9 @@ def test_null_call_sends_valid_request_and_accepts_reply() -> None:
 
 
 def test_null_call_rejects_error_reply() -> None:
-    with pytest.raises(ValueError, match="an invalid answer"):
+    with pytest.raises(ValueError, match="an invalid reply"):
         asyncio.run(call(struct.pack(">5I", 1, 0, 0, 0, 1)))  # PROG_UNAVAIL
-    with pytest.raises(ValueError, match="an invalid answer"):
+    with pytest.raises(ValueError, match="an invalid reply"):
         asyncio.run(call(struct.pack(">4I", 1, 1, 1, 1)))  # MSG_DENIED
 
 

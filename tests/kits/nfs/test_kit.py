@@ -43,7 +43,7 @@ def test_every_action_is_idempotent(machine: FakeNfsHost) -> None:
         for _ in range(2):
             asyncio.run(action())
             assert (machine.threads, machine.exports, machine.processes) == (0, {}, [])
-            assert check(machine) == "no NFS server runs here"
+            assert check(machine) == "the NFS server is not running"
         asyncio.run(nfs.restore())
     asyncio.run(nfs.recover())
     assert check(machine) == ""
@@ -99,7 +99,7 @@ def test_recover_restarts_unresponsive_server(machine: FakeNfsHost, monkeypatch:
             raise ConnectionRefusedError("nobody listens")
 
     monkeypatch.setattr("recovery_kits.nfs.kit.null_call", null_call)
-    assert check(machine) == "port 2049 doesn't answer: nobody listens"
+    assert check(machine) == "the NFS server does not respond on port 2049: nobody listens"
     asyncio.run(kit(machine).recover())
     assert check(machine) == ""
 
@@ -109,7 +109,7 @@ def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: FakeNfsHost) ->
     machine.threads, machine.exports = 4, {"/home  *": "rw"}
     machine.processes = [Process(7, ("nfsdcld",)), Process(8, ("rpc.mountd",))]
     asyncio.run(kit(machine).remove())
-    with pytest.raises(KitError, match="res: restore: another NFS server runs here"):
+    with pytest.raises(KitError, match="res: restore: another NFS server is running on"):
         asyncio.run(kit(machine).restore())
     assert (machine.threads, machine.exports, len(machine.processes)) == (4, {"/home  *": "rw"}, 2)
 
@@ -123,7 +123,7 @@ def test_restore_exports_nothing_when_filesystem_is_not_mounted(machine: FakeNfs
 
 def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: FakeNfsHost) -> None:
     machine.finds_tracker = False
-    with pytest.raises(KitError, match="the kernel doesn't find nfsdcld"):
+    with pytest.raises(KitError, match="the kernel did not connect to nfsdcld"):
         asyncio.run(kit(machine).restore())
     assert machine.threads == 0
     asyncio.run(kit(machine).remove())
@@ -140,7 +140,7 @@ def test_failing_exportfs_makes_check_unknown_and_actions_fail(
     nfs = kit(table)
     assert asyncio.run(nfs.quick_check()).health is Health.UNKNOWN
     for action in (nfs.restore, nfs.remove, nfs.force_remove, nfs.recover):
-        with pytest.raises(KitError, match="can't be checked"):
+        with pytest.raises(KitError, match="cannot check the NFS server"):
             asyncio.run(action())
 
 
@@ -169,8 +169,8 @@ def test_validate_suggests_remedy_for_each_problem(
     stop = "systemctl disable --now nfs-server.service"
     assert remedies == ["install this kernel's modules", stop, stop]
     machine.refused["exportfs"] = "it broke"
-    assert "can't be checked" in asyncio.run(kit(machine).validate())[-1].problem
+    assert "cannot check the NFS server" in asyncio.run(kit(machine).validate())[-1].problem
     monkeypatch.setattr("shutil.which", lambda name, path: None if name == "nfsdcld" else path)
     (finding,) = asyncio.run(kit(machine).validate())
-    assert finding.problem == "there is no nfsdcld"
+    assert finding.problem == "required programs are not installed: nfsdcld"
     assert "nfs-kernel-server" in finding.remedy

@@ -32,19 +32,19 @@ def test_fsid_does_not_depend_on_other_exports() -> None:
 @pytest.mark.parametrize(
     ("exports", "message"),
     [
-        (("",), "doesn't begin with the plain path"),
-        (("mnt/a *",), "doesn't begin with the plain path"),
-        (("/ *",), "doesn't begin with the plain path"),
-        (("/mnt/../etc *",), "doesn't begin with the plain path"),
-        (("/mnt/a",), "/mnt/a has no client"),
-        (("/mnt/a *(rw",), "is not a client"),
-        (("/mnt/a (rw)",), "is not a client"),
+        (("",), "must start with an absolute, normalized"),
+        (("mnt/a *",), "must start with an absolute, normalized"),
+        (("/ *",), "must start with an absolute, normalized"),
+        (("/mnt/../etc *",), "must start with an absolute, normalized"),
+        (("/mnt/a",), "/mnt/a has no clients"),
+        (("/mnt/a *(rw",), "is not a valid client"),
+        (("/mnt/a (rw)",), "is not a valid client"),
         (("/mnt/a app-01(rw)",), "app-01 is not an address, a network or *"),
         (("/mnt/a 10.0.1.0/16(rw)",), "has host bits set"),
-        (("/mnt/a *(rw,async)",), "would lose acknowledged writes"),
+        (("/mnt/a *(rw,async)",), "can lose acknowledged writes"),
         (("/mnt/a * *(ro)",), "exported to * twice"),
         (("/mnt/a *(fsid=1)", "/mnt/b *(fsid=1)"), "have the same fsid"),
-        (("/mnt/a *(fsid=1) 10.0.0.0/8(fsid=2)",), "has two fsids"),
+        (("/mnt/a *(fsid=1) 10.0.0.0/8(fsid=2)",), "two different fsids"),
     ],
 )
 def test_invalid_export_is_rejected_with_reason(exports: tuple[str, ...], message: str) -> None:

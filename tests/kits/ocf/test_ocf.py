@@ -160,9 +160,15 @@ def test_check_is_unknown_when_agent_cannot_be_spawned(agent: ScriptedAgent) -> 
 
 def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
     agent.respond("monitor", "7")
-    assert failure_reason(agent.kit(), "restore") == "start succeeded, but monitor: 7, not running"
+    assert (
+        failure_reason(agent.kit(), "restore")
+        == "start succeeded, but the service is not healthy: monitor: exit code 7, not running"
+    )
     agent.respond("monitor", "0")
-    assert failure_reason(agent.kit(), "remove") == "it isn't stopped: monitor: 0, success"
+    assert (
+        failure_reason(agent.kit(), "remove")
+        == "cannot confirm that the service has stopped: monitor: exit code 0, success"
+    )
     agent.respond("monitor", "7")
     asyncio.run(agent.kit().remove())
 
@@ -170,10 +176,16 @@ def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
 @pytest.mark.parametrize(
     ("said", "expected"),
     [
-        ("6 ocf-exit-reason:no such port", "no such port (start: 6, wrong parameters: its configuration)"),
-        ("1 it(res)[7]: Dec 24 03:31:42 ERROR: it is broken", "it is broken (start: 1, a failure)"),
-        ("5", "start: 5, not installed on this node"),
-        ("77", "start: 77, no code of OCF"),
+        (
+            "6 ocf-exit-reason:no such port",
+            "no such port (start: exit code 6, invalid parameters; check the resource's configuration)",
+        ),
+        (
+            "1 it(res)[7]: Dec 24 03:31:42 ERROR: it is broken",
+            "it is broken (start: exit code 1, generic error)",
+        ),
+        ("5", "start: exit code 5, not installed on this node"),
+        ("77", "start: exit code 77, not defined by OCF"),
     ],
 )
 def test_failed_start_reports_agent_exit_reason(agent: ScriptedAgent, said: str, expected: str) -> None:
@@ -195,7 +207,7 @@ def test_cancelled_action_reports_last_error_of_agent(
             await restoring
         return ended.value.__notes__
 
-    assert asyncio.run(cut_short())[-1] == "its last error: unknown word in it.conf"
+    assert asyncio.run(cut_short())[-1] == "last error from the OCF agent: unknown word in it.conf"
 
 
 def test_remove_succeeds_when_agent_reports_not_installed(agent: ScriptedAgent) -> None:
@@ -207,7 +219,7 @@ def test_remove_succeeds_when_agent_reports_not_installed(agent: ScriptedAgent) 
 def test_force_remove_trusts_probe_over_failed_stop(agent: ScriptedAgent) -> None:
     agent.respond("stop", "1")
     agent.respond("monitor", "7")
-    assert failure_reason(agent.kit(), "remove") == "stop: 1, a failure"
+    assert failure_reason(agent.kit(), "remove") == "stop: exit code 1, generic error"
     asyncio.run(agent.kit().force_remove())
 
 
@@ -219,7 +231,10 @@ def test_remove_kills_and_logs_leftover_processes(agent: ScriptedAgent, apps: Pa
     agent.respond("monitor", "7")
     asyncio.run(agent.kit(group=group).remove())
     assert group.is_empty()
-    assert any(line.startswith("was left running, and is ended: sleep") for line in agent.host.lines)
+    assert any(
+        line.startswith("terminated a process that was still running after the stop: sleep")
+        for line in agent.host.lines
+    )
 
 
 def test_recover_stops_then_starts(agent: ScriptedAgent) -> None:
@@ -251,22 +266,30 @@ def test_validate_reports_parameter_errors_and_advised_timeouts(
     found = asyncio.run(kit.validate())
     assert [(each.problem, each.remedy, each.note) for each in found] == [
         (
-            "ocf:test:it needs the parameter port: Where it listens",
-            'write parameters = { port = "…" }',
+            "ocf:test:it requires the parameter port: Where it listens",
+            'set parameters = { port = "…" }',
             False,
         ),
-        ("ocf:test:it has no parameter confg", "did you mean config?", False),
-        ("limits.restore is 1s, and the agent advises 400s", 'write limits = { restore = "400s" }', True),
+        ("ocf:test:it has no parameter named confg", "did you mean config?", False),
         (
-            "limits.quick_check is 20s, and the agent advises 30s",
-            'write limits = { quick_check = "30s" }',
+            "timeouts.restore is 1s, but the OCF agent recommends at least 400s",
+            'set timeouts = { restore = "400s" }',
             True,
         ),
-        ("limits.recover is 300s, and the agent advises 460s", 'write limits = { recover = "460s" }', True),
+        (
+            "timeouts.quick_check is 20s, but the OCF agent recommends at least 30s",
+            'set timeouts = { quick_check = "30s" }',
+            True,
+        ),
+        (
+            "timeouts.recover is 300s, but the OCF agent recommends at least 460s",
+            'set timeouts = { recover = "460s" }',
+            True,
+        ),
     ]
     assert agent.calls() == [], "validate-all says nothing where files are missing"
     monkeypatch.setattr("recovery_kits.ocf.kit.CGROUP_V2", agent.folder / "none")
-    assert asyncio.run(kit.validate())[-1].problem.startswith("this machine has no cgroup v2")
+    assert asyncio.run(kit.validate())[-1].problem.startswith("this host does not use cgroup v2")
 
 
 def test_promotable_agent_is_rejected_unless_single_is_set(
@@ -285,18 +308,20 @@ def test_promotable_agent_is_rejected_unless_single_is_set(
 
 def test_validate_reports_world_writable_or_missing_agent(agent: ScriptedAgent) -> None:
     agent.program.chmod(0o777)
-    assert any("can be written to by others" in each.problem for each in asyncio.run(agent.kit().validate()))
-    assert asyncio.run(agent.host.kit("test:none").validate())[0].problem.startswith("there is no ")
+    assert any("is writable by other users" in each.problem for each in asyncio.run(agent.kit().validate()))
+    assert asyncio.run(agent.host.kit("test:none").validate())[0].problem.endswith(
+        "/test/none does not exist"
+    )
 
 
 @pytest.mark.parametrize(
     ("agent", "parameters", "why"),
     [
-        ("heartbeat:pingd", {}, "works through Pacemaker"),
-        ("ocf:pacemaker:ping", {}, "works through Pacemaker"),
+        ("heartbeat:pingd", {}, "depends on Pacemaker"),
+        ("ocf:pacemaker:ping", {}, "depends on Pacemaker"),
         ("heartbeat:pgsql", {"rep_mode": "sync"}, 'rep_mode = "sync" needs a promoted role'),
-        ("heartbeat:nginx", {"a-b": 1}, "no agent has a parameter"),
-        ("heartbeat:nginx", {"CRM_meta_clone": 1}, "no agent has a parameter"),
+        ("heartbeat:nginx", {"a-b": 1}, "not a valid name for an OCF agent parameter"),
+        ("heartbeat:nginx", {"CRM_meta_clone": 1}, "not a valid name for an OCF agent parameter"),
     ],
 )
 def test_unsupported_agent_or_parameter_is_configuration_error(

@@ -33,7 +33,9 @@ def entry_point(name: str, value: str) -> EntryPoint:
 def test_built_in_kits_match_documentation_and_entry_points() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][GROUP]
     assert declared.items() <= registry.BUILT_IN.items()
-    listed = re.findall(r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/how-to/choose-kits.md").read_text(), re.MULTILINE)
+    listed = re.findall(
+        r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/how-to/choose-kits.md").read_text(), re.MULTILINE
+    )
     assert sorted(listed) == sorted(registry.BUILT_IN)
 
 
@@ -64,14 +66,14 @@ def test_broken_kit_is_logged_and_other_kits_load(caplog: pytest.LogCaptureFixtu
     assert list(found) == ["ip"]
     assert len(found) == 1
     assert "ModuleNotFoundError" in found.broken["gone"]
-    assert "kit gone can't be used" in caplog.text
+    assert "cannot load the kit gone" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
         ("odd", "NotAKit", "not a subclass"),
-        ("other", "Nameless", "calls itself 'ip'"),
+        ("other", "Nameless", "has the kind 'ip'"),
         ("missing", "NoSuchName", "AttributeError"),
     ],
 )
@@ -94,7 +96,7 @@ def test_entry_point_adds_kit_but_cannot_replace_built_in(
     found = kits.__wrapped__()
     assert found["ip"] is IpKit
     assert "extra" in list(found)
-    assert "kit ip of theirs:IpKit is left out" in caplog.text
+    assert "ignoring the kit ip from theirs:IpKit" in caplog.text
 
 
 def test_mount_address_and_probe_kits_are_not_applications() -> None:

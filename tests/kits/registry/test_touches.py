@@ -47,7 +47,9 @@ def test_renamed_duplicate_resource_is_rejected(kind: str) -> None:
     heads = "".join(f'[hierarchy.{each}]\nnodes = ["db-01", "db-02"]\n' for each in (name, "renamed"))
     with pytest.raises(ConfigError) as refused:
         parse(CLUSTER + heads + text + again, Path("cluster.toml"), kits())
-    clashing = {problem.key for problem in refused.value.problems if "belongs to" in problem.message}
+    clashing = {
+        problem.key for problem in refused.value.problems if "is already managed by" in problem.message
+    }
     assert len(clashing) == len(tomllib.loads(text)["hierarchy"][name]["resource"]), refused.value
 
 

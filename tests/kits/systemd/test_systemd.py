@@ -116,7 +116,7 @@ def test_check_maps_unit_state_to_health(active: str, sub: str, health: Health) 
 
 def test_check_of_failed_unit_suggests_journalctl() -> None:
     check = asyncio.run(kit(FakeSystemctl("failed", sub="failed")).quick_check())
-    assert check.why.endswith(f"; journalctl -u {UNIT} shows why")
+    assert check.why.endswith(f"; for details, run `journalctl -u {UNIT}`")
 
 
 def test_restore_resets_previously_failed_unit() -> None:
@@ -135,7 +135,7 @@ def test_restore_fails_when_unit_exits_immediately() -> None:
 def test_remove_fails_when_unit_survives_stop() -> None:
     systemd = FakeSystemctl("active")
     systemd.survives_stop = True
-    with pytest.raises(KitError, match=r"was stopped, but is deactivating"):
+    with pytest.raises(KitError, match=r"stop succeeded, but .* is still deactivating"):
         asyncio.run(kit(systemd).remove())
     asyncio.run(kit(systemd).force_remove())
     assert systemd.active == "inactive"
@@ -145,8 +145,8 @@ def test_missing_unit_can_be_removed_but_not_restored() -> None:
     nothing = kit(FakeSystemctl("inactive", load="not-found"))
     asyncio.run(nothing.remove())
     asyncio.run(nothing.force_remove())
-    assert asyncio.run(nothing.quick_check()).why == f"there is no unit {UNIT}"
-    with pytest.raises(KitError, match="there is no unit"):
+    assert asyncio.run(nothing.quick_check()).why == f"the unit {UNIT} does not exist"
+    with pytest.raises(KitError, match=r"the unit .* does not exist"):
         asyncio.run(nothing.restore())
 
 
@@ -158,7 +158,7 @@ def test_unavailable_systemd_makes_check_unknown_and_actions_fail(
     web = kit(table)
     assert asyncio.run(web.quick_check()).health is Health.UNKNOWN
     for action in (web.restore, web.remove, web.force_remove, web.recover):
-        with pytest.raises(KitError, match="doesn't answer"):
+        with pytest.raises(KitError, match="cannot query systemd"):
             asyncio.run(action())
 
 
