@@ -34,8 +34,8 @@ REPLACEMENTS = {
         'heartbeat_interval = "2s"\ndead_after = "30s"\narbiter_silence = "120s"\nstartup_grace = "300s"'
     ),
     '"/dev/watchdog"': '"/dev/watchdog1"',
-    'kit = "filesystem"': 'kit = "filesystem"\nlimits = { quick_check = "120s" }',
-    'kit = "postgresql"': 'kit = "postgresql"\nlimits = { quick_check = "120s" }',
+    'kit = "filesystem"': 'kit = "filesystem"\ntimeouts = { quick_check = "120s" }',
+    'kit = "postgresql"': 'kit = "postgresql"\ntimeouts = { quick_check = "120s" }',
 }
 # An agent in a guest has been seen to stall for ten seconds while it imported the AWS SDK.
 LONG_TIMEOUTS_DROP_IN = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=600s\n"
@@ -59,7 +59,7 @@ class RetryingPageRunner(PageRunner):
             try:
                 return super().run_on(guest, text)
             except CommandFailedError as failed:
-                if not text.startswith("kage check\n") or "could not be checked within" not in str(failed):
+                if not text.startswith("kage check\n") or "the check timed out after" not in str(failed):
                     raise
         return super().run_on(guest, text)
 

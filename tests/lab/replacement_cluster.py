@@ -127,8 +127,8 @@ class ReplacementCluster(Instances):
         agent.
         """
         inviting = self.guests[invited_by].spawn("kage", "node", "invite", node, log="invite.log")
-        self.wait(lambda: "the invitation: " in inviting.output, "the invitation is printed")
-        (invitation,) = re.findall(r"the invitation: (.*)", inviting.output)
+        self.wait(lambda: "Invitation: " in inviting.output, "the invitation is printed")
+        (invitation,) = re.findall(r"Invitation: (.*)", inviting.output)
         self.shell(node, f"kage join <<<'{invitation}'")
         assert inviting.wait(WAIT_TIMEOUT_S) == 0
         self.shell(node, "systemctl enable --now kagemusha")

@@ -145,7 +145,7 @@ def test_old_leg_needs_full_resync_after_resync_of_another_disk(node: Node) -> N
     # The old leg lacks 20 chunks, but md cleared their bits during the full resync.
     assert leg["dirty"] == []
     reason, missing, _, after = node.run(("rejoin", "loop2"), "idle", "stop", differing("loop1", "loop2"))
-    assert "after the leg had left" in reason
+    assert "after the returning leg had left" in reason
     assert (missing, after) == (0, [])
 
 
@@ -163,7 +163,7 @@ def test_partly_resynced_leg_cannot_be_assembled_alone(node: Node) -> None:
     )
     assert state["sync_action"] == "recover"
     assert leg["is_recovering"]
-    assert "holds a mixture" in refused["error"]
+    assert "holds inconsistent data" in refused["error"]
     _, chunks, missing = node.run("assemble", ("rejoin", "loop2"), "idle")
     assert (chunks > 700, missing) == (True, 0)
 
@@ -177,7 +177,7 @@ def test_resync_obeys_speed_limit_below_md_default_minimum(node: Node) -> None:
 def test_create_rejects_disk_that_is_not_blank(node: Node) -> None:
     foreign = "dd if=/dev/urandom of=/dev/loop1 bs=4k seek=1 count=1 conv=notrunc,fsync status=none"
     _, refused = node.run(("shell", foreign), "create")
-    assert "isn't blank" in refused["error"]
+    assert "is not blank" in refused["error"]
 
 
 def test_array_operations_are_idempotent(node: Node) -> None:

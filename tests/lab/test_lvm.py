@@ -57,7 +57,7 @@ def guest(built: None) -> Iterator[Guest]:
 
 def test_volume_group_is_activated_by_restore_and_deactivated_by_remove(guest: Guest) -> None:
     assert call_driver(guest, TIMEOUT_S, "validate")["lvm-data"] == []
-    assert call_driver(guest, TIMEOUT_S, "quick_check")["lvm-data"] == "volume group my-data isn't active"
+    assert call_driver(guest, TIMEOUT_S, "quick_check")["lvm-data"] == "volume group my-data is not active"
     for _ in range(2):
         call_driver(guest, TIMEOUT_S, "restore")
         assert call_driver(guest, TIMEOUT_S, "quick_check") == {"lvm-data": "", "fs-data": ""}

@@ -38,7 +38,7 @@ def test_mounted_mirror_rejects_remove_create_and_wipe(calm: MirrorLab) -> None:
     assert f"mounted on {MOUNT}" in calm.expect_error(SOURCE, "remove")
     calm.restart_source_task(SOURCE)
     for verb in ("create", "wipe"):
-        assert "the mirror is in service here" in calm.expect_job_error(SOURCE, verb, overwrite="yes")
+        assert f"the mirror is in service on {SOURCE}" in calm.expect_job_error(SOURCE, verb, overwrite="yes")
 
 
 def test_replication_moves_to_other_network_without_resync(calm: MirrorLab) -> None:
@@ -102,7 +102,7 @@ def test_target_killed_under_load_resyncs_changed_blocks_without_leaks(
             wait_until(nothing_more, 90, f"no device or process is left over: {had}", interval_s=1)
     print(f"{TARGET_KILLS} kills, the longest write took {writes.longest_s():.1f} s")
     calm.control(SOURCE, "verify")
-    assert calm.wait_job(SOURCE)["text"] == "the copies are the same"
+    assert calm.wait_job(SOURCE)["text"] == "the replicas are identical"
 
 
 def test_restarted_agents_adopt_running_mirror_without_resync(calm: MirrorLab) -> None:
@@ -151,7 +151,7 @@ def test_only_source_can_restore_after_power_cut_during_full_resync(
     wait_until(lambda: (calm.leg(SOURCE).get("percent") or 0) > 20, 90, "some of it is copied")
     calm.power_cut(SOURCE, some(seed=5))
     wait_until(lambda: calm.call(TARGET, "details")["disk"]["state"] == "partial", 90, "the target tells")
-    assert "a copy onto it was never finished" in calm.expect_error(TARGET, "restore")
+    assert "a resync to it was never finished" in calm.expect_error(TARGET, "restore")
     calm.call(TARGET, "stand_by")
     calm.start(SOURCE)
     calm.promote(SOURCE, in_sync=(SOURCE,))

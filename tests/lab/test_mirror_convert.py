@@ -172,8 +172,8 @@ def check_round_trip(cluster: ConversionCluster) -> None:
     cluster.check_files(FIRST, MOUNT_POINT)
     cluster.add_file(FIRST, MOUNT_POINT, "converted")
     cluster.wait_in_sync(FIRST)
-    cluster.assert_rejected("is in sync already", "mirror", "convert", TAG, SECOND)
-    cluster.assert_rejected(f"first: kage out-of-service {HIERARCHY}", *UNCONVERT)
+    cluster.assert_rejected("is already in sync", "mirror", "convert", TAG, SECOND)
+    cluster.assert_rejected(f"Stop it first: kage out-of-service {HIERARCHY}", *UNCONVERT)
 
     cluster.switch_over(SECOND)
     cluster.check_files(SECOND, MOUNT_POINT)
@@ -265,5 +265,5 @@ def grow(cluster: ConversionCluster, source: str) -> None:
     for node in NODES:
         cluster.enlarge(node, 16)
     cluster.command("mirror", "grow", TAG)
-    assert "and so did the ext4" in cluster.wait_job(source)
+    assert re.match(r"the mirror grew from .*; the ext4 filesystem on .* was grown", cluster.wait_job(source))
     cluster.add_file(source, MOUNT_POINT, f"grown-on-{source}")

@@ -37,7 +37,7 @@ def test_create_after_power_cut_in_mkfs_requires_overwrite_option() -> None:
         mirror.wait_serving(SOURCE)
 
         refusal = mirror.expect_job_error(SOURCE, "create", mkfs="ext4")
-        assert "if its creation was interrupted, or it is of no use, add --overwrite" in refusal
+        assert "If its creation was interrupted or its data is not needed, add --overwrite" in refusal
         assert lab.disk(SOURCE).read_bytes() == before
 
         mirror.control(SOURCE, "create", mkfs="ext4", overwrite="yes")

@@ -37,7 +37,7 @@ def test_discard_is_unsupported_and_replicas_stay_identical(calm: MirrorLab) -> 
     with pytest.raises(CommandFailedError, match="not supported"):
         source.run("fstrim", MOUNT)
     calm.control(SOURCE, "verify")
-    assert calm.wait_job(SOURCE)["text"] == "the copies are the same"
+    assert calm.wait_job(SOURCE)["text"] == "the replicas are identical"
 
 
 def test_verify_detects_corrupted_replica_and_full_resync_repairs_it(calm: MirrorLab) -> None:
@@ -54,7 +54,7 @@ def test_verify_detects_corrupted_replica_and_full_resync_repairs_it(calm: Mirro
     calm.control(SOURCE, "throttle", bytes_per_s="0")
     wait_until(lambda: calm.leg(SOURCE)["lag_s"] is None, 180, "the copy counts again")
     calm.control(SOURCE, "verify")
-    assert calm.wait_job(SOURCE)["text"] == "the copies are the same"
+    assert calm.wait_job(SOURCE)["text"] == "the replicas are identical"
 
 
 @pytest.mark.parametrize("trouble", [DiskFault.HANG, DiskFault.FAIL, DiskFault.FULL], ids=str)
@@ -75,7 +75,11 @@ def test_target_with_unwritable_disk_is_dropped_only_after_voters_agree(
             calm.wait_leg(SOURCE, "dropped", "unreachable")
             writes.wait_for_progress()
             if trouble is DiskFault.FULL:
-                wait_until(lambda: "takes no write" in calm.leg(SOURCE)["why"], 90, "it is told why")
+                wait_until(
+                    lambda: "a test write to the target's disk failed" in calm.leg(SOURCE)["why"],
+                    90,
+                    "it is told why",
+                )
         finally:
             disk.set_fault(DiskFault.NONE)
             calm.call(SOURCE, "voters", open=True)
@@ -83,7 +87,7 @@ def test_target_with_unwritable_disk_is_dropped_only_after_voters_agree(
         writes.wait_for_progress()
     assert resync["kind"] == "union"
     calm.control(SOURCE, "verify")
-    assert calm.wait_job(SOURCE)["text"] == "the copies are the same"
+    assert calm.wait_job(SOURCE)["text"] == "the replicas are identical"
 
 
 def test_slow_target_is_reported_and_stays_in_sync(calm: MirrorLab) -> None:
@@ -107,8 +111,8 @@ def test_hanging_source_disk_is_reported_without_blocking_kit_actions(calm: Mirr
     try:
         disk.set_fault(DiskFault.HANG)
         guest.spawn("dd", "if=/dev/zero", f"of={MOUNT}/hanging", "bs=4k", "count=1", "conv=fsync", log="dd")
-        wait_until(lambda: "has answered nothing" in quick_check(calm), 90, "it is told")
-        assert "another node's copy must take over" in calm.expect_error(SOURCE, "recover")
+        wait_until(lambda: "has not responded for" in quick_check(calm), 90, "it is told")
+        assert "another node must take over" in calm.expect_error(SOURCE, "recover")
     finally:
         disk.set_fault(DiskFault.NONE)
     calm.restart_source_task(SOURCE)

@@ -44,7 +44,7 @@ def test_target_keeps_connection_while_other_nodes_are_added_and_removed() -> No
         print(f"the longest wait for an answer was {writes.longest_s():.1f} s")
         assert mirror.requested_sets(FIRST)[-1] == [FIRST, THIRD]
         mirror.control(FIRST, "verify")
-        assert mirror.wait_job(FIRST)["text"] == "the copies are the same"
+        assert mirror.wait_job(FIRST)["text"] == "the replicas are identical"
 
         left = lab.disk(SECOND).read_bytes()
         mirror.call(SECOND, "withdraw")

@@ -36,7 +36,7 @@ FLAP_LENGTHS_S = (1, 3, 7, 12)  # A resyncing leg is dropped after 5 s, and an i
 @pytest.fixture(scope="module")
 def settings() -> Settings:
     """Mount the filesystem with `discard`, as is common, and give the quick checks a generous timeout."""
-    patient = {f"{RESOURCE}.{tag}.limits": {"quick_check": "2min"} for tag in ("fs-dir1", "cyde_5_0")}
+    patient = {f"{RESOURCE}.{tag}.timeouts": {"quick_check": "2min"} for tag in ("fs-dir1", "cyde_5_0")}
     return {f"{RESOURCE}.fs-dir1.options": "discard", **patient}
 
 
@@ -169,7 +169,7 @@ def cut_power_during_resync(cluster: MirroredCluster, percent: int) -> None:
         cluster.wait_until(
             lambda: disk_state(cluster, other, other) == "partial", WAIT_TIMEOUT_S, "it knows its copy"
         )
-        said = f"the copy of {other} is incomplete and can't be used: start {owner}"
+        said = f"the replica on {other} is incomplete and cannot be used: start {owner}"
         cluster.wait_until(
             lambda: said in "\n".join(mirror_warnings(cluster.mirror(other))),
             WAIT_TIMEOUT_S,
@@ -205,7 +205,7 @@ def test_stale_former_source_starts_nothing_until_newer_replica_returns(cluster:
         # Until the node has requested votes, it still believes that both replicas are in sync.
         dated = lambda: cluster.mirror(old).nodes[old].as_of_time is not None  # noqa: E731
         cluster.wait_until(dated, WAIT_TIMEOUT_S, "it knows until when its copy got every write")
-        said = f"the copy of {old} lacks writes that {new} may have: start {new}"
+        said = f"the replica on {old} is missing writes that {new} may have: start {new}"
         cluster.wait_until(
             lambda: said in "\n".join(mirror_warnings(cluster.mirror(old))), WAIT_TIMEOUT_S, "it says so"
         )
@@ -231,7 +231,7 @@ def test_switchover_during_resync_is_rejected_and_resync_continues(cluster: Mirr
         start_full_resync(cluster, owner, other, 5)
         asked = cluster.api(owner).bring_in_service(HIERARCHY, other)
         assert not asked.accepted
-        assert "its copy lacks writes" in asked.text
+        assert "the node's replica is stale" in asked.text
 
 
 @pytest.mark.parametrize("size", ["empty", "larger", "smaller"])
@@ -277,7 +277,7 @@ def test_manual_mount_of_standby_replica_is_blocked_or_undone_by_recover(
         kill_server(guest)  # A persistent operator would do this.
         guest.shell(by_hand)
         cluster.agents[other].start()
-        told = f"in use: mounted on {MANUAL_MOUNT}; stop that, then: kage recover {TAG}"
+        told = f"in use: mounted on {MANUAL_MOUNT}; release the device, then run kage recover {TAG}"
         cluster.wait_until(
             lambda: told in "\n".join(mirror_warnings(cluster.mirror(other))),
             WAIT_TIMEOUT_S,
@@ -332,7 +332,7 @@ def fill_and_discard(cluster: MirroredCluster) -> None:
             assert details is not None
             assert details.job is not None
             # An overloaded guest was dropped from the in-sync set.
-            if "ask again when all are complete" in details.job.text:
+            if "a replica stopped responding during the comparison" in details.job.text:
                 cluster.wait_in_sync(other)
                 mirror_command(cluster, other, "verify")
                 return False
@@ -350,7 +350,7 @@ def test_commands_suggested_by_status_recreate_mirror_on_blank_disks(cluster: Mi
         cluster.machines[node].data.replace(DISK_MB[cluster.filesystem] << 20)
     cluster.start()
     seen_by = NODES[0]
-    named = re.compile(r"start again without data: (kage .* (\S+))$", re.MULTILINE)
+    named = re.compile(r"start again with an empty mirror: (kage .* (\S+))$", re.MULTILINE)
 
     def found() -> re.Match[str] | None:
         return named.search("\n".join(mirror_warnings(cluster.mirror(seen_by))))

@@ -124,10 +124,10 @@ def test_small_mirror_grows_to_16_tib_and_its_target_rejoins_by_the_bitmap(blank
 
     blank.control(SOURCE, "pause", node=TARGET)
     blank.wait_leg(SOURCE, "paused")
-    assert "isn't complete" in blank.wait_job(SOURCE)["text"]
+    assert "is not in sync" in blank.wait_job(SOURCE)["text"]
     blank.control(SOURCE, "resume", node=TARGET)
     assert blank.wait_leg(SOURCE, "copying")["bytes_left"] > 16 * TIB * 0.99
-    assert "everything is copied" not in blank.drivers[SOURCE].output.rpartition("grow: failed")[2]
+    assert "starting a full resync" not in blank.drivers[SOURCE].output.rpartition("grow: failed")[2]
 
 
 def test_target_with_another_sector_size_is_refused_before_the_first_copy(blank: MirrorLab) -> None:

@@ -203,8 +203,8 @@ def test_server_in_d_state_fails_stop_and_refuses_new_clients(source: LinkClient
         refused = source.call("connect", **connection, timeout_s=600)
         assert "closed the connection" in refused["error"], "the old client's write may still come"
         answer = target.call("stop", **frozen)
-        assert "isn't gone after" in answer["error"]
-        assert "its state: D" in answer["error"]
+        assert "has not exited" in answer["error"]
+        assert "its state is D" in answer["error"]
     finally:
         target.guest.run("fsfreeze", "-u", "/mnt/disk")
     assert target.call("stop", **frozen) is None

@@ -59,7 +59,7 @@ def test_random_disks_are_used_only_after_confirmation(request: pytest.FixtureRe
         )
         status = cluster.kage_text(FIRST, "mirror", "status")
         print(status)
-        assert "a new encrypted volume looks like this" in status
+        assert "which may be a new encrypted volume" in status
         assert cluster.machines[SECOND].data.image.read_bytes() == replacement
 
         cluster.kage_text(FIRST, "mirror", "wipe", TAG, SECOND, "--lose-copy-of", SECOND)

@@ -77,7 +77,7 @@ def break_and_recover(nfs: NfsLab, command: str) -> None:
 
 def test_validate_passes_and_quick_check_detects_missing_server_or_exports(nfs: NfsLab) -> None:
     assert nfs.call("db-02", "validate")[NFS] == []
-    assert check(nfs, "db-02") == "no NFS server runs here"
+    assert check(nfs, "db-02") == "the NFS server is not running"
     assert check(nfs, "db-01") == ""
     break_and_recover(nfs, "exportfs -au")
 

@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
 SOURCE, TARGET = NODES
 TARGET_ADDRESSES = {"eni-0": "10.0.6.4", "eni-1": "10.0.14.4"}
 # On a busy host the example's checks time out, and the recovery would look like a restart by the change.
-SLOW_CHECKS: Settings = {f"{RESOURCE}.{tag}.limits.quick_check": "120s" for tag in ("cyde_5_0", "cyss_cbgrn")}
+SLOW_CHECKS: Settings = {
+    f"{RESOURCE}.{tag}.timeouts.quick_check": "120s" for tag in ("cyde_5_0", "cyss_cbgrn")
+}
 
 
 def apply_comm_path(cluster: MirroredCluster, name: str) -> None:
@@ -43,7 +45,7 @@ def test_new_comm_path_restarts_nothing_and_is_used_by_the_next_connection(
         wait_replicating_over(cluster, "eni-0")
         actions = cluster.events(SOURCE, "action-finished")
 
-        with pytest.raises(CommandFailedError, match=r'new.toml:\d+: .*no comm path is called "eni-2"'):
+        with pytest.raises(CommandFailedError, match=r'new.toml:\d+: .*unknown comm path "eni-2"'):
             apply_comm_path(cluster, "eni-2")
         apply_comm_path(cluster, "eni-1")
         assert all('comm_path = "eni-1"' in cluster.api(node).config().text for node in NODES)

@@ -98,8 +98,10 @@ def test_guest_can_read_but_not_write_shared_host_directories(built: None) -> No
         lab.start()
         guest = lab.guests["db-01"]
         assert "Invariants" in guest.read(str(PROJECT / "tests/lab/guest.py"))
-        mounts = [line.split() for line in Path(f"/proc/{guest.kernel}/mountinfo").read_text().splitlines()]
+        mounts = [
+            line.split() for line in Path(f"/proc/{guest.kernel_pid}/mountinfo").read_text().splitlines()
+        ]
         writable = {place for _, _, _, _, place, options, *_ in mounts if "rw" in options.split(",")}
         # Two tmpfs mounts, and the sockets of the guest's disks.
         assert writable == {"/", "/tmp", "/data", "/state"}
-        assert privileges(guest.kernel) == ({str(USER)}, {f"{0:016x}"})
+        assert privileges(guest.kernel_pid) == ({str(USER)}, {f"{0:016x}"})

@@ -249,7 +249,7 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         return next(view for view in self.status(node).hierarchies if view.name == name)
 
     def state(self, tag: str, on: str, seen_by: str | None = None) -> str:
-        """Return the state (such as "ISP") of a resource on node `on`, as reported by `config_for_node`
+        """Return the state (such as "ISP") of a resource on node `on`, as reported by `seen_by`
         (default: `on`).
         """
         for hierarchy in self.status(seen_by or on).hierarchies:

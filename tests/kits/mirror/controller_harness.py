@@ -69,7 +69,7 @@ class FakeSession(Image):
     async def rewrite(self, offset: int, length: int) -> None:
         await self(offset, length)
         if self._full:
-            raise NbdError("10.0.6.4:10809/m", "no answer within 5 s")
+            raise NbdError("10.0.6.4:10809/m", "no response within 5 s")
 
 
 class FakeUnsent:
@@ -89,21 +89,21 @@ class FakeUnsent:
     def report(self, _node: str) -> LagReport | None:
         return self.lag_report
 
-    def room(self, _node: str) -> Path:
+    def create_relay_directory(self, _node: str) -> Path:
         return Path("/nowhere")
 
-    def lacking(self, node: str, _data_at_bytes: int, _chunk_bytes: int) -> Chunks | None:
+    def unsent_chunks(self, node: str, _data_offset_bytes: int, _chunk_bytes: int) -> Chunks | None:
         return self.nodes.get(node, Chunks())
 
-    async def everything(self, node: str) -> None:
+    async def require_full_resync(self, node: str) -> None:
         self.nodes[node] = None
         self.updates.append("everything")
 
-    async def known(self, node: str, _directory: Path) -> None:
+    async def use_record(self, node: str, _directory: Path) -> None:
         self.nodes[node] = Chunks()
         self.updates.append("known")
 
-    async def settle(self, node: str) -> None:
+    async def clear(self, node: str) -> None:
         if node in self.nodes:
             del self.nodes[node]
             self.updates.append("settled")
@@ -135,14 +135,14 @@ class World:
         self.peer_sector_bytes: int | None = 512
         self.local_leg = DiskLeg(number=0, device=DEVICES[0])
         self.index: int | None = 0
-        self.dead, self.heard_all, self.address = False, True, "10.0.6.4"
+        self.dead, self.events_complete, self.address = False, True, "10.0.6.4"
         self.preferred_address = self.address
         self.disconnected = asyncio.Event()
         self.fail_hangs = self.unresponsive = self.disk_full = False
         self.bitmap_failures = 0  # The number of times that writing the leg's bitmap will still fail.
         self.queue = ResyncQueue()
         self.chunks: Chunks | None = None  # The chunks that were passed to the most recent `re_add`.
-        hands = LegContext(
+        context = LegContext(
             spec=spec,
             array=self,  # type: ignore[arg-type]
             in_sync_set=self.in_sync_set,
@@ -155,35 +155,35 @@ class World:
             local_latency_ms=lambda: self.disk_ms,
             relays=None,  # type: ignore[arg-type]
         )
-        self.controller = LegController("db-02", hands)
+        self.controller = LegController("db-02", context)
         monkeypatch.setattr(self.controller, "link", self)
 
     @property
     def device(self) -> str:
         return "" if self.index is None else f"nbd{self.index}"
 
-    def find(self) -> None:
+    def find_device(self) -> None:
         pass
 
-    def answers(self) -> IoCounters:
+    def io_counters(self) -> IoCounters:
         return IoCounters(self.waiting, self.answered, self.busy_ms)
 
-    async def open(self, *, limit_s: float) -> FakeSession:
+    async def open(self, *, timeout_s: float) -> FakeSession:
         if self.image is None:
             raise NbdError("10.0.6.4:10809/m", "Connection refused")
         return FakeSession(
             self.image, full=self.disk_full, size_bytes=self.size_bytes, sector_bytes=self.peer_sector_bytes
         )
 
-    async def open_other(self, *, limit_s: float) -> FakeSession:
-        return await self.open(limit_s=limit_s)
+    async def open_next_address(self, *, timeout_s: float) -> FakeSession:
+        return await self.open(timeout_s=timeout_s)
 
     async def connect(self, _session: object) -> None:
         self.index, self.dead = 0, False
         self.actions.append("connect")
 
     async def reconnect(self, _session: object) -> None:
-        self.dead, self.heard_all = False, True
+        self.dead, self.events_complete = False, True
         self.actions.append("reconnect")
 
     def probe(self) -> None:
@@ -220,13 +220,13 @@ class World:
             raise OSError(errno.EIO, leg.problem)
         return leg
 
-    async def make_room(self, legs: int) -> None:
+    async def set_raid_disks(self, legs: int) -> None:
         assert legs == 2
 
-    async def share_bitmap(self, device: str) -> None:
+    async def ensure_bitmap_written(self, device: str) -> None:
         if self.bitmap_failures:
             self.bitmap_failures -= 1
-            raise OSError(errno.EIO, f"{device} hasn't noted 3 chunks yet that another leg lacks")
+            raise OSError(errno.EIO, f"the bitmap on {device} does not yet record 3 chunks")
 
     async def _read_local_leg(self) -> Leg:
         leg = await read_leg(Image(self.local_leg.image()))

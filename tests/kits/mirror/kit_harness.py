@@ -89,7 +89,7 @@ class World:
         self.record("assembled read-only" if read_only else "assembled")
         self.running = replace(RUNNING, state="readonly")
 
-    async def read_write(self) -> None:
+    async def make_writable(self) -> None:
         self.record("writable")
         self.running = RUNNING
 

@@ -97,11 +97,11 @@ class NbdSandbox:
         )
 
     def server(
-        self, export: Export, credentials: RelayCredentials | None = None, *, or_clear: bool = False
+        self, export: Export, credentials: RelayCredentials | None = None, *, accept_cleartext: bool = False
     ) -> DiskServer:
         """Return a new `Server` object for `export`, as a newly started agent would create it."""
         self._servers.append(
-            DiskServer(export, self.runtime, self._run, credentials, accept_cleartext=or_clear)
+            DiskServer(export, self.runtime, self._run, credentials, accept_cleartext=accept_cleartext)
         )
         return self._servers[-1]
 
@@ -109,12 +109,12 @@ class NbdSandbox:
         self,
         credentials: RelayCredentials | None = None,
         bound: tuple[int, int] = (1 << 20, 5_000),
-        only_tls: Callable[[], bool] = lambda: True,
+        requires_tls: Callable[[], bool] = lambda: True,
     ) -> RelayLauncher:
         """Return a relay launcher that uses these credentials and this backlog bound (bytes,
         milliseconds).
         """
-        return RelayLauncher(self.runtime, self._run, lambda: credentials, bound, requires_tls=only_tls)
+        return RelayLauncher(self.runtime, self._run, lambda: credentials, bound, requires_tls=requires_tls)
 
     async def stop_servers(self) -> None:
         """Stop all disk servers that this object has created."""

@@ -22,7 +22,7 @@ class FakeMirror:
         self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle", current: bool = True
     ) -> None:
         link = SimpleNamespace(has_current_server=current)
-        self.keepers = {"db-02": SimpleNamespace(node="db-02", whole=in_sync, link=link)}
+        self.controllers = {"db-02": SimpleNamespace(node="db-02", in_sync=in_sync, link=link)}
         self.bitmap_lock = asyncio.Lock()
         self.renewals: list[int] = []
         self._wanted_bytes, self._action = wanted_bytes, action
@@ -46,7 +46,7 @@ class FakeMirror:
 
 def test_rebuild_replaces_bitmap_using_preferred_chunk_size() -> None:
     mirror = FakeMirror()
-    assert mirror.rebuild() == "the bitmap's chunks changed from 64 KiB to 4096 KiB"
+    assert mirror.rebuild() == "the bitmap chunk size changed from 64 KiB to 4096 KiB"
     assert mirror.renewals == [4 * MIB]
 
 
@@ -59,7 +59,7 @@ def test_rebuild_keeps_bitmap_that_has_preferred_chunk_size() -> None:
 @pytest.mark.parametrize(
     ("mirror", "reason"),
     [
-        (FakeMirror(in_sync=False), "the copy of db-02 is not in sync"),
+        (FakeMirror(in_sync=False), "the replica on db-02 is not in sync"),
         (FakeMirror(current=False), "earlier release.*upgrade db-02, run kage mirror pause m db-02"),
         (FakeMirror(action="check"), r"md is busy \(check\)"),
         (FakeMirror(wanted_bytes=16 * KIB), "set bitmap_chunk_kib to at least 32"),

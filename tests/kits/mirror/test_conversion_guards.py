@@ -62,7 +62,7 @@ async def test_details_report_a_filesystem_and_then_its_conversion(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = FoundDisk(DiskContent.FOREIGN, filesystem=parse_filesystem(filesystem_image("ext4")[:BLOCK]))
-    monkeypatch.setattr(world.kit, "_disk_identity", AsyncMock(why_not=AsyncMock(return_value="")))
+    monkeypatch.setattr(world.kit, "_disk_identity", AsyncMock(describe_mismatch=AsyncMock(return_value="")))
     monkeypatch.setattr(world.kit._replica, "update_from_inspection", lambda _found: None)
     for found, expected in ((plain, (False, "ext4")), (CONVERTED, (True, ""))):
         monkeypatch.setattr(disk, "inspect_disk", AsyncMock(return_value=found))
@@ -77,7 +77,7 @@ async def test_staging_array_is_not_mistaken_for_running_mirror(
 ) -> None:
     stage(world, monkeypatch)
     monkeypatch.setattr(world.kit, "_inspect_disk_once", lambda: None)
-    assert "doesn't run" in str(await world.kit.quick_check())
+    assert "is not running" in str(await world.kit.quick_check())
     await world.kit.restore()
     assert world.actions == ["unstaged", *PROMOTION_STEPS]
 
@@ -104,7 +104,7 @@ async def test_job_fails_if_the_mirror_started_after_its_checks(world: World, ve
     async with asyncio.timeout(5):
         while world.kit._controls.jobs.running:  # noqa: ASYNC110 (a job has no event)
             await asyncio.sleep(0)
-    assert "in service here" in world.kit.details()["job"]["text"]
+    assert "in service on db-01" in world.kit.details()["job"]["text"]
     assert world.actions == []
 
 
@@ -113,5 +113,5 @@ async def test_convert_refuses_while_mdadm_may_assemble_the_mapping(
     world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(control, "assembly_findings", lambda: assembly_findings((tmp_path / "mdadm.conf",)))
-    with pytest.raises(KitError, match="write AUTO -all"):
+    with pytest.raises(KitError, match="add the line AUTO -all"):
         await world.kit.control("convert", {})

@@ -60,7 +60,7 @@ async def link(place: NbdSandbox, leg: Export, *, require_tls: bool = False) -> 
     encryption = Encryption(place.image.with_name("source.tls"), lambda: (CLUSTER_KEY,), None)
     if require_tls:
         await encryption.require_tls()
-    relays = place.relays(encryption.credentials(), only_tls=lambda: encryption.required)
+    relays = place.relays(encryption.credentials(), requires_tls=lambda: encryption.required)
     spec = replace(
         SPEC, tag=leg.name, port=leg.port, own_addresses=(SOURCE,), peers={"db-02": ("127.0.0.1",)}
     )
@@ -76,7 +76,7 @@ async def test_unauthenticated_connections_neither_displace_nor_block_client(pla
         strangers = [socket.create_connection(("127.0.0.1", leg.port), TIMEOUT_S) for _ in range(100)]
         for stranger, said in zip(reversed(strangers), GARBAGE, strict=False):
             stranger.sendall(said)
-        with pytest.raises(NbdError, match="wants TLS"):
+        with pytest.raises(NbdError, match="requires TLS"):
             await plaintext_session(leg)
         assert len(await session.read(0, 512)) == 512
         assert await wait_for_processes(place, leg, children=1) == before
@@ -151,7 +151,7 @@ async def test_pending_plaintext_connection_is_rejected_after_first_tls_session(
     await request_tls(source)
     await source.start_tls(create_tls_context(NODE_CREDENTIALS))
     await select_export(source, leg.name)
-    with pytest.raises(NbdError, match="wants TLS"):
+    with pytest.raises(NbdError, match="requires TLS"):
         await select_export(stranger, leg.name)
     source.close()
     stranger.close()
@@ -170,7 +170,7 @@ async def test_plaintext_source_is_served_until_first_tls_session(place: NbdSand
     await place.server(leg, NODE_CREDENTIALS).stop()
     await place.server(leg, NODE_CREDENTIALS).start()  # Restart the server, as after a power cut.
     for source in (SOURCE, THIRD):
-        with pytest.raises(NbdError, match="wants TLS"):
+        with pytest.raises(NbdError, match="requires TLS"):
             await plaintext_session(leg, source)
 
 
@@ -180,7 +180,7 @@ async def test_plaintext_server_keeps_running_until_mirror_is_encrypted(place: N
     assert '"note"' not in leg.without_optional_tls.to_json(), "that release would take it for a stranger's"
     await place.server(leg.without_optional_tls).start()
     async with await plaintext_session(leg) as session:
-        await place.server(leg, NODE_CREDENTIALS, or_clear=True).start()
+        await place.server(leg, NODE_CREDENTIALS, accept_cleartext=True).start()
         assert len(await session.read(0, 512)) == 512
         assert await place.server(leg, NODE_CREDENTIALS).idle_cleartext_turnover() is None
         await place.server(leg, NODE_CREDENTIALS).start()
@@ -192,13 +192,13 @@ async def test_plaintext_server_keeps_running_until_mirror_is_encrypted(place: N
 async def test_short_lived_connections_to_plaintext_server_are_detected(place: NbdSandbox) -> None:
     leg = default_export(place)
     server, source = (
-        place.server(leg, NODE_CREDENTIALS, or_clear=True),
+        place.server(leg, NODE_CREDENTIALS, accept_cleartext=True),
         await link(place, leg, require_tls=True),
     )
     await place.server(leg.without_optional_tls).start()
     seen = set[int]()
     for _ in range(3):
-        with pytest.raises(NbdError, match="has no TLS"):
+        with pytest.raises(NbdError, match="does not offer TLS"):
             await source.open(timeout_s=TIMEOUT_S)
         await wait_for_processes(place, leg)  # Wait for the connection process to exit.
         while (
@@ -246,7 +246,7 @@ async def test_source_rejects_downgrade_after_target_has_used_tls(place: NbdSand
         assert len(await session.read(0, 512)) == 512
     await place.server(leg, NODE_CREDENTIALS).stop()
     await place.server(leg.without_optional_tls).start()
-    with pytest.raises(NbdError, match="has no TLS"):
+    with pytest.raises(NbdError, match="does not offer TLS"):
         await source.open(timeout_s=TIMEOUT_S)
 
 
@@ -256,7 +256,7 @@ async def test_source_requiring_tls_rejects_server_without_tls(place: NbdSandbox
     no_tls = struct.pack(">QIII", 0x3E889045565A9, 5, (1 << 31) + 1, 0)
     with scripted_server(GREETING + no_tls, then="silence") as port:
         source = await link(place, replace(default_export(place), port=port), require_tls=True)
-        with pytest.raises(NbdError, match="has no TLS"):
+        with pytest.raises(NbdError, match="does not offer TLS"):
             await source.open(timeout_s=TIMEOUT_S)
 
 

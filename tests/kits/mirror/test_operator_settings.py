@@ -110,9 +110,9 @@ async def test_newer_settings_format_is_reported_and_never_overwritten(tmp_path:
     path.write_text(text := '{"format": 2, "paused": {"db-02": "forever"}}')
     memory = OperatorSettings(path)
     await memory.load(said.append)
-    why = "a later kagemusha wrote it in format 2, and this one reads 1"
-    assert said == [f"what was paused is forgotten: {path}: {why}"]
-    with pytest.raises(OSError, match=f"m.json is left as it is: {why}; install that version again"):
+    why = "a newer version of kagemusha wrote the file in format 2, but this version reads only format 1"
+    assert said == [f"cannot load {path}, so the saved pause and throttle settings are ignored: {why}"]
+    with pytest.raises(OSError, match=f"cannot update .*m.json: {why}; install that version again"):
         await memory.pause("db-02", paused=False)
     assert path.read_text() == text
 
@@ -124,7 +124,7 @@ async def test_job_reports_progress_and_result() -> None:
     async def works(tell: ProgressCallback) -> str:
         tell(40)
         await go.wait()
-        return "the copies are the same"
+        return "the replicas are identical"
 
     async def breaks(_tell: ProgressCallback) -> str:
         raise command_failure("mkfs.xfs", output="too small\nUsage: …")
@@ -140,7 +140,7 @@ async def test_job_reports_progress_and_result() -> None:
         "verb": "verify",
         "state": "done",
         "percent": 40,
-        "text": "the copies are the same",
+        "text": "the replicas are identical",
     }
     jobs.start("create", breaks)
     await until(lambda: not jobs.running)
@@ -148,25 +148,28 @@ async def test_job_reports_progress_and_result() -> None:
         "verb": "create",
         "state": "failed",
         "percent": None,
-        "text": "mkfs.xfs exited with 1: too small",
+        "text": "mkfs.xfs exited with code 1: too small",
     }
 
 
 @pytest.mark.parametrize("verb", ["pause", "resume", "resync", "full-resync", "verify", "grow", "throttle"])
 @on_loop
 async def test_source_subcommands_are_rejected_on_other_nodes(world: World, verb: str) -> None:
-    with pytest.raises(KitError, match="isn't in service here"):
+    with pytest.raises(KitError, match="is not in service on db-01"):
         await world.kit.control(verb, {"node": "db-02", "bytes_per_s": "1"})
 
 
 @pytest.mark.parametrize(
     ("verb", "why"),
-    [("verify", "db-02 is being copied to: ask again"), ("grow", "the copy of db-02 isn't complete")],
+    [
+        ("verify", "a resync to db-02 is running: repeat the command"),
+        ("grow", "the replica on db-02 is not in sync"),
+    ],
 )
 @on_loop
 async def test_verify_and_grow_are_rejected_during_resync(world: World, verb: str, why: str) -> None:
-    copying = SimpleNamespace(node="db-02", member=MemberStatus.COPYING, whole=False)
-    world.kit._controls.source = SimpleNamespace(keepers={"db-02": copying})  # type: ignore[assignment]
+    copying = SimpleNamespace(node="db-02", member=MemberStatus.COPYING, in_sync=False)
+    world.kit._controls.source = SimpleNamespace(controllers={"db-02": copying})  # type: ignore[assignment]
     with pytest.raises(KitError, match=why):
         await world.kit.control(verb, {})
 
@@ -174,22 +177,22 @@ async def test_verify_and_grow_are_rejected_during_resync(world: World, verb: st
 @pytest.mark.parametrize(
     ("verb", "node", "why"),
     [
-        ("pause", "db-01", "db-01 is the source: name the node that is copied to, db-02"),
-        ("verify", "", "the copy of db-02 isn't complete: nothing can be compared"),
+        ("pause", "db-01", "db-01 is the source: specify a target node, db-02"),
+        ("verify", "", "the replica on db-02 is not in sync, so there is nothing to compare"),
     ],
 )
 @on_loop
 async def test_rejection_explains_why_node_is_unsuitable(
     world: World, verb: str, node: str, why: str
 ) -> None:
-    paused = SimpleNamespace(node="db-02", member=None, whole=False)
-    world.kit._controls.source = SimpleNamespace(keepers={"db-02": paused})  # type: ignore[assignment]
+    paused = SimpleNamespace(node="db-02", member=None, in_sync=False)
+    world.kit._controls.source = SimpleNamespace(controllers={"db-02": paused})  # type: ignore[assignment]
     with pytest.raises(KitError, match=why):
         await world.kit.control(verb, {"node": node})
 
 
 @pytest.mark.parametrize(
-    ("degraded", "told"), [(0, "about 65536 bytes differ"), (1, "a copy didn't answer meanwhile")]
+    ("degraded", "told"), [(0, "about 65536 bytes differ"), (1, "a replica stopped responding")]
 )
 @on_loop
 async def test_verify_reports_no_mismatch_if_replica_disconnected_during_check(
@@ -212,11 +215,20 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
     monkeypatch.setattr(world, "verify", verify, raising=False)
     monkeypatch.setattr(world.kit._controls, "_array", world)
     if world.kit._controls.source is None:
-        whole = SimpleNamespace(
-            node="db-02", member=MemberStatus.IN_SYNC, whole=True, paused=False, copy_afresh=lambda **_: None
+        controller = SimpleNamespace(
+            node="db-02",
+            member=MemberStatus.IN_SYNC,
+            in_sync=True,
+            paused=False,
+            request_resync=lambda **_: None,
         )
-        calm = {"disk_slow": "", "targets_slow": "", "disk_stalled_ms": 0, "differ": ""}
-        world.kit._controls.source = SimpleNamespace(keepers={"db-02": whole}, **calm)  # type: ignore[assignment]
+        calm = {
+            "slow_disk_warning": "",
+            "slow_targets_warning": "",
+            "disk_stalled_ms": 0,
+            "mismatch_warning": "",
+        }
+        world.kit._controls.source = SimpleNamespace(controllers={"db-02": controller}, **calm)  # type: ignore[assignment]
     world.running = replace(RUNNING, degraded=0)
     await world.kit.control("verify", {})
     jobs = world.kit._controls.jobs
@@ -230,7 +242,7 @@ async def test_verify_stopped_by_returning_replica_reports_interruption(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """md sets `last_sync_action` when a check starts, so it does not prove that the check finished."""
-    assert "it was interrupted" in await run_verify(world, monkeypatch, sync_action="frozen")
+    assert "the comparison was interrupted" in await run_verify(world, monkeypatch, sync_action="frozen")
 
 
 @on_loop
@@ -239,16 +251,17 @@ async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
 ) -> None:
     said = await run_verify(world, monkeypatch, mismatch_bytes=65_536)
     assert said == (
-        "about 65536 bytes differ. The service reads the copy of db-01. If its data is correct: kage mirror "
-        "full-resync m db-02. If it is damaged, don't overwrite the other, but use it: kage in-service m "
-        "--node db-02"
+        "about 65536 bytes differ between the replicas. The service reads the replica on db-01. If that "
+        "data is correct, run kage mirror full-resync m db-02. If it "
+        "is damaged, do not overwrite the other replica, but switch "
+        "over to it: kage in-service m --node db-02"
     )
     check = await world.kit.quick_check()
     assert (check.health, check.why) == (Health.UNKNOWN, said)
     await world.kit.control("full-resync", {"node": "db-02"})
     assert (await world.kit.quick_check()).health is Health.OK
     await run_verify(world, monkeypatch, mismatch_bytes=65_536)
-    assert await run_verify(world, monkeypatch) == "the copies are the same"
+    assert await run_verify(world, monkeypatch) == "the replicas are identical"
     assert (await world.kit.quick_check()).health is Health.OK
 
 
@@ -261,7 +274,9 @@ async def test_destructive_subcommand_rejects_replica_not_yet_reported(
     against it.
     """
     monkeypatch.setattr(world.kit._controls, "_classify_disk", world._classify_disk)
-    with pytest.raises(KitError, match="the agent has only just read /dev/sdx: run the command again"):
+    with pytest.raises(
+        KitError, match=r"the content of /dev/sdx was not yet known .*: run the command again"
+    ):
         await world.kit.control(verb, arguments)
     assert world.kit._controls.jobs.details() is None
 
@@ -270,7 +285,7 @@ async def test_destructive_subcommand_rejects_replica_not_yet_reported(
     ("found", "ended"),
     [
         (FoundDisk(DiskContent.BLANK), ("done", "/dev/sdx is blank")),
-        (FoundDisk(DiskContent.FOREIGN, "it holds xfs"), ("failed", "it holds xfs; if it is of no use")),
+        (FoundDisk(DiskContent.FOREIGN, "it holds xfs"), ("failed", "it holds xfs; to discard the data")),
     ],
 )
 @on_loop
@@ -290,8 +305,8 @@ async def test_create_waits_for_slow_disk_inspection_in_background_job(
     monkeypatch.setattr("recovery_kits.mirror.creation.create", made)
     monkeypatch.setattr(kit._controls, "_classify_disk", look)
     kit._replica.holds = Holds.BLANK
-    assert "is being made the first copy" in await kit.control("create", {})
-    with pytest.raises(KitError, match="create is still under way"):
+    assert "creating the first replica on /dev/sdx" in await kit.control("create", {})
+    with pytest.raises(KitError, match="the create job is still running"):
         await kit.control("wipe", {})
     answers.set()
     await until(lambda: not kit._controls.jobs.running)
@@ -324,7 +339,7 @@ async def test_create_erases_new_leg_when_mkfs_fails(
     array: Any = SimpleNamespace(
         device="/dev/md/m", create=lambda **_: run("create"), stop=lambda: run("stop")
     )
-    why = "install xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with 1"
+    why = "install the package xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with code 1"
     with pytest.raises((CommandFailed, FileNotFoundError), match=why) if mkfs else nullcontext():
         await create(array, SPEC, chunk_kib=64, filesystem="xfs", run=run)
     assert list(dict.fromkeys(argv[0] for argv in run.calls)) == ran
@@ -333,13 +348,13 @@ async def test_create_erases_new_leg_when_mkfs_fails(
 @pytest.mark.parametrize("filesystem", ["btrfs", "xfs; reboot", "../../bin/sh"])
 @on_loop
 async def test_create_rejects_unsupported_mkfs_argument(world: World, filesystem: str) -> None:
-    with pytest.raises(KitError, match="mkfs makes xfs or ext4, not "):
+    with pytest.raises(KitError, match="--mkfs supports xfs or ext4, not "):
         await world.kit.control("create", {"mkfs": filesystem})
 
 
 @on_loop
 async def test_unknown_subcommand_error_lists_valid_subcommands(world: World) -> None:
-    with pytest.raises(KitError, match="a mirror knows create, wipe, pause"):
+    with pytest.raises(KitError, match="a mirror supports create, wipe, pause"):
         await world.kit.control("explode", {})
 
 
@@ -351,7 +366,7 @@ async def test_unknown_subcommand_error_lists_valid_subcommands(world: World) ->
         (FoundDisk(DiskContent.LEG), True, True),
         (FoundDisk(DiskContent.FOREIGN, "it holds xfs"), False, False),
         (FoundDisk(DiskContent.FOREIGN, "it holds xfs"), True, True),
-        (FoundDisk(DiskContent.UNREADABLE, "it can't be read"), True, False),
+        (FoundDisk(DiskContent.UNREADABLE, "it cannot be read"), True, False),
     ],
 )
 def test_non_blank_disk_requires_overwrite_option(disk: FoundDisk, overwrite: bool, allowed: bool) -> None:
@@ -367,12 +382,14 @@ def test_non_blank_disk_requires_overwrite_option(disk: FoundDisk, overwrite: bo
 async def test_destructive_subcommand_rejects_different_disk_under_same_name(
     world: World, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
-    async def why_not(_disk: DiskIdentityRecord, device: str, *, tags: bool) -> str:
+    async def describe_mismatch(_disk: DiskIdentityRecord, device: str, *, tags: bool) -> str:
         assert not tags
-        return f"{device} is another disk than before, which is /dev/sdy now"
+        return f"{device} is not the disk that was used before, which is now /dev/sdy"
 
-    monkeypatch.setattr(DiskIdentityRecord, "describe_mismatch", why_not)
+    monkeypatch.setattr(DiskIdentityRecord, "describe_mismatch", describe_mismatch)
     world.found = FoundDisk(DiskContent.FOREIGN, "/dev/sdx holds xfs")
-    with pytest.raises(KitError, match="/dev/sdx is another disk than before, which is /dev/sdy now"):
+    with pytest.raises(
+        KitError, match="/dev/sdx is not the disk that was used before, which is now /dev/sdy"
+    ):
         await world.kit.control(verb, {"overwrite": "yes"})
     assert world.kit._controls.jobs.details() is None

@@ -41,16 +41,18 @@ Block size:               4096
 class FakeLegController:
     """A fake `LegController` whose leg reconnects immediately, or never if `returns` is false."""
 
-    def __init__(self, node: str, *, whole: bool = True, returns: bool = True, current: bool = True) -> None:
+    def __init__(
+        self, node: str, *, in_sync: bool = True, returns: bool = True, current: bool = True
+    ) -> None:
         self.link = SimpleNamespace(has_current_server=current)
-        self.node, self.whole, self.afresh, self.why = node, whole, False, ""
+        self.node, self.in_sync, self.must_reattach, self.last_error = node, in_sync, False, ""
         self._returns, self.reconnects = returns, 0
 
-    def copy_afresh(self, *, full: bool) -> None:
+    def request_resync(self, *, full: bool) -> None:
         assert not full
         self.reconnects += 1
         if not self._returns:
-            self.whole, self.why = False, "Connection refused"
+            self.in_sync, self.last_error = False, "Connection refused"
 
 
 class World:
@@ -59,9 +61,9 @@ class World:
     """
 
     def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeLegController, kind: str = "xfs"
+        self, monkeypatch: pytest.MonkeyPatch, *controllers: FakeLegController, kind: str = "xfs"
     ) -> None:
-        self.keepers = {keeper.node: keeper for keeper in keepers}
+        self.controllers = {controller.node: controller for controller in controllers}
         self.to_bytes = 2 * RUNNING.size_bytes
         self.local_bytes: int | None = None  # Set if the local disk is larger than the smallest disk.
         self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
@@ -140,7 +142,7 @@ async def test_grow_enlarges_array_and_then_filesystem(
     text = await world.run_growth()
     assert world.progress == [25.0]
     assert world.actions == [("grow", world.to_bytes // 256), *([call] if call else [])]
-    assert text.startswith(f"{RUNNING.size_bytes} bytes became {world.to_bytes}, and")
+    assert text.startswith(f"the mirror grew from {RUNNING.size_bytes} to {world.to_bytes} bytes; ")
 
 
 @on_loop
@@ -149,17 +151,17 @@ async def test_grow_changes_nothing_if_only_the_source_is_larger(monkeypatch: py
     world.to_bytes, world.local_bytes = RUNNING.size_bytes, 2 * RUNNING.size_bytes
     # Simulate a partial last block group that the filesystem does not use.
     world.filesystem_bytes -= 15 * MIB
-    assert "as before: enlarge every node's disk first" in await world.run_growth()
+    assert "to grow it, enlarge every node's disk first" in await world.run_growth()
     assert world.actions == []
 
 
 @on_loop
 async def test_grow_changes_nothing_while_replica_is_out_of_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", whole=False))
-    with pytest.raises(KitError, match="the copy of db-03 isn't complete"):
+    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", in_sync=False))
+    with pytest.raises(KitError, match="the replica on db-03 is not in sync"):
         world.growth.require_in_sync()
     world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", returns=False))
-    with pytest.raises(KitError, match="db-03 wasn't taken back within"):
+    with pytest.raises(KitError, match="db-03 was not back in sync within"):
         await world.run_growth()
     assert world.actions == []
 
@@ -172,16 +174,16 @@ async def test_repeated_grow_resyncs_space_past_filesystem_before_growing_it(
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
     world.to_bytes, world.filesystem_bytes = factor * RUNNING.size_bytes, 512 * MIB
-    assert f"so did the {kind}" in await world.run_growth()
+    assert f"the {kind} filesystem on /mnt/DIR1 was grown" in await world.run_growth()
     assert (world.actions[-2], world.actions[-1][0]) == (("resync", 512 * MIB), program)
 
 
 @on_loop
 async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, keeper := FakeLegController("db-02"))
+    world = World(monkeypatch, controller := FakeLegController("db-02"))
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="frozen")]
     assert "already uses the whole disk" in await world.run_growth()
-    assert (world.states, keeper.reconnects) == ([RUNNING], 0)
+    assert (world.states, controller.reconnects) == ([RUNNING], 0)
 
 
 @on_loop
@@ -240,7 +242,7 @@ def controls_of(world: World, monkeypatch: pytest.MonkeyPatch, folder: Path) -> 
 async def test_grow_without_unused_space_returns_immediately_and_detaches_no_leg(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
-    world = World(monkeypatch, keeper := FakeLegController("db-02"), kind=kind)
+    world = World(monkeypatch, controller := FakeLegController("db-02"), kind=kind)
     world.to_bytes = RUNNING.size_bytes + 4096  # mdadm does not use such a remainder
     world.filesystem_bytes -= 15 * MIB
     controls = controls_of(world, monkeypatch, tmp_path)
@@ -248,30 +250,30 @@ async def test_grow_without_unused_space_returns_immediately_and_detaches_no_leg
     assert answer.startswith("the mirror already uses the whole disk")
     await until(lambda: not controls.jobs.running)
     assert controls.jobs.details() == {"verb": "grow", "state": "done", "percent": None, "text": answer}
-    assert (keeper.reconnects, world.actions) == (0, [])
+    assert (controller.reconnects, world.actions) == (0, [])
 
 
 @on_loop
 async def test_second_grow_is_refused_because_the_first_is_running(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    world = World(monkeypatch, keeper := FakeLegController("db-02", returns=False))
+    world = World(monkeypatch, controller := FakeLegController("db-02", returns=False))
     monkeypatch.setattr(resize, "_RECONNECT_TIMEOUT_S", 30.0)
     controls = controls_of(world, monkeypatch, tmp_path)
     assert (await controls.execute("grow", {})).endswith("kage mirror status shows the result")
-    await until(lambda: not keeper.whole)
-    with pytest.raises(KitError, match="grow is still under way"):
+    await until(lambda: not controller.in_sync)
+    with pytest.raises(KitError, match="the grow job is still running"):
         await controls.execute("grow", {})
-    keeper.whole = True
+    controller.in_sync = True
     await until(lambda: not controls.jobs.running)
-    assert (keeper.reconnects, world.actions[-1]) == (1, ("xfs_growfs", "/mnt/DIR1"))
+    assert (controller.reconnects, world.actions[-1]) == (1, ("xfs_growfs", "/mnt/DIR1"))
 
 
 @on_loop
 async def test_grow_reports_an_unreadable_disk_as_the_result_of_its_job(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    world = World(monkeypatch, keeper := FakeLegController("db-02"))
+    world = World(monkeypatch, controller := FakeLegController("db-02"))
     monkeypatch.setattr(world, "local_capacity_bytes", AsyncMock(side_effect=OSError("no answer")))
     controls = controls_of(world, monkeypatch, tmp_path)
     await controls.execute("grow", {})
@@ -282,7 +284,7 @@ async def test_grow_reports_an_unreadable_disk_as_the_result_of_its_job(
         "percent": None,
         "text": "no answer",
     }
-    assert keeper.reconnects == 0
+    assert controller.reconnects == 0
 
 
 @on_loop

@@ -26,7 +26,7 @@ from tests.kits.mirror.kit_harness import RUNNING, member
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop, until
 
-HUNG = "/dev/md/dir1 in sysfs didn't answer within 10 s"
+HUNG = "/dev/md/dir1 in sysfs did not respond within 10 s"
 
 
 class FakeArray:
@@ -103,7 +103,7 @@ class Kernel:
         self._members.pop()
         (self._block / device / "backend").unlink()
 
-    async def make_room(self, legs: int) -> None:
+    async def set_raid_disks(self, legs: int) -> None:
         self.actions.append(f"room for {legs}")
 
     async def _disconnect(self, index: int) -> None:
@@ -115,7 +115,7 @@ class Kernel:
     async def _nothing(self, *_: object) -> None:
         pass
 
-    thaw = refuse_discards = set_speed_limit = glance = keep = _nothing
+    thaw = refuse_discards = set_speed_limit = check_superblock = save_if_due = _nothing
 
 
 @on_loop

@@ -90,9 +90,11 @@ class World:
         run: object,
         credentials: object = None,
         *,
-        or_clear: bool = False,
+        accept_cleartext: bool = False,
     ) -> FakeServer:
-        return FakeServer(self, {export, export.without_optional_tls} if or_clear else {export}, export)
+        return FakeServer(
+            self, {export, export.without_optional_tls} if accept_cleartext else {export}, export
+        )
 
     @asynccontextmanager
     async def standing_by(self) -> AsyncIterator[None]:
@@ -112,19 +114,19 @@ class FakeServer:
     def __init__(self, world: World, acceptable: set[Export], export: Export) -> None:
         self._world, self._acceptable, self.export = world, acceptable, export
 
-    async def renew(self) -> None:
+    async def update_credentials(self) -> None:
         pass
 
-    def tell_peers(self) -> None:
+    def update_peers(self) -> None:
         pass
 
-    async def running(self) -> bool:
+    async def is_running(self) -> bool:
         return self._world.served in self._acceptable
 
     async def is_outdated(self) -> bool:
         return self._world.outdated
 
-    async def in_vain(self) -> int | None:
+    async def idle_cleartext_turnover(self) -> int | None:
         clear = self._world.served == self.export.without_optional_tls != self.export
         return next(self._world.short_connections) if clear and self._world.short_connections else None
 
@@ -178,7 +180,7 @@ async def test_foreign_or_unreadable_disk_is_not_served(world: World, holds: Dis
         await until(lambda: world.inspections > 5)
         assert (world.target.serving, world.target.problem) == (False, "/dev/sdx holds xfs")
         assert world.starts == 0
-        assert world.log == ["its copy isn't served: /dev/sdx holds xfs"]
+        assert world.log == ["cannot serve the local replica: /dev/sdx holds xfs"]
         world.disk = FoundDisk(DiskContent.BLANK)
         await until(lambda: world.target.serving)
     assert world.target.problem == ""
@@ -191,7 +193,7 @@ async def test_disk_is_inspected_even_without_network_address(
     monkeypatch.setattr(target, "_assigned_addresses", lambda _addresses: ())
     async with world.standing_by():
         await until(lambda: world.inspections > 0)
-    assert "no address of this node" in world.target.problem
+    assert "none of the addresses of db-01 is up" in world.target.problem
 
 
 @on_loop
@@ -235,7 +237,7 @@ async def test_target_stops_server_when_its_last_peer_is_removed(
         await until(lambda: world.target.serving)
     monkeypatch.setattr(world.target, "_spec", replace(SPEC, peers={}))
     async with world.standing_by():
-        await until(lambda: world.target.problem == "the hierarchy has no other node")
+        await until(lambda: world.target.problem == "the hierarchy has no other node to replicate with")
     assert world.served is None
 
 
@@ -272,10 +274,10 @@ async def test_server_stops_for_removed_disk_but_not_for_io_error(world: World) 
         world.error = OSError(5, "Input/output error")
         await until(lambda: world.replica.holds is enums.Holds.UNREADABLE)
         assert world.served is not None
-        world.disk = FoundDisk(DiskContent.UNREADABLE, "/dev/sdx can't be read")
+        world.disk = FoundDisk(DiskContent.UNREADABLE, "/dev/sdx cannot be read")
         world.error = FileNotFoundError(2, "No such file or directory")
         await until(lambda: world.served is None)
-        await until(lambda: world.target.problem == "/dev/sdx can't be read")
+        await until(lambda: world.target.problem == "/dev/sdx cannot be read")
         world.disk, world.error = FoundDisk(DiskContent.BLANK), None
         await until(lambda: world.target.serving)
 

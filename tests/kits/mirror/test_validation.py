@@ -80,9 +80,9 @@ async def test_all_missing_prerequisites_are_reported_together(
     run.respond("modprobe", response=command_failure("modprobe"))
     told = await run_checks(place, run, conf="# nothing\n")
     problems = [each.problem for each in told]
-    assert problems[:3] == [f"there is no {program}" for program in ("mdadm", "wipefs", "dd")]
-    assert "the kernel has no module no-such-module" in problems
-    assert "mdadm may assemble the mirror by itself when the machine boots" in problems
+    assert problems[:3] == [f"{program} is not installed" for program in ("mdadm", "wipefs", "dd")]
+    assert "the kernel module no-such-module is not available" in problems
+    assert "mdadm may assemble the mirror automatically when the host boots" in problems
     assert all(each.remedy for each in told)
 
 
@@ -99,7 +99,7 @@ async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_chang
     ("disk", "remedy"),
     [
         (FoundDisk(DiskContent.FOREIGN, "/dev/vda holds ext4"), "kage mirror wipe mirror-dir1 db-01"),
-        (FoundDisk(DiskContent.UNREADABLE, "/dev/vda can't be read"), "check the disk"),
+        (FoundDisk(DiskContent.UNREADABLE, "/dev/vda cannot be read"), "check the disk"),
     ],
 )
 @on_loop
@@ -161,28 +161,31 @@ async def test_every_existing_mdadm_conf_is_checked(place: MirrorSpec, run: Scri
     other = place.runtime / "other.conf"
     other.write_text("AUTO +imsm +1.x -all\n")
     (told,) = await run_checks(place, run)
-    assert told.remedy.startswith(f"write AUTO -all in {other}")
+    assert told.remedy.startswith(f"add the line AUTO -all to {other}")
 
 
 @on_loop
 async def test_array_name_too_long_for_mdadm_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
     (told,) = await run_checks(replace(place, name="m" * 33), run)
-    assert told.remedy == "write a shorter one as `name`"
+    assert told.remedy == "set the `name` parameter to a shorter name"
 
 
 @on_loop
 async def test_port_used_by_another_program_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
     with socket.create_server(("127.0.0.1", place.port)):
         (told,) = await run_checks(place, run)
-    assert told.problem == f"127.0.0.1 port {place.port}: Address already in use"
-    assert told.remedy == "write another port on all nodes"
+    assert told.problem == f"cannot listen on 127.0.0.1 port {place.port}: Address already in use"
+    assert told.remedy == "configure a different `port` on all nodes"
 
 
 @on_loop
 async def test_address_not_assigned_to_host_is_reported(place: MirrorSpec, run: ScriptedRunner) -> None:
     (told,) = await run_checks(replace(place, own_addresses=(UNASSIGNED_ADDRESS,)), run)
-    assert told.problem == f"{UNASSIGNED_ADDRESS} port {place.port}: Cannot assign requested address"
-    assert told.remedy == "correct this node's comm path"
+    assert (
+        told.problem
+        == f"cannot listen on {UNASSIGNED_ADDRESS} port {place.port}: Cannot assign requested address"
+    )
+    assert told.remedy == "correct this node's address in the comm path"
 
 
 @on_loop
@@ -201,7 +204,9 @@ async def test_listener_with_another_runtime_directory_conflicts_only_if_it_serv
     try:
         await agent.server(agent.export(export, port=place.port)).start()
         problems = [finding.problem for finding in await run_checks(place, run)]
-        assert problems == [f"127.0.0.1 port {place.port}: Address already in use"] * conflicts
+        assert (
+            problems == [f"cannot listen on 127.0.0.1 port {place.port}: Address already in use"] * conflicts
+        )
     finally:
         await agent.stop_servers()
 
@@ -216,7 +221,7 @@ async def test_own_listener_does_not_hide_a_conflict_on_another_address_or_port(
         for address, port in (("127.0.0.3", place.port), ("127.0.0.1", free_port())):
             with socket.create_server((address, port)):
                 (finding,) = await run_checks(replace(place, own_addresses=(address,), port=port), run)
-            assert finding.problem == f"{address} port {port}: Address already in use"
+            assert finding.problem == f"cannot listen on {address} port {port}: Address already in use"
     finally:
         await agent.stop_servers()
 

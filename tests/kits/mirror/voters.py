@@ -33,7 +33,7 @@ class Voters:
         await self.open.wait()
         if self.refusals:
             self.refusals -= 1
-            raise NotAgreed("this node doesn't own app")
+            raise NotAgreed("this node does not own the hierarchy app")
         self.agreed.append(frozenset(nodes))
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:

@@ -224,15 +224,18 @@ async def test_converted_disk_needs_no_plan(
         ({"kind": "xfs", "log": "state: <DIRTY>"}, "not unmounted cleanly.*xfs_repair"),
         ({"kind": "xfs", "log": ""}, "not unmounted cleanly"),
         ({"found": FoundDisk(DiskContent.FOREIGN, "it holds btrfs")}, "btrfs; only .* copy the files"),
-        ({"found": FoundDisk(DiskContent.BLANK)}, "is blank: use kage mirror create"),
-        ({"found": FoundDisk(DiskContent.LEG)}, "already holds a copy"),
+        (
+            {"found": FoundDisk(DiskContent.BLANK)},
+            "is blank, so there is nothing to convert: run kage mirror create",
+        ),
+        ({"found": FoundDisk(DiskContent.LEG)}, "already holds a replica"),
         (
             {"request": replace(LARGE_PEER_REQUEST, filesystem="xfs")},
             "holds ext4, but the configuration mounts xfs",
         ),
         ({"request": Request.parse({"disk_bytes": f"db-02={11 * MIB - 512}"})}, "db-02 .* at least 11 MiB"),
         ({"in_sync": ("db-01", "db-02")}, "already exists.*--lose-writes-of db-02$"),
-        ({"modprobe": command_failure("modprobe")}, "no module dm-zero"),
+        ({"modprobe": command_failure("modprobe")}, "module dm-zero is not available"),
     ],
 )
 @on_loop
@@ -262,9 +265,9 @@ GROWN = first_leg(4 * MIB).image()
 @pytest.mark.parametrize(
     ("content", "in_sync", "reason"),
     [
-        (converted_image("ext4"), ("db-02",), "lacks writes"),
-        (converted_image("ext4", replace(first_leg(), features=3).image()), (), "lacks writes"),
-        (converted_image("ext4", replace(first_leg(), roles=[0, SPARE]).image()), (), "lacks writes"),
+        (converted_image("ext4"), ("db-02",), "is not in sync"),
+        (converted_image("ext4", replace(first_leg(), features=3).image()), (), "is not in sync"),
+        (converted_image("ext4", replace(first_leg(), roles=[0, SPARE]).image()), (), "is not in sync"),
         (converted_image("ext4", GROWN, filesystem_image("ext4", 4 * MIB)), (), "has grown"),
         (converted_image("ext4", GROWN, filesystem_image("ext4", clean=False)), (), "has grown"),
         (converted_image("xfs", GROWN), (), "has grown"),

@@ -61,12 +61,18 @@ def test_device_number_beyond_role_table_has_no_slot() -> None:
     ("disk", "why"),
     [
         (DiskLeg(features=0), "the leg has no bitmap"),
-        (DiskLeg(bitmap_uuid=UUID(int=1)), f"the bitmap is of array {UUID(int=1)}"),
-        (DiskLeg(bitmap_events=39), "the bitmap is out of date: of event 39, the leg of 40"),
+        (DiskLeg(bitmap_uuid=UUID(int=1)), f"the bitmap belongs to another array, {UUID(int=1)}"),
+        (
+            DiskLeg(bitmap_events=39),
+            "the bitmap is out of date: its event counter is 39, the superblock's is 40",
+        ),
         (DiskLeg(bitmap_state=2), "md has marked the bitmap as out of date"),
-        (DiskLeg(bitmap_state=4), "the bitmap couldn't be written once"),
-        (DiskLeg(bitmap_size_sectors=8), f"the bitmap is for 4096 bytes, the leg mirrors {64 * MIB}"),
-        (DiskLeg(chunk=65536 * 3), "the bitmap's chunks would have 196608 bytes"),
+        (DiskLeg(bitmap_state=4), "md has recorded a write error on the bitmap"),
+        (
+            DiskLeg(bitmap_size_sectors=8),
+            f"the bitmap covers 4096 bytes, but the leg's data size is {64 * MIB} bytes",
+        ),
+        (DiskLeg(chunk=65536 * 3), "the bitmap has an invalid chunk size of 196608 bytes"),
     ],
 )
 def test_bitmap_that_md_would_reject_is_none(disk: DiskLeg, why: str) -> None:
@@ -81,7 +87,7 @@ def test_bitmap_extending_into_data_area_is_not_read() -> None:
     disk = Image(bytes(image))
     leg = asyncio.run(read_leg(disk))
     assert isinstance(leg, Leg)
-    assert leg.problem == "the bitmap doesn't fit before the data"
+    assert leg.problem == "the bitmap overlaps the data area of the leg"
     assert disk.bytes_read <= 8192
 
 
@@ -89,7 +95,7 @@ def test_bitmap_truncated_by_end_of_device_is_none() -> None:
     big = DiskLeg(size_sectors=4 << 30 >> 9, chunk=4096)
     leg = read(big.image()[: 8192 + 8192])
     assert isinstance(leg, Leg)
-    assert leg.problem == "the bitmap is cut off by the device's end"
+    assert leg.problem == "the bitmap extends past the end of the device"
 
 
 class ChangingLeg:
@@ -118,7 +124,7 @@ def test_bitmap_updated_during_read_returns_latest_content() -> None:
 def test_bitmap_recreated_during_read_is_none() -> None:
     leg = asyncio.run(read_leg(ChangingLeg(DiskLeg(), DiskLeg(chunk=131072))))
     assert isinstance(leg, Leg)
-    assert (leg.bitmap, leg.problem) == (None, "the bitmap was recreated while it was read")
+    assert (leg.bitmap, leg.problem) == (None, "the bitmap was recreated while it was being read")
 
 
 @pytest.mark.parametrize(
@@ -148,7 +154,7 @@ def test_other_raid_level_is_foreign(level: int) -> None:
 
 
 def test_zeroes_are_blank_and_a_short_device_is_damaged() -> None:
-    assert read(bytes(MIB)) == NoLeg(NoLegKind.BLANK, "there is no superblock")
+    assert read(bytes(MIB)) == NoLeg(NoLegKind.BLANK, "there is no md superblock")
     short = read(DiskLeg().image()[:6000])
     assert isinstance(short, NoLeg)
     assert short.kind is NoLegKind.DAMAGED

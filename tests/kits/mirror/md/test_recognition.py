@@ -66,13 +66,15 @@ def test_reconnect_accepts_unchanged_leg() -> None:
 @pytest.mark.parametrize(
     ("disk", "why"),
     [
-        (DiskLeg(array=OTHER), "another leg"),
-        (DiskLeg(roles=[1, 0]), "another leg"),
+        (DiskLeg(array=OTHER), "a different leg"),
+        (DiskLeg(roles=[1, 0]), "a different leg"),
         (DiskLeg(roles=[FAULTY, 1]), "used without"),
-        (DiskLeg(events=30), "its copy differs"),
-        (DiskLeg(events=50), "its copy differs"),
+        (DiskLeg(events=30), "the target's replica has diverged"),
+        (DiskLeg(events=50), "the target's replica has diverged"),
     ],
 )
 def test_reconnect_rejects_leg_that_changed_while_disconnected(disk: DiskLeg, why: str) -> None:
     assert why in leg_mismatch(running(), parse_leg(disk), slot=1)
-    assert "gone" in leg_mismatch(running(), asyncio.run(read_leg(Image(bytes(1 << 20)))), slot=1)
+    assert "no longer holds a leg" in leg_mismatch(
+        running(), asyncio.run(read_leg(Image(bytes(1 << 20)))), slot=1
+    )

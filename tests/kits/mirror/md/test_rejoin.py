@@ -60,34 +60,52 @@ def test_events_cleared_is_ignored_for_leg_that_never_ran_alone() -> None:
     [
         (
             replace(DETACHED_LEG, array=UUID(int=7)),
-            "it is a leg of array 00000000-0000-0000-0000-000000000007",
+            "the returning leg belongs to array 00000000-0000-0000-0000-000000000007",
         ),
         (
             replace(DETACHED_LEG, created=1),
-            "it is a leg of an array of that name which was made at another time",
+            "the returning leg belongs to an array with the same name but a different creation time",
         ),
-        (replace(DETACHED_LEG, device=DEVICES[0]), "it is a clone of the running leg"),
-        (replace(DETACHED_LEG, size_sectors=1 << 16), "it mirrors 33554432 bytes, not 67108864"),
-        (replace(DETACHED_LEG, raid_disks=3), "it is of a mirror of 3 legs, not 2"),
-        (replace(DETACHED_LEG, roles=[0, FAULTY]), "it is marked as faulty"),
-        (replace(DETACHED_LEG, roles=[1, 0]), "both legs say that they are leg 0"),
-        (replace(DETACHED_LEG, features=1 | 8), "it has BAD_BLOCKS pending"),
-        (replace(DETACHED_LEG, features=1 | 2, events=37), "the array cleared its bitmap at event 38"),
-        (replace(DETACHED_LEG, features=0), "the returning leg: the leg has no bitmap"),
-        (replace(DETACHED_LEG, bitmap_events=39), "the returning leg: the bitmap is out of date"),
-        (replace(DETACHED_LEG, chunk=131072), "its bitmap has chunks of 131072 bytes, not 65536"),
+        (replace(DETACHED_LEG, device=DEVICES[0]), "the returning leg is a clone of the source's leg"),
+        (
+            replace(DETACHED_LEG, size_sectors=1 << 16),
+            "the returning leg has a data size of 33554432 bytes, not 67108864",
+        ),
+        (replace(DETACHED_LEG, raid_disks=3), "the returning leg belongs to a mirror of 3 legs, not 2"),
+        (replace(DETACHED_LEG, roles=[0, FAULTY]), "the returning leg is marked as faulty"),
+        (replace(DETACHED_LEG, roles=[1, 0]), "the returning leg and the source's leg both claim slot 0"),
+        (
+            replace(DETACHED_LEG, features=1 | 8),
+            "the returning leg has unsupported md feature flags: BAD_BLOCKS",
+        ),
+        (replace(DETACHED_LEG, features=1 | 2, events=37), "the source's bitmap was cleared at md event 38"),
+        (replace(DETACHED_LEG, features=0), "the returning leg has no usable bitmap: the leg has no bitmap"),
+        (
+            replace(DETACHED_LEG, bitmap_events=39),
+            "the returning leg has no usable bitmap: the bitmap is out of date",
+        ),
+        (
+            replace(DETACHED_LEG, chunk=131072),
+            "the returning leg's bitmap has chunks of 131072 bytes, not 65536",
+        ),
         (
             replace(DETACHED_LEG, events=37),
-            "the array cleared its bitmap at event 38, after the leg had left at 37",
+            "the source's bitmap was cleared at md event 38, after the returning leg had left at event 37",
         ),
-        (LEG_WITH_THIRD_DISK, "a third disk was put in the running leg's place"),
+        (LEG_WITH_THIRD_DISK, "a third disk has taken the source's slot"),
         (
             replace(DIVERGED_LEG, cleared=40),
-            "the leg's bitmap was cleared at event 40, without the array (38)",
+            (
+                "the returning leg's bitmap was cleared at md event 40 without the "
+                "source, whose bitmap was last cleared at event 38"
+            ),
         ),
         (
             replace(DIVERGED_LEG, cleared=36),
-            "both were written apart; the array's bitmap was cleared at 38, its at 36",
+            (
+                "the legs were written independently; the source's bitmap was cleared at "
+                "md event 38, and the returning leg's at event 36"
+            ),
         ),
     ],
 )
@@ -102,21 +120,23 @@ def test_diverged_target_of_three_way_mirror_gets_full_resync() -> None:
     source = replace(DIVERGED_LEG, raid_disks=3, roles=[FAULTY, 1, 2])
     assert resync_plan(source, here) == Chunks(((1, 2), (9, 9)))
     full = resync_plan(replace(source, device_flags=1), here)
-    assert full == FullResync("it was copied to without this leg, and may not have noted all of that")
+    assert full == FullResync(
+        "the returning leg was resynced from another source, and its bitmap may not record all of that"
+    )
     followed = replace(source, device_flags=1, roles=[0, 1, 2])
     assert resync_plan(followed, here) == Chunks(((1, 2), (9, 9)))
 
 
 def test_source_without_bitmap_requires_full_resync() -> None:
     full = resync_plan(DETACHED_LEG, source_leg=replace(SOURCE_LEG, features=0))
-    assert full == FullResync("the running array: the leg has no bitmap")
+    assert full == FullResync("the source has no usable bitmap: the leg has no bitmap")
 
 
 def test_blank_disk_gets_full_resync() -> None:
     running = leg(SOURCE_LEG)
     assert isinstance(running, Leg)
     blank = asyncio.run(read_leg(Image(bytes(1 << 20))))
-    assert chunks_to_resync(running, blank) == FullResync("there is no superblock")
+    assert chunks_to_resync(running, blank) == FullResync("there is no md superblock")
 
 
 def test_interrupted_bitmap_resync_continues_from_bitmaps() -> None:
@@ -353,4 +373,4 @@ def test_diverged_leg_with_high_event_count_still_gets_full_resync(pair: tuple[A
     assert second.events > array.cleared  # This is the only condition that md checks.
     full = chunks_to_resync(array.members[0].leg(), second.leg())
     assert isinstance(full, FullResync)
-    assert full.reason.startswith("both were written apart")
+    assert full.reason.startswith("the legs were written independently")

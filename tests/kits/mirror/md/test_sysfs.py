@@ -121,7 +121,7 @@ def test_attribute_that_changes_during_read_is_not_torn(
 
 def test_unparsable_attribute_raises_os_error(tmp_path: Path) -> None:
     block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED | {"degraded": ""})
-    with pytest.raises(OSError, match="md127 tells something unexpected"):
+    with pytest.raises(OSError, match=r"cannot parse the array state in .*md127"):
         read_state(block)
 
 
@@ -160,7 +160,7 @@ def test_re_add_aborts_and_thaws_array_if_dirty_bits_are_not_persisted(
         return await read_leg(Image(DiskLeg(array=ARRAY_UUID).image()))
 
     monkeypatch.setattr(array, "_read_metadata", read_clean_leg)
-    with pytest.raises(OSError, match="7 of 7 chunks weren't marked"):
+    with pytest.raises(OSError, match="md did not mark 7 of 7 chunks"):
         asyncio.run(array.re_add("nbd0", Chunks(((3, 9),))))
     assert (block / "md/bitmap_set_bits").read_text().startswith("3-9")
     assert (block / "md/sync_action").read_text().startswith("idle")

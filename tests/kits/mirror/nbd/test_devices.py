@@ -53,13 +53,13 @@ def test_attributes_are_padded_and_round_trip() -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 9, 0xFFFF])
 def test_attribute_with_invalid_length_raises(length: int) -> None:
-    with pytest.raises(OSError, match=f"an attribute of {length} bytes"):
+    with pytest.raises(OSError, match=f"invalid netlink attribute length {length} in"):
         list(attributes(struct.pack("=HH", length, 1) + bytes(4)))
 
 
 @pytest.mark.parametrize("length", [0, 15, 1_000])
 def test_message_with_invalid_length_raises(length: int) -> None:
-    with pytest.raises(OSError, match=f"a message of {length} bytes"):
+    with pytest.raises(OSError, match=f"invalid netlink message length {length} in"):
         genetlink.parse_events(struct.pack("=IHHII", length, 30, 0, 0, 0) + bytes(4))
 
 
@@ -115,7 +115,7 @@ def test_request_that_hangs_in_kernel_times_out(
     async def scenario() -> None:
         try:
             with pytest.raises(
-                NbdError, match=r"^nbd4: disconnect: the kernel hasn't done it within 0\.05 s"
+                NbdError, match=r"^nbd4: disconnect: the kernel did not respond within 0\.05 s"
             ):
                 await devices.disconnect(4, timeout_s=0.05)
         finally:

@@ -27,10 +27,10 @@ LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 20.0, 0.3
 
 
 async def negotiation_with(
-    script: bytes, *, limit_s: float = LONG_TIMEOUT_S, then: Literal["close", "silence", "repeat"] = "close"
+    script: bytes, *, timeout_s: float = LONG_TIMEOUT_S, then: Literal["close", "silence", "repeat"] = "close"
 ) -> None:
     with scripted_server(script, then=then) as port:
-        (await negotiate("127.0.0.1", port, "dir1", timeout_s=limit_s)).close()
+        (await negotiate("127.0.0.1", port, "dir1", timeout_s=timeout_s)).close()
 
 
 def test_session_negotiates_export_and_reads_any_range(place: NbdSandbox) -> None:
@@ -95,7 +95,9 @@ def test_server_refuses_unknown_export(place: NbdSandbox) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
-        with pytest.raises(NbdError, match=rf"^127\.0\.0\.1:{leg.port}/dir2: the server refused: "):
+        with pytest.raises(
+            NbdError, match=rf"^127\.0\.0\.1:{leg.port}/dir2: the server refused the export: "
+        ):
             await negotiate("127.0.0.1", leg.port, "dir2", timeout_s=LONG_TIMEOUT_S)
 
     asyncio.run(scenario())
@@ -111,26 +113,32 @@ def test_refused_connection_reports_os_error() -> None:
     ("script", "reason"),
     [
         (b"", "closed the connection"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "no NBD server"),
-        (b"NBDMAGIC\x00\x00\x42\x02\x81\x86\x12\x53" + bytes(136), "no NBD server of the newstyle"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "not an NBD server"),
+        (
+            b"NBDMAGIC\x00\x00\x42\x02\x81\x86\x12\x53" + bytes(136),
+            "not an NBD server that uses the newstyle",
+        ),
         (GREETING[:17], "closed the connection"),
         (GREETING[:16] + b"\x00\x00", "too old"),
         (GREETING, "closed the connection"),
-        (GREETING + bytes(20), "something else than the answer to an option"),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 6, ACK, 0), "something else than the answer"),
-        (GREETING + option_reply(ACK), "without saying the export's size"),
+        (GREETING + bytes(20), "an invalid reply to a handshake option"),
+        (
+            GREETING + struct.pack(">QIII", 0x3E889045565A9, 6, ACK, 0),
+            "an invalid reply to a handshake option",
+        ),
+        (GREETING + option_reply(ACK), "without reporting its size"),
         (GREETING + export_info(4_096)[:-1], "closed the connection"),
-        (GREETING + option_reply(3, b"\x00\x00" + bytes(8)), "in 10 bytes instead of 12"),
-        (GREETING + option_reply(3, b"\x00\x00" + bytes(900)), "in 902 bytes instead of 12"),
-        (GREETING + export_info(1 << 63), "has 9223372036854775808 bytes"),
+        (GREETING + option_reply(3, b"\x00\x00" + bytes(8)), "has 10 bytes instead of 12"),
+        (GREETING + option_reply(3, b"\x00\x00" + bytes(900)), "has 902 bytes instead of 12"),
+        (GREETING + export_info(1 << 63), "invalid export size of 9223372036854775808 bytes"),
         (GREETING + option_reply(3, b"x"), "closed the connection"),
         (
             GREETING + option_reply(REFUSED_UNKNOWN, b"\xff" * 4_000),
-            "refused: '\N{REPLACEMENT CHARACTER}{200}'",
+            "refused the export: '\N{REPLACEMENT CHARACTER}{200}'",
         ),
-        (GREETING + option_reply(ACK, length=4_097), "4097 bytes long"),
-        (GREETING + option_reply(3, length=0xFFFFFFFF), "4294967295 bytes long"),
-        (GREETING + 40 * export_info(4_096), "32 answers"),
+        (GREETING + option_reply(ACK, length=4_097), "reply has 4097 bytes"),
+        (GREETING + option_reply(3, length=0xFFFFFFFF), "reply has 4294967295 bytes"),
+        (GREETING + 40 * export_info(4_096), "32 replies"),
     ],
 )
 def test_malformed_server_handshake_raises_descriptive_error(script: bytes, reason: str) -> None:
@@ -142,22 +150,22 @@ def test_malformed_server_handshake_raises_descriptive_error(script: bytes, reas
     "script", [b"", GREETING, GREETING + export_info(4_096), GREETING + export_info(4_096)[:9]]
 )
 def test_negotiation_with_silent_server_times_out(script: bytes) -> None:
-    with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
-        asyncio.run(negotiation_with(script, limit_s=SHORT_TIMEOUT_S, then="silence"))
+    with pytest.raises(NbdError, match=r"no response within 0\.3 s"):
+        asyncio.run(negotiation_with(script, timeout_s=SHORT_TIMEOUT_S, then="silence"))
 
 
 def test_negotiation_with_trickling_server_times_out() -> None:
-    with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
-        asyncio.run(negotiation_with(b"N", limit_s=SHORT_TIMEOUT_S, then="repeat"))
+    with pytest.raises(NbdError, match=r"no response within 0\.3 s"):
+        asyncio.run(negotiation_with(b"N", timeout_s=SHORT_TIMEOUT_S, then="repeat"))
 
 
 @pytest.mark.parametrize(
     ("reply", "reason"),
     [
         (b"", "closed the connection"),
-        (bytes(16), "something else than the answer to a request"),
-        (struct.pack(">IIQ", 0x67446698, 0, 2) + bytes(512), "something else than the answer to a request"),
-        (struct.pack(">IIQ", 0x67446698, 5, 1), "can't read 512 bytes from 1024: Input/output error"),
+        (bytes(16), "an invalid reply to a request"),
+        (struct.pack(">IIQ", 0x67446698, 0, 2) + bytes(512), "an invalid reply to a request"),
+        (struct.pack(">IIQ", 0x67446698, 5, 1), "cannot read 512 bytes at offset 1024: Input/output error"),
         (struct.pack(">IIQ", 0x67446698, 0, 1) + bytes(511), "closed the connection"),
     ],
 )

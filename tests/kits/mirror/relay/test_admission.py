@@ -85,7 +85,7 @@ class Target:
             self._free_s = self._done_s
         self._replies.append((self._done_s + disk.round_trip_s / 2, cookie, durable))
 
-    async def exactly(self, _length: int) -> bytes:
+    async def read_exactly(self, _length: int) -> bytes:
         while not self._replies:
             self._sent.clear()
             await self._sent.wait()
@@ -105,7 +105,7 @@ class Kernel:
         self.acknowledged_bytes = self.max_lag_bytes = 0
         self.longest_wait_s = dict.fromkeys(workloads, 0.0)
 
-    async def exactly(self, length: int) -> bytes:
+    async def read_exactly(self, length: int) -> bytes:
         if length != REQUEST.size:
             return bytes(length)
         if self._current.pause_s:

@@ -128,7 +128,9 @@ async def test_data_is_visible_on_wire_without_tls(place: NbdSandbox) -> None:
 async def test_both_ends_reject_key_of_another_cluster(place: NbdSandbox) -> None:
     leg, strange = place.export(tls=True), credentials([OTHER_CLUSTER_KEY])
     await place.server(leg, NODE_CREDENTIALS).start()
-    with pytest.raises(NbdError, match=r"TLS: certificate verify failed: do all nodes have the same"):
+    with pytest.raises(
+        NbdError, match=r"TLS error: certificate verify failed. Check that all nodes have the same"
+    ):
         await open_via_relay(place, leg, strange)
     # This client trusts the server's certificate, but the server must still reject the client's.
     gullible = RelayCredentials(strange.certificate, strange.private_key, NODE_CREDENTIALS.trusted)
@@ -159,11 +161,11 @@ async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: NbdSandbox
     closed, clear = place.export(tls=True), place.export("dir2")
     await place.server(closed, NODE_CREDENTIALS).start()
     await place.server(clear).start()
-    with pytest.raises(NbdError, match="wants TLS: `tls` differs"):
+    with pytest.raises(NbdError, match=r"requires TLS\. Check that `tls` is the same"):
         await negotiate("127.0.0.1", closed.port, "dir1", timeout_s=TIMEOUT_S)
-    with pytest.raises(NbdError, match="wants TLS: `tls` differs"):
+    with pytest.raises(NbdError, match=r"requires TLS\. Check that `tls` is the same"):
         await open_via_relay(place, closed, None)
-    with pytest.raises(NbdError, match="has no TLS: `kage mirror encrypt`"):
+    with pytest.raises(NbdError, match=r"does not offer TLS\. Run `kage mirror encrypt`"):
         await open_via_relay(place, clear, NODE_CREDENTIALS)
 
 
@@ -171,9 +173,9 @@ async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: NbdSandbox
     ("script", "reason"),
     [
         (b"", "closed the connection"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "no NBD server"),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 5, 1, 0) + bytes(99), "TLS: "),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 5, (1 << 31) + 1, 0), "has no TLS"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "not an NBD server"),
+        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 5, 1, 0) + bytes(99), "TLS error: "),
+        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 5, (1 << 31) + 1, 0), "does not offer TLS"),
     ],
 )
 @on_loop
@@ -192,7 +194,7 @@ async def test_relay_reports_malformed_server_handshake_and_exits(
 async def test_relay_times_out_on_silent_server(place: NbdSandbox) -> None:
     with (
         scripted_server(GREETING, then="silence") as port,
-        pytest.raises(NbdError, match=r"no answer within 0\.3 s"),
+        pytest.raises(NbdError, match=r"no response within 0\.3 s"),
     ):
         await open_via_relay(place, place.export(tls=True), NODE_CREDENTIALS, port=port, timeout_s=0.3)
 

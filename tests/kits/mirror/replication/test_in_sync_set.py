@@ -77,7 +77,9 @@ async def test_rejected_request_is_logged_once_and_retried() -> None:
         await until(lambda: len(voters.requested) > 1)
         voters.refusals = 0
         await until(lambda: copies.agreed_status("b") is AgreedStatus.NO)
-    assert said == ["can't report which copies are complete: this node doesn't own app"]
+    assert said == [
+        "cannot report the in-sync replicas to the voters: this node does not own the hierarchy app"
+    ]
     assert copies.last_error == ""
 
 

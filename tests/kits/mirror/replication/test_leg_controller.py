@@ -72,7 +72,7 @@ async def test_leg_that_accepts_connections_but_never_responds_is_detached(world
 async def test_link_with_possibly_missed_dead_event_is_reconnected_once(world: World) -> None:
     world.image = DiskLeg().image()
     async with healthy(world):
-        world.heard_all, world.waiting = False, 3
+        world.events_complete, world.waiting = False, 3
         await world.run_steps(8)
         assert world.actions == ["reconnect"]
         assert not world.dead
@@ -136,7 +136,7 @@ async def test_undersized_disk_is_refused_and_never_connected(world: World) -> N
     async with reporting_to_voters(world.in_sync_set):
         await world.run_steps(100)
         assert world.controller.details()["state"] == "refused"
-        assert "it is too small" in world.controller.details()["why"]
+        assert "the target's disk is too small" in world.controller.details()["why"]
         assert world.actions == []
 
 
@@ -179,14 +179,14 @@ async def test_interrupted_full_resync_resumes_at_checkpoint(world: World) -> No
 @on_loop
 async def test_local_disk_error_does_not_mark_target_as_refused(world: World) -> None:
     async def damaged() -> Leg:
-        raise LegRefusedError("this node's own disk: the superblock's checksum is wrong")
+        raise LegRefusedError("the local disk is not a leg of the mirror: wrong checksum")
 
     world.leg, world.index, world.image = None, None, DiskLeg().image()
     world.controller._context = replace(world.controller._context, read_local=damaged)
     async with reporting_to_voters(world.in_sync_set):
         await world.run_steps(100)
         assert world.controller.details()["state"] == "unreachable"
-        assert world.controller.details()["why"].startswith("db-01: this node's own disk")
+        assert world.controller.details()["why"].startswith("db-01: the local disk")
         assert world.actions == []
 
 
@@ -198,7 +198,10 @@ async def test_unwritable_target_disk_is_not_added_to_array(world: World) -> Non
         await world.run_steps(100)
         assert world.actions == []
         assert world.controller.details()["state"] == "unreachable"
-        assert "its disk takes no write: no answer within 5 s" in world.controller.details()["why"]
+        assert (
+            "a test write to the target's disk failed: no response within 5 s"
+            in world.controller.details()["why"]
+        )
         world.disk_full = False
         await world.run_steps(60)
         assert world.actions == ["connect", "re-add nbd0"]
@@ -255,7 +258,7 @@ async def test_replica_joins_in_sync_set_only_after_its_bitmap_is_written(world:
         world.leg, world.bitmap_failures = {"slot": 1}, 2
         await world.run_steps(1)
         assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO
-        assert "hasn't noted 3 chunks" in world.controller.details()["why"]
+        assert "does not yet record 3 chunks" in world.controller.details()["why"]
         await world.run_steps(30)
         assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
         assert world.controller.details()["why"] == ""
@@ -278,14 +281,14 @@ async def test_full_resync_is_preempted_by_bitmap_resync_of_another_leg(world: W
     async with reporting_to_voters(world.in_sync_set):
         await world.run_steps(5)
         assert world.controller.details()["state"] == "copying"
-        with pytest.raises(ResyncQueuedError, match="until db-02 has a complete copy"):
+        with pytest.raises(ResyncQueuedError, match="waiting for the resync of db-02"):
             world.queue.acquire("db-03", full=False)
         await world.run_steps(5)
         assert world.actions == ["connect", "add nbd0", "fail nbd0", "disconnect", "remove nbd0"]
         world.queue.acquire("db-03", full=False)
         await world.run_steps(60)
         assert world.controller.details()["state"] == "queued"
-        assert world.controller.details()["why"] == "it waits until db-03 has a complete copy"
+        assert world.controller.details()["why"] == "waiting for the resync of db-03 to complete"
         assert len(world.actions) == 5
         world.queue.release("db-03")
         await world.run_steps(2)
@@ -331,7 +334,10 @@ async def test_slow_leg_is_dropped_if_configured_and_retried_later(strict: World
         assert strict.actions == ["fail nbd0", "disconnect", "remove nbd0"]
         await strict.run_steps(20)
         assert strict.controller.details()["state"] == "slow"
-        assert "ms for an answer; it is tried again after 5 min" in strict.controller.details()["why"]
+        assert (
+            "ms per request; the source will try to attach it again after 5 min"
+            in strict.controller.details()["why"]
+        )
         assert len(strict.actions) == 3
         await strict.run_steps(300_000 // STEP_MS)
         assert strict.actions[3:] == ["connect", "re-add nbd0"]

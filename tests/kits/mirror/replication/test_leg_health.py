@@ -39,7 +39,7 @@ class Leg:
         unresponsive.
         """
         link = SimpleNamespace(
-            answers=lambda: IoCounters(self.waiting, self.done), dead=self.dead, heard_all=True
+            io_counters=lambda: IoCounters(self.waiting, self.done), dead=self.dead, events_complete=True
         )
         self._health.update(self.now, cast(Link, link), in_sync=True, excluded=False)
         return self._health.stalled_ms

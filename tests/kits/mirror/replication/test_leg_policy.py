@@ -24,12 +24,12 @@ def facts(**overrides: Any) -> LegFacts:
     """Return the `LegFacts` of a healthy leg, with `overrides` applied."""
     healthy = {
         "member": MemberStatus.IN_SYNC,
-        "counted": AgreedStatus.YES,
+        "agreed_status": AgreedStatus.YES,
         "connected": True,
         "link_dead": False,
-        "troubled_ms": 0,
+        "stalled_ms": 0,
         "paused": False,
-        "afresh": False,
+        "must_reattach": False,
         "slow": False,
         "may_try": True,
     }
@@ -39,19 +39,21 @@ def facts(**overrides: Any) -> LegFacts:
 ALL_FACTS = [
     LegFacts(
         member=member,
-        agreed_status=counted,
+        agreed_status=agreed_status,
         connected=connected,
         link_dead=link_dead,
-        stalled_ms=troubled_ms,
+        stalled_ms=stalled_ms,
         paused=paused,
-        must_reattach=afresh,
+        must_reattach=must_reattach,
         slow=slow,
         may_try=may_try,
     )
-    for member, counted, troubled_ms in itertools.product(
+    for member, agreed_status, stalled_ms in itertools.product(
         MemberStatus, AgreedStatus, (0, 100, 1_999, 2_000, 9_000)
     )
-    for connected, link_dead, paused, afresh, slow, may_try in itertools.product((True, False), repeat=6)
+    for connected, link_dead, paused, must_reattach, slow, may_try in itertools.product(
+        (True, False), repeat=6
+    )
 ]
 
 
@@ -59,39 +61,39 @@ ALL_FACTS = [
     ("seen", "step"),
     [
         (facts(), LegStep.REST),
-        (facts(counted=AgreedStatus.NO), LegStep.INCLUDE),
-        (facts(counted=AgreedStatus.UNKNOWN), LegStep.INCLUDE),
-        (facts(troubled_ms=500), LegStep.REST),  # The leg is slow but connected.
-        (facts(troubled_ms=500, link_dead=True), LegStep.RECONNECT),
-        (facts(troubled_ms=500, link_dead=True, may_try=False), LegStep.REST),
-        (facts(troubled_ms=2_000, link_dead=True), LegStep.EXCLUDE),
-        (facts(troubled_ms=2_000), LegStep.EXCLUDE),  # The leg is connected but unresponsive.
-        (facts(troubled_ms=2_000, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
-        (facts(troubled_ms=2_000, counted=AgreedStatus.NO), LegStep.DETACH),
+        (facts(agreed_status=AgreedStatus.NO), LegStep.INCLUDE),
+        (facts(agreed_status=AgreedStatus.UNKNOWN), LegStep.INCLUDE),
+        (facts(stalled_ms=500), LegStep.REST),  # The leg is slow but connected.
+        (facts(stalled_ms=500, link_dead=True), LegStep.RECONNECT),
+        (facts(stalled_ms=500, link_dead=True, may_try=False), LegStep.REST),
+        (facts(stalled_ms=2_000, link_dead=True), LegStep.EXCLUDE),
+        (facts(stalled_ms=2_000), LegStep.EXCLUDE),  # The leg is connected but unresponsive.
+        (facts(stalled_ms=2_000, agreed_status=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (facts(stalled_ms=2_000, agreed_status=AgreedStatus.NO), LegStep.DETACH),
         (facts(paused=True), LegStep.EXCLUDE),
-        (facts(paused=True, counted=AgreedStatus.NO), LegStep.DETACH),
-        (facts(afresh=True), LegStep.EXCLUDE),
-        (facts(afresh=True, counted=AgreedStatus.NO), LegStep.DETACH),
+        (facts(paused=True, agreed_status=AgreedStatus.NO), LegStep.DETACH),
+        (facts(must_reattach=True), LegStep.EXCLUDE),
+        (facts(must_reattach=True, agreed_status=AgreedStatus.NO), LegStep.DETACH),
         (facts(slow=True), LegStep.EXCLUDE),
-        (facts(slow=True, counted=AgreedStatus.NO), LegStep.DETACH),
+        (facts(slow=True, agreed_status=AgreedStatus.NO), LegStep.DETACH),
         (facts(member=MemberStatus.FAULTY), LegStep.EXCLUDE),
-        (facts(member=MemberStatus.FAULTY, counted=AgreedStatus.NO), LegStep.DETACH),
-        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO), LegStep.REST),
-        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
-        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO, troubled_ms=999), LegStep.REST),
-        (facts(member=MemberStatus.COPYING, counted=AgreedStatus.NO, troubled_ms=1_000), LegStep.DETACH),
-        (facts(member=MemberStatus.ABSENT, counted=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (facts(member=MemberStatus.FAULTY, agreed_status=AgreedStatus.NO), LegStep.DETACH),
+        (facts(member=MemberStatus.COPYING, agreed_status=AgreedStatus.NO), LegStep.REST),
+        (facts(member=MemberStatus.COPYING, agreed_status=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
+        (facts(member=MemberStatus.COPYING, agreed_status=AgreedStatus.NO, stalled_ms=999), LegStep.REST),
+        (facts(member=MemberStatus.COPYING, agreed_status=AgreedStatus.NO, stalled_ms=1_000), LegStep.DETACH),
+        (facts(member=MemberStatus.ABSENT, agreed_status=AgreedStatus.UNKNOWN), LegStep.EXCLUDE),
         (
-            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO),
+            facts(member=MemberStatus.ABSENT, agreed_status=AgreedStatus.NO),
             LegStep.DETACH,
         ),  # An NBD device was left over.
-        (facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False), LegStep.ATTACH),
+        (facts(member=MemberStatus.ABSENT, agreed_status=AgreedStatus.NO, connected=False), LegStep.ATTACH),
         (
-            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False, may_try=False),
+            facts(member=MemberStatus.ABSENT, agreed_status=AgreedStatus.NO, connected=False, may_try=False),
             LegStep.REST,
         ),
         (
-            facts(member=MemberStatus.ABSENT, counted=AgreedStatus.NO, connected=False, paused=True),
+            facts(member=MemberStatus.ABSENT, agreed_status=AgreedStatus.NO, connected=False, paused=True),
             LegStep.REST,
         ),
     ],

@@ -66,7 +66,7 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
         peers={"db-02": ("127.0.0.1", "127.0.0.2")},
         preferred_path=preferred,
     )
-    link = Link(here, "db-02", place.relays(only_tls=lambda: False))
+    link = Link(here, "db-02", place.relays(requires_tls=lambda: False))
     async with await link.open(timeout_s=20):
         assert link.address == used
         assert link.preferred_address == here.peers["db-02"][preferred]

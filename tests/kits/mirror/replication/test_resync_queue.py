@@ -11,7 +11,7 @@ def test_only_one_leg_is_resynced_at_a_time() -> None:
     queue = ResyncQueue()
     queue.acquire("db-02", full=False)
     queue.acquire("db-02", full=False)
-    with pytest.raises(ResyncQueuedError, match="it waits until db-02 has a complete copy"):
+    with pytest.raises(ResyncQueuedError, match="waiting for the resync of db-02 to complete"):
         queue.acquire("db-03", full=False)
     assert not queue.must_yield("db-02")  # A bitmap-based resync is short, so it is never preempted.
     queue.release("db-02")
@@ -34,7 +34,7 @@ def test_full_resync_yields_to_bitmap_resync_and_runs_afterwards() -> None:
         queue.acquire("db-03", full=False)
     assert queue.must_yield("db-02")
     queue.release("db-02")
-    with pytest.raises(ResyncQueuedError, match="it waits until db-03 has a complete copy"):
+    with pytest.raises(ResyncQueuedError, match="waiting for the resync of db-03 to complete"):
         queue.acquire("db-02", full=True)
     queue.acquire("db-03", full=False)
     queue.release("db-03")

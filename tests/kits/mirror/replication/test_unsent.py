@@ -134,7 +134,7 @@ async def test_malformed_state_file_raises_instead_of_loading_as_empty(
 ) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state/m.owed.json").write_text('{"nodes": 3}')
-    with pytest.raises(OSError, match=r"m\.owed\.json can't be understood: .*full-resync"):
+    with pytest.raises(OSError, match=r"cannot parse .*m\.owed\.json: .*full-resync"):
         await unsent.load(LEG)
 
 
@@ -162,9 +162,7 @@ async def test_newer_state_file_format_is_rejected_and_left_unchanged(
     note = tmp_path / "state/m.owed.json"
     note.parent.mkdir()
     note.write_text(text := '{"format": 2}')
-    with pytest.raises(
-        OSError, match=r"m.owed.json can't be understood: .* format 2, .* install that version"
-    ):
+    with pytest.raises(OSError, match=r"cannot parse .*m.owed.json: .* format 2, .* install that version"):
         await unsent.load(LEG)
     assert note.read_text() == text
 

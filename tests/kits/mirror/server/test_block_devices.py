@@ -106,7 +106,7 @@ async def test_refused_write_is_reported_in_async_mode(place: NbdSandbox, tmp_pa
         leg = place.export(device=disk.device, mode="async")
         await place.server(leg).start()
         session = await client(leg)
-        with pytest.raises(NbdError, match=f"can't write {BLOCK} bytes from {MIB}"):
+        with pytest.raises(NbdError, match=f"cannot write {BLOCK} bytes at offset {MIB}"):
             await session.rewrite(MIB, BLOCK)
 
 

@@ -270,7 +270,7 @@ def test_start_reports_missing_program_and_startup_timeout(place: NbdSandbox) ->
     async def scenario() -> None:
         with pytest.raises(NbdError, match=r"^dir1: .*No such file or directory"):
             await DiskServer(place.export(), place.runtime, is_missing).start()
-        with pytest.raises(NbdError, match=r"^dir1: .*doesn't listen after 0\.1 s"):
+        with pytest.raises(NbdError, match=r"^dir1: .*did not start listening within 0\.1 s"):
             await DiskServer(place.export(), place.runtime, hangs).start(timeout_s=0.1)
 
     asyncio.run(scenario())
