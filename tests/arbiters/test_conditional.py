@@ -117,7 +117,7 @@ def test_conflict_reports_stored_record_and_leaves_it_unchanged(runner: asyncio.
         held = record(NODE_A)
         version = await one.write(HIERARCHY, held, None)
         for expected in (None, Version("an-old-version")):
-            with pytest.raises(WriteConflictError, match="term 1, voted for db-01") as caught:
+            with pytest.raises(WriteConflictError, match="term 1 with a vote for db-01") as caught:
                 await other.write(HIERARCHY, record(NODE_B, term=2), expected)
             assert (caught.value.record, caught.value.version) == (held, version)
         assert await one.read(HIERARCHY) == (held, version)
@@ -152,13 +152,13 @@ def test_each_hierarchy_has_separate_vote_record(runner: asyncio.Runner, bench: 
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        (b"", "damaged"),
-        (b"owner = db-01", "damaged"),
-        (b"[1, 2]", "damaged"),
-        (b'{"kagemusha": 1}', "damaged"),
-        (encode(record())[:-9], "damaged"),
-        (encode(record()).replace(b'"term":1', b'"term":"1"'), "damaged"),
-        (b'{"a": ' + b"[" * 9_000 + b"]" * 9_000 + b', "kagemusha": 1}', "damaged"),
+        (b"", "is corrupt"),
+        (b"owner = db-01", "is corrupt"),
+        (b"[1, 2]", "is corrupt"),
+        (b'{"kagemusha": 1}', "is corrupt"),
+        (encode(record())[:-9], "is corrupt"),
+        (encode(record()).replace(b'"term":1', b'"term":"1"'), "is corrupt"),
+        (b'{"a": ' + b"[" * 9_000 + b"]" * 9_000 + b', "kagemusha": 1}', "is corrupt"),
         (b'{"kagemusha": 3, "votes": []}', "format 3"),
         (encode(replace(record(), register=FOREIGN_REGISTER)), "hierarchy, other"),
     ],
@@ -177,7 +177,7 @@ def test_unreadable_record_is_rejected_and_never_overwritten(
             with pytest.raises(ArbiterRefusedError, match=says) as caught:
                 await attempt
             assert "app" in caught.value.text
-            assert "delete it" in caught.value.remedy
+            assert "delete the record" in caught.value.remedy
         assert bench.stored(HIERARCHY) == content
 
     runner.run(scene())

@@ -57,7 +57,7 @@ def test_record_with_long_lease_uses_extended_format() -> None:
 
 
 def test_newer_format_is_reported_as_unsupported_not_corrupt() -> None:
-    text = "it has format 3, and this version of kage reads formats 1 and 2"
+    text = "has format 3, but this version of Kagemusha supports only formats 1 and 2"
     with pytest.raises(UnsupportedFormatError, match=text):
         decode(STORED.replace(b'"kagemusha":1', b'"kagemusha":3'), HIERARCHY)
 

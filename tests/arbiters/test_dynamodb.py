@@ -48,7 +48,7 @@ def test_read_rejects_manually_edited_item(
                 UpdateExpression="SET document = :document",
                 ExpressionAttributeValues={":document": {"S": "{}"}},
             )
-        with pytest.raises(ArbiterRefusedError, match="its version doesn't match its document"):
+        with pytest.raises(ArbiterRefusedError, match="version attribute does not match the digest"):
             await arbiter.read(HIERARCHY)
 
     runner.run(scene())

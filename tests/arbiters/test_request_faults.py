@@ -76,7 +76,7 @@ def test_unanswered_unapplied_write_is_reported_as_possibly_pending(
         arbiter, version = await prepare(bench, trouble, first=first)
         before, sent = await stored_record(bench), len(bench.calls())
         bench.inject_fault("write", trouble)
-        with pytest.raises(ArbiterUnavailableError, match="may still arrive"):
+        with pytest.raises(ArbiterUnavailableError, match="may still be applied later"):
             await arbiter.write(HIERARCHY, record(NODE_A, term=2), version)
         assert bench.calls()[sent + 0 :] == ["write", "read"]  # The write is read back but not retried.
         assert await stored_record(bench) == before
@@ -93,7 +93,7 @@ def test_write_arriving_after_timeout_is_visible_to_later_read(
         arbiter, version = await prepare(bench, StoreFault.LATE, first=first)
         vote = record(NODE_A, term=2)
         bench.inject_fault("write", StoreFault.LATE)
-        with pytest.raises(ArbiterUnavailableError, match="may still arrive"):
+        with pytest.raises(ArbiterUnavailableError, match="may still be applied later"):
             await arbiter.write(HIERARCHY, vote, version)
         assert await stored_record(bench) != vote
         await bench.deliver_late_writes()
@@ -146,7 +146,7 @@ def test_write_reports_arbiter_unavailable_if_read_back_fails(
         if trouble:
             bench.inject_fault("write", trouble)
         bench.inject_fault("read", StoreFault.BROKEN)
-        with pytest.raises(ArbiterUnavailableError, match="reading what it holds"):
+        with pytest.raises(ArbiterUnavailableError, match="reading the record back failed"):
             await arbiter.write(HIERARCHY, record(), version if trouble else None)
 
     runner.run(scene())

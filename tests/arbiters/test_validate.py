@@ -25,7 +25,7 @@ from tests.arbiters.fake import Call, ScriptedArbiter, ScriptedStore, StoreFault
 from tests.arbiters.records import HIERARCHY, record
 from tests.aws_server import REGION, AwsServer
 
-LIST_OBJECTS = f"s3:ListBucket on {BUCKET}: without it S3 doesn't say that an object is missing"
+LIST_OBJECTS = f"s3:ListBucket on {BUCKET}, without which S3 reports a missing object as access denied"
 
 
 def test_validate_of_healthy_arbiter_finds_nothing_and_preserves_records(
@@ -48,7 +48,7 @@ def test_validate_detects_store_that_ignores_write_conditions(runner: asyncio.Ru
     hold the vote.
     """
     [finding] = runner.run(ScriptedArbiter(ScriptedStore(enforces_conditions=False)).validate())
-    assert "against the condition" in finding.problem
+    assert "the write condition was not met" in finding.problem
 
 
 @pytest.mark.parametrize("call", ["read", "write"])
@@ -66,14 +66,14 @@ def test_validate_reports_each_fault_as_finding_without_raising(
 @pytest.mark.parametrize(
     ("place", "call", "says"),
     [
-        ("dynamodb", "read", f"give the node's role dynamodb:GetItem on the table {TABLE}"),
-        ("dynamodb", "write", f"give the node's role dynamodb:PutItem on the table {TABLE}"),
+        ("dynamodb", "read", f"grant dynamodb:GetItem to the node's role on the table {TABLE}"),
+        ("dynamodb", "write", f"grant dynamodb:PutItem to the node's role on the table {TABLE}"),
         (
             "s3",
             "read",
-            f"give the node's role s3:GetObject on {BUCKET}/kagemusha/*, and {LIST_OBJECTS}",
+            f"grant s3:GetObject to the node's role on {BUCKET}/kagemusha/*, and {LIST_OBJECTS}",
         ),
-        ("s3", "write", f"give the node's role s3:PutObject on {BUCKET}/kagemusha/*"),
+        ("s3", "write", f"grant s3:PutObject to the node's role on {BUCKET}/kagemusha/*"),
     ],
 )
 def test_remedy_names_missing_iam_permission(
@@ -157,7 +157,7 @@ def test_validate_detects_table_with_wrong_partition_key(
     async def scene() -> None:
         with closing(open_arbiter(parameters, CLUSTER, region=REGION, dead_after_ms=30_000)) as arbiter:
             [finding] = await arbiter.validate()
-        assert "needs the partition key id" in finding.remedy
+        assert "must have the partition key id" in finding.remedy
 
     runner.run(scene())
 
@@ -181,7 +181,7 @@ def test_refused_connection_reports_arbiter_unavailable(
                 with pytest.raises(ArbiterUnavailableError):
                     await attempt
             [finding] = await arbiter.validate()
-            assert "doesn't answer" in finding.problem
+            assert "is not responding" in finding.problem
 
     runner.run(scene())
 

@@ -146,7 +146,7 @@ def test_mutating_call_without_authority_argument_raises_type_error(
     runner: asyncio.Runner, recorder: RecordingEc2Server, session: AwsSession, operation: str
 ) -> None:
     for call in (session.ec2(operation), session.call("ec2", operation)):
-        with pytest.raises(TypeError, match=f"{operation} changes something"):
+        with pytest.raises(TypeError, match=f"{operation} is a mutating operation"):
             runner.run(call)
     assert recorder.headers_received == 0
 
@@ -246,7 +246,7 @@ def test_thread_of_timed_out_call_sends_nothing_after_authority_expires(
     with closing(AwsSession(REGION, connect_timeout_ms=100, read_timeout_ms=100)) as session:
         runner.run(session.load("ec2"))
         try:
-            with pytest.raises(AwsError, match="no answer within"):
+            with pytest.raises(AwsError, match="no response within"):
                 replace_route(runner, session, frozen)
             assert session.under_way == 1
         finally:

@@ -19,14 +19,14 @@ from pathlib import Path
 from agent.config.load import load
 from agent.core.ids import NodeId
 from agent.executor.factory import KitBox
-from agent.runtime.external import Outside
+from agent.runtime.external import ExternalRequests
 from recovery_kits.registry import kits
 
 async def start() -> None:
     config = load(Path(sys.argv[1]), kits())
     box = KitBox(NodeId("a"), config, Path(sys.argv[2]))
     box.make(config)
-    outside = Outside(NodeId("a"), config, lambda: 0, lambda event: None)
+    outside = ExternalRequests(NodeId("a"), config, lambda: 0, lambda event: None)
     await box.warm_up()
     await outside.warm_up()
     await outside.close()

@@ -71,7 +71,7 @@ def test_excess_reads_are_throttled_locally_without_blocking_writes(
 
     refused = [each for each in runner.run(scene()) if isinstance(each, AwsError)]
     assert [each.kind for each in refused] == [AwsFault.THROTTLED] * 2
-    assert "not sent: this agent's own limit is 0.1 reads of ec2 a second" in str(refused[0])
+    assert "this agent's rate limit of 0.1 ec2 read requests per second" in str(refused[0])
     assert refused[0].passing
     journal = [call.operation for call in aws_server.control.journal()]
     assert journal == ["ec2:DescribeRouteTables"] * 3 + ["ec2:ReplaceRoute"]
@@ -82,7 +82,7 @@ def test_route53_reads_and_writes_share_one_rate_limit(runner: asyncio.Runner, a
     with closing(AwsSession(REGION, route53=SLOW, **LONG_TIMEOUTS)) as session:
         for _ in range(3):
             runner.run(session.call("route53", "list_hosted_zones"))
-        with pytest.raises(AwsError, match="this agent's own limit"):
+        with pytest.raises(AwsError, match="this agent's rate limit"):
             runner.run(
                 session.call(
                     "route53", "create_hosted_zone", authority=ALWAYS, Name="a.example", CallerReference="1"

@@ -77,7 +77,7 @@ def test_permission_error_recommends_granting_action_to_assumed_role(
         Rule(operation="ec2:*", fault="error", status=403, code="UnauthorizedOperation")
     )
     error = expect_error(runner, session)
-    assert error.step == f"give {NETWORK_ROLE} ec2:DescribeRouteTables"
+    assert error.step == f"grant ec2:DescribeRouteTables to {NETWORK_ROLE}"
     assert f"DescribeRouteTables as {NETWORK_ROLE}: " in str(error)
 
 

@@ -42,5 +42,5 @@ def test_reads_reboots_and_spot_interruptions_but_skips_completed_events(imds: M
 
 def test_malformed_scheduled_event_raises_error(imds: MetadataServer) -> None:
     announce(imds, {"State": "active"})
-    with pytest.raises(AwsError, match="can't be read"):
+    with pytest.raises(AwsError, match="cannot parse the scheduled events"):
         read_announcements()

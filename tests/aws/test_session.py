@@ -98,7 +98,12 @@ def test_loopback_fixture_blocks_connection_to_external_address(only_loopback: N
         (Rule(fault="error"), AwsFault.THROTTLED, True, "RequestLimitExceeded"),
         (Rule(fault="error", status=400, code="Throttling"), AwsFault.THROTTLED, True, "Throttling"),
         (Rule(fault="error", status=429, code="Throttled"), AwsFault.THROTTLED, True, "Throttled"),
-        (Rule(fault="error", status=403, code="AuthorizationError"), AwsFault.AUTH, False, "give the node's"),
+        (
+            Rule(fault="error", status=403, code="AuthorizationError"),
+            AwsFault.AUTH,
+            False,
+            "to the node's role",
+        ),
         (Rule(fault="error", status=500, code="InternalError"), AwsFault.SERVER, True, "InternalError"),
         (Rule(fault="error", status=502, code="Whatever"), AwsFault.SERVER, True, "Whatever"),
         (Rule(fault="drop-before"), AwsFault.NETWORK, True, "ConnectionClosed"),
@@ -107,7 +112,7 @@ def test_loopback_fixture_blocks_connection_to_external_address(only_loopback: N
             Rule(fault="error", status=403, code="UnauthorizedOperation"),
             AwsFault.AUTH,
             False,
-            "role ec2:DescribeRouteTables",
+            "grant ec2:DescribeRouteTables to the node's role",
         ),
         (Rule(fault="error", status=400, code="ExpiredToken"), AwsFault.AUTH, False, "instance profile"),
         (
@@ -243,7 +248,7 @@ def test_endless_pagination_fails_with_hint() -> None:
     async def ask(parameters: Mapping[str, Any]) -> dict[str, Any]:
         return {"RouteTables": [1], "NextToken": parameters.get("NextToken", "") + "x"}
 
-    with pytest.raises(AwsError, match="limit the search, by a tag"):
+    with pytest.raises(AwsError, match="restrict the query to a tag"):
         asyncio.run(fetch_all_pages((), {}, ask))
 
 
@@ -302,11 +307,11 @@ def test_interface_lookup_fails_for_missing_or_non_eni_device(
     runner: asyncio.Runner, imds: MetadataServer, session: AwsSession
 ) -> None:
     machine = runner.run(session.identity())
-    with pytest.raises(AwsError, match="no device eth77") as caught:
+    with pytest.raises(AwsError, match="device eth77 does not exist") as caught:
         machine.interface("eth77")
     assert caught.value.kind is AwsFault.NOT_FOUND
     imds.profile = replace(imds.profile, interfaces={"02:00:00:00:00:0b": "eni-0b"})
-    with pytest.raises(AwsError, match="isn't an ENI that is attached to i-0a"):
+    with pytest.raises(AwsError, match="is not an ENI attached to i-0a"):
         runner.run(session.refresh_identity()).interface("lo")
 
 

@@ -34,7 +34,9 @@ def test_hung_calls_time_out_and_full_thread_pool_rejects_new_calls(
             assert isinstance(error, AwsError), error
             assert (error.kind, error.code) == (AwsFault.NETWORK, "TimedOut")
         assert impatient.under_way == THREADS
-        with pytest.raises(AwsError, match=f"not sent: {THREADS} earlier calls still wait for an answer"):
+        with pytest.raises(
+            AwsError, match=f"the request was not sent because {THREADS} earlier calls are still in progress"
+        ):
             await impatient.ec2("describe_route_tables")
 
     with DrippingServer(b"HTTP/1.1 200 OK\r\n" + b"X: y\r\n" * 1_000, every_s=0.05) as server:

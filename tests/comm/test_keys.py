@@ -61,7 +61,7 @@ def test_generate_does_not_follow_symlink(tmp_path: Path) -> None:
 
 
 def test_generate_reports_missing_directory(tmp_path: Path) -> None:
-    with pytest.raises(KeyFileError, match="no such directory; mkdir -p"):
+    with pytest.raises(KeyFileError, match=r"no such directory\. Create it with `mkdir -p"):
         generate(tmp_path / "nowhere" / "cluster.key")
 
 
@@ -80,7 +80,7 @@ def test_load_rejects_file_owned_by_another_user(tmp_path: Path, monkeypatch: py
     path = key_file(tmp_path / "k", OLD_KEY.hex())
     owner = path.stat().st_uid
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
-    with pytest.raises(KeyFileError, match=f"belongs to uid {owner}"):
+    with pytest.raises(KeyFileError, match=f"is owned by uid {owner}"):
         load(path)
 
 
@@ -99,14 +99,14 @@ def test_load_rejects_fifo_and_directory_without_blocking(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("", "holds 0 keys.* copy the whole file again from another node"),
-        ("\n\n", "holds 0 keys"),
+        ("", "contains 0 keys.* Copy the complete file from another node again"),
+        ("\n\n", "contains 0 keys"),
         (OLD_KEY.hex()[:-2], "key 1 is not 64 hex digits"),
         (OLD_KEY.hex() + "00", "key 1 is not 64 hex digits"),
         (OLD_KEY.hex()[:-1], "key 1 is not 64 hex digits"),
         (f"{OLD_KEY.hex()}\n{'z' * 64}", "key 2 is not 64 hex digits"),
         (f"{OLD_KEY.hex()}\n{OLD_KEY.hex()}", "same key twice"),
-        (f"{OLD_KEY.hex()}\n{NEW_KEY.hex()}\n{'03' * 32}", "holds 3 keys"),
+        (f"{OLD_KEY.hex()}\n{NEW_KEY.hex()}\n{'03' * 32}", "contains 3 keys"),
         ("x" * 5_000, "longer than"),
     ],
 )
@@ -134,7 +134,7 @@ def test_first_key_is_active_and_both_keys_are_accepted(tmp_path: Path) -> None:
 def test_keyring_repr_and_str_hide_key_material() -> None:
     ring = Keyring([OLD_KEY, NEW_KEY])
     assert repr(ring) == "<Keyring of 2>"
-    assert str(ring) == f"seals with {ring.ids[0].hex()}, opens {ring.ids[1].hex()} too"
+    assert str(ring) == f"Active key ID: {ring.ids[0].hex()}, also accepted: {ring.ids[1].hex()}"
     assert OLD_KEY.hex()[:8] not in str(ring)
 
 
@@ -184,7 +184,11 @@ def test_rotation_adds_promotes_and_drops_keys_in_order(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("step", "held", "says"),
-    [(add, 2, "holds two keys already"), (promote, 1, "holds one key"), (drop_old, 1, "holds one key")],
+    [
+        (add, 2, "already contains two keys"),
+        (promote, 1, "contains only one key"),
+        (drop_old, 1, "contains only one key"),
+    ],
 )
 def test_out_of_order_rotation_step_fails_and_leaves_file_unchanged(
     tmp_path: Path, step: Callable[[Path], Keyring], held: int, says: str
@@ -211,7 +215,7 @@ def test_failed_rotation_write_preserves_file_and_removes_temporary_file(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(KeyFileError, match="can't be replaced: No space left"):
+    with pytest.raises(KeyFileError, match="cannot replace the key file: No space left"):
         promote(path)
     assert path.read_text() == f"{OLD_KEY.hex()}\n{NEW_KEY.hex()}\n"
     assert list(tmp_path.iterdir()) == [path]
@@ -235,15 +239,15 @@ def test_key_change_that_would_cut_off_peer_is_blocked() -> None:
         "given up before anybody sealed with the new one"
     )
     (reason,) = key_change_blockers(promoted, both, {A: old.ids, C: both.ids})
-    assert reason.startswith(f"{A} doesn't hold key {new.active_id.hex()} yet")
+    assert reason.startswith(f"{A} does not have key {new.active_id.hex()} yet")
     (reason,) = key_change_blockers(new, promoted, {A: both.ids, C: promoted.ids})
-    assert reason.startswith(f"{A} still sends with key {old.active_id.hex()}")
+    assert reason.startswith(f"{A} still encrypts with key {old.active_id.hex()}")
     (reason,) = key_change_blockers(old, promoted, {A: promoted.ids})
-    assert "if it is the new one, copy the key file from there" in reason, "--promote ran twice here"
+    assert "If it is the new key, copy the key file from that node" in reason, "--promote ran twice here"
     (reason,) = key_change_blockers(new, old, {A: old.ids})
-    assert "so other nodes couldn't read this node's messages; put back the file" in reason
+    assert "so other nodes could not decrypt this node's messages: restore the previous key file" in reason
     (reason,) = key_change_blockers(new, old, {})
-    assert "If the other nodes have this file: systemctl restart kagemusha" in reason
+    assert "If the other nodes have this file, run `systemctl restart kagemusha`" in reason
 
 
 def test_derived_keys_differ_for_each_purpose_and_context() -> None:

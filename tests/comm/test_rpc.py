@@ -40,16 +40,16 @@ class LossyComm:
 
     def __init__(self, me: NodeId) -> None:
         self._me, self.other, self.sent = me, self, 0
-        self.on_aside: Callable[[NodeId, RpcMessage], None] = lambda _sender, _aside: None
-        self.should_drop: Callable[[RpcMessage], bool] = lambda _aside: False
+        self.on_rpc: Callable[[NodeId, RpcMessage], None] = lambda _sender, _message: None
+        self.should_drop: Callable[[RpcMessage], bool] = lambda _message: False
 
-    def why_no_aside(self, _peer: NodeId) -> str:
+    def rpc_unavailable_reason(self, _peer: NodeId) -> str:
         return ""
 
-    def say_aside(self, _peer: NodeId, aside: RpcMessage) -> None:
+    def send_rpc(self, _peer: NodeId, message: RpcMessage) -> None:
         self.sent += 1
-        if not self.should_drop(aside):
-            asyncio.get_running_loop().call_soon(self.other.on_aside, self._me, aside)
+        if not self.should_drop(message):
+            asyncio.get_running_loop().call_soon(self.other.on_rpc, self._me, message)
 
 
 @asynccontextmanager
@@ -71,9 +71,9 @@ def drop_first(kind: type[RpcMessage]) -> Callable[[RpcMessage], bool]:
     """Return a predicate that is true only for the first message of type `kind`."""
     lost = list[RpcMessage]()
 
-    def loses(aside: RpcMessage) -> bool:
-        if isinstance(aside, kind) and not lost:
-            lost.append(aside)
+    def loses(message: RpcMessage) -> bool:
+        if isinstance(message, kind) and not lost:
+            lost.append(message)
             return True
         return False
 
@@ -121,15 +121,15 @@ async def test_slow_handler_runs_once_despite_retransmissions(
 @on_loop
 async def test_call_to_unresponsive_peer_times_out() -> None:
     async with connected_pair() as (one, a, _, _):
-        one.should_drop = lambda _aside: True
-        with pytest.raises(PeerUnavailableError, match=r"no answer within 0\.1 s"):
+        one.should_drop = lambda _message: True
+        with pytest.raises(PeerUnavailableError, match=r"did not reply within 0\.1 s"):
             await a.call(B, TEXT_METHOD, "x", timeout_s=0.1)
 
 
 @on_loop
 async def test_unknown_method_error_mentions_both_startup_and_version_mismatch() -> None:
     async with connected_pair() as (_, a, _, _):
-        with pytest.raises(PeerUnavailableError, match="it has just started, or is another version"):
+        with pytest.raises(PeerUnavailableError, match="it has just started, runs a different version"):
             await a.call(B, TEXT_METHOD, "x", timeout_s=5)
 
 
@@ -195,8 +195,10 @@ async def test_undecodable_reply_raises_unreadable_reply_error(codec: Codec[obje
 async def test_call_all_separates_responses_from_failures() -> None:
     unreachable = NodeId("c")
     async with connected_pair() as (wire, a, _, b):
-        wire.why_no_aside = lambda peer: "it isn't heard" if peer == unreachable else ""
+        wire.rpc_unavailable_reason = lambda peer: "the node is unreachable" if peer == unreachable else ""
         b.register(TEXT_METHOD, upper)
         replies, failures = await a.call_all([unreachable, B], TEXT_METHOD, "x")
     assert replies == {B: "X"}
-    assert {peer: str(failure) for peer, failure in failures.items()} == {unreachable: "it isn't heard"}
+    assert {peer: str(failure) for peer, failure in failures.items()} == {
+        unreachable: "the node is unreachable"
+    }

@@ -106,7 +106,10 @@ def test_unknown_command_is_rejected_without_losing_other_messages(
             await until(lambda: a.received(MessageHeard) and len(b.received(MessageHeard)) == 2)
             assert list(b.comm._inbox._authenticated.values()) == [connection]
         assert [each.message for each in b.received(MessageHeard)] == [known, known]
-        text = "db-02's agent (version 0.1.0) can't do this: install the same version"
+        text = (
+            "the agent on db-02 (version 0.1.0) does not support this command. "
+            "Install the same version on all nodes."
+        )
         assert [each.message for each in a.received(MessageHeard)] == [
             Reply(request=FORWARD.request, accepted=False, text=text)
         ]

@@ -57,7 +57,7 @@ def rule(
         from_port=first,
         to_port=last,
         networks=ranges,
-        **{"groups": (), "lists": ()} | more,
+        **{"groups": (), "prefix_lists": ()} | more,
     )
 
 

@@ -61,61 +61,67 @@ PROBLEM_CASES: dict[str, tuple[AccountCheck, Cloud, str, str]] = {
         replace(
             GOOD, interfaces={"10.0.3.4": with_interface(1).interface(config().paths[0].addresses[DB_01])}
         ),
-        "db-02: no ENI of this account has 10.0.6.4",
+        "db-02: no ENI in this AWS account has the comm path address 10.0.6.4",
         "describe-network-interfaces",
     ),
     "an ENI that is attached to nothing": (
         addresses,
         with_interface(2, instance=None),
-        "db-02: its addresses belong to no instance",
+        "db-02: its comm path addresses must belong to one EC2 instance, but belong to no instance",
         "attach",
     ),
     "another machine": (
         addresses,
         replace(GOOD, local_instance_id="i-9"),
-        "db-01 is i-1, and this machine is i-9",
+        "the addresses of db-01 belong to i-1, but this host is i-9",
         "--node",
     ),
     "a node that is stopped": (
         addresses,
         with_instance(2, state="stopped"),
-        "db-02: i-2 is stopped",
+        "db-02: instance i-2 is stopped instead of running",
         "start-instances --instance-ids i-2",
     ),
     "one zone": (
         account.check_zones,
         with_instance(2, zone="ap-northeast-1a"),
-        "all nodes of app are in ap-northeast-1a: the loss of that zone stops it",
+        (
+            "all nodes of app are in ap-northeast-1a, so an outage of that "
+            "availability zone would stop the hierarchy"
+        ),
         "another availability zone",
     ),
     "IMDS off": (
         metadata,
         with_instance(1, metadata_endpoint="disabled"),
-        "db-01: IMDS is off on i-1",
+        "db-01: the instance metadata service (IMDS) is disabled on i-1",
         "--http-endpoint enabled",
     ),
     "no role": (
         account.check_instance_profiles,
         with_instance(2, has_profile=False),
-        "db-02: i-2 has no instance profile, so the agent has no credentials there",
+        "db-02: i-2 has no instance profile, so its agent has no AWS credentials",
         "associate-iam-instance-profile --instance-id i-2",
     ),
     "packets dropped on the other node": (
         account.check_source_dest_checks,
         with_interface(2, checks_source=True),
-        "it on db-02, if eni-2 is its eth0: the source/dest check of eni-2 is on, so it drops the packets",
+        (
+            "it on db-02, assuming that eni-2 is its eth0: the source/destination check is enabled on "
+            "eni-2, so the ENI drops packets routed to the virtual address"
+        ),
         "--network-interface-id eni-2 --no-source-dest-check",
     ),
     "a virtual address of the VPC's": (
         account.check_virtual_addresses,
         replace(GOOD, vpcs={"vpc-1": (ip_network("10.0.0.0/15"),)}),
-        "10.1.0.10/32 is within 10.0.0.0/15 of vpc-1",
+        "the route destination 10.1.0.10/32 overlaps the CIDR block 10.0.0.0/15 of vpc-1",
         "outside",
     ),
     "a table without a subnet": (
         account.check_client_routes,
         replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c"))}),
-        "no subnet is associated with rtb-0000000000000000c: no client uses its route",
+        "route table rtb-0000000000000000c is not associated with any subnet, so no client uses its route",
         "associate-route-table --route-table-id rtb-0000000000000000c",
     ),
 }
@@ -141,7 +147,7 @@ def test_check_outcome_is_unknown_when_facts_are_unavailable() -> None:
     assert bad.outcome is DoctorOutcome.UNKNOWN
     (other,) = problems(account.check_source_dest_checks(config(), with_interface(2, index=1)))
     assert other.outcome is DoctorOutcome.UNKNOWN
-    assert other.remedy == "kage check on db-02"
+    assert other.remedy == "run `kage check` on db-02"
     for decide in ACCOUNT_CHECKS:
         gap = FactUnavailableError("throttled")
         away = Cloud(
@@ -171,17 +177,23 @@ def test_source_dest_check_uses_local_device_to_eni_mapping() -> None:
     }
     cloud = replace(GOOD, interfaces=there, devices={"eth0": "eni-9", "eth1": "eni-1"})
     here, other = account.check_source_dest_checks(config(tables=path), cloud)
-    assert (here.outcome, here.text.partition(" is on")[0]) == (
+    assert (here.outcome, here.text.partition(", so ")[0]) == (
         DoctorOutcome.PROBLEM,
-        "it on db-01: the source/dest check of eni-9",
+        "it on db-01: the source/destination check is enabled on eni-9",
     )
-    assert other.text == "it on db-02, if eni-2 is its eth0: the source/dest check of eni-2 is off"
+    assert (
+        other.text
+        == "it on db-02, assuming that eni-2 is its eth0: the source/destination check is disabled on eni-2"
+    )
 
 
 def test_main_route_table_covers_subnets_without_association() -> None:
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", main=True))})
     (good,) = account.check_client_routes(config(), cloud)
-    assert good.text == "clients in subnet-1, subnet-2, subnet-a, subnet-c reach it; those in no subnet don't"
+    assert good.text == (
+        "subnets with a route to the virtual address: subnet-1, subnet-2, "
+        "subnet-a, subnet-c; subnets without one: none"
+    )
 
 
 @pytest.mark.parametrize("by", ["vip", "tag:cluster=lab"])
@@ -190,7 +202,7 @@ def test_route_tables_discovered_by_vip_or_tag_are_checked(by: str) -> None:
     cloud = replace(GOOD, tables={each.id: each for each in (table("a", "subnet-a"), table("c", **found))})
     resource = f'{ROUTE.partition("route_tables")[0]}route_tables_by = "{by}"\n'
     (bad,) = problems(account.check_client_routes(config(resource), cloud))
-    assert bad.text.startswith("no subnet is associated with rtb-0000000000000000c")
+    assert bad.text.startswith("route table rtb-0000000000000000c is not associated with any subnet")
 
 
 def test_propagated_routes_are_excluded_from_route_table() -> None:

@@ -95,7 +95,8 @@ def test_doctor_describes_account_once_and_modifies_nothing(
     said = run_account_checks(route_config(world))
     assert list(said) == [check.name for check in CHECKS if check.group == ACCOUNT]
     assert [text for _, text in said["addresses"]] == [
-        f"{node.name} is {node.instance_id} in {node.availability_zone}" for node in world.nodes
+        f"{node.name} is the running instance {node.instance_id} in {node.availability_zone}"
+        for node in world.nodes
     ]
     for name in (
         "addresses",
@@ -133,7 +134,7 @@ def test_doctor_finds_security_group_that_blocks_comm_path(
         if outcome is DoctorOutcome.PROBLEM
     ]
     assert (
-        f"messages (TCP 7400) from db-01 to db-02 on eni-0: no security group allows them into {shut}"
+        f"messages (TCP 7400) from db-01 to db-02 on eni-0: no security group allows this traffic into {shut}"
         in texts
     )
     assert all(" on eni-0: " in text for text in texts)  # The other comm path keeps its open group.

@@ -56,18 +56,21 @@ def test_healthy_host_has_no_problems() -> None:
 @pytest.mark.parametrize(
     ("changed", "text"),
     [
-        (replace(GOOD, synchronised=False), "nothing synchronises this machine's clock"),
+        (
+            replace(GOOD, synchronised=False),
+            "the system clock of this host is not synchronised with a time server",
+        ),
         (
             replace(GOOD, configuration={"/etc/c.toml": FilePermissions(owner=0, mode=0o100664)}),
-            "/etc/c.toml can be changed by users other than root",
+            "/etc/c.toml can be modified by users other than root",
         ),
         (
             replace(GOOD, configuration={"/etc/c.toml": FilePermissions(owner=4711, mode=0o100600)}),
-            "/etc/c.toml can be changed by users other than root",
+            "/etc/c.toml can be modified by users other than root",
         ),
         (
             replace(GOOD, self_fence_access={"/proc/sysrq-trigger": False}),
-            "/proc/sysrq-trigger can't be used: this node couldn't fence itself",
+            "this node cannot self-fence, because /proc/sysrq-trigger is missing or access to it is denied",
         ),
         (replace(GOOD, reset_scope=ResetScope.HOST), ResetScope.HOST.value),
         (
@@ -76,9 +79,12 @@ def test_healthy_host_has_no_problems() -> None:
         ),
         (
             replace(GOOD, boot_modules=frozenset()),
-            "watchdog0 is a softdog device, and softdog isn't loaded at the next boot",
+            "watchdog0 is provided by the softdog module, which will not be loaded at the next boot",
         ),
-        (replace(GOOD, systemd_watchdog="30s"), "systemd uses watchdog0: RuntimeWatchdogSec=30s"),
+        (
+            replace(GOOD, systemd_watchdog="30s"),
+            "the agent cannot use watchdog0, because systemd uses it (RuntimeWatchdogSec=30s)",
+        ),
     ],
 )
 def test_each_host_problem_is_reported(changed: Host, text: str) -> None:
@@ -87,10 +93,13 @@ def test_each_host_problem_is_reported(changed: Host, text: str) -> None:
 
 def test_undeterminable_host_fact_is_unknown() -> None:
     ((outcome, text),) = host_problems(replace(GOOD, watchdogs={}))
-    assert (outcome, text) == (DoctorOutcome.UNKNOWN, "/sys/class/watchdog doesn't list watchdog0")
+    assert (outcome, text) == (
+        DoctorOutcome.UNKNOWN,
+        "cannot check the watchdog: watchdog0 is not listed in /sys/class/watchdog",
+    )
     ((outcome, text),) = host_problems(replace(GOOD, reset_scope=ResetScope.UNKNOWN))
     assert outcome is DoctorOutcome.UNKNOWN
-    assert text.startswith("it is unknown whether this is a container")
+    assert text.startswith("cannot determine whether this node runs in a container")
     with pytest.raises(FactUnavailableError):
         list(
             host.check_clock(
@@ -106,9 +115,9 @@ ADDRESS = 'kit = "ip"\naddress = "10.1.0.10/32"\ndevice = "eth0"\n'
     ("changed", "text"),
     [
         (replace(GOOD, networkd={"eth0": "static", "eth1": ""}), ""),
-        (replace(GOOD, networkd={"eth0": ""}), "systemd-networkd removes virtual addresses from eth0"),
-        (replace(GOOD, networkd={"eth0": "dhcp"}), "systemd-networkd removes virtual addresses from eth0"),
-        (replace(GOOD, network_manager="no"), "NetworkManager removes virtual addresses"),
+        (replace(GOOD, networkd={"eth0": ""}), "systemd-networkd removes virtual IP addresses from eth0"),
+        (replace(GOOD, networkd={"eth0": "dhcp"}), "systemd-networkd removes virtual IP addresses from eth0"),
+        (replace(GOOD, network_manager="no"), "NetworkManager removes virtual IP addresses"),
     ],
 )
 def test_network_manager_that_removes_virtual_addresses_is_problem(changed: Host, text: str) -> None:
@@ -198,8 +207,8 @@ command = ["{tell}", "ops"]
     )
     verdicts = list(host.check_file_permissions(read_host(replace(configured, source=source))))
     texts = {each.text for each in problems(verdicts)}
-    assert {f"{path} can be changed by users other than root" for path in (fence, tell)} <= texts
-    assert f"{source} can be changed by users other than root" not in texts
+    assert {f"{path} can be modified by users other than root" for path in (fence, tell)} <= texts
+    assert f"{source} can be modified by users other than root" not in texts
 
 
 def test_world_readable_console_secrets_are_problem(tmp_path: Path) -> None:
@@ -222,7 +231,7 @@ password = "{hash_password("swordfish")}"
         return [
             each.text.split()[0]
             for each in problems(host.check_file_permissions(read))
-            if "read" in each.text
+            if "is readable by every user" in each.text
         ]
 
     assert exposed((0o644, 0o644)) == [str(source), str(key)]
@@ -241,17 +250,17 @@ def test_default_timeouts_pass_all_checks() -> None:
 def test_quick_check_timeout_shorter_than_aws_call_is_problem() -> None:
     (bad,) = limits.check_aws_timeouts(config(ROUTE + 'limits.quick_check = "3s"\n'))
     assert bad.text == (
-        "it: quick_check may take 3s, and its calls to AWS 3500ms: while AWS doesn't answer, it fails "
-        "instead of being unknown"
+        "it: the quick_check timeout is 3s, but its AWS calls can take 3500ms. During an AWS outage, the "
+        "action would fail instead of reporting an unknown result."
     )
 
 
 def test_restore_timeout_must_cover_aws_retries_and_attach_timeout() -> None:
     (bad,) = limits.check_aws_timeouts(config(ROUTE + 'limits.restore = "20s"\n'))
-    assert bad.text.startswith("it: restore may take 20s, and its calls to AWS 21s")
+    assert bad.text.startswith("it: the restore timeout is 20s, but its AWS calls can take 21s")
     volume = 'kit = "ebs"\nvolume = "vol-0123456789abcdef0"\nwait = "1min"\n'
     (bad,) = limits.check_aws_timeouts(config(volume + 'limits.restore = "80s"\n'))
-    assert bad.text.startswith("it: restore may take 80s, and its calls to AWS 81s")
+    assert bad.text.startswith("it: the restore timeout is 80s, but its AWS calls can take 81s")
     assert problems(limits.check_aws_timeouts(config(volume + 'limits.restore = "82s"\n'))) == []
 
 
@@ -259,11 +268,12 @@ def test_recovery_window_too_short_to_trigger_failover_is_problem() -> None:
     resource = ROUTE + 'check_interval = "30s"\nmax_recoveries = 3\nrecovery_window = "1min"\n'
     (bad,) = limits.check_recovery_windows(config(resource))
     assert bad.outcome is DoctorOutcome.PROBLEM
-    assert bad.text.endswith("longer than recovery_window (1min): they never cause a failover")
+    assert "never cause a failover" in bad.text
+    assert bad.text.endswith("longer than recovery_window (1min)")
     assert problems(limits.check_recovery_windows(config(resource + "local_recovery = false\n"))) == []
 
 
 def test_short_startup_grace_without_quorum_is_problem() -> None:
     (bad,) = limits.check_startup_grace(config(settings='quorum = "none"\nstartup_grace = "1s"'))
     assert bad.outcome is DoctorOutcome.PROBLEM
-    assert bad.remedy.startswith('write startup_grace = "2s"')
+    assert bad.remedy.startswith('set startup_grace = "2s"')

@@ -207,7 +207,7 @@ def test_policy_permits_fencing_only_of_configured_instances(
         with closing(KitFactory(DB_01, config, enforced.folder)) as box:
             ec2 = box._aws.ec2
             fenced = await open_levels(config.fencing_levels, DB_01, ec2).fence(DB_02)
-            assert fenced.evidence.endswith("and starts again" if action == "reboot" else "is stopped")
+            assert fenced.evidence.endswith("and is starting again" if action == "reboot" else "is stopped")
             assert iam.denied == []
             with pytest.raises(NotFencedError, match=DENIED):
                 await open_levels(elsewhere.fencing_levels, DB_01, ec2).fence(DB_02)

@@ -57,7 +57,7 @@ def test_rule_referencing_peer_security_group_passes() -> None:
 def test_blocked_inbound_heartbeats_are_reported(incoming: tuple[SecurityGroupRule, ...]) -> None:
     (text,) = blocked_flows(incoming)
     assert text == (
-        "heartbeats (UDP 7400) from db-01 to db-02 on eni-0: no security group allows them into eni-2"
+        "heartbeats (UDP 7400) from db-01 to db-02 on eni-0: no security group allows this traffic into eni-2"
     )
 
 
@@ -66,7 +66,7 @@ def test_blocked_outbound_traffic_is_reported_with_fix_command() -> None:
     cloud = replace(GOOD, groups=group("sg-1") | group("sg-2", outgoing=outgoing))
     (closed,) = problems(check_security_groups(config(), cloud))
     assert closed.text == (
-        "messages (TCP 7400) from db-02 to db-01 on eni-0: no security group allows them out of eni-2"
+        "messages (TCP 7400) from db-02 to db-01 on eni-0: no security group allows this traffic out of eni-2"
     )
     assert closed.remedy == (
         "aws ec2 authorize-security-group-egress --group-id sg-2 --ip-permissions "
@@ -75,6 +75,8 @@ def test_blocked_outbound_traffic_is_reported_with_fix_command() -> None:
 
 
 def test_rule_with_prefix_list_is_unknown() -> None:
-    cloud = replace(GOOD, groups=group("sg-1") | group("sg-2", (rule("-1", None, None, lists=("pl-1",)),)))
+    cloud = replace(
+        GOOD, groups=group("sg-1") | group("sg-2", (rule("-1", None, None, prefix_lists=("pl-1",)),))
+    )
     outcomes = [each.outcome for each in problems(check_security_groups(config(), cloud))]
     assert outcomes == [DoctorOutcome.UNKNOWN, DoctorOutcome.UNKNOWN]

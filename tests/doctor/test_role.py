@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 from collections.abc import Iterator
 from ipaddress import IPv4Interface
@@ -26,9 +27,9 @@ ADDRESS = "192.0.2.254"
 SERVICE = (sys.executable, "-m", "http.server", "--bind", ADDRESS, "80")
 PROBE_PROGRAM = """
 import json
-from agent.doctor.role import others_reach_it
-found = others_reach_it(5.0)
-print(json.dumps(found if isinstance(found, bool) else found.why))
+from agent.doctor.role import unprivileged_user_reaches_imds
+found = unprivileged_user_reaches_imds(5.0)
+print(json.dumps(found if isinstance(found, bool) else found.reason))
 """
 
 
@@ -105,8 +106,10 @@ def test_unrelated_ip_rules_are_preserved_and_do_not_replace_own_rules(node: Mac
 
 
 def test_probe_result_is_unavailable_when_imds_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(ENDPOINT_VARIABLE, "http://127.0.0.1:9")
-    assert isinstance(unprivileged_user_reaches_imds(1.0), FactUnavailableError)
+    with socket.socket() as refusing:  # A bound socket that does not listen refuses connections.
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv(ENDPOINT_VARIABLE, f"http://127.0.0.1:{refusing.getsockname()[1]}")
+        assert isinstance(unprivileged_user_reaches_imds(1.0), FactUnavailableError)
 
 
 def test_role_open_to_all_users_is_problem_with_remedy() -> None:

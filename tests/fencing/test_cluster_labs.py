@@ -111,9 +111,15 @@ def dummy_settings(status_file: Path, **changes: Any) -> dict[str, Any]:
 def test_real_agent_powers_off_and_status_confirms_fencing(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
-    assert fence(**dummy_settings(switch)) == "fence_dummy says Status: OFF (off: Success: Powered OFF)"
+    assert (
+        fence(**dummy_settings(switch))
+        == "fence_dummy reported Status: OFF (action off: Success: Powered OFF)"
+    )
     assert switch.read_text() == "off"
-    assert fence(**dummy_settings(switch)) == "fence_dummy says Status: OFF (off: Success: Already OFF)"
+    assert (
+        fence(**dummy_settings(switch))
+        == "fence_dummy reported Status: OFF (action off: Success: Already OFF)"
+    )
 
 
 @real_agent
@@ -121,7 +127,7 @@ def test_reboot_action_powers_on_after_confirmed_power_off(fence: Callable[..., 
     switch = tmp_path / "switch"
     switch.write_text("on")
     assert fence(**dummy_settings(switch, action="reboot")).endswith(
-        "Status: OFF (off: Success: Powered OFF), and on again"
+        "Status: OFF (action off: Success: Powered OFF), and the node was powered on again"
     )
     assert switch.read_text() == "on"
 
@@ -133,7 +139,7 @@ def test_indeterminate_status_of_real_agent_leaves_fencing_unconfirmed(
     switch = tmp_path / "switch"
     switch.write_text("perhaps")
     with pytest.raises(
-        FenceUnconfirmedError, match=r'Unable to obtain correct plug status.*kind = "ec2" does'
+        FenceUnconfirmedError, match=r'Unable to obtain correct plug status.*use kind = "ec2" instead'
     ):
         fence(
             **dummy_settings(switch, limit_ms=6_000)
@@ -206,7 +212,7 @@ def test_status_confirms_fencing_although_off_reported_failure(
     fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
     agent.write_script(off="echo lost; exit 1")
-    assert fence() == f"{agent.path} says Status: OFF (off: lost)"
+    assert fence() == f"{agent.path} reported Status: OFF (action off: lost)"
 
 
 def test_indeterminate_status_is_polled_until_off(
@@ -227,7 +233,7 @@ def test_status_timeout_preserves_hint_from_earlier_result(
     fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
     agent.write_script(off=INDETERMINATE_STATUS, status="sleep 600")
-    with pytest.raises(FenceUnconfirmedError, match=r'no confirmation.*kind = "ec2" does'):
+    with pytest.raises(FenceUnconfirmedError, match=r'did not confirm within.*use kind = "ec2" instead'):
         fence(limit_ms=3_000)
 
 
@@ -242,9 +248,9 @@ def test_exit_code_of_off_decides_when_has_status_is_false(
     fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
     agent.write_script(off="echo captured", status="exit 1")
-    assert fence(has_status=False) == f"{agent.path} says off: captured"
+    assert fence(has_status=False) == f"{agent.path} reported a successful power-off: captured"
     agent.write_script(off="exit 1")
-    with pytest.raises(FenceUnconfirmedError, match="off ended with 1"):
+    with pytest.raises(FenceUnconfirmedError, match="off exited with code 1"):
         fence(has_status=False)
 
 
@@ -255,12 +261,14 @@ def test_missing_privileges_are_permanent_failure(
         off="echo 'Failed: The user does not have the correct privileges to do that.'; exit 1",
         status="exit 1",
     )
-    with pytest.raises(FenceFailedError, match="allow the device's user to switch power"):
+    with pytest.raises(
+        FenceFailedError, match="grant the fence device's user the privilege to control power"
+    ):
         fence()
 
 
 def test_missing_fence_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceFailedError, match=r"there is no fence_nothing.*fence-agents"):
+    with pytest.raises(FenceFailedError, match=r"fence_nothing is not installed.*fence-agents"):
         fence(agent="fence_nothing")
 
 
@@ -269,7 +277,7 @@ def test_hung_fence_agent_is_killed_with_its_children(
 ) -> None:
     pids = tmp_path / "pids"
     agent.write_script(off=f"sleep 600 & echo $! >{pids}; echo $$ >>{pids}; wait", status="exit 1")
-    with pytest.raises(FenceUnconfirmedError, match="still running"):
+    with pytest.raises(FenceUnconfirmedError, match="action off timed out"):
         fence(limit_ms=limit_ms)
     wait_until(lambda: not any(_is_running(int(pid)) for pid in pids.read_text().split()))
 
@@ -358,7 +366,9 @@ def test_findings_report_world_readable_secret_file(
     there = ClusterLabsTarget(agent=str(agent.path), secrets=(f"password={secret_file}",))
     assert problems(runner, there) == []
     secret_file.chmod(0o444)
-    assert problems(runner, there) == [f"{OTHER}: password: {secret_file} has mode 0444: others can read it"]
+    assert problems(runner, there) == [
+        f"{OTHER}: password: {secret_file} has mode 0444, so other users can access it"
+    ]
     assert agent.actions == ["monitor", "monitor"]
 
 

@@ -86,7 +86,7 @@ def test_fence_succeeds_for_already_stopped_instance(cluster: Cluster) -> None:
 
 
 def test_reboot_action_confirms_stop_then_starts_instance(cluster: Cluster) -> None:
-    assert cluster.fence(action="reboot") == f"{cluster.instance} is stopped, and starts again"
+    assert cluster.fence(action="reboot") == f"{cluster.instance} is stopped, and is starting again"
     assert cluster.state() == "running"
     assert cluster.calls("RebootInstances") == 0
 
@@ -96,7 +96,7 @@ def test_reboot_action_succeeds_even_if_start_fails(cluster: Cluster) -> None:
         Rule(operation="ec2:StartInstances", fault="error", status=403, code="UnauthorizedOperation")
     )
     evidence = cluster.fence(action="reboot")
-    assert evidence.startswith(f"{cluster.instance} is stopped; starting it again failed: ")
+    assert evidence.startswith(f"{cluster.instance} is stopped; restarting the instance failed: ")
     assert "ec2:StartInstances" in evidence
 
 
@@ -148,7 +148,7 @@ def test_stale_stopped_description_does_not_confirm_fencing(cluster: Cluster) ->
 def test_persistent_api_fault_leaves_fencing_unconfirmed(cluster: Cluster, rule: Rule) -> None:
     cluster.server.control.set_faults(rule)
     with pytest.raises(
-        FenceUnconfirmedError, match=f"{cluster.instance} isn't known to be stopped after 0.9 s"
+        FenceUnconfirmedError, match=f"could not confirm within 0.9 s that {cluster.instance} stopped"
     ):
         cluster.fence(limit_ms=900)
 
@@ -156,8 +156,8 @@ def test_persistent_api_fault_leaves_fencing_unconfirmed(cluster: Cluster, rule:
 @pytest.mark.parametrize(
     ("operation", "code", "says"),
     [
-        ("StopInstances", "UnauthorizedOperation", "give the node's role ec2:StopInstances"),
-        ("DescribeInstances", "UnauthorizedOperation", "give the node's role ec2:DescribeInstances"),
+        ("StopInstances", "UnauthorizedOperation", "grant ec2:StopInstances to the node's role"),
+        ("DescribeInstances", "UnauthorizedOperation", "grant ec2:DescribeInstances to the node's role"),
         ("StopInstances", "ExpiredToken", "instance profile"),
         ("StopInstances", "UnsupportedOperation", "EBS root volume"),
     ],
@@ -168,7 +168,7 @@ def test_rejected_call_fails_with_remedy(cluster: Cluster, operation: str, code:
     )
     failure = cluster.expect_failure()
     assert code in failure.text
-    assert says in failure.step
+    assert says in failure.remedy
 
 
 def test_denied_stop_fails_even_if_instance_is_described_as_stopped(cluster: Cluster) -> None:
@@ -183,18 +183,18 @@ def test_denied_stop_fails_even_if_instance_is_described_as_stopped(cluster: Clu
 def test_unknown_instance_id_fails_with_remedy(cluster: Cluster) -> None:
     failure = cluster.expect_failure(instance=INSTANCE)
     assert "InvalidInstanceID.NotFound" in failure.text
-    assert "correct the instance id" in failure.step
+    assert "correct the instance ID" in failure.remedy
 
 
 def test_stop_protection_is_reported_with_command_to_disable_it(cluster: Cluster) -> None:
     with closing(cluster.server.ec2()) as client:
         client.modify_instance_attribute(InstanceId=cluster.instance, DisableApiStop={"Value": True})
     failure = cluster.expect_failure()
-    assert failure.step.endswith(f"--no-disable-api-stop --instance-id {cluster.instance}")
+    assert failure.remedy.endswith(f"--no-disable-api-stop --instance-id {cluster.instance}")
     assert cluster.state() == "running"
     (finding,) = cluster.runner.run(cluster.make_fence().findings())
-    assert "protected" in finding.problem
-    assert finding.remedy == failure.step
+    assert "stop protection enabled" in finding.problem
+    assert finding.remedy == failure.remedy
 
 
 def test_findings_report_problems_without_stopping_instance(cluster: Cluster) -> None:
@@ -276,7 +276,9 @@ def test_fence_waits_for_slowly_stopping_instance(runner: asyncio.Runner) -> Non
 def test_other_states_and_empty_response_leave_fencing_unconfirmed(
     runner: asyncio.Runner, state: str | None
 ) -> None:
-    with pytest.raises(FenceUnconfirmedError, match=f"it is {state}" if state else "doesn't list it"):
+    with pytest.raises(
+        FenceUnconfirmedError, match=f"the instance is {state}" if state else "does not list the instance"
+    ):
         fence(runner, ScriptedEc2([state]), limit_ms=SHORT_TIMEOUT_MS)
 
 
@@ -326,7 +328,7 @@ def test_stable_stopped_state_confirms_fencing_if_second_stop_is_rejected(
         assert fence(runner, script) == f"{INSTANCE} is stopped"
         assert runner.get_loop().time() - begun_s >= 0.2
     else:
-        with pytest.raises(FenceUnconfirmedError, match="isn't known to be stopped"):
+        with pytest.raises(FenceUnconfirmedError, match="could not confirm within"):
             fence(runner, script, limit_ms=SHORT_TIMEOUT_MS)
 
 
@@ -355,5 +357,5 @@ def test_fence_times_out_when_api_hangs(runner: asyncio.Runner) -> None:
         await asyncio.Event().wait()
         return {}
 
-    with pytest.raises(FenceUnconfirmedError, match="no answer"):
+    with pytest.raises(FenceUnconfirmedError, match="EC2 has not responded"):
         runner.run(Ec2Fence(ME, {OTHER: target()}, ec2).fence(OTHER))

@@ -37,15 +37,15 @@ import asyncio, sys
 from pathlib import Path
 from agent.config.model import SelfFence
 from agent.core.ids import later
-from agent.fencing.guardian_supervisor import Guard
+from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.system.clock import boottime_ms
 
 async def main(directory, long_ms, *command):
     nowhere = {"sysrq": "/dev/null", "kernel_log": "/dev/null"}
-    guard = Guard(Path(directory), SelfFence(command=command), 100, **nowhere)
+    guard = GuardianSupervisor(Path(directory), SelfFence(command=command), 100, **nowhere)
     await guard.start()
     while True:
-        guard.set(later(boottime_ms(), int(long_ms)))
+        guard.set_deadline(later(boottime_ms(), int(long_ms)))
         print("renewed", flush=True)
         await asyncio.sleep(0.02)
 
@@ -119,7 +119,7 @@ def test_guardian_fences_only_after_renewals_stop(node: Node, runner: asyncio.Ru
     assert boottime_ms() >= last
     wait_until(lambda: len(node.kernel_log_lines()) >= 1)
     assert node.kernel_log_lines()[0].startswith(
-        "<2>kagemusha: fencing this node by command: the agent hasn't renewed its permission for "
+        "<2>kagemusha: self-fencing this node by command: the agent missed its lease renewal deadline by "
     )
 
 
@@ -152,7 +152,7 @@ def test_restarted_agent_adopts_running_guardian(node: Node, runner: asyncio.Run
     former.set_deadline(in_ms(FAR_MS))
     number = node.guardian_pid()
     runner.run(former.close(disarm=False))
-    assert runner.run(again.start()) == "the guardian that the agent started before its restart"
+    assert runner.run(again.start()) == "the guardian from the agent's previous run"
     assert node.guardian_pid() == number
     runner.run(renew(again))
     assert not node.has_fired()
@@ -171,7 +171,7 @@ def test_new_agent_adopts_and_stops_guardian_of_killed_agent(
     # The settings match those of the killed agent.
     again = GuardianSupervisor(node.directory, setup, 100, sysrq="/dev/null", kernel_log="/dev/null")
     node.guards.append(again)
-    assert runner.run(again.start()) == "the guardian that the agent started before its restart"
+    assert runner.run(again.start()) == "the guardian from the agent's previous run"
     again.set_deadline(None)
     runner.run(again.close(disarm=True))
     assert not node.is_running(number)
@@ -287,9 +287,9 @@ def test_renewal_repairs_truncated_shared_file(node: Node, runner: asyncio.Runne
 @pytest.mark.parametrize(
     ("command", "told"),
     [
-        (("/no/such/program",), "ended with 127"),
-        (("/bin/false",), "ended with 1"),
-        (("/bin/sleep", "600"), "didn't end within 300 ms"),
+        (("/no/such/program",), "exited with code 127"),
+        (("/bin/false",), "exited with code 1"),
+        (("/bin/sleep", "600"), "timed out after 300 ms"),
     ],
 )
 def test_failing_fence_command_is_logged_and_retried(
@@ -308,7 +308,9 @@ def test_guardian_tries_poweroff_before_reboot(node: Node, runner: asyncio.Runne
     node.guardian_pid()
     guard.set_deadline(in_ms(1))
     wait_until(lambda: node.sysrq.read_text().startswith("ob"))
-    wait_until(lambda: len(node.kernel_log_lines()) >= 2)  # A log line may be written after the action that it describes.
+    wait_until(
+        lambda: len(node.kernel_log_lines()) >= 2
+    )  # A log line may be written after the action that it describes.
     assert [line.split()[5] for line in node.kernel_log_lines()[:2]] == ["poweroff:", "reboot:"]
 
 

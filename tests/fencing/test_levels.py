@@ -44,7 +44,7 @@ def test_first_successful_level_skips_remaining_levels(runner: asyncio.Runner) -
     (first, _), (second, unused) = level("ipmi", "it is off"), level("ec2", "it is stopped")
     fenced = runner.run(Levels([first, second]).fence(NODE))
     assert fenced == Fenced(NODE, "ipmi", "it is off")
-    assert str(fenced) == "db-02 is fenced by ipmi: it is off"
+    assert str(fenced) == "db-02 was fenced by ipmi: it is off"
     assert unused.results == ["it is stopped"]
 
 
@@ -66,7 +66,7 @@ def test_error_lists_every_level_after_retries_are_exhausted(runner: asyncio.Run
     )
     with pytest.raises(NotFencedError) as caught:
         runner.run(Levels([first, second]).fence(NODE))
-    assert str(caught.value) == "db-02 is not fenced: ipmi: refused (permit it); ec2: nobody answered"
+    assert str(caught.value) == "could not fence db-02: ipmi: refused (permit it); ec2: nobody answered"
     assert caught.value.failures == (("ipmi", "refused (permit it)"), ("ec2", "nobody answered"))
     assert fence.results == ["a third try"]
 

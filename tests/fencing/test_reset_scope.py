@@ -40,8 +40,8 @@ def test_reset_scope_depends_on_namespace_command_and_sysrq(
 def test_reset_in_pid_namespace_is_unsafe_without_command() -> None:
     code = """
 from agent.config.model import SelfFence
-from agent.fencing.reset_scope import look
-print(look(SelfFence()).wrong, look(SelfFence(command=("/bin/false",))).wrong)
+from agent.fencing.reset_scope import detect
+print(detect(SelfFence()).is_unsafe, detect(SelfFence(command=("/bin/false",))).is_unsafe)
 """
     argv = ("unshare", "--pid", "--fork", sys.executable, "-c", code)
     done = subprocess.run(argv, cwd=PROJECT, capture_output=True, text=True, check=False, timeout=60)

@@ -94,7 +94,7 @@ def node(runner: asyncio.Runner, tmp_path: Path) -> Node:
 def test_reboot_uses_sysrq_and_logs_reason_to_kernel_log(node: Node) -> None:
     node.fence_until(lambda: node.last_sysrq() == "b", SelfFence())
     first, *_ = node.kernel_log.read_text().splitlines()
-    assert first == "<2>kagemusha: fencing this node by reboot: remove failed"
+    assert first == "<2>kagemusha: self-fencing this node by reboot: remove failed"
 
 
 def test_poweroff_setting_triggers_sysrq_poweroff(node: Node) -> None:
@@ -104,13 +104,13 @@ def test_poweroff_setting_triggers_sysrq_poweroff(node: Node) -> None:
 @pytest.mark.parametrize("then", ["exit 0", "exit 1", "kill -9 $$", "sleep 600 & wait", "exec sleep 600"])
 def test_ineffective_command_is_repeated_without_using_sysrq(node: Node, then: str) -> None:
     setup = SelfFence(command=node.command(then))
-    node.fence_until(lambda: node.command_runs() >= 3, setup, command_limit_s=0.5)
+    node.fence_until(lambda: node.command_runs() >= 3, setup, command_timeout_s=0.5)
     assert node.last_sysrq() == ""
 
 
 def test_ineffective_poweroff_is_followed_by_reboot(node: Node) -> None:
     node.fence_until(lambda: node.last_sysrq() == "b", SelfFence(on_authority_lost=OnAuthorityLost.POWEROFF))
-    told = [line for line in node.kernel_log.read_text().splitlines() if "fencing this node by" in line]
+    told = [line for line in node.kernel_log.read_text().splitlines() if "self-fencing this node by" in line]
     assert [line.split()[5].rstrip(":") for line in told[:2]] == ["poweroff", "reboot"]
 
 
@@ -142,7 +142,7 @@ def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator
     yield free
     free.set()
     for thread in threading.enumerate():
-        if thread.name == "last words":
+        if thread.name == "self-fence log":
             thread.join()
     logger.removeHandler(handler)
 
@@ -151,7 +151,7 @@ def test_blocked_log_handler_does_not_prevent_self_fencing(
     node: Node, stuck_journal: threading.Event
 ) -> None:
     node.fence_until(lambda: node.last_sysrq() == "b", SelfFence())
-    assert sum(thread.name == "last words" for thread in threading.enumerate()) == 1
+    assert sum(thread.name == "self-fence log" for thread in threading.enumerate()) == 1
 
 
 def test_command_on_hung_disk_times_out_and_is_retried(node: Node, tmp_path: Path) -> None:
@@ -161,9 +161,9 @@ def test_command_on_hung_disk_times_out_and_is_retried(node: Node, tmp_path: Pat
     setup = SelfFence(command=("/bin/sh", str(fifo)))
 
     def given_up() -> bool:
-        return node.kernel_log.read_text().count("didn't end within") >= 2
+        return node.kernel_log.read_text().count("timed out after") >= 2
 
-    node.fence_until(given_up, setup, command_limit_s=0.3)
+    node.fence_until(given_up, setup, command_timeout_s=0.3)
 
 
 @pytest.mark.parametrize("steps", range(8))
@@ -191,11 +191,11 @@ def test_self_fence_command_can_kill_calling_process() -> None:
     code = (
         "import asyncio, os\n"
         "from agent.config.model import SelfFence\n"
-        "from agent.fencing.self_fence import fence_myself\n"
+        "from agent.fencing.self_fence import fence_self\n"
         "from pathlib import Path\n"
         "kill = ('/bin/sh', '-c', f'kill -9 {os.getpid()}')\n"
         "nowhere = Path('/dev/null')\n"
-        "asyncio.run(fence_myself('test', SelfFence(command=kill), sysrq=nowhere, kernel_log=nowhere))\n"
+        "asyncio.run(fence_self('test', SelfFence(command=kill), sysrq=nowhere, kernel_log=nowhere))\n"
     )
     ended = subprocess.run([sys.executable, "-c", code], check=False, timeout=TIMEOUT_S, capture_output=True)
     assert ended.returncode == -9, ended.stderr.decode()

@@ -99,15 +99,15 @@ def test_open_arms_watchdog_with_requested_timeout(
 @pytest.mark.parametrize(
     ("machine", "says"),
     [
-        (WatchdogModel(shortest_s=5), "fires after 60 s and can't be set to 2 s"),
-        (WatchdogModel(rounds_to_s=4), "fires after 4 s and can't be set to 2 s"),
-        (WatchdogModel(rounds_to_s=2), "fires after 2 s and can't be set to 1 s"),
-        (WatchdogModel(options=WDIOF_MAGICCLOSE), "fires after 60 s and can't be set to 2 s"),
+        (WatchdogModel(shortest_s=5), "has a timeout of 60 s and cannot be set to 2 s"),
+        (WatchdogModel(rounds_to_s=4), "has a timeout of 4 s and cannot be set to 2 s"),
+        (WatchdogModel(rounds_to_s=2), "has a timeout of 2 s and cannot be set to 1 s"),
+        (WatchdogModel(options=WDIOF_MAGICCLOSE), "has a timeout of 60 s and cannot be set to 2 s"),
         (
             WatchdogModel(options=WDIOF_MAGICCLOSE | WDIOF_SETTIMEOUT | WDIOF_ALARMONLY),
-            "doesn't reset the machine",
+            "does not reset the host",
         ),
-        (WatchdogModel(options=WDIOF_SETTIMEOUT), "switched off when the agent dies"),
+        (WatchdogModel(options=WDIOF_SETTIMEOUT), "stops when the agent dies"),
     ],
     ids=[
         "too-long",
@@ -127,7 +127,11 @@ def test_unsuitable_device_is_rejected_and_disarmed(
 
 @pytest.mark.parametrize(
     ("error", "says"),
-    [(errno.ENOENT, "modprobe softdog"), (errno.EBUSY, "RuntimeWatchdogSec"), (errno.EACCES, "needs root")],
+    [
+        (errno.ENOENT, "modprobe softdog"),
+        (errno.EBUSY, "RuntimeWatchdogSec"),
+        (errno.EACCES, "run the agent as root"),
+    ],
 )
 def test_open_error_includes_remedy(runner: asyncio.Runner, error: int, says: str) -> None:
     def opener(path: Path) -> WatchdogModel:
@@ -141,7 +145,7 @@ def test_non_watchdog_file_is_rejected_and_left_unchanged(runner: asyncio.Runner
     file = tmp_path / "watchdog"
     file.write_text("precious")
     for path in (file, Path("/dev/null")):
-        with pytest.raises(WatchdogError, match="isn't a watchdog"):
+        with pytest.raises(WatchdogError, match="is not a watchdog device"):
             runner.run(Watchdog(path, BALANCED, WatchdogModel().clock).open(None))
     assert file.read_text() == "precious"
 
@@ -152,7 +156,7 @@ def test_device_that_opens_after_timeout_is_disarmed(
     monkeypatch.setattr(watchdog, "DEVICE_TIMEOUT_S", 0.05)
     node = node_on(machine)
     machine.responsive.clear()
-    assert "can't be opened within" in node.expect_open_error()
+    assert "opening the watchdog device /dev/watchdog timed out" in node.expect_open_error()
     machine.responsive.set()
     node.watchdog._thread.shutdown()
     assert (machine.opened, machine.fires_at) == (1, None)
@@ -252,7 +256,7 @@ def test_feed_error_is_reported_and_cleared_after_recovery(
     node.open()
     machine.now, machine.broken = machine.now + 500, True
     node.feed(None)
-    assert "/dev/watchdog can't be fed" in node.watchdog.feed_error
+    assert "cannot feed the watchdog device /dev/watchdog" in node.watchdog.feed_error
     machine.broken = False
     node.feed(None)
     assert node.watchdog.feed_error == ""
@@ -314,7 +318,9 @@ def test_restarted_agent_reopens_armed_watchdog_only_with_sufficient_lease(
     machine.now += 500
     fires_at = machine.fires_at
     second = node_on(machine)
-    assert "run longer than it may" in second.expect_open_error(machine.now + 1_600)
+    assert "would expire after this node's self-fence deadline" in second.expect_open_error(
+        machine.now + 1_600
+    )
     assert machine.fires_at == fires_at
     second.open(machine.now + 2_100)
     assert machine.fires_at == machine.now + 2_000
@@ -326,7 +332,7 @@ def test_failed_disarm_raises_error_warning_of_reset(
     node = node_on(machine)
     node.open()
     machine.broken = True
-    with pytest.raises(WatchdogError, match="will reset this machine"):
+    with pytest.raises(WatchdogError, match="will reset this host"):
         node.close(disarm=True)
 
 
@@ -355,7 +361,7 @@ def test_findings_report_short_dead_after_and_missing_device(tmp_path: Path) -> 
     there = WatchdogSetup(device=Path("/dev/null"))
     assert findings(there, cluster(DEAD_AFTER_MS)) == []
     (too_fast,) = findings(there, cluster(300, 37))
-    assert "dead_after of 300 ms" in too_fast.problem
-    assert "dead_after 1037ms" in too_fast.remedy
+    assert "dead_after (300 ms) is too short" in too_fast.problem
+    assert "dead_after to 1037ms" in too_fast.remedy
     (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), cluster(DEAD_AFTER_MS))
-    assert missing.remedy == "modprobe softdog"
+    assert missing.remedy == "run `modprobe softdog`"

@@ -75,7 +75,7 @@ def message_calls() -> Iterator[tuple[str, set[str], str]]:
     for path in sorted((Path(__file__).parents[2] / "agent").rglob("*.py")):
         source = path.read_text()
         for call in ast.walk(ast.parse(source)) if "from agent.core.phrases import" in source else ():
-            if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.func.id == "say":
+            if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.func.id == "message":
                 facts = {str(each.arg) for each in call.keywords}
                 yield from ((id_, facts, f"{path}:{call.lineno}") for id_ in possible_ids(call.args[0]))
 
@@ -127,7 +127,7 @@ def test_nested_phrases_are_translated_and_plain_values_are_not() -> None:
         "about", what=message("action-ended", action="restore", outcome=message("outcome-failed")), why="{no}"
     )
     stored = json.loads(json.dumps(message("clauses", clauses=(ended, message("in-sync", node="b")))))
-    assert texts().render(stored) == "restore: failed: {no}; b is in sync again"
+    assert texts().render(stored) == "Action restore failed: {no}; b is in sync again"
     assert texts("ja").render(stored) == "restore\uff1a失敗\uff1a{no}。b は再び同期しています"
 
 

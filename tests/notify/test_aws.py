@@ -239,7 +239,7 @@ async def test_notice_count_accumulates_until_metrics_are_published(
             with suppress(asyncio.CancelledError):
                 await task
     assert sum(puts) == 2
-    assert caplog.text.count("figures are missing") == 1
+    assert caplog.text.count("cannot publish metrics") == 1
 
 
 @on_loop

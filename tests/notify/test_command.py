@@ -28,7 +28,7 @@ def test_notify_test_sends_to_every_destination_ignoring_filters(
         assert kage(path, "notify", "test", "--node", "a") == 1
         lines = capsys.readouterr().out.splitlines()
         assert lines[0].startswith("hook (webhook): sent in ")
-        assert lines[1] == f"bad (script): failed: {tmp_path}/bad ended with 3: no pager"
+        assert lines[1] == f"bad (script): failed: {tmp_path}/bad exited with code 3: no pager"
         assert kage(path, "notify", "test", "hook", "--node", "a", "--json") == 0
         (report,) = json.loads(capsys.readouterr().out)
         assert (report["name"], report["sent"], report["why"]) == ("hook", True, "")
@@ -52,12 +52,12 @@ def test_notify_test_reports_unknown_destination_and_invalid_configuration(
 ) -> None:
     path = write_config(tmp_path, more=script(tmp_path, "ops"))
     assert kage(path, "notify", "test", "op") == 2
-    assert 'no destination is called "op"' in (told := capsys.readouterr().err)
-    assert "there are: ops" in told
+    assert 'unknown notification destination "op"' in (told := capsys.readouterr().err)
+    assert "the configured destinations are ops" in told
     assert kage(write_config(tmp_path), "notify", "test") == 2
-    assert "there is no destination" in capsys.readouterr().err
+    assert "no notification destination is configured" in capsys.readouterr().err
     assert kage(write_config(tmp_path, more="[notify.ops]\n"), "notify", "test") == 2
-    assert "notify.ops.kind: missing" in capsys.readouterr().err
+    assert "notify.ops.kind: required key is missing" in capsys.readouterr().err
 
 
 def destination_problems(path: Path) -> list[str]:
@@ -73,12 +73,15 @@ def test_missing_or_insecure_destination_files_are_findings(tmp_path: Path, secr
     )
     path = write_config(tmp_path, more=more)
     assert destination_problems(path) == [
-        f"{tmp_path}/ca.pem holds no certificates that can be used: No such file or directory",
-        f"{tmp_path}/none can't be opened: No such file or directory",
-        f"{tmp_path}/tell doesn't exist or isn't executable",
+        f"cannot load CA certificates from {tmp_path}/ca.pem: No such file or directory",
+        f"cannot open {tmp_path}/none: No such file or directory",
+        f"{tmp_path}/tell does not exist or is not executable",
     ]
     secret_file.chmod(0o440)
-    assert destination_problems(path)[0] == f"{secret_file} has mode 0440"
+    assert (
+        destination_problems(path)[0]
+        == f"{secret_file} has mode 0440, but a secret file must have mode 0400 or 0600"
+    )
 
 
 def test_valid_destination_files_yield_no_findings(tmp_path: Path, secret_file: Path) -> None:
@@ -89,4 +92,6 @@ def test_valid_destination_files_yield_no_findings(tmp_path: Path, secret_file: 
 def test_kage_check_reports_destination_findings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = '[notify.tell]\nkind = "script"\ncommand = ["/nowhere/tell"]\n'
     assert kage(write_config(tmp_path, more=table), "check", "--node", "a") == 1
-    assert "finding: notify tell: /nowhere/tell doesn't exist or isn't executable" in capsys.readouterr().out
+    assert (
+        "finding: notify tell: /nowhere/tell does not exist or is not executable" in capsys.readouterr().out
+    )

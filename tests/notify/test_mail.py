@@ -87,7 +87,7 @@ async def test_smtp_password_is_sent_only_over_tls(
 @on_loop
 async def test_untrusted_smtp_server_receives_no_mail(tls: str, certificate: tuple[Path, Path]) -> None:
     with mail_server(SmtpServerState(tls=tls), certificate) as office:
-        assert "certificate isn't trusted: self-signed" in await send_error(smtp_destination(office))
+        assert "certificate is not trusted: self-signed" in await send_error(smtp_destination(office))
     assert not office.mails
 
 
@@ -95,7 +95,7 @@ async def test_untrusted_smtp_server_receives_no_mail(tls: str, certificate: tup
 async def test_smtp_server_without_starttls_receives_no_mail(certificate: tuple[Path, Path]) -> None:
     with mail_server(SmtpServerState(), certificate) as office:
         why = await send_error(smtp_destination(office, tls="starttls"))
-    assert "correct tls and port" in why
+    assert "correct `tls` and `port`" in why
     assert not office.mails
 
 
@@ -107,7 +107,10 @@ async def test_failed_login_is_reported_without_password(
         why = await send_error(
             smtp_destination(office, user="kage", password_file=secret_file, ca_file=certificate[0])
         )
-    assert "the login was refused: 535 (correct user, or the first line of password_file)" in why
+    assert (
+        "the server rejected the login with code 535 (correct `user` or the first line of `password_file`)"
+        in why
+    )
     assert "swordfish" not in why
 
 
@@ -115,11 +118,11 @@ async def test_failed_login_is_reported_without_password(
     ("at", "reply", "words"),
     [
         ("greeting", "554 go away", "554 go away"),
-        ("MAIL", "550 not you", "550 not you (correct sender)"),
+        ("MAIL", "550 not you", "550 not you (correct `sender`)"),
         (
             "RCPT",
             "550 \x1b[31mno such user",
-            "every recipient was refused: 550  [31mno such user (correct to)",
+            "the server rejected all recipients: 550  [31mno such user (correct the addresses in `to`)",
         ),
         ("DATA", "451 later", "451 later"),
         ("taken", "452 disk full", "452 disk full"),
@@ -146,7 +149,7 @@ async def test_rejected_recipient_does_not_block_other_recipients(
     with mail_server(SmtpServerState(replies={"RCPT TO:<BOSS": "550 gone"}), certificate) as office:
         await smtp_destination(office).send(make_message())
     assert [to for _, to in office.envelopes] == [("ops@example.com",)]
-    assert "refuses boss@example.com: 550 gone" in caplog.text
+    assert "rejected the recipient boss@example.com: 550 gone" in caplog.text
 
 
 @on_loop

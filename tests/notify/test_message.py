@@ -55,9 +55,9 @@ def test_every_warning_and_alarm_kind_has_next_step() -> None:
 def test_message_subject_and_body_have_expected_layout() -> None:
     assert make_message().subject == "[shop] ALARM db-01: resource-failed garoon/ip-vip"
     assert make_message().body.startswith(
-        "A resource failed.\nit broke\n\nWhat the cluster did: The agent repairs it in place"
+        "A resource failed.\nit broke\n\nWhat the cluster did: The agent attempts local recovery"
     )
-    assert "\nWhat is left to do: Find out why it failed:" in make_message().body
+    assert "\nWhat to do: Find out why the resource failed." in make_message().body
     assert "\nalarm, resource-failed, no. 7; 2026-11-18T11:06:40.250Z\ncluster: shop\n" in make_message().body
 
 

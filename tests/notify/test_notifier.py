@@ -196,6 +196,6 @@ async def test_each_destination_receives_notices_in_its_language(tmp_path: Path)
     more = script(tmp_path, "en") + script(tmp_path, "ja") + 'language = "ja"\n'
     async with running(await make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
         await until(lambda: english("in-service") in received_texts(tmp_path, "en"))
-        await until(lambda: "このノードで稼働しています" in received_texts(tmp_path, "ja"))
+        await until(lambda: "階層は稼働中です" in received_texts(tmp_path, "ja"))
     first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
     assert not any(first[key].isascii() for key in ("happened", "did", "left"))

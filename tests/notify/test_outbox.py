@@ -338,7 +338,9 @@ async def test_destination_failure_and_recovery_each_emit_one_notice(
         (Kind.DESTINATION_FAILED, Severity.WARNING, "ops: it is down"),
         (Kind.DESTINATION_MENDED, Severity.INFO, message("destination-works", name="ops")),
     ]
-    assert caplog.text.count("notices wait for ops: it is down") == 1, "not once for each try"
+    assert caplog.text.count("cannot deliver notices to the destination ops, will retry: it is down") == 1, (
+        "not once for each try"
+    )
 
 
 @on_loop

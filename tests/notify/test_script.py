@@ -41,7 +41,7 @@ async def test_script_receives_notice_on_stdin_and_literal_arguments(tmp_path: P
 @on_loop
 async def test_script_failure_reports_exit_status_and_output(tmp_path: Path) -> None:
     why = await send_error(script(tmp_path, r"printf 'no \033[31mpager' >&2; exit 3"))
-    assert why == f"{tmp_path}/tell ended with 3: no  [31mpager"
+    assert why == f"{tmp_path}/tell exited with code 3: no  [31mpager"
     assert "(no output)" in await send_error(script(tmp_path, "exit 1"))
 
 
@@ -54,7 +54,7 @@ async def test_hung_script_is_killed_with_its_children(tmp_path: Path) -> None:
     )
     # Block the loop so that the timeout cannot fire before the child exists.
     asyncio.get_running_loop().call_soon(wait_until, (tmp_path / "child").exists)
-    assert "still running after 0.1 s" in await send_error(hanging)
+    assert "timed out after 0.1 s" in await send_error(hanging)
     child = int((tmp_path / "child").read_text())
     await until(lambda: not is_alive(child))
 
@@ -62,7 +62,6 @@ async def test_hung_script_is_killed_with_its_children(tmp_path: Path) -> None:
 @on_loop
 async def test_missing_script_is_reported_with_remedy(tmp_path: Path) -> None:
     missing = ScriptDestination(ScriptParameters(command=(str(tmp_path / "none"),)))
-    assert (
-        await send_error(missing)
-        == f"{tmp_path}/none doesn't exist or isn't executable (install it, chmod +x {tmp_path}/none)"
+    assert await send_error(missing) == (
+        f"{tmp_path}/none does not exist or is not executable (install it and run chmod +x {tmp_path}/none)"
     )

@@ -68,7 +68,9 @@ async def test_https_webhook_requires_trusted_certificate(certificate: tuple[Pat
     with web_server(server_context(certificate)) as web:
         await webhook(web.port, scheme="https", ca_file=certificate[0]).send(make_message())
         assert len(web.posts) == 1
-        assert "certificate isn't trusted: self-signed" in await send_error(webhook(web.port, scheme="https"))
+        assert "certificate is not trusted: self-signed" in await send_error(
+            webhook(web.port, scheme="https")
+        )
         assert len(web.posts) == 1
 
 
@@ -77,17 +79,17 @@ async def test_certificate_for_another_hostname_is_rejected(certificate: tuple[P
     with web_server(server_context(certificate)) as web:
         url = f"https://localhost:{web.port}/"
         why = await send_error(WebhookDestination(WebhookParameters(url=url, ca_file=certificate[0])))
-    assert "isn't trusted" in why
+    assert "is not trusted" in why
     assert not web.posts
 
 
 @pytest.mark.parametrize(
     ("status", "words"),
     [
-        (500, "answers 500 (Internal Server Error)"),
-        (301, "answers 301 (Moved Permanently) (write the address that it redirects to)"),
-        (403, "(check that both sides have the same secret)"),
-        (599, "answers 599 (unknown)"),
+        (500, "returned HTTP 500 (Internal Server Error)"),
+        (301, "returned HTTP 301 (Moved Permanently) (set `url` to the target of the redirect)"),
+        (403, "(check that the agent and the receiver use the same secret)"),
+        (599, "returned HTTP 599 (unknown)"),
     ],
 )
 @on_loop
@@ -126,7 +128,7 @@ async def test_stalling_server_times_out_without_leaking_thread(
         # If an attempt leaked its thread, the next attempt would fail with a different error.
         for _ in range(3):
             why = await send_error(hook)
-            assert "didn't answer within 0.2 s" in why or "timed out" in why
+            assert "did not respond within 0.2 s" in why or "timed out" in why
             await until(lambda: all(each.done() for each in hook._threads._pending))
 
 
@@ -151,10 +153,10 @@ async def test_refused_connection_is_reported_without_url_path() -> None:
 @pytest.mark.parametrize(
     ("mode", "content", "words"),
     [
-        (0o444, b"x\n", "has mode 0444 (chmod 0400"),
-        (0o400, b"", "has no first line"),
+        (0o444, b"x\n", "has mode 0444, but a secret file must have mode 0400 or 0600 (chmod 0400"),
+        (0o400, b"", "must be 1 to 4096 bytes long"),
         (0o400, "pässword\n".encode("latin-1"), "is not UTF-8 text"),
-        (0o400, b"x" * 5_000, "has no first line of 1 to 4096 bytes"),
+        (0o400, b"x" * 5_000, "must be 1 to 4096 bytes long"),
     ],
 )
 @on_loop
@@ -166,10 +168,8 @@ async def test_insecure_or_invalid_secret_file_prevents_sending(
     path.chmod(mode)
     with web_server() as web:
         assert words in await send_error(webhook(web.port, secret_file=path))
-        assert "can't be opened" in await send_error(webhook(web.port, secret_file=tmp_path / "none"))
-        assert "isn't a" in (await send_error(webhook(web.port, secret_file=tmp_path))).replace(
-            "is not", "isn't"
-        )
+        assert "cannot open" in await send_error(webhook(web.port, secret_file=tmp_path / "none"))
+        assert "is not a regular file" in await send_error(webhook(web.port, secret_file=tmp_path))
     assert not web.posts
 
 
