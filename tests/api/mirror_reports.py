@@ -37,7 +37,8 @@ def mirrored(
     above[-1] = structs.replace(above[-1], depends_on=[TAG])
     mirror = ResourceView(tag=TAG, kit="mirror", depends_on=[], nodes=states, replicated=True)
     here, there = (
-        "its copy lacks writes" if in_sync and name not in in_sync else "" for name in ("db-01", "db-02")
+        "the node's replica is stale" if in_sync and name not in in_sync else ""
+        for name in ("db-01", "db-02")
     )
     view = hierarchy(owner, phases, tree=[*above, mirror], held=owner is None, why_not=(here, there))
     nodes = {

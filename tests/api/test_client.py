@@ -72,15 +72,18 @@ def test_api_error_carries_text_and_hint_from_agent(agent: FakeAgent, socket_pat
     with pytest.raises(ApiError) as caught:
         AgentClient(socket_path).take_out_of_service("no/such name?")
     assert not isinstance(caught.value, Unreachable)
-    assert caught.value.text == 'nothing is called "no/such name?"'
-    assert caught.value.hint == "`kage status` shows hierarchies and tags"
+    assert caught.value.text == 'no hierarchy or resource is named "no/such name?"'
+    assert caught.value.hint == "run `kage status` to list the hierarchies and resource tags"
 
 
 def test_missing_agent_error_explains_how_to_start_it(socket_path: Path) -> None:
     with pytest.raises(Unreachable) as caught:
         AgentClient(socket_path).status()
-    assert caught.value.text == f"no agent answers at {socket_path}"
-    assert caught.value.hint == "systemctl start kagemusha; if it can't: journalctl -u kagemusha, kage check"
+    assert caught.value.text == f"no agent is listening on {socket_path}"
+    assert caught.value.hint == (
+        "start it with `systemctl start kagemusha`; if that fails, run "
+        "`journalctl -u kagemusha` and `kage check`"
+    )
 
 
 def test_restarting_agent_error_does_not_suggest_systemctl(socket_path: Path) -> None:
@@ -89,7 +92,7 @@ def test_restarting_agent_error_does_not_suggest_systemctl(socket_path: Path) ->
         AgentClient(socket_path).status()
     assert "systemctl" not in caught.value.hint
     os.utime(socket_path.parent / "restarts", (0, 0))
-    with pytest.raises(Unreachable, match="no agent answers at"):
+    with pytest.raises(Unreachable, match="no agent is listening on"):
         AgentClient(socket_path).status()
 
 
@@ -97,12 +100,12 @@ def test_stale_socket_is_reported_as_missing_agent(socket_path: Path) -> None:
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(socket_path))
     dead.close()
-    with pytest.raises(Unreachable, match="no agent answers at"):
+    with pytest.raises(Unreachable, match="no agent is listening on"):
         AgentClient(socket_path).status()
 
 
 def test_overlong_socket_path_raises_unreachable(tmp_path: Path) -> None:
-    with pytest.raises(Unreachable, match=r"can't reach .*AF_UNIX path too long"):
+    with pytest.raises(Unreachable, match=r"cannot connect to .*AF_UNIX path too long"):
         AgentClient(tmp_path / ("x" * 120)).status()
 
 
@@ -110,7 +113,7 @@ def test_permission_error_suggests_sudo(agent: FakeAgent, socket_path: Path) -> 
     socket_path.chmod(0)
     with as_nobody(), pytest.raises(Unreachable) as caught:
         AgentClient(socket_path).status()
-    assert caught.value.text == f"may not talk to the agent at {socket_path}"
+    assert caught.value.text == f"cannot connect to the agent at {socket_path}: permission denied"
     assert caught.value.hint == "use sudo"
 
 
@@ -176,7 +179,10 @@ def http_response(body: bytes, status: str = "200 OK") -> bytes:
     ],
 )
 def test_malformed_response_is_reported_as_protocol_error(socket_path: Path, answer: bytes) -> None:
-    with canned_server(socket_path, answer), pytest.raises(Unreachable, match="not an agent that this kage"):
+    with (
+        canned_server(socket_path, answer),
+        pytest.raises(Unreachable, match="this version of kage cannot read"),
+    ):
         AgentClient(socket_path, timeout_s=10).status()
 
 
@@ -192,7 +198,7 @@ def test_overloaded_agent_is_reported_with_retry_hint(agent: FakeAgent, socket_p
 
 
 def test_connection_closed_without_response_raises_unreachable(socket_path: Path) -> None:
-    with canned_server(socket_path, b""), pytest.raises(Unreachable, match="broke off"):
+    with canned_server(socket_path, b""), pytest.raises(Unreachable, match="closed the connection"):
         AgentClient(socket_path).status()
 
 
@@ -204,7 +210,7 @@ def test_rejection_during_upload_reports_reason(socket_path: Path) -> None:
 
 
 def test_request_times_out_without_response(socket_path: Path) -> None:
-    with canned_server(socket_path, None), pytest.raises(Unreachable, match=r"did not answer within 0\.1 s"):
+    with canned_server(socket_path, None), pytest.raises(Unreachable, match=r"did not respond within 0\.1 s"):
         AgentClient(socket_path, timeout_s=0.1).status()
 
 
@@ -221,7 +227,7 @@ def test_client_ignores_unknown_fields_from_newer_agent(
 
 def test_starting_agent_is_distinguished_from_missing_agent(tmp_path: Path) -> None:
     client = AgentClient(tmp_path / "agent.sock")
-    with lock_directories([tmp_path]), pytest.raises(Unreachable, match="is running, but doesn't answer yet"):
+    with lock_directories([tmp_path]), pytest.raises(Unreachable, match="does not accept requests yet"):
         client.status()
-    with pytest.raises(Unreachable, match="no agent answers at"):
+    with pytest.raises(Unreachable, match="no agent is listening on"):
         client.status()

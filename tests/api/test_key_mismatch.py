@@ -16,10 +16,10 @@ def test_cluster_key_mismatch_raises_warning_on_both_nodes(tmp_path: Path) -> No
 
     with loopback(tmp_path) as cluster:
         a, b = cluster.start_both()
-        assert not warns(a, "another key")
+        assert not warns(a, "a different key")
         b.stop()
         (cluster.home / "key").unlink()
         generate(cluster.home / "key")
         b = cluster.start("b")
-        wait_until(lambda: warns(a, "compare the key file with that of b"))
-        wait_until(lambda: warns(b, "compare the key file with that of a"))
+        wait_until(lambda: warns(a, "Compare its key file with the one on b"))
+        wait_until(lambda: warns(b, "Compare its key file with the one on a"))

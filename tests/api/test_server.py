@@ -131,36 +131,72 @@ def test_rejection_returns_409_with_reason(agent: FakeAgent, socket_path: Path) 
     [
         ("GET", "/v1/nothing", None, 404, "/v1/nothing: Not Found"),
         ("GET", "/", None, 404, "/: Not Found"),
-        ("POST", "/v1/status", None, 405, "/v1/status doesn't take POST"),
-        ("GET", "/v1/config/reload", None, 405, "/v1/config/reload doesn't take GET"),
-        ("GET", "/v1/events?limit=0", None, 400, 'limit: "0" is not a number from 1 to 1000'),
-        ("GET", "/v1/events?limit=ten", None, 400, 'limit: "ten" is not'),
-        ("GET", "/v1/events?limit=%C2%B2", None, 400, 'limit: "²" is not'),
-        ("GET", "/v1/events?limit=", None, 400, 'limit: "" is not'),
-        ("GET", f"/v1/events?after={'9' * 500}", None, 400, 'after: "999'),
-        ("GET", "/v1/events?after=-1", None, 400, 'after: "-1" is not'),
-        ("GET", "/v1/timelines?limit=1e3", None, 400, 'limit: "1e3" is not'),
-        ("POST", "/v1/hierarchies/mail/in-service", None, 404, 'nothing is called "mail"'),
-        ("POST", "/v1/hierarchies/mail/out-of-service", None, 404, 'nothing is called "mail"'),
-        ("POST", "/v1/hierarchies/%FF%00/out-of-service", None, 404, "nothing is called"),
+        ("POST", "/v1/status", None, 405, "/v1/status does not support the method POST"),
+        ("GET", "/v1/config/reload", None, 405, "/v1/config/reload does not support the method GET"),
+        (
+            "GET",
+            "/v1/events?limit=0",
+            None,
+            400,
+            'invalid query parameter limit: "0" is not an integer from 1 to 1000',
+        ),
+        ("GET", "/v1/events?limit=ten", None, 400, 'invalid query parameter limit: "ten" is not'),
+        ("GET", "/v1/events?limit=%C2%B2", None, 400, 'invalid query parameter limit: "²" is not'),
+        ("GET", "/v1/events?limit=", None, 400, 'invalid query parameter limit: "" is not'),
+        ("GET", f"/v1/events?after={'9' * 500}", None, 400, 'invalid query parameter after: "999'),
+        ("GET", "/v1/events?after=-1", None, 400, 'invalid query parameter after: "-1" is not'),
+        ("GET", "/v1/timelines?limit=1e3", None, 400, 'invalid query parameter limit: "1e3" is not'),
+        ("POST", "/v1/hierarchies/mail/in-service", None, 404, 'no hierarchy or resource is named "mail"'),
+        (
+            "POST",
+            "/v1/hierarchies/mail/out-of-service",
+            None,
+            404,
+            'no hierarchy or resource is named "mail"',
+        ),
+        ("POST", "/v1/hierarchies/%FF%00/out-of-service", None, 404, "no hierarchy or resource is named"),
         ("POST", "/v1/resources/groupware/recover", None, 404, 'no resource has the tag "groupware"'),
-        ("POST", "/v1/hierarchies/groupware/in-service", b"{", 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/in-service", b"\xff\xfe", 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/in-service", b"[]", 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/in-service", b'{"node": 2}', 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/in-service", b'{"nod": "db-02"}', 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/in-service", b'{"node": "db-9"}', 400, "groupware can't run on"),
-        ("POST", "/v1/hierarchies/mail/confirm", b'{"take": true}', 404, 'nothing is called "mail"'),
-        ("POST", "/v1/hierarchies/groupware/confirm", None, 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/confirm", b'{"take": "yes"}', 400, "the body can't be read"),
-        ("POST", "/v1/hierarchies/groupware/confirm", b'{"take": null}', 400, "the body can't be read"),
-        ("POST", "/v1/plan", None, 400, "the body can't be read"),
-        ("POST", "/v1/plan", b'{"event": "fire", "name": "db-01"}', 400, "the body can't be read"),
-        ("POST", "/v1/plan", b'{"event": "node-lost", "name": "x"}', 404, 'no node is called "x"'),
-        ("POST", "/v1/plan", b'{"event": "path-lost", "name": "x"}', 404, 'no comm path is called "x"'),
+        ("POST", "/v1/hierarchies/groupware/in-service", b"{", 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/in-service", b"\xff\xfe", 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/in-service", b"[]", 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/in-service", b'{"node": 2}', 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/in-service", b'{"nod": "db-02"}', 400, "invalid request body"),
+        (
+            "POST",
+            "/v1/hierarchies/groupware/in-service",
+            b'{"node": "db-9"}',
+            400,
+            "groupware is not configured to run on",
+        ),
+        (
+            "POST",
+            "/v1/hierarchies/mail/confirm",
+            b'{"take": true}',
+            404,
+            'no hierarchy or resource is named "mail"',
+        ),
+        ("POST", "/v1/hierarchies/groupware/confirm", None, 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/confirm", b'{"take": "yes"}', 400, "invalid request body"),
+        ("POST", "/v1/hierarchies/groupware/confirm", b'{"take": null}', 400, "invalid request body"),
+        ("POST", "/v1/plan", None, 400, "invalid request body"),
+        ("POST", "/v1/plan", b'{"event": "fire", "name": "db-01"}', 400, "invalid request body"),
+        ("POST", "/v1/plan", b'{"event": "node-lost", "name": "x"}', 404, 'no node is named "x"'),
+        ("POST", "/v1/plan", b'{"event": "path-lost", "name": "x"}', 404, 'no comm path is named "x"'),
         ("POST", "/v1/plan", b'{"event": "resource-failed", "name": "x"}', 404, "no resource has the tag"),
-        ("POST", "/v1/plan", b'{"event": "in-service", "name": "x"}', 404, 'nothing is called "x"'),
-        ("POST", "/v1/hierarchies/groupware/in-service", b" " * 5_000, 413, "the body is larger than 4096"),
+        (
+            "POST",
+            "/v1/plan",
+            b'{"event": "in-service", "name": "x"}',
+            404,
+            'no hierarchy or resource is named "x"',
+        ),
+        (
+            "POST",
+            "/v1/hierarchies/groupware/in-service",
+            b" " * 5_000,
+            413,
+            "the request body is larger than 4096",
+        ),
     ],
 )
 def test_invalid_request_returns_error_without_reaching_core(
@@ -178,7 +214,7 @@ def test_plan_route_returns_plan_or_failure_reason(agent: FakeAgent, socket_path
     wanted = b'{"event": "in-service", "name": "ip-vip", "node": "db-02"}'
     status, report = api_request(socket_path, "POST", "/v1/plan", wanted)
     assert (status, report["name"], report["hierarchies"][0]["out_ms"]) == (200, "groupware", 400)
-    agent.plan_error = "the state of db-02 isn't known: no answer within 2 s"
+    agent.plan_error = "the state of db-02 is unknown: no response within 2 s"
     assert api_request(socket_path, "POST", "/v1/plan", wanted)[1]["error"] == agent.plan_error
     assert not agent.commands
 
@@ -197,7 +233,7 @@ def test_hung_agent_returns_504(agent: FakeAgent, socket_path: Path, monkeypatch
     monkeypatch.setattr(cluster, "REQUEST_TIMEOUT_S", 0.05)
     agent.hangs = True
     status, report = api_request(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service")
-    assert (status, report["hint"]) == (504, "`kage status` shows the result")
+    assert (status, report["hint"]) == (504, "run `kage status` to see the result")
 
 
 def test_oversized_chunked_body_returns_413(agent: FakeAgent, socket_path: Path) -> None:
@@ -248,7 +284,7 @@ def test_server_replaces_stale_socket_and_removes_own_on_exit(socket_path: Path)
 
 
 def test_server_does_not_replace_socket_of_running_agent(agent: FakeAgent, socket_path: Path) -> None:
-    with pytest.raises(OSError, match="another agent answers there"):
+    with pytest.raises(OSError, match="another agent is already listening"):
         asyncio.run(server.serve(FakeAgent(), socket_path))
     assert api_request(socket_path, "GET", "/v1/status")[0] == 200
 

@@ -59,7 +59,11 @@ def startup_error(agent: AgentProcess) -> str:
     """
     text = exit_log(agent)
     assert agent.process.returncode == 2, text
-    lines = [line for line in text.splitlines() if not re.search("running without |at its next check", line)]
+    lines = [
+        line
+        for line in text.splitlines()
+        if not re.search("running without |by its next periodic check", line)
+    ]
     assert len(lines) == 1, text
     return lines[0]
 
@@ -155,15 +159,16 @@ def test_agent_exits_cleanly_while_api_is_still_loading(cluster: Loopback) -> No
 @pytest.mark.parametrize(
     ("harm", "why"),
     [
-        ("node", "no node is called 'c' (there are: a, b); name this machine so, or say which one it is"),
-        ("no config", "/cluster.toml: doesn't exist: create it, or name another file"),
+        ("node", ("no node is named 'c' (configured nodes: a, b). Set the "
+"hostname to one of these names, or select")),
+        ("no config", "/cluster.toml: the file does not exist. Create it, or specify another"),
         ("no key", "/key: "),
-        ("open key", "/key: has mode 0644; run `chmod 0400 "),
+        ("open key", "/key: the key file has mode 0644 instead of 0400 or 0600. Run `chmod 0400 "),
         ("bad key", "/key: key 1 is not 64 hex digits"),
         ("state dir is a file", "/a/state: "),
         ("runtime dir is a file", "/a/run: "),
         ("damaged store", "/a/state/state.db is damaged"),
-        ("port in use", " (pid {pid}) of the user "),
+        ("port in use", " (pid {pid}, user "),
     ],
 )  # fmt: skip
 def test_startup_error_is_reported_in_one_line(cluster: Loopback, harm: str, why: str) -> None:
@@ -273,7 +278,7 @@ def test_agent_sends_ready_watchdog_and_stopping_to_systemd(cluster: Loopback) -
 async def test_ready_notification_waits_for_arbiter_client(monkeypatch: pytest.MonkeyPatch) -> None:
     said, running, warm = list[str](), asyncio.Event(), asyncio.Event()
     monkeypatch.setattr(daemon.sd_notify, "notify", said.append)
-    agent = SimpleNamespace(running=running, outside=SimpleNamespace(warm=warm), works=True)
+    agent = SimpleNamespace(running=running, external=SimpleNamespace(warmed_up=warm), works=True)
     telling = asyncio.create_task(daemon._notify_systemd(cast("Agent", agent)))
     running.set()
     await asyncio.sleep(0.05)
@@ -303,7 +308,7 @@ step = Node.step
 
 def break_in_service(node, event):
     effects = step(node, event)
-    if any(machine.all_active for machine in node.parts.machines.values()):
+    if any(machine.all_active for machine in node.context.machines.values()):
         asyncio.get_running_loop().run_in_executor(None, time.sleep, 600)  # the end doesn't wait for it
         raise AssertionError("our own mistake")
     return effects
@@ -317,7 +322,7 @@ def test_internal_error_exits_1_and_leaves_applications_running(cluster: Loopbac
     agent = cluster.start("a", program=(sys.executable, "-c", CRASHES_IN_SERVICE))
     assert agent.process.wait(EXIT_TIMEOUT_S) == 1
     log = agent.log.read_text()
-    assert "the agent ends: our own mistake" in log
+    assert "exiting because of an unexpected error: our own mistake" in log
     assert log.count("Traceback") == 1
     assert is_alive(cluster.daemon("a"))
     assert not (agent.runtime / "agent.sock").exists()

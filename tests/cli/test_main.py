@@ -49,16 +49,19 @@ def test_every_subcommand_has_importable_handler() -> None:
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        ([], "the following arguments are required: VERB"),
-        (["strat"], 'there is no verb "strat"; did you mean "start"?'),
-        (["pool", "restart", "shop"], 'there is no action "restart"; did you mean "roll"?'),
-        (["mirror", "rseume"], 'there is no action "rseume"; did you mean "resume"?'),
-        (["frobnicate"], 'there is no verb "frobnicate"; kage --help lists them'),
+        ([], "the following arguments are required: SUBCOMMAND"),
+        (["strat"], 'unknown subcommand "strat"; did you mean "start"?'),
+        (["pool", "restart", "shop"], 'unknown action "restart"; did you mean "roll"?'),
+        (["mirror", "rseume"], 'unknown action "rseume"; did you mean "resume"?'),
+        (["frobnicate"], 'unknown subcommand "frobnicate"; `kage --help` lists the choices'),
         (["config"], "the following arguments are required: ACTION"),
         (["recover"], "the following arguments are required: TAG"),
-        (["in-service", "x", "--timeout", "5"], '"5" is not a duration such as 500ms, 60s or 5min'),
-        (["events", "--limit", "0"], '"0" is not a number from 1 to 1000'),
-        (["events", "--limit", "²"], '"²" is not a number from 1 to 1000'),
+        (
+            ["in-service", "x", "--timeout", "5"],
+            'invalid duration "5": expected a value such as 500ms, 60s or 5min',
+        ),
+        (["events", "--limit", "0"], 'invalid count "0": expected a number from 1 to 1000'),
+        (["events", "--limit", "²"], 'invalid count "²": expected a number from 1 to 1000'),
         (["confirm", "groupware"], "the following arguments are required: answer"),
         (["confirm", "groupware", "perhaps"], "invalid choice: 'perhaps'"),
         (["status", "--colour"], "unrecognized arguments: --colour"),
@@ -99,9 +102,9 @@ def test_keygen_creates_key_and_does_not_overwrite_it(
     assert main(["keygen", str(key)]) == 1
     said = capsys.readouterr()
     first, second = said.out.splitlines()
-    assert first == f"{key}: a new key, mode 0400; copy it securely to every node"
-    assert second == f"seals with {keys.load(key).active_id.hex()}"
-    assert said.err.startswith(f"kage: {key}: exists already")
+    assert first == f"{key}: created a new key with mode 0400. Copy it securely to every node."
+    assert second == f"Active key ID: {keys.load(key).active_id.hex()}"
+    assert said.err.startswith(f"kage: {key}: the key file already exists")
     assert secret not in said.out + said.err
     assert key.read_text().strip() == secret
 
@@ -130,7 +133,7 @@ def test_keygen_rotates_key_and_prints_only_key_ids(
     new = keys.load(key).active_id.hex()
     assert shown == [[old, new], [new, old], [new]]
     assert main(["keygen", str(key), "--promote"]) == 1
-    assert "holds one key" in capsys.readouterr().err
+    assert "contains only one key" in capsys.readouterr().err
 
 
 def test_keygen_drop_old_without_promote_names_deleted_key(
@@ -140,7 +143,7 @@ def test_keygen_drop_old_without_promote_names_deleted_key(
     leaked = keys.generate(key).active_id.hex()
     fresh = keys.add(key).ids[1].hex()
     assert main(["keygen", str(key), "--drop-old"]) == 0
-    assert capsys.readouterr().out == f"{key}: deleted key {fresh}\nseals with {leaked}\n"
+    assert capsys.readouterr().out == f"{key}: deleted key {fresh}\nActive key ID: {leaked}\n"
 
 
 def test_replay_of_invalid_or_missing_journal_exits_1(
@@ -235,16 +238,21 @@ def test_check_reports_grandfathered_violation_as_note(
     again = '[hierarchy.app.resource.again]\nkit = "generic"\nid = "app"\nrestore = "/bin/true"\n'
     good.write_text(f'{good.read_text()}{again}remove = "/bin/true"\n')
     assert kage("check", "--offline", str(good)) == 2
-    assert "hierarchy.app.resource.again: /bin/true with id app belongs to" in capsys.readouterr().out
+    assert (
+        "hierarchy.app.resource.again: /bin/true with id app is already managed by" in capsys.readouterr().out
+    )
     in_force = structs.replace(agent.config(), text=good.read_text())
     monkeypatch.setattr(agent, "config", lambda: in_force)
     assert kage("check", "--offline", str(good)) == 0
-    assert "note: hierarchy.app.resource.again: /bin/true with id app belongs to" in capsys.readouterr().out
+    assert (
+        "note: hierarchy.app.resource.again: /bin/true with id app is already managed by"
+        in capsys.readouterr().out
+    )
 
 
 def test_check_of_missing_file_exits_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(tmp_path / "none.toml")]) == 2
-    assert "doesn't exist: create it, or name another file" in capsys.readouterr().out
+    assert "does not exist. Create it, or specify another" in capsys.readouterr().out
 
 
 def test_check_finds_missing_key_address_and_script_on_host(
@@ -256,7 +264,7 @@ def test_check_finds_missing_key_address_and_script_on_host(
     assert main(["check", str(good), "--node", "db-01"]) == 1
     text = capsys.readouterr().out
     assert f"finding: cluster.key_file: {good.parent / 'key'}: no such file" in text
-    assert "finding: comm_path.eni-0.db-01: this machine doesn't have the address 192.0.2.1" in text
+    assert "finding: comm_path.eni-0.db-01: the address 192.0.2.1 is not assigned to this host" in text
     assert "finding: script: " in text
     assert text.count("  remedy: ") == 3
     assert text.endswith("db-01: 3 findings\n")
@@ -277,7 +285,7 @@ def test_check_infers_node_from_host_name(
     monkeypatch.setattr(socket, "gethostname", lambda: "laptop")
     assert main(["check", str(good)]) == 0
     first, second = capsys.readouterr().out.splitlines()[:2]
-    assert first.startswith("only the file was checked: this machine, laptop, is none of its nodes by name; ")
+    assert first.startswith("Only the file was checked, because the host name laptop does not match")
     assert first.endswith("kage check --node NAME (db-01 or db-02)")
     assert second.startswith(f"{good}: valid")
 
@@ -285,5 +293,5 @@ def test_check_infers_node_from_host_name(
 def test_check_for_unknown_node_exits_2(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(good), "--node", "db-03"]) == 2
     assert capsys.readouterr().err == (
-        'kage: no node is called "db-03"\n  hint: the nodes are db-01, db-02\n'
+        'kage: unknown node "db-03"\n  hint: the configured nodes are db-01, db-02\n'
     )

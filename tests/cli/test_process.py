@@ -108,7 +108,7 @@ def test_watch_shows_updates_and_exits_cleanly_on_ctrl_c(agent: FakeAgent, socke
         agent.statuses = [status(hierarchy("db-02", ("stopped", "running")))]
         terminal.read_until(lambda text: english("headline.in-service", node="db-02") in text)
         agent.status_error = ValueError()
-        terminal.read_until(lambda text: "a defect" in text)
+        terminal.read_until(lambda text: "a bug" in text)
         terminal.process.send_signal(signal.SIGINT)
         assert terminal.wait() == 0
     finally:
@@ -128,7 +128,7 @@ def test_progress_line_is_shown_while_waiting_and_then_cleared(agent: FakeAgent,
     finally:
         terminal.close()
     last = terminal.text.rpartition("\x1b[K")[2]
-    assert last.startswith(f"groupware is {english('headline.in-service', node='db-02')}, after ")
+    assert last.startswith(f"groupware is {english('headline.in-service', node='db-02')} (took ")
 
 
 def test_ctrl_c_while_waiting_exits_130_and_reports_that_agents_continue(
@@ -142,7 +142,7 @@ def test_ctrl_c_while_waiting_exits_130_and_reports_that_agents_continue(
         assert terminal.wait() == 130
     finally:
         terminal.close()
-    assert "stopped waiting; the agents continue" in terminal.text
+    assert "stopped waiting; the operation continues" in terminal.text
     assert "Traceback" not in terminal.text
 
 

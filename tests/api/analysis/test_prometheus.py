@@ -35,7 +35,7 @@ from tests.api.mirror_reports import (
 from tests.api.mirror_reports import kit_details as response_from_kit
 from tests.api.pool_reports import with_balancer
 
-DOCS = Path(__file__).parents[3] / "docs" / "metrics.md"
+DOCS = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"
 MIRROR = {"hierarchy": "groupware", "resource": TAG}
 LEG = {**MIRROR, "target": "db-02"}
 WATCHED = MonitoringStatus(
@@ -205,7 +205,9 @@ def test_metrics_are_served_with_prometheus_content_type(client: AgentClient, so
 
 def test_internal_error_in_metrics_raises_api_error(agent: FakeAgent, client: AgentClient) -> None:
     agent.status_error = ValueError("a detail")
-    with pytest.raises(ApiError, match="the agent failed to answer; this is a defect of Kagemusha"):
+    with pytest.raises(
+        ApiError, match="the request failed with an internal error in the agent; this is a bug in Kagemusha"
+    ):
         client.metrics()
 
 

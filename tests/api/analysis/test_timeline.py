@@ -73,7 +73,7 @@ def test_failover_timeline_starts_at_last_heartbeat_of_owner() -> None:
     story.ownership_sought(12_000, "owner-lost")
     story.start(12_000)
     report = story.newest_timeline()
-    assert (report.cause, report.why, report.complete) == ("failover", "its owner is lost", True)
+    assert (report.cause, report.why, report.complete) == ("failover", "the owner is lost", True)
     assert (report.hierarchy, report.node) == ("app", "b")
     assert report.steps == [
         TimelineStep(name="silence of a", start_ms=0, length_ms=2_010),

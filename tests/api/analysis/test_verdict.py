@@ -80,7 +80,7 @@ def test_every_wait_reason_has_specific_verdict(reason: Reason) -> None:
     assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"
 
 
-PAGE = Path(__file__).parents[3] / "docs/explanation/failures.md"
+PAGE = Path(__file__).parents[3] / "docs/how-to/troubleshooting.md"
 SUPPLEMENTARY_REASONS = {
     "standby",
     "no-standby",
@@ -95,7 +95,7 @@ SUPPLEMENTARY_REASONS = {
 
 
 def test_failures_doc_quotes_every_status_reason() -> None:
-    table = PAGE.read_text().partition("## Why didn't it fail over?")[2].partition("\n## ")[0]
+    table = PAGE.read_text().partition("## Why did it not fail over?")[2].partition("\n## ")[0]
     rows = [line.split(" | ")[0] for line in table.splitlines() if line.startswith("| `")]
     quoted = [each for row in rows for each in re.findall(r"`([^`]+)`", row) if not each.startswith("kage")]
     said = {**texts().headline, **texts().why}

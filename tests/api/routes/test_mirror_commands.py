@@ -118,17 +118,17 @@ def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
     agent.details = {"db-01": source_details(**IN_SYNC, encrypted=False), "db-02": other}
     answer = client.ask_mirror(TAG, "encrypt", {})
     assert not answer.accepted
-    assert answer.text.startswith("db-02 can't yet")
+    assert answer.text.startswith("cannot enable encryption: the agent on db-02 is unreachable or too old")
     assert not agent.commands
 
 
 @pytest.mark.parametrize(
     ("seen", "verb", "body", "why"),
     [
-        (HELD, "verify", {}, "isn't in service on any node"),
+        (HELD, "verify", {}, "is not in service on any node"),
         (HELD, "pause", {"node": "db-02"}, "first: kage in-service groupware"),
         (BOTH, "wipe", {"node": "db-02"}, f"kage mirror pause {TAG} db-02"),
-        (ALONE, "create", {"node": "db-02"}, "the copy of db-01 is in sync already"),
+        (ALONE, "create", {"node": "db-02"}, "the replica on db-01 is already in sync"),
         (OLDER, "force", {"node": "db-02", "lose_writes_of": ["db-02"]}, "--lose-writes-of db-01"),
         (OLDER, "force", {"node": "db-02", "lose_writes_of": []}, "db-01 may have writes that db-02 lacks"),
     ],
@@ -148,21 +148,33 @@ def test_unsafe_mirror_command_is_rejected_before_reaching_core(
     [
         ("GET", "/v1/mirrors/fs-dir1", None, 404, 'no mirror has the tag "fs-dir1"'),
         ("GET", "/v1/mirrors/%FF", None, 404, "no mirror has the tag"),
-        ("POST", f"/v1/mirrors/{TAG}", b"{}", 405, f"/v1/mirrors/{TAG} doesn't take POST"),
-        ("GET", f"/v1/mirrors/{TAG}/pause", None, 405, f"/v1/mirrors/{TAG}/pause doesn't take GET"),
+        ("POST", f"/v1/mirrors/{TAG}", b"{}", 405, f"/v1/mirrors/{TAG} does not support the method POST"),
+        (
+            "GET",
+            f"/v1/mirrors/{TAG}/pause",
+            None,
+            405,
+            f"/v1/mirrors/{TAG}/pause does not support the method GET",
+        ),
         ("POST", "/v1/mirrors/nothing/pause", b'{"node": "db-02"}', 404, 'no mirror has the tag "nothing"'),
-        ("POST", f"/v1/mirrors/{TAG}/destroy", b"{}", 404, 'a mirror has no command "destroy"'),
-        ("POST", f"/v1/mirrors/{TAG}/details", b"{}", 404, 'a mirror has no command "details"'),
-        ("POST", f"/v1/mirrors/{TAG}/pause", None, 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/pause", b'{"node": "db-9"}', 400, f"{TAG} has no copy on a node"),
-        ("POST", f"/v1/mirrors/{TAG}/pause", b'{"node": "db-02", "x": 1}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/verify", b'{"node": "db-02"}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/encrypt", b'{"node": "db-02"}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/throttle", b'{"bytes_per_s": -1}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/throttle", b'{"bytes_per_s": "50MB"}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/create", b'{"node": "db-02", "mkfs": "fat"}', 400, "the body can't"),
-        ("POST", f"/v1/mirrors/{TAG}/force", b'{"node": "db-02"}', 400, "the body can't be read"),
-        ("POST", f"/v1/mirrors/{TAG}/pause", b" " * 5_000, 413, "the body is larger than 4096"),
+        ("POST", f"/v1/mirrors/{TAG}/destroy", b"{}", 404, 'unknown mirror subcommand "destroy"'),
+        ("POST", f"/v1/mirrors/{TAG}/details", b"{}", 404, 'unknown mirror subcommand "details"'),
+        ("POST", f"/v1/mirrors/{TAG}/pause", None, 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/pause", b'{"node": "db-9"}', 400, f"{TAG} has no replica on a node"),
+        ("POST", f"/v1/mirrors/{TAG}/pause", b'{"node": "db-02", "x": 1}', 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/verify", b'{"node": "db-02"}', 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/encrypt", b'{"node": "db-02"}', 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/throttle", b'{"bytes_per_s": -1}', 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/throttle", b'{"bytes_per_s": "50MB"}', 400, "invalid request body"),
+        (
+            "POST",
+            f"/v1/mirrors/{TAG}/create",
+            b'{"node": "db-02", "mkfs": "fat"}',
+            400,
+            "invalid request body",
+        ),
+        ("POST", f"/v1/mirrors/{TAG}/force", b'{"node": "db-02"}', 400, "invalid request body"),
+        ("POST", f"/v1/mirrors/{TAG}/pause", b" " * 5_000, 413, "the request body is larger than 4096"),
     ],
 )
 def test_invalid_mirror_request_returns_error_without_reaching_core(

@@ -70,19 +70,19 @@ def test_hung_node_does_not_hide_details_of_other_nodes(
     assert mirror.leg("db-02") is not None
     assert (mirror.nodes["db-02"].details, mirror.nodes["db-02"].trouble) == (
         None,
-        "no answer within 0.05 s",
+        "no response within 0.05 s",
     )
 
 
 @pytest.mark.parametrize(
     ("text", "trouble"),
     [
-        ("", "its kit answered in a form that this version doesn't understand"),
-        ("[]", "its kit answered in a form that this version doesn't understand"),
-        ('{"legs": 7}', "its kit answered in a form that this version doesn't understand"),
+        ("", "the recovery kit returned details that this version cannot parse"),
+        ("[]", "the recovery kit returned details that this version cannot parse"),
+        ('{"legs": 7}', "the recovery kit returned details that this version cannot parse"),
         (
             '{"legs": [{"state": "in-sync"}]}',
-            "its kit answered in a form that this version doesn't understand",
+            "the recovery kit returned details that this version cannot parse",
         ),
     ],
 )
@@ -109,7 +109,7 @@ def fetch_remarks(agent: FakeAgent, client: AgentClient, seen: StatusReport, **d
     return client.mirror(TAG).remarks
 
 
-ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
+ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,8 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
             mirrored(owner=None, phases=("stopped", "stopped")),
             {},
             (
-                f"no copy is in sync yet; choose the node that gets the first copy: kage mirror create {TAG} "
+                "no replica is in sync yet; choose the node that gets the "
+                f"first replica: kage mirror create {TAG} "
                 "NODE"
             ),
         ),
@@ -135,8 +136,9 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
             mirrored(owner=None, phases=("stopped", "unknown"), other=lost_peer()),
             {},
             (
-                "no copy is in sync yet, but db-02 can't be asked: first start db-02; if that data is "
-                f"lost, choose the node that gets the first copy: kage mirror create {TAG} NODE "
+                "no replica is in sync yet, but the data on db-02 cannot be "
+                "checked: first start db-02. If that data is "
+                f"lost, choose the node that gets the first replica: kage mirror create {TAG} NODE "
                 "--lose-writes-of db-02"
             ),
         ),
@@ -146,8 +148,9 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
             ),
             {},
             (
-                "the copy of db-01 lacks writes that db-02 may have; the copy of db-02 doesn't exist (its "
-                "disk holds other data): check the disk of db-02; if the data there is lost: kage mirror "
+                "the replica on db-01 is missing writes that db-02 may have; the replica "
+                "on db-02 does not exist (the disk holds other "
+                "data): check the disk on db-02. If the data there is lost, run: kage mirror "
                 f"force {TAG} db-01"
             ),
         ),
@@ -155,29 +158,31 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
             mirrored("db-01", other=lost_peer()),
             {"db_01": source_details(state="unreachable")},
             (
-                "writes continue without db-02: start that node, and its copy is filled "
+                "writes continue without the replica on db-02. Start db-02, and its replica is resynced "
                 f"automatically{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
             mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost_peer()),
             {"db_01": target_details()},
-            "db-02 may have newer writes than db-01: start db-02, or wait until a majority votes",
+            "db-02 may have newer writes than db-01. Start db-02, or wait "
+            "until a majority of the voters is available.",
         ),
         (mirrored("db-01", "db-02", other=lost_peer()), {"db_01": source_details(**IN_SYNC)}, ""),
         (
             mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost_peer()),
             {"db_01": target_details()},
             (
-                "the copy of db-01 lacks writes that db-02 may have: start db-02; if the data there is "
-                f"lost: kage mirror force {TAG} db-01"
+                "the replica on db-01 is missing writes that db-02 may "
+                "have: start db-02. If the data there is "
+                f"lost, run: kage mirror force {TAG} db-01"
             ),
         ),
         (
             ALONE,
             {"db_01": source_details(state="paused"), "db_02": target_details()},
             (
-                f"an operator paused the copying to db-02; to continue: kage mirror resume {TAG} "
+                f"an operator paused replication to db-02. To resume it: kage mirror resume {TAG} "
                 f"db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
@@ -188,14 +193,15 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
                 "db_02": target_details(),
             },
             (
-                "the disk of db-02 isn't accepted: it holds an ext4 filesystem; if you need nothing on "
-                f"it: kage mirror wipe {TAG} db-02{ONLY_DB_01_SUFFIX}"
+                "the disk on db-02 was rejected as a replica: it holds an ext4 "
+                "filesystem. If you need none of its data, "
+                f"erase it: kage mirror wipe {TAG} db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
             mirrored("db-01", holds={"db-02": replica_view("blank")}),
             {"db_01": source_details(state="refused", why="it is too small"), "db_02": target_details()},
-            f"the disk of db-02 isn't accepted: it is too small{ONLY_DB_01_SUFFIX}",
+            f"the disk on db-02 was rejected as a replica: it is too small{ONLY_DB_01_SUFFIX}",
         ),
         (
             ALONE,
@@ -203,24 +209,26 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
                 "db_01": source_details(state="unreachable", why="connection refused"),
                 "db_02": target_details(),
             },
-            "the copy of db-02 can't be reached, though its agent answers: "
+            "the source cannot reach the replica on db-02, although the agent there responds: "
             f"connection refused{ONLY_DB_01_SUFFIX}",
         ),
         (
             ALONE,
             {
-                "db_01": source_details(state="slow", why="it took 800 ms for an answer"),
+                "db_01": source_details(state="slow", why="the target took 800 ms per request"),
                 "db_02": target_details(),
             },
             (
-                "writes continue without db-02: it took 800 ms for an answer; to try again at once: kage "
+                "writes continue without the slow replica on db-02: the target "
+                "took 800 ms per request. To retry now: kage "
                 f"mirror resume {TAG} db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (
             ALONE,
             {"db_01": source_details(state="dropped"), "db_02": target_details()},
-            f"db-02 answers, and lacks writes; its copy is filled automatically{ONLY_DB_01_SUFFIX}",
+            "db-02 is reachable, but its replica is missing writes and will "
+            f"be resynced automatically{ONLY_DB_01_SUFFIX}",
         ),
         (
             BOTH,
@@ -228,26 +236,28 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
                 "db_01": source_details(state="waiting", stalled_ms=3_400, why="no answer"),
                 "db_02": target_details(),
             },
-            "writes have waited 3 s for db-02: no answer",
+            "writes have been waiting 3 s for the replica on db-02: no answer",
         ),
         (
             BOTH,
             {"db_01": source_details(**IN_SYNC, answer_ms=2_340, slow_ms=2_340), "db_02": target_details()},
-            f"db-02 takes 2340 ms to answer; to continue without it: kage mirror pause {TAG} db-02",
+            "the replica on db-02 takes 2340 ms to respond. To continue "
+            f"without it: kage mirror pause {TAG} db-02",
         ),
         (BOTH, {"db_01": source_details(**IN_SYNC, encrypted=None), "db_02": target_details()}, ""),
         (
             BOTH,
             {"db_01": source_details(**IN_SYNC, encrypted=False), "db_02": target_details()},
             (
-                "any user of a node can read and change the other nodes' copies; to encrypt them while the "
+                "replication is not encrypted, so any user on a node can read and modify the "
+                "other nodes' replicas. To enable encryption while the "
                 f"service runs: kage mirror encrypt {TAG}"
             ),
         ),
         (
             ALONE,
             {"db_02": target_details()},
-            f"db-02 isn't in sync, and db-01 doesn't report why{ONLY_DB_01_SUFFIX}",
+            f"the replica on db-02 is not in sync, and the source db-01 reports no reason{ONLY_DB_01_SUFFIX}",
         ),
         (
             BOTH,
@@ -264,7 +274,7 @@ ONLY_DB_01_SUFFIX = "; until then only db-01 has everything"
                     role="source", job={"verb": "verify", "state": "failed", "text": "8 blocks"}
                 )
             },
-            "verify on db-01 failed: 8 blocks",
+            "the mirror job `verify` failed on db-01: 8 blocks",
         ),
     ],
 )
@@ -279,8 +289,11 @@ def test_replica_never_in_sync_warns_about_interrupted_create(agent: FakeAgent, 
     use, interrupted = fetch_remarks(
         agent, client, mirrored(owner=None, phases=("stopped",) * 2, holds=holds)
     )
-    assert use.startswith(f"no copy is in sync yet; use a complete copy: kage mirror force {TAG} db-01")
-    assert interrupted == "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
+    assert use.startswith(f"no replica is in sync yet; use a complete replica: kage mirror force {TAG} db-01")
+    assert interrupted == (
+        "if `kage mirror create` was interrupted, repeat it with --overwrite "
+        "instead of using `kage mirror force`"
+    )
 
 
 def test_witness_names_node_to_start_when_all_replicas_are_lost(
@@ -289,13 +302,13 @@ def test_witness_names_node_to_start_when_all_replicas_are_lost(
     seen = mirrored("db-02", owner="db-02", phases=("unknown", "unknown"), other=lost_peer())
     away = [structs.replace(each, standing="lost") for each in seen.nodes]
     seen = structs.replace(seen, node="db-03", nodes=[*away, structs.replace(peer(), name="db-03")])
-    assert fetch_remarks(agent, client, seen) == ["none of its nodes answers: start db-02"]
+    assert fetch_remarks(agent, client, seen) == ["none of the mirror's nodes is reachable: start db-02"]
 
 
 def test_unknown_mirror_tag_error_lists_existing_tags(client: AgentClient) -> None:
     with pytest.raises(ApiError) as caught:
         client.mirror("mirror-dir2")
-    assert caught.value.hint == f"there is {TAG}"
+    assert caught.value.hint == f"configured mirrors: {TAG}"
 
 
 def test_leg_lag_falls_back_to_remaining_bytes() -> None:
@@ -342,13 +355,13 @@ def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentC
     assert fetch_remarks(agent, client, BOTH, db_01=on_path, db_02=target_details()) == []
     (remark,) = fetch_remarks(agent, client, BOTH, db_01=off_path, db_02=target_details())
     assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
-    assert remark.endswith(f"comm path; to move it there: kage mirror resync {TAG} db-02")
+    assert remark.endswith(f"comm path. To switch to that path: kage mirror resync {TAG} db-02")
 
 
 def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
     outdated = kit_details(role="target", outdated_server=True)
     assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=outdated) == [
-        f"db-02 runs the slower disk server of an earlier release; to replace it: {RECONNECT}"
+        f"db-02 runs the slower disk server of an earlier release. To replace it: {RECONNECT}"
     ]
 
 

@@ -131,31 +131,34 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         born = await kage.mirror()
         assert born.remarks == [
             (
-                "no copy is in sync yet, but b can't be asked: first start b; if that data is lost, "
-                "choose the node that gets the first copy: kage mirror create db NODE --lose-writes-of b"
+                "no replica is in sync yet, but the data on b cannot be checked: "
+                "first start b. If that data is lost, "
+                "choose the node that gets the first replica: kage mirror create db NODE --lose-writes-of b"
             )
         ]
-        assert born.nodes["b"].trouble == "b doesn't answer: it was never heard"
+        assert born.nodes["b"].trouble == "b is unreachable: no heartbeat has been received from the node"
         assert born.nodes["a"].details is not None
 
         assert await kage("mirror", "create", "db", "a", "--mkfs", "xfs") == 1
-        assert "the copy of b may be complete: check that node first" in capsys.readouterr().err
+        assert "the replica on b may be complete. Check that node first" in capsys.readouterr().err
         word = ("--lose-writes-of", "b")
         assert await kage("mirror", "create", "db", "a", "--mkfs", "xfs", *word) == 0
         assert pretended.calls == [("create", {"mkfs": "xfs", "lose_writes_of": "b"})]
         out = capsys.readouterr().out.splitlines()
         assert out[:2] == [
             "create has begun",
-            "the copy of a is the valid one from now on; bringing app in service on a",
+            "the replica on a is now authoritative; bringing app into service on a",
         ]
-        assert out[2].startswith(f"app is {english('headline.in-service', node='a')}, after ")
+        assert out[2].startswith(f"app is {english('headline.in-service', node='a')} (took ")
         mirror = await kage.mirror()
         assert (mirror.owner, mirror.in_service, mirror.in_sync) == ("a", True, ["a"])
         assert await kage("mirror", "create", "db", "b") == 1
-        assert "the copy of a is in sync already" in capsys.readouterr().err
+        assert "the replica on a is already in sync" in capsys.readouterr().err
 
         assert await kage("mirror", "status") == 0
-        assert "  b: 25 % copied, 3.0 KiB left; until then only a has everything\n" in capsys.readouterr().out
+        assert (
+            "  b: 25 % copied, 3.0 KiB left; until then, only a has all the data\n" in capsys.readouterr().out
+        )
         assert await kage("mirror", "pause", "db", "b") == 0
         assert await kage("mirror", "resume", "db", "b") == 1
         assert "kage: refused: it can't do that" in capsys.readouterr().err
@@ -164,12 +167,12 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         pretended.set_in_sync("b")  # This simulates a failure of the local disk.
         await until(lambda: notices_of_kind(agent, "replicas-changed"))
         assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 1
-        assert "a runs it; first: kage out-of-service app" in capsys.readouterr().err
+        assert "is in service on a. First run: kage out-of-service app" in capsys.readouterr().err
         assert await kage("out-of-service", "app") == 0
         assert (await kage.mirror()).remarks[0].endswith("kage mirror force db a")
         pretended.set_in_sync("a")
         assert await kage("mirror", "force", "db", "a", "--lose-writes-of", "b") == 0
-        assert "what only b has is lost" in capsys.readouterr().out
+        assert "the data that exists only on b" in capsys.readouterr().out
         assert (await kage.mirror()).in_sync == ["a"]
 
 
@@ -185,7 +188,7 @@ async def test_create_keeps_waiting_when_details_query_times_out(
         asked.append(report := mirror(client, tag))
         nodes = dict(report.nodes)
         if len(asked) == 2:  # This is the first poll after the command.
-            nodes["a"] = replace(nodes["a"], details=None, trouble="no answer within 6 s")
+            nodes["a"] = replace(nodes["a"], details=None, trouble="no response within 6 s")
         return replace(report, nodes=nodes)
 
     monkeypatch.setattr(AgentClient, "mirror", busy)
@@ -217,7 +220,7 @@ async def test_peer_details_are_fetched_through_local_agent(
         mirror = await kage.mirror()
         assert (mirror.nodes["b"].details, mirror.nodes["b"].trouble) == (
             None,
-            "b doesn't answer: its agent was stopped",
+            "b is unreachable: the node's agent was stopped",
         )
         assert mirror.nodes["a"].details is not None
 

@@ -84,12 +84,16 @@ def test_console_socket_hides_or_forbids_privileged_routes(console: Path) -> Non
 def test_console_socket_failure_only_logs_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "console").write_text("not a folder")
     asyncio.run(serve_console(FakeAgent(), tmp_path / "console"))
-    assert "no console can reach this agent" in caplog.text
+    assert "cannot serve the API for the web console" in caplog.text
 
 
 def test_in_service_rejects_stale_term(agent: FakeAgent, socket_path: Path) -> None:
     target = "/v1/hierarchies/groupware/in-service"
     status, answer = api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 2}')
-    assert (status, answer["text"]) == (409, "groupware has moved since you looked: term 3, not 2")
+    assert (status, answer["text"]) == (
+        409,
+        "the ownership of groupware has changed since you read its status: the "
+        "term is now 3, not 2. Check the status and retry.",
+    )
     assert not agent.commands
     assert api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 3}')[0] == 200

@@ -102,7 +102,7 @@ def test_stalled_stream_client_is_disconnected(
     monkeypatch.setattr(stream, "REFRESH_INTERVAL_S", 0.0)
     reader = open_stream(socket_path)
     reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-    wait_until(lambda: "was cut off" in caplog.text)
+    wait_until(lambda: "disconnected a client" in caplog.text)
     assert len(list(read_events(reader))) > 1  # The buffered events arrive, and then the stream ends.
 
 

@@ -23,8 +23,8 @@ def test_chart_shows_planned_and_measured_duration_of_each_step() -> None:
     said = svg_texts(drill_chart(drill_report()))
     at = said.index("restore ip-vip")
     assert said[at + 1 : at + 3] == ["340 ms", "510 ms"]
-    assert "groupware is in service on db-02: out of service for 0.6 s, planned 0.4 s" in said
-    assert "A client got no answer for 0.6 s." in said
+    assert "groupware is in service on db-02: out of service for 0.6 s (predicted: 0.4 s)" in said
+    assert "The test client received no response for 0.6 s." in said
 
 
 @settings(max_examples=100)

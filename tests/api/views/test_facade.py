@@ -127,7 +127,7 @@ def test_running_action_and_failure_are_reported_on_both_nodes(cluster: Loopback
     for agent in (a, b):
         wait_until(partial(is_ineligible, agent, "b"))
         on_b = status(agent).hierarchies[0].nodes["b"]
-        assert on_b.why_not.startswith("web failed there: restore: ")
+        assert on_b.why_not.startswith("web failed on the node: restore: ")
 
 
 def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopback) -> None:
@@ -144,7 +144,11 @@ def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopba
     assert node(a, "a").comm == "warning"
     app = status(a).hierarchies[0]
     on_b = app.nodes["b"]
-    assert (on_b.phase, on_b.eligible, on_b.why_not) == ("unknown", False, "it is lost")
+    assert (on_b.phase, on_b.eligible, on_b.why_not) == (
+        "unknown",
+        False,
+        "the node is lost (its heartbeats stopped)",
+    )
     assert {each.nodes["b"].state for each in app.resources} == {"unknown"}
     b = cluster.start("b")
     wait_until(lambda: peer_status(a, "b") == "alive")
@@ -183,10 +187,10 @@ def test_down_comm_path_and_config_drift_are_warnings(cluster: Loopback) -> None
     assert {path.name: path.state for path in node(a, "b").paths} == {"lo1": "up", "lo2": "down"}
     assert node(a, "b").comm == node(a, "a").comm == "warning"
     for agent, peer in ((a, "b"), (b, "a")):
-        wait_until(partial(has_warning, agent, f"{peer} runs with another configuration ("))
+        wait_until(partial(has_warning, agent, f"{peer} has a different active configuration ("))
     b.kill()
     wait_until(lambda: peer_status(a, "b") == "lost")
-    assert not has_warning(a, "another configuration"), "it doesn't run"
+    assert not has_warning(a, "different active configuration"), "a lost peer has no active configuration"
 
 
 def test_start_switchover_and_failover_produce_complete_timelines(cluster: Loopback) -> None:
@@ -241,12 +245,12 @@ def test_failover_waits_for_operator_confirmation(cluster: Loopback) -> None:
     asked = waits()
     assert asked is not None
     assert (asked.reason, asked.lost, asked.answered, asked.default) == ("confirming", ["a"], None, False)
-    assert b.api.confirm("web", take=False).text == "b leaves app to a"
+    assert b.api.confirm("web", take=False).text == "b will not take over app from a"
     wait_until(lambda: (wait := waits()) is not None and wait.answered is False)
-    assert b.api.confirm("app", take=True).text == "b takes app over from a"
+    assert b.api.confirm("app", take=True).text == "b will take over app from a"
     wait_until(partial(b.reports_states, "b", "ISP", "ISP"))
     assert waits() is None
-    assert not b.api.confirm("app", take=True).accepted, "nobody asks any more"
+    assert not b.api.confirm("app", take=True).accepted, "no confirmation is pending"
     failover, *_ = b.api.timelines(9)
     names = [each.name for each in failover.steps]
     assert names == ["silence of a", "confirmation", "ownership", "restore db", "restore web"]
@@ -307,4 +311,4 @@ async def test_facade_reflects_agent_config_events_and_state(tmp_path: Path) -> 
 
         newest = agent.node.state.ownership.serial
         agent.feed(PersistFailed(boottime_ms(), newest, "disk full"))
-        assert "this node can't write its state to disk: disk full" in facade.status().warnings
+        assert "a cannot write its state to disk: disk full" in facade.status().warnings

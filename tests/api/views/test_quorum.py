@@ -82,7 +82,7 @@ def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
     world.run(5_000)
     node = world.node(A)
     assert quorum_warning(node, None) == (
-        "2 of 3 votes are available (missing: db-02): if one more is lost, services here must stop"
+        "2 of 3 votes are available (missing: db-02): if one more is lost, services on db-01 must stop"
     )
     alone = Node.starting(
         A,
@@ -92,8 +92,8 @@ def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
         same_boot=True,
     )
     assert quorum_warning(alone, ArbiterView(kind="s3", trouble="throttled")) == (
-        "1 of 4 votes are available (missing: the arbiter, db-02, db-03): services here must stop as soon "
-        "as the votes expire"
+        "1 of 4 votes are available (missing: the arbiter, db-02, db-03): services "
+        "on db-01 must stop as soon as their leases expire"
     )
     assert quorum_warning(running().node(A), None) == "", "nobody votes"
 
@@ -222,7 +222,7 @@ def test_authority_view_includes_arbiter_vote(agent: Agent) -> None:
 def test_missing_self_fence_timer_is_status_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SelfFenceTimers, "problems", ["watchdog: no such device"])
     warnings = make_backend(agent).reports.status().warnings
-    assert "a protection of this node is missing: watchdog: no such device" in warnings
+    assert "self-fencing on a is degraded: watchdog: no such device" in warnings
 
 
 def test_cluster_name_collision_is_first_warning(agent: Agent) -> None:

@@ -109,7 +109,7 @@ group = "nowhere"
 """
     assert any("/dev/nowhere/data" in each for each in checked.findings(volume, ALONE))
     assert not any("/dev/nowhere/data" in each for each in checked.findings(volume + below, ALONE))
-    assert "group brings it" in checked.text
+    assert "group provides it" in checked.text
 
 
 def test_check_finds_programs_regardless_of_user_path(
@@ -139,20 +139,20 @@ def test_check_validates_each_fencing_level_against_peers(
     )
     stop, gone = checked.findings(tables + power, ALONE)
     assert stop.startswith("fencing stop: db-02: i-0123456789abcdef0: ")
-    assert gone == f"fencing power: db-02: there is no {tmp_path}/fence_gone"
+    assert gone == f"fencing power: db-02: the fence agent {tmp_path}/fence_gone is not installed"
 
 
 def test_check_finds_missing_watchdog_device(checked: CheckRunner, tmp_path: Path) -> None:
     table = '[watchdog]\ndevice = "{}"\n'.format
     assert checked.findings(table("/dev/null"), ALONE) == []
     (found,) = checked.findings(table(tmp_path / "watchdog"), ALONE)
-    assert found == f"watchdog: there is no device {tmp_path / 'watchdog'}"
+    assert found == f"watchdog: there is no watchdog device at {tmp_path / 'watchdog'}"
 
 
 def test_check_finds_ports_held_by_another_user(checked: CheckRunner, taken: int) -> None:
     path, console = checked.findings(settings=f"{ALONE}\nport = {taken}")
-    assert path.startswith(f"comm_path.eni-0.db-01: 127.0.3.4 port {taken} belongs to ")
-    assert console.startswith(f"console: port {taken}, where people sign in, belongs to ")
+    assert path.startswith(f"comm_path.eni-0.db-01: port {taken} on 127.0.3.4 is in use by ")
+    assert console.startswith(f"console: the console's sign-in port {taken} is in use by ")
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_check_connects_to_each_isolation_check_address(
 ) -> None:
     both = f'{ALONE}\nisolation_check = ["127.0.0.1:{listening}", "127.0.0.1:{refusing}"]'
     (found,) = checked.findings(settings=both)
-    assert found == f"isolation_check: can't connect to 127.0.0.1:{refusing} within 2 s"
+    assert found == f"isolation_check: cannot connect to 127.0.0.1:{refusing} within 2 s"
 
 
 def test_hung_check_is_reported_after_timeout(
@@ -192,4 +192,4 @@ def test_hung_check_is_reported_after_timeout(
         'node.db-01.options = ["plug=1"]\nnode.db-02.options = ["plug=2"]\n'
     )
     # On a busy host, other checks may time out as well.
-    assert "fencing power: could not be checked within 0.5 s" in checked.findings(power, ALONE)
+    assert "fencing power: the check timed out after 0.5 s" in checked.findings(power, ALONE)

@@ -19,26 +19,26 @@ from tests.cli.conftest import Kage
 from tests.support.messages import english
 
 BALANCER_OUTPUT = """\
-shop  served by db-01  lb-web of groupware, 2 requests wait
-  MEMBER          STATE  WEIGHT    REQUESTS  UNDER WAY  ANSWERS IN
+shop  served by db-01  lb-web of groupware, 2 requests queued
+  BACKEND         STATE  WEIGHT    REQUESTS  IN FLIGHT  RESPONSE TIME
   10.0.3.21:8080  up     1         1200      3 of 50    41 ms
-  10.0.6.21:8080  down   50% of 1  0         0          -           Connection refused; db-02: up
+  10.0.6.21:8080  down   50% of 1  0         0          -              Connection refused; db-02: up
   rules: closed off
 """
 
 INSTANCES_OUTPUT = """\
-shop  1 up (2 to 3)  supervised, load 61%, planned by db-01
-  NODE    INSTANCE  MEMBER  WEIGHT    UNDER WAY  CPU  FREE
-  app-01  up        up      1         3 of 50    48%  2210 MiB
-  app-02  failed    down    50% of 1  0          12%  1930 MiB  exited with 1
-  app-03  -         -       -         -          3%   3411 MiB
-  app-04  stopped   -       -         -          -    -
+shop  1 up (2 to 3)  supervised, load 61%, coordinated by db-01
+  NODE    INSTANCE  BACKEND  WEIGHT    IN FLIGHT  CPU  FREE
+  app-01  up        up       1         3 of 50    48%  2210 MiB
+  app-02  failed    down     50% of 1  0          12%  1930 MiB  exited with 1
+  app-03  -         -        -         -          3%   3411 MiB
+  app-04  stopped   -        -         -          -    -
 
 """
 
 CLASSES_OUTPUT = """\
 shop  served by db-01
-  CLASS   IMPORTANCE  GOAL     REQUESTS  REFUSED  IN TIME, LAST 5 MIN
+  CLASS   IMPORTANCE  GOAL     REQUESTS  REFUSED  ON TIME, LAST 5 MIN
   orders  1           1250 ms  100       0        99 %
   (none)  -           -        900       300      -
 """
@@ -123,7 +123,7 @@ def test_pool_selected_by_rule_is_shown_and_can_be_drained(
 def test_draining_last_healthy_backend_prints_warning(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     for arguments, warns in (((FIRST,), True), ((SECOND,), False), ((FIRST, "--end"), False)):
         assert kage("drain", *arguments) == 0
-        assert ("no other member of shop is up" in capsys.readouterr().out) is warns
+        assert ("no other backend of shop is up" in capsys.readouterr().out) is warns
 
 
 def test_rule_switch_is_sent_to_every_node(
@@ -133,7 +133,7 @@ def test_rule_switch_is_sent_to_every_node(
     wanted = {"name": "closed", "on": "yes", "for_s": "7200.0"}
     assert kit_commands(agent) == [("db-01", "rule", wanted), ("db-02", "rule", wanted)]
     assert kage("rule", "clsed", "on") == 1
-    assert "hint: there is closed" in capsys.readouterr().err
+    assert "hint: available rules: closed" in capsys.readouterr().err
 
 
 def test_drain_reports_failed_node_and_unknown_backend(
@@ -141,9 +141,9 @@ def test_drain_reports_failed_node_and_unknown_backend(
 ) -> None:
     agent.response = AnswerReport(accepted=False, text="it is away")
     assert kage("drain", FIRST, "--now") == 1
-    assert "not done on every node; repeat the command later: db-01: it is away" in capsys.readouterr().err
+    assert "the command failed on some nodes (db-01: it is away" in capsys.readouterr().err
     assert kage("drain", "10.0.9.9") == 1
-    assert f"hint: there is {FIRST}, {SECOND}" in capsys.readouterr().err
+    assert f"hint: backends to choose from: {FIRST}, {SECOND}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,11 @@ def test_hierarchy_and_node_commands_reject_pool_or_worker_name(
 ) -> None:
     agent.statuses = [structs.replace(status(), pools=["shop"], workers=["app-01"])]
     assert kage(*words) == 1
-    what = "shop is a pool: `kage pools`" if "shop" in words else "app-01 is a worker, which runs pools alone"
+    what = (
+        "shop is a pool, not a hierarchy. Use `kage pools`"
+        if "shop" in words
+        else "app-01 is a worker node, which runs only pool instances"
+    )
     assert what in capsys.readouterr().err
     assert not agent.commands
 
@@ -172,7 +176,7 @@ def test_status_names_pools_and_workers(
 ) -> None:
     agent.statuses = [structs.replace(status(), pools=["shop"], workers=["app-01", "app-02"])]
     assert kage("status") == 0
-    assert "pools: shop; workers: app-01, app-02 (kage pools)" in capsys.readouterr().out
+    assert "Pools: shop; workers: app-01, app-02 (see `kage pools`)" in capsys.readouterr().out
 
 
 def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
@@ -187,7 +191,7 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     agent.pool_snapshots = [[structs.replace(well, instances=well.instances[:3])], [ill]]
     assert kage("status") == 0
     calm = capsys.readouterr().out
-    question = "shop: starts on app-03: app-02 isn't heard. Do that?"
+    question = "Start an instance of shop on app-03, because app-02 is unreachable?"
     agent.pending_tasks = [
         TaskView(number=4711, node="db-01", question=question),
         TaskView(number=4712, node="db-01", question="groupware has a line of its own", confirms="groupware"),
@@ -195,10 +199,10 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     assert kage("status") == 0
     told = capsys.readouterr().out
     assert [line for line in told.splitlines() if line not in calm.splitlines()] == [
-        "shop: 1 of at least 2 instances is up",
+        "shop is below its minimum size: 1 of 2 required instances are up.",
         "shop: the rolling change halted: it failed on app-01",
-        "app-02, a worker, isn't heard",
-        f"{question} kage accept 4711, or kage deny 4711",
+        "Worker app-02 is unreachable.",
+        f"{question} Run: kage accept 4711, or kage deny 4711",
     ]
     assert kage("status", "--json") == 0
     report = msgspec.json.decode(capsys.readouterr().out, type=WholeStatus)
@@ -215,8 +219,8 @@ def test_status_reports_down_backends_and_unavailable_pool(
         return [line for line in capsys.readouterr().out.splitlines() if line.startswith("shop")]
 
     assert said("up", "drained") == []
-    assert said("up", "down") == [f"shop: {SECOND} is down (kage pools)"]
-    assert said("draining", "down") == ["shop: no member takes new clients (kage pools)"]
+    assert said("up", "down") == [f"shop: backend {SECOND} is down. See `kage pools`."]
+    assert said("draining", "down") == ["shop is down: 0 of 2 backends are healthy. See `kage pools`."]
 
 
 def test_status_on_worker_omits_standby_for_pool_instance(

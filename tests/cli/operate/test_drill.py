@@ -55,12 +55,18 @@ def test_drill_rejects_hierarchy_that_is_out_of_service(
 
     monkeypatch.setattr(agent, "plan", starts)
     assert kage("drill", "in-service", "groupware", "--yes") == 1
-    assert "nothing that is in service would move" in capsys.readouterr().err
+    assert "no in-service hierarchy would be affected" in capsys.readouterr().err
     assert not agent.drills
 
 
 @pytest.mark.parametrize(
-    "why", ["db-01 is this node", "would stay out of service", "no terminal", "doesn't answer"]
+    "why",
+    [
+        "cannot run this drill from db-01",
+        "would stay out of service",
+        "not a terminal",
+        "cannot connect to the --client address",
+    ],
 )
 def test_unconfirmed_or_unsafe_drill_is_rejected(
     agent: FakeAgent,
@@ -74,9 +80,11 @@ def test_unconfirmed_or_unsafe_drill_is_rejected(
         return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], after=None)])
 
     monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
-    arguments = ["db-01" if "this node" in why else "db-02"]
-    arguments += [] if why == "no terminal" else ["--yes"]
-    arguments += ["--client", f"127.0.0.1:{free_port()}"] if why == "doesn't answer" else []
+    arguments = ["db-01" if "from db-01" in why else "db-02"]
+    arguments += [] if why == "not a terminal" else ["--yes"]
+    arguments += (
+        ["--client", f"127.0.0.1:{free_port()}"] if why == "cannot connect to the --client address" else []
+    )
     if "out of service" in why:
         monkeypatch.setattr(agent, "plan", ends_badly)
     assert kage("drill", "node-lost", *arguments) == 1
@@ -88,7 +96,7 @@ def test_path_lost_drill_is_rejected_if_hierarchy_would_move(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("drill", "path-lost", "eni-0", "--yes") == 1
-    assert "the nodes have no other comm path that is up" in capsys.readouterr().err
+    assert "no other comm path is up" in capsys.readouterr().err
     assert not agent.drills
 
 
@@ -97,6 +105,6 @@ def test_drill_with_back_returns_hierarchy_to_original_owner(
 ) -> None:
     agent.statuses = [*([status()] * 4), *([status(ON_DB_02)] * 3), status()]
     assert kage("drill", "in-service", "groupware", "--back", "--yes") == 0
-    assert "It is back on db-01." in capsys.readouterr().out
+    assert "Switched back to db-01." in capsys.readouterr().out
     assert [each.node for each in agent.drills] == ["db-02"], "the best standby"
     assert agent.commands == [BringInService(hierarchy=HierarchyId("groupware"), node=NodeId("db-01"))]

@@ -41,7 +41,7 @@ def test_leave_waits_until_peer_runs_hierarchy(
     set_statuses(agent, ON_DB_01, STOPPING, STARTING, ON_DB_02)
     assert kage("leave") == 0
     assert agent.departed
-    assert f"groupware is {english('headline.in-service', node='db-02')}, after" in capsys.readouterr().out
+    assert f"groupware is {english('headline.in-service', node='db-02')} (took " in capsys.readouterr().out
 
 
 def test_leave_waits_until_retained_hierarchy_is_stopped(agent: FakeAgent, kage: Kage) -> None:
@@ -65,8 +65,8 @@ def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     set_statuses(agent, *(structs.replace(each, maintenance=known) for each in (ON_DB_01, STOPPING, UNOWNED)))
     assert kage("leave") == 0
     assert (
-        "groupware is not in service: it is in maintenance, so no other node takes it. "
-        "To start it on another: kage in-service groupware"
+        "groupware is not in service: it is in maintenance, so no other node takes over. To "
+        "start it on another node, run: kage in-service groupware"
     ) in capsys.readouterr().out
 
 
@@ -80,7 +80,7 @@ def test_leave_timeout_exits_4_and_names_pending_hierarchies(
 ) -> None:
     set_statuses(agent, ON_DB_01, STOPPING)
     assert kage("leave", "--timeout", "50ms") == 4
-    assert "not everything was handed over in time: groupware" in capsys.readouterr().err
+    assert "timed out before all hierarchies were handed over: groupware" in capsys.readouterr().err
 
 
 def test_leave_json_reports_completed_handover(

@@ -83,7 +83,8 @@ def test_maintenance_move_names_hierarchy_without_eligible_peer(
     agent.statuses = [status(hierarchy(why_not=("", "its disk is full")))]
     assert kage("maintenance", "on", "db-01", "--move", "--timeout", "1ms") == 4
     assert (
-        "groupware stays until another node can take it (db-02: its disk is full)" in capsys.readouterr().err
+        "groupware stays on db-01 until a standby can take over (db-02: its disk is full)"
+        in capsys.readouterr().err
     )
     assert sent_record(agent).node == "db-01"
 
@@ -94,18 +95,18 @@ def test_maintenance_off_succeeds_and_names_unreachable_node(
     agent.statuses = [status(None, peer("lost", "dead", []))]
     assert kage("maintenance", "off", "groupware") == 0
     assert sent_record(agent).until_ms == 0
-    assert "db-02 can't be reached" in capsys.readouterr().out
+    assert "db-02 is unreachable" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("words", "code", "complaint"),
     [
-        (("on",), 2, "name a node or a hierarchy, or say --all"),
-        (("off", "groupware", "--all"), 2, "name a node or a hierarchy, or say --all"),
-        (("on", "grupware"), 1, 'nothing is called "grupware"; did you mean "groupware"?'),
-        (("on", "db-01", "--stop"), 1, "db-01 is a node: it can be emptied, not stopped"),
-        (("on", "groupware", "--move"), 1, "only what a node runs can be moved"),
-        (("on", "groupware", "--for", "9000h"), 1, "a year at most"),
+        (("on",), 2, "specify either a node, a hierarchy or --all"),
+        (("off", "groupware", "--all"), 2, "specify either a node, a hierarchy or --all"),
+        (("on", "grupware"), 1, 'no hierarchy or resource is named "grupware"; did you mean "groupware"?'),
+        (("on", "db-01", "--stop"), 1, "only to hierarchies, but db-01 is a node"),
+        (("on", "groupware", "--move"), 1, "applies only to the maintenance of a node"),
+        (("on", "groupware", "--for", "9000h"), 1, "between 0 and one year"),
     ],
 )
 def test_invalid_maintenance_arguments_send_no_command(

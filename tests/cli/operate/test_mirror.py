@@ -115,7 +115,7 @@ VERIFIED = {"verb": "verify", "state": "done", "text": "no difference"}
             [
                 mirror_report(
                     BOTH,
-                    db_01=source_details(state="waiting", stalled_ms=1_800, why="it doesn't answer"),
+                    db_01=source_details(state="waiting", stalled_ms=1_800, why="no response"),
                     db_02=target_details(),
                 )
             ],
@@ -142,14 +142,16 @@ def test_mirror_status_shows_all_mirrors_or_named_one(
     agent.statuses, agent.details = [ALONE], {"db-01": source_details(**COPYING), "db-02": target_details()}
     for argv in (("mirror", "status"), ("mirror", "status", TAG)):
         assert kage(*argv) == 0
-        assert "43 % copied, 57.0 GiB left at 113 MiB/s, 9 min to go" in capsys.readouterr().out
+        assert "43 % copied, 57.0 GiB left at 113 MiB/s, 9 min remaining" in capsys.readouterr().out
     assert kage("mirror", "status", "--json") == 0
     (listed,) = json.loads(capsys.readouterr().out)
     assert kage("mirror", "status", TAG, "--json") == 0
     assert json.loads(capsys.readouterr().out) == listed
     assert listed["nodes"]["db-01"]["details"]["legs"][0]["percent"] == 43.2
     assert kage("mirror", "status", "fs-dir1") == 1
-    assert capsys.readouterr().err == (f'kage: no mirror has the tag "fs-dir1"\n  hint: there is {TAG}\n')
+    assert capsys.readouterr().err == (
+        f'kage: no mirror has the tag "fs-dir1"\n  hint: configured mirrors: {TAG}\n'
+    )
 
 
 def test_status_shows_resync_progress_and_suggests_mirror_status(
@@ -157,10 +159,13 @@ def test_status_shows_resync_progress_and_suggests_mirror_status(
 ) -> None:
     agent.statuses = [ALONE]
     assert kage("status") == 0
-    assert "until the copy on db-02 is complete: kage mirror status\n" in capsys.readouterr().out
+    assert (
+        "until the replica on db-02 is in sync. To see the progress, run: kage mirror status\n"
+        in capsys.readouterr().out
+    )
     agent.details = {"db-01": source_details(**COPYING), "db-02": target_details()}
     assert kage("status") == 0
-    copying = f"  {TAG} on db-02: 43 % copied, 57.0 GiB left at 113 MiB/s, 9 min to go\n"
+    copying = f"  {TAG} on db-02: 43 % copied, 57.0 GiB left at 113 MiB/s, 9 min remaining\n"
     assert copying in capsys.readouterr().out
     for seen in (BOTH, LOCAL_STALE):
         agent.statuses = [seen]
@@ -238,7 +243,7 @@ def test_throttle_with_invalid_rate_exits_2(
     with pytest.raises(SystemExit) as ended:
         kage("mirror", "throttle", TAG, "--", text)
     assert ended.value.code == 2
-    assert "is not an amount such as 50MB, 1.5GiB or 0" in capsys.readouterr().err
+    assert "expected bytes per second, such as 50MB, 1.5GiB or 0" in capsys.readouterr().err
 
 
 def test_sizes_and_durations_are_formatted_compactly() -> None:
@@ -249,7 +254,7 @@ def test_sizes_and_durations_are_formatted_compactly() -> None:
 
 def test_status_distinguishes_unrecognised_content_from_known_signature() -> None:
     seen = mirrored(owner=None, phases=("stopped", "stopped"), holds={"db-02": replica_view("foreign")})
-    for state, shown in (("unrecognised", "unrecognised"), ("foreign", "something else")):
+    for state, shown in (("unrecognised", "unrecognised"), ("foreign", "foreign data")):
         page = mirrors_page([mirror_report(seen, db_01=target_details(), db_02=target_details(state=state))])
         (table,) = (part for part in page if isinstance(part, Grid))
         assert table.rows[-1][3].text == shown

@@ -97,7 +97,7 @@ def test_convert_warns_about_a_peer_with_other_data(
         ({"convert-dry-run": "failed"}, 1, "result of convert-dry-run"),
         ({"convert": "failed"}, 1, "result of convert\n"),
         ({"convert": None}, 1, "its agent may have restarted"),
-        ({"convert": "running"}, 4, "did not report a result in time"),
+        ({"convert": "running"}, 4, "timed out waiting for db-01 to report the result"),
     ],
 )
 def test_unfinished_conversion_is_not_brought_in_service(
@@ -118,9 +118,9 @@ def test_unfinished_conversion_is_not_brought_in_service(
 @pytest.mark.parametrize(
     ("verb", "node", "message"),
     [
-        ("convert", "db-02", "the copy of db-01 is in sync already"),
+        ("convert", "db-02", "the replica on db-01 is already in sync"),
         ("unconvert", "db-01", "first: kage out-of-service groupware"),
-        ("convert", "db-9", 'no copy on a node called "db-9"'),
+        ("convert", "db-9", 'no replica on a node named "db-9"'),
     ],
 )
 def test_conversion_of_mirror_in_service_is_rejected_before_kit_call(
@@ -154,8 +154,8 @@ def test_unconvert_with_lost_peer_requires_lose_writes_of(nodes: FakeKits, kage:
 @pytest.mark.parametrize(
     ("holds", "disk", "advice"),
     [
-        ("whole", {"converted": True}, "repeat kage mirror convert"),
-        ("foreign", {"filesystem": "xfs"}, "to keep its files: kage mirror convert"),
+        ("whole", {"converted": True}, "repeat it: kage mirror convert"),
+        ("foreign", {"filesystem": "xfs"}, "keep its files: kage mirror convert"),
     ],
 )
 def test_status_recommends_convert_instead_of_overwrite(

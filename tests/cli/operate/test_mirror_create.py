@@ -83,7 +83,7 @@ def test_create_waits_for_job_trusts_replica_and_awaits_start(
     assert agent.commands == asked
     *begun, last = capsys.readouterr().out.splitlines()
     assert begun == ["begun"] * len(asked)
-    assert last.startswith(f"groupware is {english('headline.in-service', node='db-01')}, after ")
+    assert last.startswith(f"groupware is {english('headline.in-service', node='db-01')} (took ")
 
 
 def test_create_forwards_options_and_prints_one_json_report(
@@ -123,7 +123,8 @@ def test_create_does_not_trust_replica_after_timeout(
     FakeCreation(agent, monkeypatch, kit_details(), CREATING)
     assert kage("mirror", "create", TAG, "db-01", "--timeout", "20ms") == 4
     assert capsys.readouterr().err == (
-        "kage: the copy of db-01 is still being created\n  hint: run the same command again later\n"
+        "kage: timed out; the replica on db-01 is still being created\n "
+        " hint: run the same command again later\n"
     )
     assert kage("mirror", "create", TAG, "db-01", "--timeout", "20ms", "--json") == 4
     assert json.loads(capsys.readouterr().out)["reached"] is False
@@ -170,9 +171,9 @@ def test_create_replaces_in_sync_replica_when_all_disks_are_blank(
 @pytest.mark.parametrize(
     ("away", "lose", "why"),
     [
-        (True, (), f"the copy of db-01 is complete: kage mirror force {TAG} db-01"),
-        (False, (), "the copy of db-02 is in sync already"),
-        (False, ("--lose-writes-of", "db-02"), "the copy of db-02 is in sync already"),
+        (True, (), f"the replica on db-01 is complete. To use it, run: kage mirror force {TAG} db-01"),
+        (False, (), "the replica on db-02 is already in sync"),
+        (False, ("--lose-writes-of", "db-02"), "the replica on db-02 is already in sync"),
     ],
 )
 def test_create_does_not_replace_newer_replica_with_stale_one(
@@ -203,7 +204,7 @@ def test_create_is_rejected_if_sibling_mirror_would_lose_writes(
     monkeypatch.setattr(agent, "status", lambda: both)
     assert kage("mirror", "create", "mirror-dir2", "db-01") == 1
     assert agent.commands == []
-    assert f"refused: {TAG}: the copy of db-02 is in sync already" in capsys.readouterr().err
+    assert f"refused: {TAG}: the replica on db-02 is already in sync" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("kind", "code"), [("ext4", 1), ("xfs", 0), ("auto", 0)])

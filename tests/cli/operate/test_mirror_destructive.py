@@ -53,11 +53,11 @@ def test_destructive_command_requires_typed_confirmation_or_exact_option(
         monkeypatch.setattr("sys.stdin", TerminalInput(line))
         assert not agent.commands
         assert kage("mirror", *argv, *wait) == code
-        assert f"type {word} to continue: " in capsys.readouterr().err
+        assert f"Type {word} to continue: " in capsys.readouterr().err
     assert agent.commands == [command]
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{word}\n"))
     assert kage("mirror", *argv, *wait) == 2
-    assert f"hint: to accept the loss, add {option}\n" in capsys.readouterr().err
+    assert f"hint: to accept the data loss, add {option}\n" in capsys.readouterr().err
     name, _, whose = option.partition(" ")
     assert kage("mirror", *argv, *wait, name, "db-01,db-02") == 2
     assert f"use {name} {whose}" in capsys.readouterr().err
@@ -70,15 +70,18 @@ def test_force_explains_data_loss_and_lossless_alternative(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.statuses = [mirrored("db-02", owner=None, phases=("stopped", "stopped"))]
-    agent.details = {"db-01": target_details(state="mixture", why="a copy onto it was never finished")}
+    agent.details = {"db-01": target_details(state="mixture", why="a resync to it was never finished")}
     assert kage("mirror", "force", TAG, "db-01") == 2
     assert capsys.readouterr().err == (
-        "kage: groupware will run on the copy of db-01; writes that this copy doesn't have are lost "
-        "permanently:\n  it is unknown whether the copy of db-01 is complete, and how old it is\n  db-02 may "
-        "have acknowledged writes that db-01 lacks, and will be overwritten\n  db-02 answers and its copy "
-        "is complete: with kage in-service groupware --node db-02 nothing is lost\n  the disk of db-01: a "
-        "copy onto it was never finished\nthis needs your confirmation, and standard input is no "
-        "terminal\n  hint: to accept the loss, add --lose-writes-of db-02\n"
+        "kage: groupware will run on the replica on db-01. Writes that this "
+        "replica is missing will be lost permanently:\n"
+        "  It is unknown whether the replica on db-01 is complete, and how old it is.\n"
+        "  db-02 may have acknowledged writes that db-01 is missing, and will be overwritten.\n"
+        "  db-02 is reachable and in sync. To avoid any data loss, run instead: "
+        "kage in-service groupware --node db-02\n"
+        "  Disk on db-01: a resync to it was never finished\n"
+        "Confirmation is required, but standard input is not a terminal.\n"
+        "  hint: to accept the data loss, add --lose-writes-of db-02\n"
     )
 
 
@@ -88,26 +91,26 @@ def test_force_explains_data_loss_and_lossless_alternative(
         (
             NOT_CREATED,
             ("force", TAG, "db-01"),
-            "no copy is in sync yet",
-            f"first: kage mirror create {TAG} db-01",
+            f"{TAG} has no in-sync replica yet",
+            f"create the first replica: kage mirror create {TAG} db-01",
         ),
         (
             LOCAL_STALE,
             ("force", TAG, "db-02"),
-            "the copy of db-02 is complete",
+            "the replica on db-02 is in sync, so it does not need to be forced",
             "kage in-service groupware --node db-02",
         ),
         (
             LOCAL_STALE,
             ("force", TAG, "db-9"),
-            f'{TAG} has no copy on a node called "db-9"',
-            "it has on db-01 and db-02",
+            f'{TAG} has no replica on node "db-9"',
+            "its nodes are db-01 and db-02",
         ),
         (
             ALONE,
             ("wipe", TAG, "db-9"),
-            f'{TAG} has no copy on a node called "db-9"',
-            "it has on db-01 and db-02",
+            f'{TAG} has no replica on node "db-9"',
+            "its nodes are db-01 and db-02",
         ),
     ],
 )
@@ -133,7 +136,7 @@ def test_force_shows_date_that_data_reverts_to(
     agent.statuses = [stopped_mirror_status("db-02", away=True, db_01=replica_view("whole", at))]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
-    assert f"\n  it goes back to its state as of {date}\n" in capsys.readouterr().err
+    assert f"\n  The data reverts to its state as of {date}.\n" in capsys.readouterr().err
 
 
 def test_suggested_force_option_works_without_in_sync_replica(
@@ -145,7 +148,7 @@ def test_suggested_force_option_works_without_in_sync_replica(
         )
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
-    option = capsys.readouterr().err.partition("to accept the loss, add ")[2]
+    option = capsys.readouterr().err.partition("to accept the data loss, add ")[2]
     assert kage("mirror", "force", TAG, "db-01", "--no-wait", *shlex.split(option)) == 0
     assert agent.commands == [FORCE]
 
@@ -160,8 +163,8 @@ def test_force_does_not_describe_blank_disk_as_complete_replica(
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     warning = capsys.readouterr().err
-    assert "it goes back to its state as of" in warning
-    assert "nothing is lost" not in warning
+    assert "The data reverts to its state as of" in warning
+    assert "To avoid any data loss" not in warning
     assert "db-02 may have acknowledged writes" not in warning
 
 
@@ -171,12 +174,12 @@ def test_force_does_not_describe_blank_disk_as_complete_replica(
         (
             ("force", TAG, "db-01"),
             stopped_mirror_status("db-02", away=True, db_01=replica_view("partial")),
-            "the copy of db-01 is incomplete and can't be used",
+            "the replica on db-01 is incomplete and cannot be used",
         ),
         (
             ("wipe", TAG, "db-01"),
             stopped_mirror_status("db-02", db_01=replica_view("whole"), db_02=replica_view("blank")),
-            "the copy of db-01 is the last copy that is known to be complete",
+            "the replica on db-01 is the last one that is known to be complete",
         ),
     ],
 )
@@ -199,7 +202,7 @@ def test_wipe_warns_when_disk_content_is_unknown(
 ) -> None:
     agent.statuses = [stopped_mirror_status("db-02", away=True)]
     assert kage("mirror", "wipe", TAG, "db-01") == 2
-    assert "what it holds is unknown: it may be the last complete copy" in capsys.readouterr().err
+    assert "this replica is unknown; it may be the last complete replica" in capsys.readouterr().err
 
 
 def test_force_lists_sibling_mirrors_that_also_revert(
@@ -211,4 +214,4 @@ def test_force_lists_sibling_mirrors_that_also_revert(
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_700_000_000))
-    assert f"\n  mirror-dir2 also goes back to its state as of {date}\n" in capsys.readouterr().err
+    assert f"\n  mirror-dir2 also reverts to its state as of {date}.\n" in capsys.readouterr().err

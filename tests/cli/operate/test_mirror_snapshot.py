@@ -120,7 +120,10 @@ def test_keep_spares_snapshots_of_another_cluster_with_the_same_names(
     for _ in range(2):
         assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
     assert sorted(volumes.complete_snapshots().values()) == sorted([volumes.ids[1], staging.ids[1]])
-    assert f"kept and not counted (not of this cluster's volumes): {production}" in capsys.readouterr().err
+    assert (
+        f"ignored by --keep and not deleted (not of this cluster's volumes): {production}"
+        in capsys.readouterr().err
+    )
 
 
 def test_keep_spares_production_if_staging_names_its_volume_for_an_absent_node(
@@ -195,7 +198,7 @@ def test_snapshot_is_deleted_if_replica_falls_out_of_sync(
 
     monkeypatch.setattr(AgentClient, "mirror", and_then_it_changes)
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
-    assert "db-02 changed its state meanwhile" in capsys.readouterr().err
+    assert "db-02 changed during the snapshot" in capsys.readouterr().err
     assert volumes.ec2.describe_snapshots(OwnerIds=["self"])["Snapshots"] == []
 
 
@@ -204,7 +207,7 @@ def test_snapshot_is_rejected_while_mirror_is_out_of_service(
 ) -> None:
     agent.statuses = [mirrored("db-01", "db-02", owner=None, phases=("stopped", "stopped"))]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
-    assert "hint: kage mirror status" in capsys.readouterr().err
+    assert "hint: check `kage mirror status`" in capsys.readouterr().err
 
 
 def test_snapshot_rejects_disk_path_without_volume_id(
@@ -214,7 +217,7 @@ def test_snapshot_rejects_disk_path_without_volume_id(
     volumes.write("/dev/vdb", "/dev/vdb")
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
     said = capsys.readouterr().err
-    assert "doesn't say which EBS volume db-02 has for mirror-dir1" in said
+    assert "does not identify the EBS volume of mirror-dir1 on db-02" in said
     assert "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol" in said
 
 

@@ -60,7 +60,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         (
             in_service_on("db-02"),
             hierarchy(why_not=("", "cyde_5_0 failed")),
-            Observation(blocker="db-02 can't run it: cyde_5_0 failed"),
+            Observation(blocker="db-02 is not eligible to run it: cyde_5_0 failed"),
         ),
         (in_service_on(None), ON_DB_01, Observation(reached=True)),
         (in_service_on(None), ON_DB_02, Observation(reached=True)),
@@ -74,18 +74,23 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         (
             in_service_on(None),
             NO_ELIGIBLE_NODE,
-            Observation(blocker="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            Observation(
+                blocker=(
+                    "db-01 is not eligible to run it: cyde_5_0 failed; db-02 is "
+                    "not eligible to run it: in maintenance"
+                )
+            ),
         ),
         (
             in_service_on("db-02"),
             STUCK,
-            Observation(blocker="a resource can't be stopped on db-01"),
+            Observation(blocker="a resource cannot be stopped on db-01"),
         ),
         (out_of_service, HELD, Observation(reached=True)),
         (out_of_service, hierarchy(None, ("stopped", "unknown"), held=True), Observation(reached=True)),
         (out_of_service, hierarchy(None, ("stopping", "stopped"), held=True), Observation()),
         (out_of_service, ON_DB_01, Observation()),
-        (out_of_service, STUCK, Observation(blocker="a resource can't be stopped on db-01")),
+        (out_of_service, STUCK, Observation(blocker="a resource cannot be stopped on db-01")),
         (recovered("cyde_5_0"), ON_DB_01, Observation(reached=True)),
         (recovered("cyde_5_0"), ON_DB_02, Observation(reached=True)),
         (recovered("cyde_5_0"), HELD, Observation(reached=True)),
@@ -98,7 +103,12 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         (
             recovered("cyde_5_0"),
             NO_ELIGIBLE_NODE,
-            Observation(blocker="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            Observation(
+                blocker=(
+                    "db-01 is not eligible to run it: cyde_5_0 failed; db-02 is "
+                    "not eligible to run it: in maintenance"
+                )
+            ),
         ),
     ],
 )
@@ -167,7 +177,7 @@ def test_command_waits_until_target_state_is_reached(
     agent.statuses = [status(view) for view in then]
     assert kage(*argv) == 0
     assert agent.commands == [command]
-    assert re.fullmatch(r"begun\n" + re.escape(said) + r", after \d+\.\d s\n", capsys.readouterr().out)
+    assert re.fullmatch(r"begun\n" + re.escape(said) + r" \(took \d+\.\d s\)\n", capsys.readouterr().out)
 
 
 def test_no_wait_prints_response_and_returns(
@@ -201,7 +211,7 @@ def test_timeout_message_states_what_hierarchy_waits_for(
     agent.statuses = [status(FENCING)]
     assert kage("confirm", "groupware", "yes", "--timeout", "20ms") == 4
     assert (
-        "not reached in time: groupware is waiting for the fencing of db-01. If the machine"
+        "timed out; current state: groupware is waiting for db-01 to be fenced. Only if you are certain"
         in capsys.readouterr().err
     )
 
@@ -224,7 +234,7 @@ def test_default_wait_continues_on_progress_but_not_on_failing_retries(
         status(ON_DB_01),
     ]
     assert kage("in-service", "groupware") == (0 if goes_on else 4)
-    assert ("not reached in time" in capsys.readouterr().err) is not goes_on
+    assert ("timed out; current state" in capsys.readouterr().err) is not goes_on
 
 
 def test_rejected_command_exits_1_without_waiting(
@@ -242,7 +252,7 @@ def test_unknown_tag_exits_1_with_hint(
 ) -> None:
     assert kage("recover", "cyde_6") == 1
     assert capsys.readouterr().err == (
-        'kage: no resource has the tag "cyde_6"\n  hint: `kage status` shows the tags\n'
+        'kage: no resource has the tag "cyde_6"\n  hint: run `kage status` to list the resource tags\n'
     )
     assert not agent.commands
 
@@ -254,7 +264,7 @@ def test_failure_is_reported_before_timeout(
     agent.statuses = [status(MOVING), status(hierarchy(why_not=("", "cyde_5_0 failed: exited with 1")))]
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "10min") == 1
     assert capsys.readouterr().err.startswith(
-        "kage: db-02 can't run it: cyde_5_0 failed: exited with 1\n  hint:"
+        "kage: db-02 is not eligible to run it: cyde_5_0 failed: exited with 1\n  hint:"
     )
 
 
@@ -268,7 +278,7 @@ def test_timeout_exits_4_with_json_report(
     assert report == {
         "accepted": True,
         "reached": False,
-        "text": "not reached in time: groupware is stopping on db-01",
+        "text": "timed out; current state: groupware is stopping on db-01.",
     }
 
 

@@ -36,13 +36,13 @@ def test_stop_all_follows_dependency_order_and_prints_progress(
     agent.pool_snapshots = [shop("up"), shop("stopping", stopped=True), shop("down", stopped=True)]
     agent.statuses = [*[status()] * 5, status(STOPPED)]
     assert kage("out-of-service", "--all") == 0
-    lines = [line.partition(", after ")[0] for line in capsys.readouterr().out.splitlines()]
+    lines = [line.partition(" (took ")[0] for line in capsys.readouterr().out.splitlines()]
     assert lines == [
-        "stopping shop; groupware waits for it",
+        "Stopping shop (before groupware).",
         "shop is out of service",
-        "stopping groupware",
+        "Stopping groupware.",
         "groupware is out of service",
-        "everything is out of service; to start it again: kage in-service --all",
+        "Everything is out of service. To start it again, run: kage in-service --all",
     ]
     assert [(each.pool, each.do, each.with_all) for each in agent.orders] == [
         ("shop", "stop", True),
@@ -57,9 +57,9 @@ def test_stop_all_leaves_hierarchy_running_if_dependent_pool_does_not_stop(
     agent.start_order_items, agent.pool_snapshots = START_ORDER, [shop("up"), shop("failed", stopped=True)]
     assert kage("out-of-service", "--all", "--timeout", "100ms") == 4
     told = capsys.readouterr().err
-    assert "kage: shop: not reached in time: failed on app-01" in told
-    assert "kage: groupware: it waits for shop" in told
-    assert "kage: not out of service: groupware, shop" in told
+    assert "kage: shop: timed out; current state: failed on app-01" in told
+    assert "kage: groupware: skipped, because it must wait for shop" in told
+    assert "kage: still not out of service: groupware, shop" in told
     assert not agent.commands
 
 
@@ -71,8 +71,8 @@ def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
     assert kage("in-service", "--all") == 1
     told = capsys.readouterr()
     assert "groupware stays out of service" in told.out
-    assert "to start it: kage in-service groupware" in told.out
-    assert "kage: shop: it waits for groupware" in told.err
+    assert "To start it, run: kage in-service groupware" in told.out
+    assert "kage: shop: skipped, because it must wait for groupware" in told.err
     assert not agent.commands
     assert not agent.orders
 
@@ -89,10 +89,10 @@ def test_stop_all_prints_rejection_reason(
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (["in-service"], "name a hierarchy, or say --all"),
-        (["out-of-service", "groupware", "--all"], "name a hierarchy, or say --all"),
-        (["in-service", "--all", "--node", "db-02"], "no other option"),
-        (["out-of-service", "--all", "--no-wait"], "no other option"),
+        (["in-service"], "specify either a hierarchy or --all"),
+        (["out-of-service", "groupware", "--all"], "specify either a hierarchy or --all"),
+        (["in-service", "--all", "--node", "db-02"], "accepts only the option --timeout"),
+        (["out-of-service", "--all", "--no-wait"], "accepts only the option --timeout"),
     ],
 )
 def test_all_option_excludes_name_and_single_hierarchy_options(

@@ -145,7 +145,7 @@ def test_set_uses_standby_only_if_all_mirrors_are_synchronous_and_in_sync(
 
 def test_set_is_refused_if_no_node_has_all_mirrors_in_sync(scene: SnapshotEnvironment) -> None:
     scene.reports = {DATA: report(DATA, owner_in_sync=False), LOG: report(LOG, leg="dropped")}
-    assert "no node is known to have every write" in scene.run(*SET, code=1)
+    assert "no node is known to have an in-sync replica" in scene.run(*SET, code=1)
     assert scene.snapshots() == {}
 
 
@@ -154,7 +154,7 @@ def test_entire_set_is_deleted_if_one_mirror_falls_out_of_sync(
 ) -> None:
     later = {DATA: report(DATA), LOG: report(LOG, leg="dropped")}
     monkeypatch.setattr(AgentClient, "mirror", lambda _, tag: later[tag])
-    assert "changed its state meanwhile" in scene.run(*SET, code=1)
+    assert "changed during the snapshot" in scene.run(*SET, code=1)
     assert scene.snapshots() == {}
 
 
@@ -177,7 +177,7 @@ def test_set_is_deleted_if_an_unrelated_volume_is_attached_meanwhile(
 def test_volumes_that_are_not_on_one_instance_are_refused(scene: SnapshotEnvironment) -> None:
     scene.volumes["db-02"][1] = scene.volumes["db-01"][2]
     scene.write()
-    assert "not attached to one instance" in scene.run(*SET, code=1)
+    assert "not attached to the same instance" in scene.run(*SET, code=1)
 
 
 def test_mirrors_on_partitions_of_one_volume_share_a_snapshot(scene: SnapshotEnvironment) -> None:
@@ -209,7 +209,7 @@ def test_cron_line_per_mirror_works_with_the_released_policy(
 def test_snapshot_of_one_of_several_mirrors_recommends_a_set(scene: SnapshotEnvironment) -> None:
     assert main(["mirror", "snapshot", DATA, "--config", str(scene.file)]) == 0
     output = scene.capsys.readouterr()
-    assert output.out == f"{next(iter(scene.snapshots()))}: {DATA} as it is on db-02\n"
+    assert output.out == f"{next(iter(scene.snapshots()))}: snapshot of {DATA} on db-02\n"
     assert "kage mirror snapshot --hierarchy groupware" in output.err
 
 
@@ -224,6 +224,6 @@ def test_policy_allows_sets_only_of_the_mirrors_volumes_and_only_with_several_mi
 
 
 def test_missing_or_unknown_target_is_refused(scene: SnapshotEnvironment) -> None:
-    assert "name either one mirror or --hierarchy" in scene.run(code=2)
-    assert "name either one mirror or --hierarchy" in scene.run(DATA, *SET, code=2)
+    assert "specify either one mirror or --hierarchy" in scene.run(code=2)
+    assert "specify either one mirror or --hierarchy" in scene.run(DATA, *SET, code=2)
     assert "hierarchies with mirrors: groupware" in scene.run("--hierarchy", "shop", code=1)

@@ -19,9 +19,9 @@ def test_tasks_are_listed_with_default_decision_and_deadline(
     ]
     assert kage("tasks") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "nothing waits for an answer",
-        f"4711  {question} Without an answer: no, at 11:06:40",
-        "answer with: kage accept NUMBER, or kage deny NUMBER",
+        "No approvals are pending.",
+        f"4711  {question} If unanswered by 11:06:40, the answer defaults to no.",
+        "To decide, run: kage accept NUMBER, or kage deny NUMBER",
     ]
 
 

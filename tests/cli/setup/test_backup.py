@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import shutil
 import stat
 import tarfile
@@ -73,7 +74,9 @@ def test_restore_recreates_config_and_key_with_private_modes(
     assert stat.S_IMODE(key.stat().st_mode) == 0o400
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert kage(cluster, "restore", str(backup)) == 0
-    assert capsys.readouterr().out.endswith("both files are in place already\n")
+    assert capsys.readouterr().out.endswith(
+        "the configuration and the cluster key already match the backup.\n"
+    )
 
 
 def test_backup_contains_only_config_history_and_key(cluster: Loopback) -> None:
@@ -106,7 +109,7 @@ def test_restore_shows_diff_and_replaces_files_only_after_confirmation(
         assert file.read_text() == edited
         said = capfd.readouterr().err
         assert '-name = "edited"\n+name = "loopback"\n' in said
-        assert "nothing was done" in said
+        assert "no files were replaced" in said
         os.write(ours, b"yes\n")
         assert kage(cluster, "restore", str(backup)) == 0
     os.close(ours)
@@ -137,9 +140,9 @@ def test_restore_under_running_agent_is_rejected_with_instructions(
     assert kage(cluster, "restore", str(backup), "--yes") == 1
     assert [(cluster.home / name).read_text() for name in ("cluster.toml", "key")] == before
     said = capsys.readouterr().err
-    assert "an agent runs here with another configuration" in said
+    assert "this node is running with a different configuration" in said
     assert "kage config apply cluster.toml" in said
-    assert "an agent runs here with another key" in said
+    assert "this node is running with a different cluster key" in said
 
 
 @pytest.mark.usefixtures("patient")
@@ -167,7 +170,9 @@ def test_restore_rejects_backup_that_differs_from_running_peer(
             "agent.cli.setup.backup.collect_heartbeats", lambda *how: collect_heartbeats(*how[:-1], 0.3)
         )
     assert kage(cluster, "restore", str(backup), "--yes") == 1
-    assert f"b runs with another {what}: copy " in capsys.readouterr().err
+    assert re.search(
+        rf"a different (cluster )?{what} is (active|in use) on b\. Copy ", capsys.readouterr().err
+    )
     assert not (cluster.home / "cluster.toml").exists()
 
 
@@ -196,7 +201,7 @@ def test_restore_rejects_archive_without_config_and_key(
     with tarfile.open(file, "w:gz") as archive:
         archive.add(cluster.home / "script", "etc/passwd")
     assert kage(cluster, "restore", str(file)) == 2
-    assert "cluster.key, cluster.toml isn't in it" in capsys.readouterr().err
+    assert "does not contain cluster.key, cluster.toml" in capsys.readouterr().err
 
 
 def test_create_does_not_overwrite_existing_backup(
@@ -205,4 +210,4 @@ def test_create_does_not_overwrite_existing_backup(
     before = backup.read_bytes()
     assert kage(cluster, "create", str(backup)) == 1
     assert backup.read_bytes() == before
-    assert "exists already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err

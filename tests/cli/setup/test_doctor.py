@@ -67,7 +67,7 @@ def test_doctor_reports_every_check_in_both_text_and_json(
     # These checks do not apply to this configuration.
     silent = {"watchdog", "aws-limits", "kept-addresses", "metadata-users"}
     assert told == {doctor.KAGE_CHECK} | {each.name for each in CHECKS if each.group != "account"} - silent
-    assert "nothing in this configuration uses AWS: the account wasn't checked." in report["notes"]
+    assert "the AWS account was not checked, because this configuration does not use AWS." in report["notes"]
     good = all(row["outcome"] == "ok" for row in report["rows"])
     assert code == (exits.OK if good else exits.REFUSED)
     main(["--config", str(file), "doctor", "--node", "db-01"])
@@ -104,9 +104,9 @@ def test_doctor_reports_unreachable_aws_as_unknown(
 
 def test_doctor_requires_valid_node_name(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--config", str(file), "doctor"]) == exits.USAGE
-    assert "give --node, one of db-01, db-02" in capsys.readouterr().err
+    assert "specify --node with one of: db-01, db-02" in capsys.readouterr().err
     assert main(["--config", str(file), "doctor", "--node", "db-03"]) == exits.USAGE
-    assert 'no node is called "db-03"' in capsys.readouterr().err
+    assert 'unknown node "db-03"' in capsys.readouterr().err
 
 
 def test_invalid_or_missing_config_exits_2_with_hint(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -138,14 +138,14 @@ def test_iam_policy_validates_region_format(routed: Path, capsys: pytest.Capture
     policy = ["--config", str(routed), "iam-policy", "--account", "123456789012", "--region"]
     with pytest.raises(SystemExit):
         main([*policy, "tokyo"])
-    assert '"tokyo" is not a region\'s name, such as ap-northeast-1' in capsys.readouterr().err
+    assert 'invalid AWS region "tokyo": expected a name such as ap-northeast-1' in capsys.readouterr().err
     assert main([*policy, "ap-northeast-17"]) == exits.OK, "one that is newer than this version"
 
 
 def test_iam_policy_requires_twelve_digit_account(routed: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--config", str(routed), "iam-policy", "--account", "1111-2222-3333"])
-    assert '"1111-2222-3333" is not an account: those are 12 digits' in capsys.readouterr().err
+    assert 'invalid AWS account ID "1111-2222-3333": expected 12 digits' in capsys.readouterr().err
 
 
 def test_iam_policy_for_one_node_excludes_resources_of_peers(
@@ -191,4 +191,4 @@ def test_iam_policy_uses_wildcard_and_warns_when_account_is_unknown(
     assert main(["--config", str(routed), "iam-policy", "--region", "eu-west-1"]) == exits.OK
     policy, complaints = capsys.readouterr()
     assert allowed_route_tables(policy)[0] == ARN("aws", "eu-west-1", "*", "a")
-    assert "the policy's ARNs have * there\n  hint: give --account\n" in complaints
+    assert "the policy's ARNs use * for the unknown values\n  hint: specify --account\n" in complaints

@@ -93,7 +93,7 @@ def fill_in_and_parse(text: str, *values: str) -> Config:
 
 def test_short_format_translates_hierarchy_and_comm_paths() -> None:
     text = translate(read(SHORT))
-    assert "# Left out: the comm path by /dev/ttyS0 to db-02" in text
+    assert "# Omitted: the comm path via /dev/ttyS0 to db-02" in text
     placeholder_keys(text)
     config = fill_in_and_parse(text, "eth0", "/opt/cyss/restore", "/opt/cyss/remove", "/dev/sdb", "/dev/sdc")
     [hierarchy] = config.cluster.hierarchies
@@ -237,7 +237,7 @@ def test_import_reads_file_or_stdin_and_rejects_other_formats(
     assert capsys.readouterr().out == from_file
     (tmp_path / "status").write_text("cluster: {}\n")
     assert main(["import-lifekeeper", str(tmp_path / "status")]) == 2
-    assert "give what `lcdstatus` or `lcdstatus -e` prints" in capsys.readouterr().err
+    assert "Provide the complete output of `lcdstatus` or `lcdstatus -e`" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

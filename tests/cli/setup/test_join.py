@@ -104,7 +104,7 @@ def test_join_rejects_host_with_other_name(
 ) -> None:
     assert new.join(inviting.text, node="c") == 1
     assert not new.file.exists()
-    assert "this machine is called c, and b is invited" in capsys.readouterr().err
+    assert "the invitation is for b, but the joining host is named c" in capsys.readouterr().err
     assert inviting.wait()[0] == 1
 
 
@@ -121,9 +121,9 @@ def test_join_with_wrong_invitation_receives_nothing(
 ) -> None:
     met = list[socket.socket]()
 
-    def counted(invitation: Invitation, sock: socket.socket, *, serves: bool) -> ssl.SSLSocket:
+    def counted(invitation: Invitation, sock: socket.socket, *, server_side: bool) -> ssl.SSLSocket:
         met.append(sock)
-        return secure(invitation, sock, serves=serves)
+        return secure(invitation, sock, server_side=server_side)
 
     # The fake clock passes the timeout after two rejected connections, however slow the test host is.
     secure, clock = Invitation.wrap_socket, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
@@ -133,7 +133,7 @@ def test_join_with_wrong_invitation_receives_nothing(
     assert new.join(other, "--timeout", "30s") == 4
     said = capsys.readouterr().err
     assert said.startswith("kage: 127.")
-    assert said.count("came with another invitation") == 1
+    assert said.count("connected with a different invitation") == 1
     assert "TCP port" not in said, "the network isn't at fault"
     assert not new.file.exists()
     assert inviting.process.poll() is None, "it goes on waiting"
@@ -160,7 +160,7 @@ def test_tls_handshake_fails_with_mismatched_invitation() -> None:
 def test_join_is_rejected_while_agent_runs(new: NewHost, capsys: pytest.CaptureFixture[str]) -> None:
     with lock_directories((new.home / "state",)):
         assert new.join(str(Invitation(7400))) == 1
-    assert "an agent runs here" in capsys.readouterr().err
+    assert "this host already runs an agent" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -223,11 +223,14 @@ def test_invite_names_expected_host_and_rejects_local_host(
     invite = ["node", "invite", "b", *places, "--state-dir", f"{home}/a/state", "--timeout", "1s"]
     monkeypatch.setattr(socket, "gethostname", lambda: "a")
     assert main(invite) == 4
-    assert "the host name b, and 127." in capsys.readouterr().out.splitlines()[0]
+    assert "the host name b, and the address 127." in capsys.readouterr().out.splitlines()[0]
     monkeypatch.setattr(socket, "gethostname", lambda: "b")
     assert main(invite) == 1
     said = capsys.readouterr()
-    assert (said.out, said.err.splitlines()[0]) == ("", "kage: this machine is b")
+    assert (said.out, said.err.splitlines()[0]) == (
+        "",
+        "kage: cannot invite b: it is the host on which this command is running",
+    )
 
 
 def test_invite_of_unconfigured_node_suggests_node_add(
@@ -247,7 +250,7 @@ def test_invitation_round_trips_through_text(port: int, secret: bytes) -> None:
 
 @given(st.text(max_size=60))
 def test_arbitrary_text_is_rejected_as_invitation(text: str) -> None:
-    with pytest.raises(InvalidInvitationError, match="type all 40"):
+    with pytest.raises(InvalidInvitationError, match="Enter all 40"):
         Invitation.parse(text)
 
 

@@ -30,7 +30,7 @@ def test_upgrade_plan_uses_package_manager_matching_file(
 ) -> None:
     assert kage("upgrade", "--plan", DEB) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith("# db-02, 0.1.0, runs nothing")
+    assert lines[0].startswith("# db-02, 0.1.0, runs no hierarchies")
     assert lines[1:3] == [f"apt install ./{DEB}", "kage status"]
     assert lines[3].startswith("# db-01, 0.1.0, runs groupware")
     assert kage("upgrade", "--plan", RPM) == 0
@@ -43,8 +43,8 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
     before = status()
     mine = next(each for each in before.nodes if each.name == "db-01")
     for other, why in (
-        (structs.replace(peer(), version="0.2.0rc1"), "it has this version"),
-        (peer("lost", "dead"), "its agent doesn't answer: upgrade it when it is back"),
+        (structs.replace(peer(), version="0.2.0rc1"), "the node already runs this version"),
+        (peer("lost", "dead"), "the node's agent is unreachable; upgrade the node when it is back"),
     ):
         agent.statuses = [structs.replace(before, nodes=[mine, other])]
         assert kage("upgrade", "--plan", DEB, "--json") == 0
@@ -58,8 +58,8 @@ def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     agent.statuses = [status(warnings=[*agent.config().notes, "the arbiter is unavailable"])]
     assert kage("upgrade", "--plan", DEB) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert [each for each in lines if "first settle" in each] == [
-        "# first settle this: the arbiter is unavailable"
+    assert [each for each in lines if "Resolve before" in each] == [
+        "# Resolve before upgrading: the arbiter is unavailable"
     ]
 
 

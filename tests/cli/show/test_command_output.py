@@ -173,7 +173,7 @@ def test_rejected_reload_prints_reason(
     said = capsys.readouterr()
     assert said.out == ""
     assert said.err == (
-        "kage: cluster.toml:3: cluster.name: missing\n  hint: what was in force stays in force\n"
+        "kage: cluster.toml:3: cluster.name: missing\n  hint: the active configuration is unchanged\n"
     )
 
 
@@ -183,7 +183,7 @@ def test_config_apply_exits_1_if_rejected_and_2_if_invalid(
     file = write_config(tmp_path)
     assert kage("config", "apply", str(file), "--dry-run") == 0
     said = capsys.readouterr().out
-    assert "--- in force\n+++ new\n" in said
+    assert "--- active\n+++ new\n" in said
     assert '\n-name = "garoon"\n' in said
     assert "\nwould: " in said
     assert kage("config", "apply", str(file)) == 0
@@ -200,8 +200,8 @@ def test_explain_prints_reason_of_each_node(
 ) -> None:
     assert kage("explain", "groupware") == 0
     assert capsys.readouterr().out == (
-        "db-01  this node owns it\ndb-02  another node comes first, for 1.5 s at most\n"
-        "db-03  its vote is promised, for 0.9 s unless that is renewed\n"
+        "db-01  this node owns it\ndb-02  another node comes first (expires in 1.5 s at the latest)\n"
+        "db-03  its vote is promised (expires in 0.9 s unless renewed)\n"
     )
     assert kage("explain", "nothing") != 0
 
@@ -239,7 +239,7 @@ def test_plan_prints_outage_steps_and_unmeasured_estimates(
     assert first == "groupware  moves from db-01 to db-02  out of service for about 0.4 s"
     assert [step.split()[0] for step in steps] == ["remove", "ownership", "restore"]
     assert steps[2].endswith("340 ms")
-    assert guessed == "Guessed, as it was never measured: remove ip-vip."
+    assert guessed == "Estimated, because these steps were never measured: remove ip-vip."
     agent.plan_error = "the state of db-02 isn't known"
     assert kage("plan", "node-lost", "db-01") == 1
     assert not agent.commands
@@ -255,7 +255,7 @@ def test_plan_supports_upgrade_and_config_apply(
     assert kage("plan", "config", "apply", str(file)) == 0
     assert f"would: {file.read_text().splitlines()[0]}" in capsys.readouterr().out
     assert kage("plan", "config", "apply", str(tmp_path / "lacks.toml")) == 2
-    assert "doesn't exist" in capsys.readouterr().err
+    assert "does not exist" in capsys.readouterr().err
     assert not agent.commands
 
 
@@ -263,14 +263,17 @@ def test_extend_requires_existing_node_and_hierarchy(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("extend", "groupware", "db-02") == 0
-    assert capsys.readouterr().out == "nothing to change: groupware may run on db-01, db-02\n"
+    assert (
+        capsys.readouterr().out
+        == "Nothing to change: groupware is already configured to run on db-01, db-02.\n"
+    )
     assert kage("extend", "groupware", "db-07") == 1
     assert kage("unextend", "shop", "db-02") == 1
     assert kage("extend", "groupwear", "db-02") == 1
     said = capsys.readouterr().err
-    assert "no node db-07" in said
-    assert 'nothing is called "shop"\n' in said
-    assert 'nothing is called "groupwear"; did you mean "groupware"?' in said
+    assert "db-07 is not a node of this cluster" in said
+    assert 'no hierarchy or resource is named "shop"\n' in said
+    assert 'no hierarchy or resource is named "groupwear"; did you mean "groupware"?' in said
 
 
 def test_node_add_remove_and_replace_validate_nodes_and_comm_paths(
@@ -286,10 +289,10 @@ def test_node_add_remove_and_replace_validate_nodes_and_comm_paths(
     assert kage("node", "add", "db-02", "eni-0=10.0.1.3") == 1
     assert kage("node", "remove", "db-07") == 1
     said = capsys.readouterr().err
-    assert "there is no comm path eni-7" in said
-    assert "the cluster has a node db-02" in said
+    assert "unknown comm path eni-7" in said
+    assert "already has a node named db-02" in said
     assert "kage node replace db-02" in said
-    assert "the cluster has no node db-07" in said
+    assert "db-07 is not a node of this cluster" in said
 
 
 def test_node_replace_applies_overrides_and_lists_inherited_settings(
@@ -304,15 +307,15 @@ def test_node_replace_applies_overrides_and_lists_inherited_settings(
     assert kage("node", "replace", "db-02", "--set", "data.disk=/dev/new", "--dry-run") == 0
     said = capsys.readouterr().out
     assert '+node.db-02.disk = "/dev/new"' in said
-    assert said.endswith("stays as for the former machine: stop.instance=i-2\n")
-    assert "stays as for the former machine: eni-0=10.0.1.2\n" in said
-    assert said.count("stays as") == 2
+    assert said.endswith("Keeping the setting of the previous host: stop.instance=i-2\n")
+    assert "Keeping the setting of the previous host: eni-0=10.0.1.2\n" in said
+    assert said.count("Keeping the setting") == 2
     assert kage("node", "replace", "db-02", "eni-0=10.0.1.9", "--dry-run") == 0
-    assert "machine: eni-0" not in capsys.readouterr().out
+    assert "previous host: eni-0" not in capsys.readouterr().out
     assert kage("extend", "groupware", "db-02", "--set", "data.disk=/dev/new", "--dry-run") == 0
     assert '+node.db-02.disk = "/dev/new"' in capsys.readouterr().out
     assert kage("node", "replace", "db-02", "--set", "date.disk=/dev/new") == 1
-    assert "there are: data, stop" in capsys.readouterr().err
+    assert "Choose from: data, stop" in capsys.readouterr().err
 
 
 def test_ctrl_c_during_config_change_reports_that_agents_continue(
@@ -323,7 +326,7 @@ def test_ctrl_c_during_config_change_reports_that_agents_continue(
 
     monkeypatch.setattr("agent.api.client.AgentClient.apply_config", interrupted)
     assert kage("config", "rollback", "1") == 130
-    assert "the agents continue" in capsys.readouterr().err
+    assert "the operation continues" in capsys.readouterr().err
 
 
 def test_config_history_rollback_and_diff_use_stored_versions(
@@ -363,8 +366,9 @@ def test_missing_agent_exits_3_with_hint(
     said = capsys.readouterr()
     assert said.out == ""
     assert (
-        said.err == f"kage: no agent answers at {socket_path}\n"
-        "  hint: systemctl start kagemusha; if it can't: journalctl -u kagemusha, kage check\n"
+        said.err == f"kage: no agent is listening on {socket_path}\n"
+        "  hint: start it with `systemctl start kagemusha`; if that fails, run "
+        "`journalctl -u kagemusha` and `kage check`\n"
     )
 
 
@@ -372,7 +376,7 @@ def test_status_watch_requires_terminal(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("status", "--watch") == 2
-    assert "draws on a terminal" in capsys.readouterr().err
+    assert "requires a terminal" in capsys.readouterr().err
 
 
 def test_status_of_one_hierarchy_includes_timeline_and_events(
@@ -383,10 +387,10 @@ def test_status_of_one_hierarchy_includes_timeline_and_events(
     for name in ("groupware", "ip-vip"):
         assert kage("status", name) == 0
         shown = capsys.readouterr().out
-        assert "can run it" in shown.lower()
-        assert "failover of groupware to db-02" in shown
+        assert "eligible" in shown.lower()
+        assert "Failover of groupware to db-02" in shown
         assert shown.count("peer-alive") == 1
         assert kage("status", name, "--json") == 0
         assert [each["name"] for each in json.loads(capsys.readouterr().out)["hierarchies"]] == ["groupware"]
     assert kage("status", "nothing") == 1
-    assert 'nothing is called "nothing"' in capsys.readouterr().err
+    assert 'no hierarchy or resource is named "nothing"' in capsys.readouterr().err

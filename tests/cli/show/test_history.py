@@ -49,7 +49,7 @@ def test_parse_moment_accepts_durations_times_and_dates(text: str, meant: str) -
 
 @pytest.mark.parametrize("text", ["", "yesterday", "25:00", "2026-13-01", "2 weeks", "-2h", "12"])
 def test_parse_moment_rejects_invalid_time(text: str) -> None:
-    with pytest.raises(ArgumentTypeError, match="is not a time such as"):
+    with pytest.raises(ArgumentTypeError, match="invalid time .* expected a value such as"):
         parse_moment(text)
 
 
@@ -85,20 +85,20 @@ def test_history_warns_about_unreachable_nodes_and_clock_offset(
 ) -> None:
     agent.stored_events = [event(1)]
     agent.peer_sources = [
-        SourceView(node="db-02", trouble="it isn't heard", until_time=timestamp("2026-12-24 03:00")),
-        SourceView(node="db-03", trouble="no answer within 1 s"),
+        SourceView(node="db-02", trouble="the node is unreachable", until_time=timestamp("2026-12-24 03:00")),
+        SourceView(node="db-03", trouble="no response within 1 s"),
         SourceView(node="db-04", clock_ahead_ms=-5_200),
     ]
     for verb in ("events", "timeline"):
         assert kage(verb) == 0
         said = capsys.readouterr()
         assert said.out
-        clock = "kage: the clock of db-04 is 5.2 s behind this node's: "
+        clock = "kage: the clock of db-04 is 5.2 s behind this node's clock, "
         assert said.err.splitlines() == [
-            "kage: db-02: it isn't heard; its events are known until 2026-12-24 03:00:00",
-            "kage: db-03: no answer within 1 s; none of its events is known here",
-            clock + "its events are shown at the times of its own clock",
-            "  hint: kage doctor, on both nodes, says whether the clock is synchronised",
+            "kage: db-02: the node is unreachable; its events are available only up to 2026-12-24 03:00:00",
+            "kage: db-03: no response within 1 s; none of its events are available on this node",
+            clock + "so the timestamps of its events are offset by that amount",
+            "  hint: run `kage doctor` on both nodes to check clock synchronization",
         ]
         assert kage(verb, "--here") == 0
         assert capsys.readouterr().err == ""
@@ -113,7 +113,7 @@ def test_since_raises_default_event_limit_to_1000(
     assert kage("events", "--since", "2026-11-18") == 0
     said = capsys.readouterr()
     assert len(said.out.splitlines()) == 1_000
-    assert "50 earlier events are left out" in said.err
+    assert "50 earlier events were omitted" in said.err
     assert kage("events", "--since", "2026-11-18", "--limit", "20") == 0
     assert len(capsys.readouterr().out.splitlines()) == 20
 
@@ -125,7 +125,7 @@ def test_events_reports_when_no_event_matches(
     assert kage("events", "--of", "nobody") == 0
     said = capsys.readouterr()
     assert said.out == ""
-    assert said.err == "kage: no event matches\n  hint: `kage status` shows the names that --of knows\n"
+    assert said.err == "kage: no matching events\n  hint: `kage status` lists the names that --of accepts\n"
 
 
 def test_availability_report_matches_golden_file() -> None:
@@ -149,7 +149,7 @@ def test_availability_report_matches_golden_file() -> None:
             until_time=None,
             length_s=90.0,
             kind="planned",
-            why="taking it out of service: an operator wants it",
+            why="taking it out of service: an operator requested it",
         ),
     ]
     view = AvailabilityView(
@@ -194,7 +194,7 @@ def test_report_covers_current_or_named_month(
         assert (told["since_time"], told["until_time"]) == (timestamp(since), timestamp(until))
         assert [each["hierarchy"] for each in told["hierarchies"]] == ["groupware"]
     assert kage("report", "--month", "2027-01") == 2
-    assert "hasn't begun yet" in capsys.readouterr().err
+    assert "is in the future" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

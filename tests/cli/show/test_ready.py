@@ -85,4 +85,4 @@ def test_ineligible_standby_is_not_ready_despite_passing_checks() -> None:
 def test_ready_rejects_unknown_name(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     assert agent.ready_views == []
     assert kage("ready", "nothing") == 1
-    assert 'nothing is called "nothing"' in capsys.readouterr().err
+    assert 'no hierarchy or resource is named "nothing"' in capsys.readouterr().err

@@ -102,8 +102,8 @@ def test_bundle_without_agent_lists_missing_parts(
     said = capsys.readouterr().out
     for told in (said, parts["README.txt"]):
         assert "status.txt" in told
-        assert f"no agent answers at {socket_path}" in told
-        assert "lsblk isn't installed" in told
+        assert f"no agent is listening on {socket_path}" in told
+        assert "lsblk is not installed" in told
 
 
 def test_journal_from_bundle_replays_identically(
@@ -145,7 +145,7 @@ def test_bundle_limits_time_and_output_of_each_program(
     began = time.monotonic()
     parts = create_and_read_bundle(kage, node)
     assert time.monotonic() - began < 30
-    assert "addresses.txt: took longer than 1 s" in parts["README.txt"]
+    assert "addresses.txt: timed out after 1 s" in parts["README.txt"]
     assert len(parts.get("log.txt", "")) <= support.MAX_FILE_BYTES
 
 
@@ -155,4 +155,4 @@ def test_support_does_not_overwrite_existing_file(
     (node / "taken").write_text("mine")
     assert kage("support", str(node / "taken"), "--config", str(node / "none"), "--state-dir", str(node)) == 1
     assert (node / "taken").read_text() == "mine"
-    assert "taken exists already" in capsys.readouterr().err
+    assert "taken: it already exists" in capsys.readouterr().err

@@ -176,4 +176,4 @@ def test_help_lists_and_explains_every_subcommand(capsys: pytest.CaptureFixture[
         assert main(["help", *verb.name.split()]) == 0
         assert capsys.readouterr().out.startswith(f"usage: kage {verb.name} ")
     assert main(["help", "mirror", "forse"]) == 2
-    assert 'there is no verb "mirror forse"' in capsys.readouterr().err
+    assert 'unknown subcommand "mirror forse"' in capsys.readouterr().err

@@ -41,12 +41,12 @@ def test_console_prints_ssh_tunnel_instructions(
     assert kage("console") == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[:4] == [
-        "On your own machine, keep this running:",
+        "On your workstation, keep this SSH tunnel running:",
         "  ssh -N -L 7441:127.0.0.1:7441 db-01",
-        "and, so that the page still works when this node dies:",
+        "To keep the console working if this node fails, also run:",
         "  ssh -N -L 7442:127.0.0.1:7442 db-02",
     ]
-    assert lines[4] == "Then open, once and within 5 minutes:"
+    assert lines[4] == "Then open this single-use link within 5 minutes:"
 
 
 def test_no_link_is_printed_if_another_user_holds_port(
@@ -56,8 +56,8 @@ def test_no_link_is_printed_if_another_user_holds_port(
     told = capsys.readouterr()
     assert told.out == ""
     user = pwd.getpwuid(NOBODY).pw_name
-    assert f"port {taken} belongs to " in told.err
-    assert f" (pid {os.getpid()}) of the user {user}, not to the console" in told.err
+    assert f"port {taken} is in use by " in told.err
+    assert f" (pid {os.getpid()}, user {user}), not by the console" in told.err
 
 
 def test_link_is_printed_with_warning_if_console_is_not_running(
@@ -70,7 +70,7 @@ def test_link_is_printed_with_warning_if_console_is_not_running(
         assert capsys.readouterr().err == ""
     assert kage("console") == 0
     told = capsys.readouterr()
-    assert f"nothing listens on port {port} here" in told.err
+    assert f"no console is listening on port {port}," in told.err
     assert "systemctl enable --now kagemusha-console" in told.err
     assert "#token=" in told.out
 

@@ -44,7 +44,7 @@ def test_kit_show_prints_ocf_metadata_and_example_toml(
     assert "state" in text
     example = tomllib.loads(text[text.index("[hierarchy") :])["hierarchy"]["app"]["resource"]["Dummy"]
     assert example["agent"] == "heartbeat:Dummy"
-    assert example["limits"] == {"restore": "20s", "remove": "20s", "quick_check": "20s", "recover": "40s"}
+    assert example["timeouts"] == {"restore": "20s", "remove": "20s", "quick_check": "20s", "recover": "40s"}
 
 
 @pytest.mark.parametrize("name", ["genric", "heartbeat:none", "../..:passwd"])

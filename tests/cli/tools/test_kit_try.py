@@ -41,7 +41,7 @@ def test_kit_try_runs_action_and_prints_outcome(file: Path, capsys: pytest.Captu
     told = capsys.readouterr()
     assert told.err == "starting on db-02\n"
     assert told.out.startswith("restore: failed: ")
-    assert "exited with 3" in told.out
+    assert "exited with code 3" in told.out
     file.with_name("start.good").touch()
     assert main(["kit", "try", str(file), "web", "restore"]) == exits.OK
     assert capsys.readouterr().out == "restore: ok\n"
@@ -54,7 +54,7 @@ def test_kit_try_is_rejected_on_cluster_node(
     file.with_name(trace).touch()
     assert main(["kit", "try", str(file), "web", "restore"]) == exits.REFUSED
     told = capsys.readouterr()
-    assert "another one may run the same thing" in told.err
+    assert "another node may be running the same resource" in told.err
     assert "starting" not in told.err
 
 

@@ -62,7 +62,7 @@ def test_a_timeline_has_a_translated_heading(agent: FakeAgent, kage: Kage, capsy
     assert kage("timeline") == 0
     heading, why = capsys.readouterr().out.splitlines()
     assert heading.startswith("app の db-01 へのフェイルオーバー")
-    assert why.strip() == "所有ノードが失われました"
+    assert why.strip() == "所有ノードとの通信途絶"
 
 
 def test_unknown_language_warns_once_and_falls_back_to_english(
@@ -72,5 +72,5 @@ def test_unknown_language_warns_once_and_falls_back_to_english(
     assert kage("events") == 0
     out, err = capsys.readouterr()
     assert "b is in sync again" in out
-    assert err.count("KAGE_LANG is 'jp'") == 1
+    assert err.count("unsupported KAGE_LANG 'jp'") == 1
     assert "set it to en or ja" in err

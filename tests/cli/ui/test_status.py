@@ -242,7 +242,7 @@ def test_rejected_config_and_key_files_are_shown_first() -> None:
     refused = RefusedView(source="/etc/kagemusha/cluster.toml", since_time=0, why=why)
     report = structs.replace(status(), config_refused=refused)
     page = render_page(page_of(report, terminal=False), terminal=False).splitlines()
-    assert page[0].startswith("/etc/kagemusha/cluster.toml isn't in force, since 1970-01-01 00:00:00; ")
+    assert page[0].startswith("/etc/kagemusha/cluster.toml was rejected at 1970-01-01 00:00:00; ")
     assert page[1:3] == [f"  {line}" for line in why.splitlines()]
     headline = english("headline.in-service", node="db-01")
     assert page[3] == f"groupware is {headline}; {english('why.standby', nodes='db-02')}"
@@ -250,5 +250,5 @@ def test_rejected_config_and_key_files_are_shown_first() -> None:
     page = render_page(
         page_of(structs.replace(report, keys_refused=keys), terminal=False), terminal=False
     ).splitlines()
-    assert page[3].startswith("/etc/kagemusha/cluster.key isn't in force")
+    assert page[3].startswith("/etc/kagemusha/cluster.key was rejected at")
     assert page[4] == "  holds 0 keys"
