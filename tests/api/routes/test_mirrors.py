@@ -165,8 +165,10 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
         (
             mirrored("db-01", "db-02", phases=("stopped", "unknown"), other=lost_peer()),
             {"db_01": target_details()},
-            "db-02 may have newer writes than db-01. Start db-02, or wait "
-            "until a majority of the voters is available.",
+            (
+                "db-02 may have newer writes than db-01. Start db-02, or wait "
+                "until a majority of the voters is available."
+            ),
         ),
         (mirrored("db-01", "db-02", other=lost_peer()), {"db_01": source_details(**IN_SYNC)}, ""),
         (
@@ -209,8 +211,10 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
                 "db_01": source_details(state="unreachable", why="connection refused"),
                 "db_02": target_details(),
             },
-            "the source cannot reach the replica on db-02, although the agent there responds: "
-            f"connection refused{ONLY_DB_01_SUFFIX}",
+            (
+                "the source cannot reach the replica on db-02, although the agent there responds: "
+                f"connection refused{ONLY_DB_01_SUFFIX}"
+            ),
         ),
         (
             ALONE,
@@ -227,8 +231,10 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
         (
             ALONE,
             {"db_01": source_details(state="dropped"), "db_02": target_details()},
-            "db-02 is reachable, but its replica is missing writes and will "
-            f"be resynced automatically{ONLY_DB_01_SUFFIX}",
+            (
+                "db-02 is reachable, but its replica is missing writes and will "
+                f"be resynced automatically{ONLY_DB_01_SUFFIX}"
+            ),
         ),
         (
             BOTH,
@@ -241,8 +247,10 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
         (
             BOTH,
             {"db_01": source_details(**IN_SYNC, answer_ms=2_340, slow_ms=2_340), "db_02": target_details()},
-            "the replica on db-02 takes 2340 ms to respond. To continue "
-            f"without it: kage mirror pause {TAG} db-02",
+            (
+                "the replica on db-02 takes 2340 ms to respond. To continue "
+                f"without it: kage mirror pause {TAG} db-02"
+            ),
         ),
         (BOTH, {"db_01": source_details(**IN_SYNC, encrypted=None), "db_02": target_details()}, ""),
         (

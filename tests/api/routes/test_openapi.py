@@ -92,8 +92,10 @@ def test_in_service_rejects_stale_term(agent: FakeAgent, socket_path: Path) -> N
     status, answer = api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 2}')
     assert (status, answer["text"]) == (
         409,
-        "the ownership of groupware has changed since you read its status: the "
-        "term is now 3, not 2. Check the status and retry.",
+        (
+            "the ownership of groupware has changed since you read its status: the "
+            "term is now 3, not 2. Check the status and retry."
+        ),
     )
     assert not agent.commands
     assert api_request(socket_path, "POST", target, b'{"node": "db-02", "term": 3}')[0] == 200

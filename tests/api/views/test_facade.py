@@ -155,7 +155,7 @@ def test_lost_peer_is_reported_dead_with_unknown_resource_states(cluster: Loopba
     wait_until(partial(a.reports_states, "b", "OSU", "OSU"))
     assert b.stop() == 0
     wait_until(lambda: peer_status(a, "b") == "left")
-    assert status(a).hierarchies[0].nodes["b"].why_not == "its agent was stopped"
+    assert status(a).hierarchies[0].nodes["b"].why_not == "the node's agent was stopped"
 
 
 def test_never_heard_peer_has_no_version_or_rtt(cluster: Loopback) -> None:
@@ -247,7 +247,7 @@ def test_failover_waits_for_operator_confirmation(cluster: Loopback) -> None:
     assert (asked.reason, asked.lost, asked.answered, asked.default) == ("confirming", ["a"], None, False)
     assert b.api.confirm("web", take=False).text == "b will not take over app from a"
     wait_until(lambda: (wait := waits()) is not None and wait.answered is False)
-    assert b.api.confirm("app", take=True).text == "b will take over app from a"
+    assert b.api.confirm("app", take=True).text == "b is taking over app from a"
     wait_until(partial(b.reports_states, "b", "ISP", "ISP"))
     assert waits() is None
     assert not b.api.confirm("app", take=True).accepted, "no confirmation is pending"

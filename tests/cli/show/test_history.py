@@ -49,7 +49,7 @@ def test_parse_moment_accepts_durations_times_and_dates(text: str, meant: str) -
 
 @pytest.mark.parametrize("text", ["", "yesterday", "25:00", "2026-13-01", "2 weeks", "-2h", "12"])
 def test_parse_moment_rejects_invalid_time(text: str) -> None:
-    with pytest.raises(ArgumentTypeError, match="invalid time .* expected a value such as"):
+    with pytest.raises(ArgumentTypeError, match=r"invalid time .* expected a value such as"):
         parse_moment(text)
 
 
