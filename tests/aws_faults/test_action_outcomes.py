@@ -98,4 +98,4 @@ class WithoutImds:
         return getattr(self._aws, name)
 
     async def identity(self) -> Identity:
-        raise AwsError(AwsFault.NETWORK, "instance metadata", "TimedOut", text="no answer within 3 s")
+        raise AwsError(AwsFault.NETWORK, "instance metadata", "TimedOut", text="no response within 3 s")

@@ -101,7 +101,7 @@ class FakeInterface(FakeAttachable):
         return description.get("Attachment", {})  # type: ignore[no-any-return]
 
     def missing_device_message(self, node: str) -> str:
-        return f"no device has the MAC address {self.mac}"
+        return f"no network device has the MAC address {self.mac}"
 
     def kit(self, node: str, *, authority: Authority = ALWAYS, in_zone: str = "a", **changes: Any) -> EniKit:
         defaults: dict[str, Any] = {

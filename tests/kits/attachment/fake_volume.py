@@ -69,7 +69,7 @@ class FakeVolume(FakeAttachable):
         return next(iter(description["Attachments"]), {})
 
     def missing_device_message(self, node: str) -> str:
-        return f"there is no {self.device(node)}"
+        return f"the device {self.device(node)} does not exist"
 
     def kit(self, node: str, *, authority: Authority = ALWAYS, in_zone: str = "a", **changes: Any) -> EbsKit:
         defaults: dict[str, Any] = {"volume": self.id, "wait_ms": 60_000}

@@ -40,12 +40,12 @@ def test_restore_detaches_from_former_owner_without_force(
 
 def test_restore_refuses_to_detach_from_running_non_node(thing: FakeAttachable, zone: Zone) -> None:
     thing.attach("stranger")
-    with pytest.raises(KitError, match="which is running and no node of this hierarchy") as caught:
+    with pytest.raises(KitError, match="which is running and is not a node of this hierarchy") as caught:
         thing.restore("db-03")
     assert not isinstance(caught.value, Unanswered)
     assert zone.changes() == []
     (finding,) = thing.validate("db-03")
-    assert finding.problem.endswith("which is running and no node of this hierarchy")
+    assert finding.problem.endswith("which is running and is not a node of this hierarchy")
     assert thing.detach_command in finding.remedy
     zone.stop("stranger")
     thing.restore("db-03")
@@ -93,7 +93,7 @@ def test_validate_accepts_healthy_setup_and_changes_nothing(thing: FakeAttachabl
 def test_nonexistent_id_fails_validate_and_check(thing: FakeAttachable, zone: Zone) -> None:
     changes: dict[str, Any] = {thing.key: thing.missing_id}
     (finding,) = thing.validate("db-01", **changes)
-    assert finding.problem == f"{thing.missing_id} doesn't exist in this region"
+    assert finding.problem == f"{thing.missing_id} does not exist in this region"
     gone = thing.check("db-01", **changes)
     assert gone.health is Health.FAILED
     assert "NotFound" in gone.why
@@ -124,7 +124,9 @@ def test_empty_describe_response_is_inconclusive(thing: FakeAttachable, zone: Zo
 
 def test_restore_in_other_zone_fails_before_detaching(thing: FakeAttachable, zone: Zone) -> None:
     thing.attach("db-01")
-    with pytest.raises(KitError, match=r"is in .*-1a, which it can't leave; this node is in .*-1c") as caught:
+    with pytest.raises(
+        KitError, match=r"is in .*-1a and cannot be attached to this node, which is in .*-1c"
+    ) as caught:
         thing.restore("db-03", in_zone="c")
     assert not isinstance(caught.value, Unanswered)
     assert zone.changes() == []
@@ -144,13 +146,17 @@ def test_restore_fails_and_names_device_that_never_appears(thing: FakeAttachable
 
 def test_check_makes_one_call_and_reports_cause(thing: FakeAttachable, zone: Zone) -> None:
     assert thing.kit("db-01").default_check_interval_ms == 30_000
-    assert thing.check("db-03").why == f"{thing.id} is attached to nothing"
+    assert (
+        thing.check("db-03").why
+        == f"{thing.id} is detached, but should be attached to {zone.instances['db-03']}"
+    )
     thing.attach("db-01")
     thing.serve("db-01")
     check = thing.check("db-03")
     assert (check.health, check.why) == (
         Health.FAILED,
-        f"{thing.id} is attached at {zone.instances['db-01']}",
+        f"{thing.id} is in state attached on {zone.instances['db-01']}, "
+        f"but should be attached to {zone.instances['db-03']}",
     )
     assert thing.health("db-01") is Health.OK
     thing.hide("db-01")
@@ -180,7 +186,7 @@ def test_validate_reports_delete_on_termination_with_fix(thing: FakeAttachable, 
         thing.describe_response(attachment={"DeleteOnTermination": True}),
     ):
         (finding,) = thing.validate("db-03")
-    assert finding.problem == f"{thing.id} is deleted when {zone.instances['db-01']} is terminated"
+    assert finding.problem == f"{thing.id} will be deleted when {zone.instances['db-01']} is terminated"
     assert finding.remedy.endswith(thing.retain_command_suffix)
 
 
@@ -189,7 +195,7 @@ def test_validate_reports_missing_program(
 ) -> None:
     monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
     (finding,) = thing.validate("db-03")
-    assert finding.problem == f"there is no {thing.program}(8)"
+    assert finding.problem == f"{thing.program}(8) is not installed"
 
 
 def test_declared_permissions_match_calls_made(thing: FakeAttachable, zone: Zone) -> None:

@@ -18,11 +18,11 @@ from tests.kits.fakes import command_failure
 
 def test_multi_attach_volume_is_rejected_with_reason(zone: Zone, tmp_path: Path) -> None:
     shared = FakeVolume(zone, tmp_path, VolumeType="io2", Iops=100, MultiAttachEnabled=True)
-    with pytest.raises(KitError, match="keeps no other node from writing"):
+    with pytest.raises(KitError, match="another node could write to it"):
         shared.restore("db-03")
     assert zone.changes() == []
     (finding,) = shared.validate("db-03")
-    assert "multi-attach" in finding.problem
+    assert "Multi-Attach" in finding.problem
 
 
 def test_device_link_accepts_only_paths_under_dev(disk: FakeVolume) -> None:
@@ -30,7 +30,9 @@ def test_device_link_accepts_only_paths_under_dev(disk: FakeVolume) -> None:
     (disk.root("db-03") / "dev/xvdf").touch()
     disk.restore("db-03", device_link=Path("/dev/xvdf"))
     for outside in ("/mnt/xvdf", "/dev/../mnt/xvdf"):
-        with pytest.raises(BadParameter, match=f"device_link: {outside}: write a path below /dev"):
+        with pytest.raises(
+            BadParameter, match=f"device_link: {outside} is not allowed; use a path under /dev"
+        ):
             EbsParameters(volume=disk.id, device_link=Path(outside))
 
 
@@ -48,7 +50,7 @@ def test_remove_flushes_unused_device_and_leaves_it_attached(disk: FakeVolume, z
 def test_remove_fails_while_device_is_in_use(disk: FakeVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recovery_kits.ebs.kit.CLAIM_GRACE_S", 0.0)
     disk.run.respond(*CLAIM, response=command_failure("python", output="Device or resource busy"))
-    with pytest.raises(KitError, match=r"still uses .*Device or resource busy"):
+    with pytest.raises(KitError, match=r"still in use on this node: .*Device or resource busy"):
         disk.remove("db-01")
     assert not [call for call in disk.run.calls if call[0] == "blockdev"]
 
@@ -89,14 +91,14 @@ def test_validate_reports_device_name_in_use(disk: FakeVolume, zone: Zone, tmp_p
     other = FakeVolume(zone, tmp_path / "other")
     other.attach("db-03")
     (finding,) = disk.validate("db-03")
-    assert finding.problem == f"{other.id} has the device name /dev/sdf on {zone.instances['db-03']}"
+    assert finding.problem == f"{other.id} already uses device name /dev/sdf on {zone.instances['db-03']}"
     assert disk.validate("db-03", device_name="/dev/sdg") == []
 
 
 def test_restore_rejects_volume_in_error_state(disk: FakeVolume, zone: Zone) -> None:
     with (
         zone.stub_response("describe_volumes", disk.describe_response(State="error")),
-        pytest.raises(KitError, match="is in the state error"),
+        pytest.raises(KitError, match="its state is error"),
     ):
         disk.restore("db-03")
     assert zone.changes() == []

@@ -38,7 +38,7 @@ def test_validate_rejects_primary_interface(card: FakeInterface, zone: Zone) -> 
     primary = zone.world.node("db-01").interfaces[0]
     (finding,) = card.validate("db-03", interface=primary.id, mac=primary.mac)
     assert finding.problem.endswith(
-        "is the primary interface of " + zone.instances["db-01"] + ", which can't be detached"
+        "is the primary interface of " + zone.instances["db-01"] + " and cannot be detached"
     )
 
 
@@ -49,7 +49,7 @@ def test_actions_fail_when_link_state_cannot_be_set(card: FakeInterface, idle: b
     with pytest.raises(KitError, match="eth2 is down" if idle else "Operation not permitted"):
         card.restore("db-03")
     card.show("db-01", UP)
-    with pytest.raises(KitError, match="the link is up" if idle else "Operation not permitted"):
+    with pytest.raises(KitError, match="the link is still up" if idle else "Operation not permitted"):
         card.remove("db-01")
 
 
@@ -67,7 +67,7 @@ def test_remove_sets_link_down_without_calling_aws(card: FakeInterface, zone: Zo
 def test_validate_reports_device_index_in_use(card: FakeInterface, zone: Zone) -> None:
     (finding,) = card.validate("db-01", device_index=1)
     taken = zone.world.node("db-01").interfaces[1].id
-    assert finding.problem == f"{taken} has the device index 1 on {zone.instances['db-01']}"
+    assert finding.problem == f"{taken} already uses device index 1 on {zone.instances['db-01']}"
 
 
 @pytest.mark.parametrize("changes", [{"RequesterManaged": True}, {"InterfaceType": "nat_gateway"}])
@@ -76,7 +76,9 @@ def test_restore_rejects_aws_managed_interface(
 ) -> None:
     with (
         zone.stub_response("describe_network_interfaces", card.describe_response(**changes)),
-        pytest.raises(KitError, match=r"interface of AWS's own; create one for the cluster"),
+        pytest.raises(
+            KitError, match=r"managed by AWS .* cannot be moved; create a network interface for the cluster"
+        ),
     ):
         card.restore("db-03")
     assert zone.changes() == []

@@ -16,7 +16,12 @@ from tests.aws_server import Rule
 from tests.kits.attachment.harness import FakeAttachable, Zone
 from tests.kits.aws_harness import ExpiringAuthority
 
-DESCRIBE, ATTACH, DETACH, INSTANCES = "look", "attaching", "detaching", "DescribeInstances"
+DESCRIBE, ATTACH, DETACH, INSTANCES = (
+    "describe_operation",
+    "attach_operation",
+    "detach_operation",
+    "DescribeInstances",
+)
 
 
 def inject_fault(thing: FakeAttachable, operation: str = "", fault: Any = "error", **more: Any) -> None:
@@ -75,7 +80,7 @@ def test_restore_raises_unanswered_on_persistent_fault(
 def test_restore_fails_and_names_missing_permission(thing: FakeAttachable, operation: str) -> None:
     thing.attach("db-01")
     inject_fault(thing, operation, status=403, code="UnauthorizedOperation")
-    remedy = f"give the node's role ec2:{getattr(thing, operation, operation)}"
+    remedy = f"grant ec2:{getattr(thing, operation, operation)} to the node's role"
     with pytest.raises(KitError, match=remedy) as caught:
         thing.restore("db-03")
     assert not isinstance(caught.value, Unanswered)
@@ -86,7 +91,7 @@ def test_restore_fails_and_names_missing_permission(thing: FakeAttachable, opera
 def test_restore_without_authority_changes_nothing(thing: FakeAttachable, zone: Zone, was_at: str) -> None:
     if was_at:
         thing.attach(was_at)
-    with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+    with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
         thing.restore("db-03", authority=ExpiringAuthority(0))
     assert zone.changes() == []
     assert thing.command_count("db-03") == 0
@@ -111,7 +116,7 @@ def test_unanswered_check_is_unknown_unless_device_is_missing(
     check = thing.check("db-01")
     assert check.health is Health.UNKNOWN
     assert check.why.startswith(f"{thing.describe_operation}: ")
-    assert (f"give the node's role ec2:{thing.describe_operation}" in check.why) == ("code" in more)
+    assert (f"grant ec2:{thing.describe_operation} to the node's role" in check.why) == ("code" in more)
     thing.hide("db-01")
     assert thing.health("db-01") is Health.FAILED
     assert len(zone.operations()) == 2

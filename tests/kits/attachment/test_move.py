@@ -92,7 +92,7 @@ def test_move_does_not_force_on_stale_stopped_state(thing: SlowAttachable, holde
     thing.instances[holder] = ("stopped", thing.instances[holder][1])
     thing.holds.add(holder)
     thing.attach_now(holder)
-    asks = f"still busy at {holder} after .*; stop {holder} or, if it is certainly off, detach it"
+    asks = f"still in state busy on {holder} after .*; stop {holder}, or force the detachment if"
     with pytest.raises(CannotMoveError, match=asks) as caught:
         asyncio.run(move(thing, within_s=0.1))
     assert caught.value.transient
@@ -113,7 +113,9 @@ def test_move_never_forces_instance_that_may_be_running(thing: SlowAttachable, s
     thing.instances["i-1"] = (state, "10.0.3.4")
     thing.holds.add("i-1")
     thing.attach_now("i-1")
-    with pytest.raises(CannotMoveError, match=r"still busy at i-1 after [0-9]+ s; stop i-1") as caught:
+    with pytest.raises(
+        CannotMoveError, match=r"still in state busy on i-1 after [0-9]+ s; stop i-1"
+    ) as caught:
         asyncio.run(move(thing, within_s=0.1))
     assert caught.value.transient
     assert thing.changes == ["detach i-1"]
@@ -140,7 +142,9 @@ def test_move_refuses_to_detach_from_non_node(thing: SlowAttachable, shows: bool
     """An instance that EC2 does not describe also counts as a non-node."""
     thing.shows = shows
     thing.attach_now("i-9")
-    with pytest.raises(CannotMoveError, match=r"i-9, which is .* and no node of this hierarchy") as caught:
+    with pytest.raises(
+        CannotMoveError, match=r"i-9, which is .* and is not a node of this hierarchy"
+    ) as caught:
         asyncio.run(move(thing))
     assert not caught.value.transient
     assert thing.changes == []
@@ -150,7 +154,7 @@ def test_instance_with_node_address_in_other_vpc_is_not_node(thing: SlowAttachab
     """A clone of the whole environment has the same private addresses."""
     thing.elsewhere.add("i-1")
     thing.attach_now("i-1")
-    with pytest.raises(CannotMoveError, match="i-1, which is running and no node of this hierarchy"):
+    with pytest.raises(CannotMoveError, match="i-1, which is running and is not a node of this hierarchy"):
         asyncio.run(move(thing))
     assert thing.changes == []
 
@@ -160,7 +164,7 @@ def test_move_waits_for_stopping_non_node(thing: SlowAttachable, state: str) -> 
     """A node that is being terminated may already have lost its addresses."""
     thing.instances["i-9"] = (state, "")
     thing.attach_now("i-9")
-    with pytest.raises(CannotMoveError, match=r"still attached at i-9 after [0-9]+ s") as caught:
+    with pytest.raises(CannotMoveError, match=r"still in state attached on i-9 after [0-9]+ s") as caught:
         asyncio.run(move(thing, within_s=0.1))
     assert caught.value.transient
     assert thing.changes == []
@@ -171,7 +175,7 @@ def test_move_waits_for_stopping_non_node(thing: SlowAttachable, state: str) -> 
 
 def test_move_refuses_attachment_without_instance(thing: SlowAttachable) -> None:
     thing.attach_now("")
-    with pytest.raises(CannotMoveError, match="no node of this hierarchy"):
+    with pytest.raises(CannotMoveError, match="is not a node of this hierarchy"):
         asyncio.run(move(thing))
     assert thing.changes == []
 
@@ -240,7 +244,9 @@ def test_move_fails_when_authority_has_expired(thing: SlowAttachable) -> None:
 
 def test_move_fails_permanently_when_attach_never_succeeds(thing: SlowAttachable) -> None:
     thing.refuses = AwsError(AwsFault.REFUSED, "AttachVolume", "IncorrectState", text="it is being created")
-    with pytest.raises(CannotMoveError, match=r"isn't attached after [0-9]+ s, nor refused") as caught:
+    with pytest.raises(
+        CannotMoveError, match=r"still detached after [0-9]+ s, although EC2 reported no error"
+    ) as caught:
         asyncio.run(move(thing, within_s=0.1))
     assert not caught.value.transient
 

@@ -30,7 +30,10 @@ class Devices:
         if device in self.interfaces:
             return self.interfaces[device]
         raise AwsError(
-            AwsFault.NOT_FOUND, "instance metadata", "NoSuchDevice", text=f"there is no device {device}"
+            AwsFault.NOT_FOUND,
+            "instance metadata",
+            "NoSuchDevice",
+            text=f"the network device {device} does not exist",
         )
 
 

@@ -67,7 +67,7 @@ def test_nonexistent_interface_fails_restore_without_moving_address(
     assert not isinstance(caught.value, Unanswered)
     assert scene.holder() == "db-01"
     (finding,) = run(kit.validate())
-    assert finding.problem == f"{NO_INTERFACE} doesn't exist in this region"
+    assert finding.problem == f"{NO_INTERFACE} does not exist in this region"
 
 
 def test_validate_reports_interface_of_other_node(scene: Scene, agent: Agent, run: Run) -> None:
@@ -75,7 +75,7 @@ def test_validate_reports_interface_of_other_node(scene: Scene, agent: Agent, ru
     first = scene.interface("db-01")
     (finding,) = run(scene.kit(agent, scene.taker, interface=first).validate())
     here, there = scene.instance(scene.taker), scene.instance("db-01")
-    assert finding.problem == f"{first} is at {there}, but this node is {here}"
+    assert finding.problem == f"{first} is attached to {there}, but this node is {here}"
     assert "`node.NAME.interface`" in finding.remedy
 
 

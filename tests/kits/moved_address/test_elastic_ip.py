@@ -52,7 +52,7 @@ def second_address(scene: ElasticIpScene, node: str, address: str) -> None:
 def test_restore_associates_unassociated_address(new: ElasticIpKit, scene: ElasticIpScene, run: Run) -> None:
     with closing(scene.server.ec2()) as client:
         client.disassociate_address(PublicIp=scene.public)
-    assert run(new.quick_check()).why == f"{scene.public} is associated with nothing"
+    assert run(new.quick_check()).why == f"{scene.public} is not associated with any ENI"
     run(new.restore())
     assert scene.association() == (scene.interface("db-02"), "10.0.6.4")
 
@@ -73,7 +73,9 @@ def test_restore_associates_with_configured_private_address(
     kit = scene.kit(agent, "db-01", private_address=IPv4Address("10.0.3.60"))
     check = run(kit.quick_check())
     assert check.health is Health.FAILED
-    assert check.why.endswith(f"is on 10.0.3.4 of {scene.interface('db-01')}, not on 10.0.3.60")
+    assert check.why.endswith(
+        f"is associated with 10.0.3.4 on {scene.interface('db-01')} instead of 10.0.3.60"
+    )
     for _ in range(2):
         run(kit.restore())
         assert scene.association() == (scene.interface("db-01"), "10.0.3.60")
@@ -94,7 +96,7 @@ def test_nonexistent_address_fails_restore_check_and_validate(
     assert check.health is Health.FAILED
     assert "is not an Elastic IP of this account in this region" in check.why
     (finding,) = run(kit.validate())
-    assert finding.remedy == "`aws ec2 describe-addresses` lists those there are"
+    assert finding.remedy == "`aws ec2 describe-addresses` lists the existing addresses"
 
 
 def test_validate_reports_unattached_interface(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
@@ -103,7 +105,9 @@ def test_validate_reports_unattached_interface(scene: ElasticIpScene, agent: Age
     scene.server.control.catch_up()
     loose = made["NetworkInterface"]["NetworkInterfaceId"]
     (finding,) = run(scene.kit(agent, "db-02", interface=loose).validate())
-    assert finding.problem == f"{loose} is at no instance, but this node is {scene.instance('db-02')}"
+    assert (
+        finding.problem == f"{loose} is attached to no instance, but this node is {scene.instance('db-02')}"
+    )
 
 
 def test_validate_reports_other_problems_during_metadata_outage(
@@ -120,7 +124,7 @@ def test_validate_reports_other_problems_during_metadata_outage(
 def test_validate_reports_missing_device(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
     (finding,) = run(scene.kit(agent, "db-02", interface=None, device="eth9").validate())
     assert (finding.certain, finding.remedy) == (True, "correct `device` for this node")
-    assert "there is no device eth9" in finding.problem
+    assert "the network device eth9 does not exist" in finding.problem
 
 
 def test_validate_checks_permission_without_authority(scene: ElasticIpScene, agent: Agent, run: Run) -> None:
@@ -133,7 +137,7 @@ def test_validate_checks_permission_without_authority(scene: ElasticIpScene, age
     denied = Rule(operation=ASSOCIATE, fault="error", status=403, code="UnauthorizedOperation")
     scene.server.control.set_faults(denied)
     (finding,) = run(kit.validate())
-    assert finding.remedy == "give the node's role ec2:AssociateAddress"
+    assert finding.remedy == "grant ec2:AssociateAddress to the node's role"
 
 
 def test_validate_reports_private_address_missing_from_interface(
@@ -217,5 +221,5 @@ def test_permissions_are_scoped_to_address_and_interface() -> None:
 def test_exactly_one_of_allocation_id_and_public_ip_is_required() -> None:
     with pytest.raises(BadParameter, match="allocation_id: missing"):
         ElasticIpParameters()
-    with pytest.raises(BadParameter, match="public_ip: leave it out"):
+    with pytest.raises(BadParameter, match="public_ip: cannot be combined with allocation_id"):
         ElasticIpParameters(allocation_id=NO_ALLOCATION, public_ip=IPv4Address("192.0.2.1"))

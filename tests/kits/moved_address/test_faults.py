@@ -109,14 +109,14 @@ def test_slowly_propagating_move_is_unknown_instead_of_failed(new: Kit[Any], sce
 def test_restore_fails_and_names_missing_permission(new: Kit[Any], scene: Scene, run: Run) -> None:
     inject_faults(scene, unauthorized(MOVE))
     for _ in range(2):
-        with pytest.raises(KitError, match=f"give the node's role {scene.operations[MOVE]}") as caught:
+        with pytest.raises(KitError, match=f"grant {scene.operations[MOVE]} to the node's role") as caught:
             run(new.restore())
         assert not isinstance(caught.value, Unanswered)
 
 
 def test_denied_restore_fails_even_when_read_back_is_throttled(new: Kit[Any], scene: Scene, run: Run) -> None:
     inject_faults(scene, unauthorized(MOVE), throttle(DESCRIBE))
-    with pytest.raises(KitError, match="give the node's role") as caught:
+    with pytest.raises(KitError, match=r"grant .* to the node's role") as caught:
         run(new.restore())
     assert not isinstance(caught.value, Unanswered)
 
@@ -180,7 +180,7 @@ def test_next_restore_completes_cancelled_restore(new: Kit[Any], scene: Scene, r
 def test_actions_without_authority_send_nothing(scene: Scene, agent: Agent, run: Run) -> None:
     kit = scene.kit(agent, scene.taker, ExpiringAuthority(0))
     for action in (kit.restore, kit.recover, kit.reassert):
-        with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+        with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
             run(action())
     assert scene.server.control.journal() == []
     assert run(kit.quick_check()).health is Health.FAILED  # Reading needs no authority.
@@ -220,7 +220,7 @@ def test_validate_reports_denied_or_throttled_reads(new: Kit[Any], scene: Scene,
     for looking in [each for each in actions if each.startswith("ec2:Describe")]:
         inject_faults(scene, unauthorized(looking))
         (finding,) = run(new.validate())
-        assert finding.remedy == f"give the node's role {looking}"
+        assert finding.remedy == f"grant {looking} to the node's role"
     inject_faults(scene, throttle())
     (finding,) = run(new.validate())
-    assert finding.remedy == "try again when AWS answers"
+    assert finding.remedy == "retry when AWS responds"

@@ -33,7 +33,9 @@ def test_restore_assigns_unassigned_address(scene: PrivateIpScene, agent: Agent,
     kit = scene.kit(agent, "db-03", address=IPv4Address("10.0.3.51"))
     check = run(kit.quick_check())
     assert check.health is Health.FAILED
-    assert check.why == f"10.0.3.51 is at no ENI, not at {scene.interfaces['db-03']}"
+    assert (
+        check.why == f"10.0.3.51 is assigned to no ENI, but should be assigned to {scene.interfaces['db-03']}"
+    )
     run(kit.restore())
     assert scene.holders("10.0.3.51") == [scene.interfaces["db-03"]]
 

@@ -30,7 +30,7 @@ def test_restore_waits_until_address_has_moved() -> None:
 def test_slow_move_raises_not_shown_yet_and_later_passes_check() -> None:
     aws = SlowAws(PEER_ENI, polls_until_moved=4)
     ours = kit(aws)
-    with pytest.raises(NotShownYet, match=r"doesn't show it yet: 10\.0\.3\.50 is at no ENI"):
+    with pytest.raises(NotShownYet, match=r"does not show it yet: 10\.0\.3\.50 is assigned to no ENI"):
         asyncio.run(ours.restore())
     assert [asyncio.run(ours.quick_check()).health for _ in range(2)] == [Health.UNKNOWN, Health.OK]
     assert aws.holder == LOCAL_ENI
@@ -51,7 +51,7 @@ def test_interface_attached_after_agent_start_is_found() -> None:
 
 def test_missing_device_fails_without_calling_aws() -> None:
     aws = SlowAws(PEER_ENI, fresh=Devices({"eth1": LOCAL_ENI}))
-    with pytest.raises(KitError, match="there is no device eth0") as caught:
+    with pytest.raises(KitError, match="the network device eth0 does not exist") as caught:
         asyncio.run(kit(aws, interface=None).restore())
     assert not isinstance(caught.value, Unanswered)
     assert asyncio.run(kit(aws, interface=None).quick_check()).health is Health.FAILED

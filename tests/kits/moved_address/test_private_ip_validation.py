@@ -25,14 +25,19 @@ def scene(aws_server: AwsServer, world: World) -> PrivateIpScene:
 def test_validate_reports_address_outside_local_subnet(scene: PrivateIpScene, agent: Agent, run: Run) -> None:
     first, *_ = run(scene.kit(agent, "db-02", peers=BOTH_ZONES).validate())
     subnet = f"{scene.world.subnets['db-02-0']} (10.0.6.0/24, ap-northeast-1c)"
-    assert first.problem.startswith(f"{ADDRESS} isn't of {subnet}")
-    assert "use the kit route" in first.remedy
+    assert first.problem.startswith(
+        f"{ADDRESS} cannot be assigned to {scene.interfaces['db-02']} "
+        f"because it is outside the subnet {subnet}"
+    )
+    assert "use the route kit" in first.remedy
 
 
 def test_validate_reports_peer_in_other_zone(scene: PrivateIpScene, agent: Agent, run: Run) -> None:
     (finding,) = run(scene.kit(agent, "db-01", peers=BOTH_ZONES).validate())
-    assert finding.problem == (f"db-02 is in ap-northeast-1c, but the subnet of {ADDRESS} in ap-northeast-1a")
-    assert "use the kit route" in finding.remedy
+    assert finding.problem == (
+        f"db-02 is in ap-northeast-1c, but the subnet of {ADDRESS} is in ap-northeast-1a"
+    )
+    assert "use the route kit" in finding.remedy
 
 
 @pytest.mark.parametrize("address", ["10.0.3.0", "10.0.3.1", "10.0.3.3", "10.0.3.255"])
@@ -40,14 +45,14 @@ def test_validate_reports_address_reserved_by_aws(
     scene: PrivateIpScene, agent: Agent, run: Run, address: str
 ) -> None:
     (finding,) = run(scene.kit(agent, "db-01", address=IPv4Address(address)).validate())
-    assert finding.problem.startswith(f"{address} is one of those that AWS keeps for itself")
+    assert finding.problem.startswith(f"{address} is reserved by AWS")
 
 
 def test_validate_reports_primary_address_of_interface(scene: PrivateIpScene, agent: Agent, run: Run) -> None:
     for node in ("db-01", "db-03"):
         (finding,) = run(scene.kit(agent, node, address=IPv4Address("10.0.3.5")).validate())
         assert finding.problem == (
-            f"10.0.3.5 is the primary address of {scene.interfaces['db-03']}, which never moves"
+            f"10.0.3.5 is the primary address of {scene.interfaces['db-03']} and cannot be moved"
         )
 
 
@@ -61,7 +66,10 @@ def test_validate_reports_address_held_by_non_node(
             NetworkInterfaceId=stranger, PrivateIpAddresses=[ADDRESS], AllowReassignment=True
         )
     (finding,) = run(old.validate())
-    assert finding.problem == f"{ADDRESS} is at {stranger} of no instance, no node of this hierarchy"
+    assert finding.problem == (
+        f"{ADDRESS} is assigned to {stranger} (attached to no instance), which "
+        "does not belong to a node of this hierarchy"
+    )
     assert f"unassign-private-ip-addresses --network-interface-id {stranger}" in finding.remedy
 
 
@@ -88,5 +96,5 @@ def test_validate_reports_interface_at_address_limit(
         )
     (finding,) = run(new.validate())
     assert finding.problem == (
-        f"{scene.interfaces['db-03']} has 6 addresses, and a t3.medium can have no more at one ENI"
+        f"{scene.interfaces['db-03']} already has 6 addresses, the maximum per ENI for the type t3.medium"
     )

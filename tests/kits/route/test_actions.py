@@ -105,15 +105,20 @@ def test_check_names_misdirected_tables_and_their_targets(db_01: Node, db_02: No
     db_02.restore(route_tables=world.route_tables[1:])
     check = db_01.check()
     assert check.health is Health.FAILED
-    assert check.why == f"{world.route_tables[1]} points at {db_02.interface}"
-    assert db_02.check().why == f"{world.route_tables[0]} points at {db_01.interface}"
+    assert check.why == f"{world.route_tables[1]} points at {db_02.interface} instead of {db_01.interface}"
+    assert (
+        db_02.check().why
+        == f"{world.route_tables[0]} points at {db_01.interface} instead of {db_02.interface}"
+    )
 
 
 def test_a_check_names_missing_routes_and_tables(db_01: Node, aws_server: AwsServer, world: World) -> None:
     delete_route(aws_server, world, world.route_tables[0])
     check = db_01.check(route_tables=(*world.route_tables, OTHER_TABLE))
     assert check.health is Health.FAILED
-    assert check.why == f"{world.route_tables[0]} has no such route; {OTHER_TABLE} doesn't exist"
+    assert (
+        check.why == f"{world.route_tables[0]} has no route to the destination; {OTHER_TABLE} does not exist"
+    )
 
 
 def test_check_fails_on_blackhole_route(db_01: Node, aws_server: AwsServer, world: World) -> None:
@@ -163,7 +168,7 @@ def test_validate_reports_source_dest_check_with_fix(db_01: Node, aws_server: Aw
             NetworkInterfaceId=db_01.interface, SourceDestCheck={"Value": True}
         )
     (finding,) = db_01.validate()
-    assert "source/dest check is on" in finding.problem
+    assert "source/dest check is enabled" in finding.problem
     assert finding.remedy == (
         "aws ec2 modify-network-interface-attribute "
         f"--network-interface-id {db_01.interface} --no-source-dest-check"
@@ -174,8 +179,8 @@ def test_validate_reports_missing_table_and_interface(db_01: Node, world: World)
     tables = (*world.route_tables, OTHER_TABLE)
     problems = [each.problem for each in db_01.validate(route_tables=tables, interface=OTHER_INTERFACE)]
     assert problems == [
-        f"route table {OTHER_TABLE} doesn't exist in this region",
-        f"{OTHER_INTERFACE} doesn't exist in this region",
+        f"route table {OTHER_TABLE} does not exist in this region",
+        f"{OTHER_INTERFACE} does not exist in this region",
     ]
 
 

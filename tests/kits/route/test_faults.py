@@ -102,7 +102,7 @@ def test_stale_read_is_unknown_until_propagation_window_ends(
 @pytest.mark.parametrize(
     ("rule", "says"),
     [
-        (unauthorized(REPLACE), "give the node's role ec2:ReplaceRoute"),
+        (unauthorized(REPLACE), "grant ec2:ReplaceRoute to the node's role"),
         (expired(REPLACE), "instance profile"),
     ],
     ids=rule_id,
@@ -209,9 +209,9 @@ def test_unanswered_check_is_unknown_and_not_retried(db_01: Node, aws_server: Aw
 
 def test_an_unauthorized_check_names_the_missing_action(db_01: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(unauthorized(DESCRIBE))
-    assert "give the node's role ec2:DescribeRouteTables" in db_01.check().why
+    assert "grant ec2:DescribeRouteTables to the node's role" in db_01.check().why
     (finding,) = db_01.validate()
-    assert finding.remedy == "give the node's role ec2:DescribeRouteTables"
+    assert finding.remedy == "grant ec2:DescribeRouteTables to the node's role"
 
 
 @pytest.mark.parametrize("fault", ["error", "hang", "drop-before", "drop-after"])

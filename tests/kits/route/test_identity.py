@@ -48,7 +48,7 @@ def test_interface_is_resolved_from_device(
 
 
 def test_missing_device_fails_restore_and_check(db_02: Node, imds: MetadataServer) -> None:
-    with pytest.raises(KitError, match="no device eth77") as caught:
+    with pytest.raises(KitError, match="device eth77 does not exist") as caught:
         db_02.restore(interface=None, device="eth77")
     assert not isinstance(caught.value, Unanswered)
     assert db_02.check(interface=None, device="eth77").health is Health.FAILED

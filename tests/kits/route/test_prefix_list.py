@@ -57,7 +57,7 @@ def test_tables_are_discovered_by_prefix_list_route(aws: ScriptedAws, tmp_path: 
 def test_validate_reports_missing_prefix_list(aws: ScriptedAws, tmp_path: Path) -> None:
     assert asyncio.run(kit(aws, tmp_path).validate()) == []
     (finding,) = asyncio.run(kit(aws, tmp_path, destination=PrefixListId("pl-00000000")).validate())
-    assert finding.problem == "prefix list pl-00000000 doesn't exist in this region"
+    assert finding.problem == "prefix list pl-00000000 does not exist in this region"
     assert "describe-managed-prefix-lists" in finding.remedy
 
 

@@ -131,8 +131,11 @@ def test_check_discovers_new_table_and_recover_updates_it(
     account.tag(table)
     account.route(table, db_02.interface)
     check = db_01.check(route_tables_by=by)
-    assert (check.health, check.why) == (Health.FAILED, f"{table} points at {db_02.interface}")
-    assert any(line.startswith("route tables by") and table in line for line in db_01.log)
+    assert (check.health, check.why) == (
+        Health.FAILED,
+        f"{table} points at {db_02.interface} instead of {db_01.interface}",
+    )
+    assert any("found the route tables" in line and table in line for line in db_01.log)
     db_01.recover(route_tables_by=by)
     assert account.target(table) == db_01.interface
     assert db_01.check(route_tables_by=by).health is Health.OK
@@ -155,7 +158,10 @@ def test_deleted_route_fails_check_and_is_recreated(
     db_01.restore(route_tables_by=by)
     account.delete_route(world.route_tables[1])
     check = db_01.check(route_tables_by=by)
-    assert (check.health, check.why) == (Health.FAILED, f"{world.route_tables[1]} has no such route")
+    assert (check.health, check.why) == (
+        Health.FAILED,
+        f"{world.route_tables[1]} has no route to the destination",
+    )
     db_01.recover(route_tables_by=by)
     assert account.target(world.route_tables[1]) == db_01.interface
 
@@ -189,7 +195,7 @@ def test_restore_uses_cached_tables_when_discovery_fails(
 ) -> None:
     db_02.check(route_tables_by=by)
     aws_server.control.set_faults(fault)
-    with pytest.raises(NotShownYet, match="can't be read back"):
+    with pytest.raises(NotShownYet, match="cannot read the route back"):
         db_02.restore(route_tables_by=by)
     aws_server.control.set_faults()
     assert targets(aws_server, world) == [db_02.interface] * 2
@@ -244,7 +250,7 @@ def test_empty_discovery_fails_with_remedy(
         account.untag(table)
         account.delete_route(table)
     (finding,) = db_02.validate(route_tables_by=by)
-    assert finding.problem == f"no route table of {world.vpc_id} {problem}"
+    assert finding.problem == f"no route table in {world.vpc_id} {problem}"
     assert remedy in finding.remedy
     with pytest.raises(KitError) as caught:
         db_02.restore(route_tables_by=by)
@@ -289,7 +295,7 @@ def test_unwritable_cache_does_not_block_restore(
     db_02.cache_file.parent.write_text("a file where there should be a folder")
     db_02.restore(route_tables_by=BY_VIP)
     assert targets(aws_server, world) == [db_02.interface] * 2
-    assert any("can't be saved for the next start" in line for line in db_02.log)
+    assert any("cannot save the route table cache" in line for line in db_02.log)
 
 
 def test_hung_cache_read_does_not_block_restore(
@@ -303,7 +309,7 @@ def test_hung_cache_read_does_not_block_restore(
     try:
         db_02.restore(route_tables_by=BY_VIP)
         assert targets(aws_server, world) == [db_02.interface] * 2
-        assert any("found last can't be read" in line for line in db_02.log)
+        assert any("cannot read the route table cache" in line for line in db_02.log)
     finally:
         os.close(os.open(fifo, os.O_RDWR))  # Unblock the reading thread.
 

@@ -35,7 +35,7 @@ def test_action_without_authority_raises_unanswered_and_sends_nothing(
 ) -> None:
     node = Node(agent, world, "db-02", ExpiringAuthority(0))
     for _ in range(2):
-        with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+        with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
             action(node)
     assert operations(aws_server) == []
 
@@ -100,7 +100,7 @@ def test_reassert_overrides_delayed_write_of_former_owner(
     aws_server.control.catch_up()
     check = db_02.check()
     assert check.health is Health.FAILED
-    assert check.why == f"{world.route_tables[0]} points at {db_01.interface}"
+    assert check.why == f"{world.route_tables[0]} points at {db_01.interface} instead of {db_02.interface}"
     for _ in REASSERT_AFTER_MS:
         db_02.reassert()
         assert targets(aws_server, world) == [db_02.interface] * 2

@@ -68,10 +68,10 @@ def test_quick_check_makes_one_call(db_01: Node, zone: Zone) -> None:
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (lambda zone: zone.put("10.0.9.9"), "leads to 10.0.9.9"),
-        (lambda zone: zone.put("10.0.3.4", "10.0.6.4"), "leads to 10.0.3.4, 10.0.6.4"),
-        (lambda zone: zone.put("10.0.3.4", ttl_s=300), "has a TTL of 300 s"),
-        (Zone.delete, "doesn't exist"),
+        (lambda zone: zone.put("10.0.9.9"), "points at 10.0.9.9 instead of 10.0.3.4"),
+        (lambda zone: zone.put("10.0.3.4", "10.0.6.4"), "points at 10.0.3.4, 10.0.6.4 instead of 10.0.3.4"),
+        (lambda zone: zone.put("10.0.3.4", ttl_s=300), "has a TTL of 300 s instead of 30 s"),
+        (Zone.delete, "does not exist"),
     ],
 )
 def test_record_drift_fails_check_and_is_recovered(
@@ -93,7 +93,7 @@ def test_recover_does_not_reclaim_record_from_other_node(db_01: Node, db_02: Nod
     db_01.restore()
     db_02.restore()
     check = db_01.check()
-    assert (check.health, check.why) == (Health.FAILED, f"{NAME} belongs to db-02")
+    assert (check.health, check.why) == (Health.FAILED, f"{NAME} is owned by db-02")
     with pytest.raises(KitError, match="dns: recover: db-02 took") as caught:
         db_01.recover()
     assert not isinstance(caught.value, Unanswered)
@@ -106,7 +106,7 @@ def test_unowned_record_is_overwritten_only_with_adopt(db_01: Node, zone: Zone) 
     zone.put("10.0.9.9", ttl_s=300)
     for _ in range(2):
         with pytest.raises(
-            KitError, match=r"exists already \(10\.0\.9\.9\), and no cluster owns it; set adopt"
+            KitError, match=r"already exists \(10\.0\.9\.9\) and no cluster owns it; set adopt"
         ):
             db_01.restore()
     assert zone.record() == ["10.0.9.9"]
@@ -198,7 +198,7 @@ def test_value_is_primary_global_address_of_device(db_01: Node, zone: Zone) -> N
 
 
 def test_node_without_ipv6_address_fails_with_remedy(db_01: Node, zone: Zone) -> None:
-    wish = "db-01's comm paths have no IPv6 address"
+    wish = "the comm paths of db-01 have no IPv6 address"
     with pytest.raises(KitError, match=f"{wish}: set `value` for db-01"):
         db_01.restore(record_type="AAAA")
     check = db_01.check(record_type="AAAA")
@@ -241,12 +241,12 @@ def test_owner_record_is_found_past_hundreds_of_subdomains(db_01: Node, zone: Zo
 @pytest.mark.parametrize(
     ("given", "says"),
     [
-        ({"ttl_ms": 1_500}, "ttl: write whole seconds"),
-        ({"record_type": "CNAME"}, "value: missing; a CNAME needs"),
-        ({"record_type": "AAAA", "value": "10.0.3.4"}, "value: '10.0.3.4' isn't an IPv6 address"),
-        ({"value": "db-01.example.net"}, "value: 'db-01.example.net' isn't an IPv4 address"),
-        ({"record_type": "CNAME", "value": "a b"}, "value: 'a b' isn't a name"),
-        ({"value": "10.0.3.4", "device": "eth0"}, "device: write either"),
+        ({"ttl_ms": 1_500}, "ttl: must be a whole number of seconds"),
+        ({"record_type": "CNAME"}, "value: missing; a CNAME record needs"),
+        ({"record_type": "AAAA", "value": "10.0.3.4"}, "value: '10.0.3.4' is not an IPv6 address"),
+        ({"value": "db-01.example.net"}, "value: 'db-01.example.net' is not an IPv4 address"),
+        ({"record_type": "CNAME", "value": "a b"}, "value: 'a b' is not a DNS name"),
+        ({"value": "10.0.3.4", "device": "eth0"}, "device: set either"),
     ],
 )
 def test_invalid_parameters_are_rejected(given: dict[str, Any], says: str) -> None:

@@ -85,8 +85,8 @@ def test_restore_raises_unanswered_on_persistent_fault(
 @pytest.mark.parametrize(
     ("operation", "fault", "says"),
     [
-        (CHANGE, DENIED, "give the node's role route53:ChangeResourceRecordSets"),
-        (LIST, DENIED, "give the node's role route53:ListResourceRecordSets"),
+        (CHANGE, DENIED, "grant route53:ChangeResourceRecordSets to the node's role"),
+        (LIST, DENIED, "grant route53:ListResourceRecordSets to the node's role"),
         (CHANGE, EXPIRED, "instance profile"),
     ],
 )
@@ -131,7 +131,7 @@ def test_restore_succeeds_when_sync_status_is_unavailable(
     inject_fault(zone, GET_CHANGE, fault)
     assert db_01.restored(in_sync_within_ms=100).details() == {"in_sync": False}
     (line,) = db_01.lines
-    assert "is accepted, but" in line
+    assert "Route 53 accepted" in line
     assert zone.record() == ["10.0.3.4"]
 
 
@@ -201,21 +201,21 @@ def test_validate_reports_each_problem_that_would_fail_restore(db_01: Node, zone
     zone.put("10.0.9.9")
     (finding,) = db_01.validate()
     assert finding.problem == (
-        f"{NAME} A can't be written: it exists already (10.0.9.9), and no cluster owns it"
+        f"cannot write the A record {NAME}: it already exists (10.0.9.9) and no cluster owns it"
     )
     assert finding.remedy == "set adopt = true, or delete it"
     assert list(db_01.validate(adopt=True)) == []
     (finding,) = db_01.validate(record_type="CNAME", value="db-01.example.net")
-    assert "has other records already (A)" in finding.problem
+    assert "already has other records (A)" in finding.problem
     (finding,) = db_01.validate(name="groupware.example.net")
-    assert "isn't in the zone" in finding.problem
+    assert "is not in the hosted zone" in finding.problem
     (finding,) = db_01.validate(record_type="AAAA")
     assert finding.remedy == "set `value` for db-01"
     problems = [
         each.problem
         for each in db_01.validate(name="example.com", record_type="CNAME", value="a.example.net")
     ]
-    assert problems[0] == "example.com is the zone itself, and can't be a CNAME"
+    assert problems[0] == "example.com is the zone apex and cannot be a CNAME"
     (finding,) = db_01.validate(hosted_zone_id="Z0")
     assert finding.remedy.startswith("correct hosted_zone_id")
 
@@ -223,7 +223,7 @@ def test_validate_reports_each_problem_that_would_fail_restore(db_01: Node, zone
 def test_validate_reports_missing_permission(db_01: Node, zone: Zone) -> None:
     inject_fault(zone, LIST, DENIED)
     (finding,) = db_01.validate()
-    assert finding.remedy == "give the node's role route53:ListResourceRecordSets"
+    assert finding.remedy == "grant route53:ListResourceRecordSets to the node's role"
 
 
 def test_declared_permissions_match_calls_made(db_01: Node, zone: Zone) -> None:

@@ -45,7 +45,7 @@ def test_action_without_authority_changes_nothing(
 ) -> None:
     node = replace(db_01, authority=ExpiringAuthority(0))
     for _ in range(2):
-        with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+        with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
             action(node)
     assert zone.operations() == [LIST] * 2
     assert zone.record() is None
@@ -166,7 +166,9 @@ def test_restore_reports_record_changed_while_waiting_for_sync(db_01: Node, zone
         zone.put("10.0.9.9")
 
     kit._wait_for_sync = wait_and_lose  # type: ignore[method-assign]
-    with pytest.raises(Unanswered, match=r"leads to 10\.0\.9\.9; it may have been changed again"):
+    with pytest.raises(
+        Unanswered, match=r"points at 10\.0\.9\.9 instead of [\d.]+; the record may have been changed again"
+    ):
         db_01.run_action(kit.restore())
     db_01.restore()  # The agent retries locally, because a failover would not help.
     assert zone.record() == ["10.0.3.4"]

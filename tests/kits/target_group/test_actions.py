@@ -78,7 +78,8 @@ def test_recover_reverts_external_changes_and_keeps_own_target(
     check = db_01.check()
     assert check.health is Health.FAILED
     assert check.why == (
-        f"web: {db_02.instance} is registered beside {db_01.instance}; api: {db_01.instance} isn't registered"
+        f"web: {db_02.instance} is registered, but only {db_01.instance} should "
+        f"be; api: {db_01.instance} is not registered"
     )
     for _ in range(2):
         db_01.recover()
@@ -138,11 +139,11 @@ def test_restore_registers_ip_address_target(db_01: Node, aws_server: AwsServer)
 def test_missing_or_ambiguous_local_target_fails_without_calls(
     db_01: Node, aws_server: AwsServer, changes: dict[str, Any]
 ) -> None:
-    with pytest.raises(KitError, match=r"among the instances|this node has"):
+    with pytest.raises(KitError, match=r"is not listed in instances|must have exactly one of the addresses"):
         db_01.restore(**changes)
     assert db_01.check(**changes).health is Health.FAILED
     (finding,) = db_01.validate(**changes)
-    assert finding.remedy == "name an instance or address of every node"
+    assert finding.remedy == "list an instance ID or an address for every node"
     db_01.remove(**changes)
     assert operations(aws_server) == []
 
@@ -151,7 +152,7 @@ def test_metadata_outage_is_inconclusive_and_makes_no_calls(db_01: Node, aws_ser
     db_01.aws.machine = AwsError(
         AwsFault.NETWORK, "instance metadata", "URLError", text="away", step="enable IMDSv2"
     )
-    with pytest.raises(Unanswered, match="it is unknown which instance this is"):
+    with pytest.raises(Unanswered, match="cannot determine this node's instance ID"):
         db_01.restore()
     assert db_01.check().health is Health.UNKNOWN
     assert db_01.validate()[0].remedy == "enable IMDSv2"
@@ -177,7 +178,7 @@ def test_declared_permissions_match_calls_made(db_01: Node, aws_server: AwsServe
     ("changes", "complaint"),
     [
         ({"instances": ()}, "instances: missing"),
-        ({"addresses": (ip_address("10.0.3.4"),)}, "addresses: delete it"),
+        ({"addresses": (ip_address("10.0.3.4"),)}, "addresses: cannot be combined with instances"),
         ({"target_groups": (NO_GROUP, NO_GROUP)}, "target_groups: arn:.* is listed twice"),
         ({"instances": ("i-0123456789abcdef0",) * 2}, "instances: i-0123456789abcdef0 is listed twice"),
         (

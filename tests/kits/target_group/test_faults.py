@@ -84,7 +84,7 @@ def test_restore_fails_and_names_the_missing_permission(
 ) -> None:
     db_01.restore()
     aws_server.control.set_faults(denied(operation))
-    with pytest.raises(KitError, match=f"give the node's role {operation}") as caught:
+    with pytest.raises(KitError, match=f"grant {operation} to the node's role") as caught:
         db_02.restore()
     assert not isinstance(caught.value, Unanswered)
 
@@ -145,7 +145,10 @@ def test_remove_succeeds_and_logs_any_aws_fault(db_01: Node, aws_server: AwsServ
     aws_server.control.set_faults(rule)
     db_01.remove()
     assert db_01.lines
-    assert all(line.startswith("may stay registered until another node takes over: ") for line in db_01.lines)
+    assert all(
+        line.startswith("this node's target may stay registered until another node takes over: ")
+        for line in db_01.lines
+    )
     assert len(aws_server.control.journal(DEREGISTER)) == len(db_01.groups)  # One attempt per group.
 
 
@@ -155,4 +158,6 @@ def test_remove_returns_after_own_timeout_when_aws_hangs(
     monkeypatch.setattr(kit, "REMOVE_TIMEOUT_S", 0.05)  # Much shorter than the AWS read timeout.
     aws_server.control.set_faults(Rule(fault="hang"))
     db_01.remove()
-    assert db_01.lines == ["may stay registered until another node takes over: no answer within 0.05 s"]
+    assert db_01.lines == [
+        "this node's target may stay registered until another node takes over: no response within 0.05 s"
+    ]

@@ -27,7 +27,7 @@ def test_action_without_authority_raises_unanswered_and_sends_nothing(
     action: Callable[[Node], None],
 ) -> None:
     node = Node(agent, world, groups, "db-02", ExpiringAuthority(0))
-    with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+    with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
         action(node)
     assert operations(aws_server) == []
 

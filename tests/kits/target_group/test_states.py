@@ -86,7 +86,9 @@ def test_check_fails_only_for_unregistered_target(state: str, reason: str, healt
 
 def test_check_includes_health_reason_from_load_balancer() -> None:
     why = check(target(OWN, "unhealthy", "Target.Timeout", text="Request timed out")).why
-    assert why == f"none: the load balancer finds {OWN} unhealthy: Target.Timeout, Request timed out"
+    assert (
+        why == f"none: the load balancer reports that {OWN} is unhealthy: Target.Timeout, Request timed out"
+    )
 
 
 @pytest.mark.parametrize(

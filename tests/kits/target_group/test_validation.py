@@ -35,8 +35,8 @@ def test_validate_reports_missing_group_and_instance(db_01: Node) -> None:
     missing = "i-0123456789abcdef0"
     findings = db_01.validate(target_groups=(NO_GROUP, *db_01.groups), instances=(*db_01.instances, missing))
     assert [each.problem for each in findings] == [
-        f"target group {NO_GROUP} doesn't exist",
-        f"{missing} doesn't exist in this region",
+        f"target group {NO_GROUP} does not exist",
+        f"{missing} does not exist in this region",
     ]
 
 
@@ -48,14 +48,17 @@ def test_validate_reports_long_terminated_instance() -> None:
 
     aws: Any = SimpleNamespace(ec2=ec2)
     (finding,) = asyncio.run(TargetGroupValidator(aws, "ap-northeast-1a").findings((), ("i-0a",)))
-    assert finding.problem == "i-0a doesn't exist in this region"
+    assert finding.problem == "i-0a does not exist in this region"
 
 
 def test_validate_reports_group_without_load_balancer(
     db_01: Node, aws_server: AwsServer, world: World
 ) -> None:
     (finding,) = db_01.validate(target_groups=(make_group(aws_server, world.vpc_id),))
-    assert (finding.problem, finding.remedy) == ("no load balancer uses alone", "forward a listener to it")
+    assert (finding.problem, finding.remedy) == (
+        "no load balancer uses the target group alone",
+        "configure a listener that forwards to this target group",
+    )
 
 
 def test_validate_reports_load_balancer_not_enabled_in_zone(
@@ -76,18 +79,21 @@ def test_validate_reports_load_balancer_not_enabled_in_zone(
         )
     assert list(db_01.validate(target_groups=(group,))) == []
     (finding,) = db_02.validate(target_groups=(group,))
-    assert finding.problem == "one-zone isn't enabled in ap-northeast-1c: it sends no traffic to this node"
+    assert (
+        finding.problem
+        == "load balancer one-zone is not enabled in ap-northeast-1c, so it sends no traffic to this node"
+    )
     assert f"--load-balancer-arn {balancer}" in finding.remedy
 
 
 def test_validate_reports_wrong_target_type(db_01: Node, aws_server: AwsServer, world: World) -> None:
     findings = db_01.validate(target_groups=(make_group(aws_server, world.vpc_id, "ip"),))
-    assert findings[0].problem == "alone's target type is ip, not instance"
-    assert findings[0].remedy == "name the nodes in `addresses`"
+    assert findings[0].problem == "the target type of alone is ip, not instance"
+    assert findings[0].remedy == "list the nodes in `addresses`"
     here = (ip_address("127.0.0.1"), ip_address("192.0.2.7"))
     findings = db_01.validate(instances=(), addresses=here)
     assert [each.problem for each in findings] == [
-        f"{name}'s target type is instance, not ip" for name in ("web", "api")
+        f"the target type of {name} is instance, not ip" for name in ("web", "api")
     ]
 
 
@@ -101,7 +107,7 @@ def test_validate_reports_group_of_other_vpc(db_01: Node, aws_server: AwsServer)
 def test_validate_reports_missing_permission_by_iam_name(db_01: Node, aws_server: AwsServer) -> None:
     aws_server.control.set_faults(Rule(fault="error", status=403, code="AccessDenied"))
     (finding,) = db_01.validate()
-    assert finding.remedy == f"give the node's role {ELB}:DescribeTargetGroups"
+    assert finding.remedy == f"grant {ELB}:DescribeTargetGroups to the node's role"
 
 
 def test_validate_reports_rejected_call_as_certain(db_01: Node, aws_server: AwsServer) -> None:

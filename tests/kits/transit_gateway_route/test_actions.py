@@ -77,7 +77,8 @@ def test_route_drift_fails_check_and_is_recovered(db_01: Node, db_02: Node, gate
     check = db_01.check()
     assert check.health is Health.FAILED
     assert check.why == (
-        f"{first} leads to {db_02.attachment}; {second} has no static route to the destination"
+        f"{first} points at {db_02.attachment} instead of {db_01.attachment}; "
+        f"{second} has no static route to the destination"
     )
     db_01.recover()
     assert gateway.route_targets() == [db_01.attachment] * 2
@@ -98,7 +99,7 @@ def test_check_fails_on_blackhole_route(db_01: Node, gateway: Gateway) -> None:
     gateway.client.delete_transit_gateway_vpc_attachment(TransitGatewayAttachmentId=db_01.attachment)
     check = db_01.check()
     assert check.health is Health.FAILED
-    assert "is a blackhole" in check.why
+    assert "has a blackhole route" in check.why
 
 
 def test_static_blackhole_fails_check_and_is_replaced(db_01: Node, gateway: Gateway) -> None:
@@ -146,7 +147,7 @@ def test_read_route_ignores_deleting_or_deleted_route() -> None:
 def test_pending_route_is_reported_as_pending() -> None:
     route = parse_route(search_response("pending", OTHER_ATTACHMENT))
     assert route == Route((OTHER_ATTACHMENT,), "pending")
-    assert describe_mismatch(route, OTHER_ATTACHMENT) == "is pending"
+    assert describe_mismatch(route, OTHER_ATTACHMENT) == "has a route in state pending"
 
 
 def test_validate_accepts_healthy_setup(db_01: Node) -> None:
@@ -161,8 +162,8 @@ def test_validate_reports_missing_table_and_attachment(db_01: Node, gateway: Gat
         )
     ]
     assert problems == [
-        f"transit gateway route table {OTHER_TABLE} doesn't exist in this region",
-        f"VPC attachment {OTHER_ATTACHMENT} doesn't exist in this region",
+        f"transit gateway route table {OTHER_TABLE} does not exist in this region",
+        f"VPC attachment {OTHER_ATTACHMENT} does not exist in this region",
     ]
 
 
@@ -170,7 +171,7 @@ def test_validate_reports_table_of_other_transit_gateway(db_01: Node, gateway: G
     other = gateway.client.create_transit_gateway()["TransitGateway"]["TransitGatewayId"]
     table = gateway.table(other)
     (finding,) = db_01.validate(route_tables=(*gateway.tables, table))
-    assert finding.problem == f"{table} belongs to {other}, but {db_01.attachment} to {gateway.id}"
+    assert finding.problem == f"{table} belongs to {other}, but {db_01.attachment} belongs to {gateway.id}"
 
 
 def test_validate_reports_attachment_of_other_vpc(db_01: Node, gateway: Gateway) -> None:
@@ -181,7 +182,7 @@ def test_validate_reports_attachment_of_other_vpc(db_01: Node, gateway: Gateway)
 def test_validate_reports_attachment_without_subnet_in_node_zone(db_02: Node, gateway: Gateway) -> None:
     """The instance of db-02 is in zone c of db-01's VPC, whose attachment has a subnet only in zone a."""
     (finding,) = db_02.validate(attachments=(gateway.attachments["db-01"],))
-    assert "has no subnet in ap-northeast-1c" in finding.problem
+    assert "has no subnet in this node's zone ap-northeast-1c" in finding.problem
     assert "--add-subnet-ids" in finding.remedy
 
 
@@ -216,7 +217,11 @@ def test_role_arn_replaces_route_permissions_with_assume_role(db_01: Node) -> No
             (OTHER_ATTACHMENT,),
             f"route_tables: {OTHER_TABLE} is listed twice",
         ),
-        ((OTHER_TABLE,), (OTHER_ATTACHMENT,) * 2, "attachments: list one, or 1"),
+        (
+            (OTHER_TABLE,),
+            (OTHER_ATTACHMENT,) * 2,
+            "attachments: list one attachment for all route_tables, or one per table",
+        ),
     ],
 )
 def test_invalid_parameters_are_rejected(

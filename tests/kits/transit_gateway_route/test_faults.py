@@ -80,7 +80,7 @@ def test_restore_is_inconclusive_on_persistent_fault(db_01: Node, gateway: Gatew
 
 def test_restore_fails_and_names_missing_permission(db_01: Node, gateway: Gateway) -> None:
     gateway.server.control.set_faults(unauthorized(REPLACE))
-    with pytest.raises(KitError, match="give the node's role ec2:ReplaceTransitGatewayRoute") as caught:
+    with pytest.raises(KitError, match="grant ec2:ReplaceTransitGatewayRoute to the node's role") as caught:
         db_01.restore()
     assert not isinstance(caught.value, Unanswered)
     assert gateway.operations().count(CREATE) == 0
@@ -164,7 +164,9 @@ def test_deleted_attachment_fails_restore_despite_throttling(db_01: Node, gatewa
     db_01.restore()
     gateway.client.delete_transit_gateway_vpc_attachment(TransitGatewayAttachmentId=db_01.attachment)
     gateway.server.control.set_faults(throttle(REPLACE))
-    with pytest.raises(KitError, match=f"is a blackhole: {db_01.attachment} doesn't exist") as caught:
+    with pytest.raises(
+        KitError, match=f"has a blackhole route: {db_01.attachment} no longer exists"
+    ) as caught:
         db_01.restore()
     assert not isinstance(caught.value, Unanswered)
 
@@ -187,7 +189,7 @@ def test_restore_waits_for_pending_route(db_01: Node) -> None:
 
 def test_long_pending_route_raises_not_shown_yet_and_later_passes_check(db_01: Node) -> None:
     kit = kit_with_pending_route(db_01, len(consistency.VERIFY_DELAYS_S) + 1)
-    with pytest.raises(NotShownYet, match="is pending"):
+    with pytest.raises(NotShownYet, match="has a route in state pending"):
         db_01.run_action(kit.restore())
     assert db_01.run_action(kit.quick_check()).health is Health.UNKNOWN
     assert db_01.run_action(kit.quick_check()).health is Health.OK
@@ -226,7 +228,7 @@ def test_assumed_role_is_used_except_to_describe_local_node(db_01: Node, gateway
 def test_validate_reports_missing_permission(db_01: Node, gateway: Gateway) -> None:
     gateway.server.control.set_faults(unauthorized(SEARCH))
     (finding,) = db_01.validate()
-    assert finding.remedy == "give the node's role ec2:SearchTransitGatewayRoutes"
+    assert finding.remedy == "grant ec2:SearchTransitGatewayRoutes to the node's role"
 
 
 def test_remove_is_unaffected_by_aws_faults(db_01: Node, gateway: Gateway) -> None:
@@ -240,7 +242,7 @@ def test_remove_is_unaffected_by_aws_faults(db_01: Node, gateway: Gateway) -> No
 
 def test_actions_without_authority_send_nothing(db_01: Node, gateway: Gateway) -> None:
     for action in (Node.restore, Node.recover, Node.reassert):
-        with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
+        with pytest.raises(Unanswered, match="authority over the hierarchy has expired"):
             action(replace(db_01, authority=ExpiringAuthority(0)))
     assert gateway.operations() == []
 
