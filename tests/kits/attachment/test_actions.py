@@ -155,8 +155,10 @@ def test_check_makes_one_call_and_reports_cause(thing: FakeAttachable, zone: Zon
     check = thing.check("db-03")
     assert (check.health, check.why) == (
         Health.FAILED,
-        f"{thing.id} is in state attached on {zone.instances['db-01']}, "
-        f"but should be attached to {zone.instances['db-03']}",
+        (
+            f"{thing.id} is in state attached on {zone.instances['db-01']}, "
+            f"but should be attached to {zone.instances['db-03']}"
+        ),
     )
     assert thing.health("db-01") is Health.OK
     thing.hide("db-01")
