@@ -97,7 +97,7 @@ def _validate_kit_class(kind: str, kit: object) -> str | None:
         return "not a subclass of recovery_kits.contract.Kit"
     missing = [name for name in ("kind", "summary", "Parameters") if not hasattr(kit, name)]
     if missing:
-        return f"the class does not define {', '.join(missing)}"
+        return f"the kit's class does not define {', '.join(missing)}"
     if kit.kind != kind:
-        return f"the class has the kind {kit.kind!r}, which differs from the name of its entry point"
+        return f"the kit's class has the kind {kit.kind!r}, which differs from the name of its entry point"
     return None

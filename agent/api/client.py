@@ -369,7 +369,7 @@ class AgentClient:
             case FileNotFoundError() | ConnectionRefusedError() if _is_locked(self._path.parent):
                 return Unreachable(
                     f"the agent that uses {self._path.parent} is running but does not accept requests yet",
-                    "it is still starting; try again in a moment",
+                    "the agent is still starting; try again in a moment",
                 )
             case FileNotFoundError() | ConnectionRefusedError() if is_restarting(self._path.parent):
                 return Unreachable(
@@ -379,7 +379,7 @@ class AgentClient:
             case FileNotFoundError() | ConnectionRefusedError() | NotADirectoryError():
                 return Unreachable(
                     f"no agent is listening on {self._path}",
-                    "start it with `systemctl start kagemusha`; if that fails, run "
+                    "start the agent with `systemctl start kagemusha`; if that fails, run "
                     "`journalctl -u kagemusha` and `kage check`",
                 )
             case PermissionError():
@@ -394,7 +394,7 @@ class AgentClient:
             case ConnectionError():
                 return Unreachable(
                     f"the agent at {self._path} closed the connection",
-                    "it may be restarting; check with `systemctl status kagemusha`",
+                    "the agent may be restarting; check with `systemctl status kagemusha`",
                 )
             case OSError():
                 return Unreachable(
@@ -417,7 +417,8 @@ class AgentClient:
         if status == 404 and body.error.endswith(": Not Found"):
             return NotOffered(
                 "the running agent is an older version that does not support this command",
-                "restart it with `systemctl restart kagemusha`; applications keep running",
+                "to load the installed version, restart the agent with `systemctl "
+                "restart kagemusha`; applications keep running",
             )
         return ApiError(body.error, body.hint)
 

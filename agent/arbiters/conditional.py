@@ -80,7 +80,10 @@ class ConditionalArbiter:
         except ArbiterRefusedError as error:
             return [Finding(error.text, error.remedy)]
         except ArbiterUnavailableError as error:
-            remedy = "check the network, the security groups, the VPC endpoint and the AWS Health Dashboard"
+            remedy = (
+                "to find out why the arbiter is unreachable, check the network, the security "
+                "groups, the VPC endpoint and the AWS Health Dashboard"
+            )
             return [Finding(f"the arbiter is not responding: {error}", remedy, certain=False)]
 
     async def read_fingerprints(self) -> tuple[Fingerprints, Version | None]:
@@ -130,7 +133,10 @@ class ConditionalArbiter:
                 write_error or "another node wrote first",
                 str(error) or "the request timed out",
             )
-            raise ArbiterUnavailableError(f"{cause}; reading the record back failed: {read_error}") from error
+            raise ArbiterUnavailableError(
+                f"{cause}; cannot read the arbiter's record to check whether "
+                f"the write was applied: {read_error}"
+            ) from error
         found, version = current or (None, None)
         if found and version and found.nonce == record.nonce:
             return version
@@ -145,8 +151,11 @@ class ConditionalArbiter:
             stored = await self._store.get(hierarchy)
             return stored and (decode(stored[0], hierarchy), stored[1])
         except UnreadableRecordError as error:
-            delete = "delete the record while the nodes can reach each other, and it will be recreated"
-            remedy = f"find out where the record came from, then {delete}"
+            delete = (
+                "delete the arbiter's record while the nodes can reach "
+                "each other; the record will be recreated"
+            )
+            remedy = f"find out what wrote the arbiter's unreadable record, then {delete}"
             if isinstance(error, UnsupportedFormatError):
                 remedy = (
                     "install the version that wrote the record (`kage nodes` shows each node's version), or "
@@ -164,7 +173,10 @@ class ConditionalArbiter:
             return await self._store.get(PROBE_DOCUMENT)
         except UnreadableRecordError as error:
             text = f"cannot use {self._store.location(PROBE_DOCUMENT)}: {error}"
-            raise ArbiterRefusedError(text, "delete the document, and it will be recreated") from error
+            raise ArbiterRefusedError(
+                text,
+                "delete the unreadable document from the arbiter's store; the document will be recreated",
+            ) from error
 
     async def _probe(self) -> list[Finding]:
         content = encode_fingerprints(Fingerprints())
@@ -175,7 +187,8 @@ class ConditionalArbiter:
             content, NONEXISTENT_VERSION
         ):
             problem = (
-                f"the store overwrote {self._store.location(PROBE_DOCUMENT)} "
+                "the arbiter's store does not enforce conditional writes: it overwrote "
+                f"{self._store.location(PROBE_DOCUMENT)} "
                 "although the write condition was not met"
             )
             return [

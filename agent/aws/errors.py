@@ -143,6 +143,7 @@ def _classify_response(
 def _permission_hint(service: str, operation: str, role: str | None) -> str:
     if operation == "AssumeRole":
         return (
-            "grant sts:AssumeRole on that role to the node's role, and make that role trust the node's role"
+            "allow the node's role to call sts:AssumeRole on the target role, and add "
+            "the node's role to the target role's trust policy"
         )
     return f"grant {IAM_NAMES.get(service, service)}:{operation} to {role or NODE_ROLE}"

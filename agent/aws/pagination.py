@@ -49,7 +49,7 @@ async def fetch_all_pages(
         if not token:
             return merged
         parameters = {**parameters, NEXT_TOKEN: token}
-    text = f"the result has more than {MAX_PAGES} pages"
+    text = f"the AWS query returned too many results (more than {MAX_PAGES} pages)"
     raise AwsError(
         AwsFault.REFUSED,
         "EC2 list request",

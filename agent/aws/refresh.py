@@ -52,7 +52,9 @@ class SessionRefresher:
         """
         for identity, renew in self._renewals().items():
             await self._try(
-                f"cannot renew the AWS credentials of {identity}; they remain valid until they expire", renew
+                f"cannot renew the AWS credentials of {identity}; the current "
+                "credentials remain valid until they expire",
+                renew,
             )
         if self._links_changed():
             self._rereads_left = IDENTITY_REREADS

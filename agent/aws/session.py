@@ -343,7 +343,7 @@ class AwsSession:
             text = (
                 f"no response within {timeout_s or 0:g} s"
                 if sent
-                else f"the request was not sent because {THREADS} earlier calls are still in progress"
+                else f"the request was not sent because {THREADS} earlier AWS calls are still in progress"
             )
             raise AwsError(AwsFault.NETWORK, operation, "TimedOut", text=text, role=role) from error
 

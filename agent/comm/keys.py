@@ -197,7 +197,8 @@ def add(path: Path) -> Keyring:
     if len(keys) == MAX_KEYS:
         raise KeyFileError(
             path,
-            "the file already contains two keys. Finish the rotation with --promote and --drop-old first",
+            "cannot add a key: the key file already contains two keys. Finish the "
+            "key rotation with --promote and --drop-old first",
         )
     return _replace(path, [*keys, secrets.token_bytes(KEY_BYTES)])
 
@@ -223,7 +224,11 @@ def drop_old(path: Path) -> Keyring:
 def _read_two(path: Path) -> list[bytes]:
     keys = _read(path)
     if len(keys) < MAX_KEYS:
-        raise KeyFileError(path, "the file contains only one key. Add a second key with --add first")
+        raise KeyFileError(
+            path,
+            "no key rotation is in progress: the key file contains only "
+            "one key. Add a second key with --add first",
+        )
     return keys
 
 
@@ -307,7 +312,8 @@ def _parse(path: Path, text: bytes) -> list[bytes]:
     if not 1 <= len(lines) <= MAX_KEYS:
         raise KeyFileError(
             path,
-            f"the file contains {len(lines)} keys, but must contain one (or two during a key rotation). "
+            f"the key file contains {len(lines)} words, but must contain exactly "
+            "one key (or two during a key rotation). "
             f"{_COPY_AGAIN}",
         )
     keys = []

@@ -27,12 +27,13 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource, Thing
 
 _RESTART_ADVICE = (
-    "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
+    "restart the agent with `systemctl restart kagemusha` to activate the change. Applications keep running."
 )
 _RESTART_ALL_ADVICE = (
-    "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
-    "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all "
-    "agents."
+    "nodes with different values could each have a majority (split-brain). Undo the change, or take "
+    "every hierarchy out of service and then restart all agents. Except "
+    "for cluster.quorum and cluster.name, you can instead try a "
+    "rolling restart with `kage config apply FILE`."
 )
 _PRESET_SETTINGS = ("cluster.heartbeat_interval", "cluster.dead_after")
 # For each replicated kit, the optional parameters that may change while the resource is in service.
@@ -229,7 +230,9 @@ class _Comparison:
         if self._after is None:
             self._reject(spec.name, self._deletion_reason())
         elif running.node not in self._after.nodes:
-            self._reject(spec.name, f"the new configuration does not allow {running.node} to run it")
+            self._reject(
+                spec.name, f"the new configuration does not allow {running.node} to run the hierarchy"
+            )
         elif new.cluster.replaced.count(running.node) > old.cluster.replaced.count(running.node):
             self._reject(spec.name, f"the new configuration replaces the host of {running.node}")
         else:
@@ -247,8 +250,11 @@ class _Comparison:
         name, new_name = self._spec.name, self._name_after
         if target := self._alternative_node():
             move = f"kage in-service {name} --node {target}"
-            return f"Undo the change, or first move {name} with `{move}` and then make the change again."
-        stop = f"Undo the change, or stop {name} with `kage out-of-service {name}`"
+            return (
+                f"Undo the configuration change, or first move {name} with "
+                f"`{move}` and then make the change again."
+            )
+        stop = f"Undo the configuration change, or stop {name} with `kage out-of-service {name}`"
         apply_step = "then run `kage config apply FILE` (or `kage config reload` on every node)"
         return f"{stop}, {apply_step}" + (
             f", then run `kage in-service {new_name}`." if new_name is not None else "."
@@ -265,8 +271,8 @@ class _Comparison:
 
     def _deletion_reason(self) -> str:
         if self._name_after is None:
-            return "the new configuration deletes it"
-        return f"the new configuration renames it to {self._name_after}"
+            return "the new configuration deletes the hierarchy"
+        return f"the new configuration renames the hierarchy to {self._name_after}"
 
     def _new_name(self) -> HierarchyId | None:
         """Detect a rename: return a new hierarchy that manages an object of this hierarchy, or None."""
@@ -291,7 +297,9 @@ class _Comparison:
         if (old_setup.kit, old_setup.parameters.get(node)) == (new_setup.kit, new_setup.parameters.get(node)):
             return
         if before.replicated and not _may_change_in_service(old_setup, new_setup, node):
-            self._reject(tag, "it holds replicated data, and the new configuration changes its parameters")
+            self._reject(
+                tag, "the resource holds replicated data, and the new configuration changes its parameters"
+            )
         elif _needs_replacement(before, updated):
             self.replaced.append(tag)
         elif set(updated.touches) == set(before.touches):
@@ -307,7 +315,8 @@ class _Comparison:
         if new_hierarchy is not None:
             self._reject(
                 before.tag,
-                f"the new configuration moves it from hierarchy {self._spec.name} to {new_hierarchy}",
+                "the new configuration moves the resource from hierarchy "
+                f"{self._spec.name} to {new_hierarchy}",
             )
         elif renamed := _find_manager(
             before.touches,
@@ -315,7 +324,7 @@ class _Comparison:
         ):
             self._reject(
                 before.tag,
-                f"the new configuration renames it to {renamed}",
+                f"the new configuration renames the resource to {renamed}",
             )
         elif not self._reject_object_transfer(before):
             self.removed.append(before.tag)
@@ -350,7 +359,11 @@ class _Comparison:
                 other for other in dependencies if tag in dependencies[other] and other not in stopping
             ]
             if affected := [other for other in dependents if other in self._running.tags]:
-                cause = "deleting it" if tag in self.removed else "restarting it with the new parameters"
+                cause = (
+                    "deleting the resource"
+                    if tag in self.removed
+                    else "restarting the resource with the new parameters"
+                )
                 self._reject(
                     tag, f"{cause} would also stop the resources that depend on it: {', '.join(affected)}"
                 )

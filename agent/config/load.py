@@ -48,7 +48,7 @@ _Violations = dict[Borne, tuple[KeyPath, str]]  # The key path and the error mes
 
 MAX_BYTES = 1 << 20  # A thousand resources need about a tenth of this size.
 MAX_RESOURCES, MAX_HIERARCHIES, MAX_VOTING_NODES = 1_000, 100, 32  # See docs/reference/limits.md.
-_SPLIT_ADVICE = "Split them into two clusters"
+_SPLIT_ADVICE = "Split the configuration into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
@@ -61,7 +61,7 @@ _SYNTAX_HINTS = (  # Prefixes of tomllib's error messages, each with a hint for 
         'Strings need straight quotes ("), lists need brackets, and true and false must be lower case.',
     ),
     ("Cannot overwrite a value", "This key or table is defined twice. Remove one of the definitions."),
-    ("Unclosed array", "Close the list with ]."),
+    ("Unclosed array", "The list is not closed. Add the missing ]."),
     ("Cannot declare", "Put all keys of a table under a single header."),
     ("Expected newline", "Put each key = value pair on its own line, and do not start a number with 0."),
     ("Expected '='", 'Use the form key = "value".'),
@@ -246,7 +246,7 @@ def _voter_count_violations(nodes: Collection[NodeId]) -> _Violations:
     return {
         Excess("nodes"): (
             ("comm_path",),
-            f"{reason}. {_SPLIT_ADVICE}, or list some of them in cluster.workers.",
+            f"{reason}. {_SPLIT_ADVICE}, or list some of the nodes in cluster.workers.",
         )
     }
 

@@ -105,7 +105,8 @@ class ClusterTable:
     replaced: Annotated[
         tuple[str, ...],
         Meta(
-            description="Nodes whose host was removed or replaced, with one entry for each time. A former "
+            description="Nodes whose host was removed or replaced, listed once for "
+            "each removal or replacement. A former "
             "host cannot vote if it comes back. `kage node replace` adds entries to this list."
         ),
     ] = ()
@@ -113,7 +114,9 @@ class ClusterTable:
         int,
         Meta(
             description="How long a node waits after the lease of the previous owner has expired before it "
-            "takes over a hierarchy. The previous owner self-fences within this time.",
+            "takes over a hierarchy. The previous owner self-fences "
+            "within this time. With `on_authority_lost "
+            '= "stop"`, the node also waits for `stop_timeout`.',
             ge=20,
             le=10_000,
         ),

@@ -54,7 +54,7 @@ def check_addresses(config: Config, cloud: Cloud, node: NodeId) -> Iterator[Doct
 def _check_running(cloud: Cloud, name: NodeId, address: Address) -> DoctorVerdict:
     instance = cloud.instance_of(address)
     if instance.state == "running":
-        return ok(f"{name} is the running instance {instance.id} in {instance.zone}")
+        return ok(f"node {name} is running as EC2 instance {instance.id} in {instance.zone}")
     return problem(
         f"{name}: instance {instance.id} is {instance.state} instead of running",
         f"aws ec2 start-instances --instance-ids {instance.id}",
@@ -132,7 +132,7 @@ def check_source_dest_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVer
             yield unknown(f"{subject}: {error.reason}", error.remedy)
             continue
         if guessed:
-            subject += f", assuming that {interface.id} is its {parameters.device}"
+            subject += f", assuming that {interface.id} is that node's network device {parameters.device}"
         if interface.checks_source:
             yield problem(
                 f"{subject}: the source/destination check is enabled on {interface.id}, so the ENI drops "
@@ -170,7 +170,7 @@ def check_virtual_addresses(config: Config, cloud: Cloud) -> Iterator[DoctorVerd
         ]
         if overlapping:
             yield problem(
-                f"the route destination {destination} overlaps the CIDR block {', '.join(overlapping)}",
+                f"the route destination {destination} overlaps the VPC's CIDR block {', '.join(overlapping)}",
                 "choose a virtual address outside the VPC's CIDR blocks",
             )
         else:
@@ -248,7 +248,8 @@ def _route_target(
             "`kage check` checks this interface",
         )
     raise FactUnavailableError(
-        f"{target_name} is not used by any comm path, so it can be checked only on {node}",
+        f"{target_name} is not used by any comm path, so its ENI can "
+        f"be identified and checked only on {node}",
         f"run `kage check` on {node}",
     )
 

@@ -100,7 +100,8 @@ CHECKS = (
     DoctorCheck(
         "last-means",
         "host",
-        "this node can self-fence immediately, without resetting anything but itself",
+        "this node can self-fence immediately and, if it runs in a container, "
+        "without resetting the container's host",
         _host_check(host.check_self_fence),
     ),
     DoctorCheck(

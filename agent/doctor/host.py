@@ -203,7 +203,7 @@ def check_address_retention(config: Config, node: NodeId, host: Host) -> Iterato
         yield problem(
             "NetworkManager removes virtual IP addresses when it starts, because keep-configuration=no "
             "is set",
-            "remove that setting from the NetworkManager configuration",
+            "remove keep-configuration=no from the NetworkManager configuration",
         )
     if devices and not has_problem:
         yield ok("the host's network configuration does not remove virtual IP addresses")

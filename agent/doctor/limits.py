@@ -63,7 +63,8 @@ def check_recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
                 f"{resource.tag}: repeated failures never cause a failover, because detecting "
                 f"{resource.max_recoveries + 1} failures takes {format_duration(needed_ms)}, which is "
                 f"longer than recovery_window ({window})",
-                "increase recovery_window, or reduce max_recoveries or check_interval",
+                "so that repeated failures cause a failover, increase recovery_window, "
+                "or reduce max_recoveries or check_interval",
             )
     if all_ok:
         yield ok("every recovery_window is long enough for repeated failures to cause a failover")

@@ -108,7 +108,11 @@ def _check_flow(
                 f"{description}: cannot determine whether this traffic is allowed {preposition} "
                 f"{interface.id}, because that depends on a prefix list"
             )
-            yield unknown(text, f"check the prefix lists in the rules of {', '.join(interface.groups)}")
+            yield unknown(
+                text,
+                "check manually that this traffic is allowed by the prefix lists in the "
+                f"security groups {', '.join(interface.groups)}",
+            )
         elif not allowed:
             text = f"{description}: no security group allows this traffic {preposition} {interface.id}"
             yield problem(text, _remedy(flow, direction, interface, address))

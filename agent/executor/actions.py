@@ -271,7 +271,11 @@ def _classify_result(
 ) -> tuple[Outcome, str, Fault]:
     """Map the result or exception of a completed kit task to an outcome, a detail text and a fault scope."""
     if task.cancelled():
-        detail = "" if cancelled else "the kit cancelled its own action"
+        detail = (
+            ""
+            if cancelled
+            else "the action failed because it was cancelled inside the recovery kit, not by the agent"
+        )
         return (Outcome.CANCELLED if cancelled else Outcome.FAILED), detail, Fault.HERE
     match task.exception():
         case None:

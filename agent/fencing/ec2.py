@@ -188,7 +188,8 @@ class Ec2Fence:
         )
         if state == "stopped":
             progress.last_status = (
-                "DescribeInstances reports the instance as stopped, but that may predate its last start"
+                "DescribeInstances reports the instance as stopped, but the report may "
+                "be stale, from before the instance last started"
             )
         return state
 

@@ -201,7 +201,7 @@ async def _until_ready(reader: int) -> str:
     if first != guardian.READY:
         raise ChildProcessError(
             (first + rest)[-_MAX_OUTPUT_BYTES:]
-            or f"the process did not become ready within {START_TIMEOUT_S:g} s"
+            or f"the guardian process did not become ready within {START_TIMEOUT_S:g} s"
         )
     return rest
 

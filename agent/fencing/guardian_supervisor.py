@@ -109,7 +109,8 @@ class GuardianSupervisor:
                     link.retire()
         except OSError as error:
             raise GuardianError(
-                f"cannot start the guardian process: {error}", "fix the cause, or configure a watchdog"
+                f"cannot start the guardian process: {error}",
+                "fix the error that prevents the guardian process from starting, or configure a watchdog",
             ) from error
         finally:
             for link in former:
@@ -169,8 +170,8 @@ class GuardianSupervisor:
         link, refused = await launch(self._directory, self._settings, self._deadline or guardian.DISARMED)
         if not self._attach(link):
             link.close()
-            raise ChildProcessError("the process exited immediately after it became ready")
-        return f"a new guardian, which could not obtain: {refused}" if refused else "a new guardian"
+            raise ChildProcessError("the guardian process exited immediately after it became ready")
+        return f"a new guardian process, which is running without: {refused}" if refused else "a new guardian"
 
     def _attach(self, link: GuardianLink) -> bool:
         """Pass the current deadline to a guardian and start monitoring its process. Return False if it has

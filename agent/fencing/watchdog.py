@@ -134,7 +134,9 @@ class Watchdog:
             await _wait_for_device(closing)
         except OSError as error:  # OSError includes TimeoutError.
             text = f"cannot close the watchdog device {self._path}: {str(error) or 'the call timed out'}"
-            raise WatchdogError(text, "the watchdog will reset this host") from error
+            raise WatchdogError(
+                text, "the watchdog may still be armed, so expect it to reset this host"
+            ) from error
 
     def _open(self, deadline: Instant | None) -> _ArmedDevice:
         if deadline is not None and self._clock() + self._timeout_s * 1_000 > deadline:
@@ -203,7 +205,7 @@ class Watchdog:
         elif (actual_s := watchdog_device.set_timeout(armed.raw, timeout_s)) != timeout_s:
             raise OSError(
                 errno.EINVAL,
-                f"the device accepted a timeout of {timeout_s} s earlier, but now uses {actual_s} s",
+                f"the watchdog device accepted a timeout of {timeout_s} s earlier, but now uses {actual_s} s",
             )
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
@@ -231,7 +233,10 @@ def _check_suitability(path: Path, info: DeviceInfo, timeout_s: int, wanted_s: i
     if info.alarm_only:
         return WatchdogError(f"{name} only raises an alarm and does not reset the host", "use softdog")
     if not info.magic_close:
-        return WatchdogError(f"{name} lacks magic close, so it stops when the agent dies", "use softdog")
+        return WatchdogError(
+            f"{name} lacks the magic close feature, so the watchdog is disarmed if the agent dies",
+            "use softdog",
+        )
     return None
 
 

@@ -30,11 +30,12 @@ class ScriptDestination:
             raise NotSentError(f"cannot start {name}: {error.strerror or error}") from error
         if result.missing:
             raise NotSentError(
-                f"{name} does not exist or is not executable", f"install it and run chmod +x {name}"
+                f"{name} does not exist or is not executable", f"install the program and run chmod +x {name}"
             )
         if result.code is None:
             raise NotSentError(
-                f"{name} timed out after {self._timeout_s:g} s", "increase `timeout` or fix the program"
+                f"{name} timed out after {self._timeout_s:g} s",
+                "increase the destination's `timeout`, or make the program finish sooner",
             )
         if result.code != 0:
             output = one_line(result.output.strip()[-MAX_OUTPUT_LENGTH:]) or "(no output)"

@@ -39,7 +39,8 @@ def _check_destination(setup: NotifySetup) -> Iterator[Finding]:
             if not os.access(script.command[0], os.X_OK):
                 program = script.command[0]
                 yield Finding(
-                    f"{program} does not exist or is not executable", f"install it and run chmod +x {program}"
+                    f"{program} does not exist or is not executable",
+                    f"install the program and run chmod +x {program}",
                 )
 
 

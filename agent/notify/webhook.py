@@ -53,7 +53,7 @@ class WebhookDestination:
             reason = (
                 describe_connection_error(error)
                 if isinstance(error, OSError)
-                else f"no valid HTTP response ({type(error).__name__})"
+                else f"the webhook receiver sent no valid HTTP response ({type(error).__name__})"
             )
             # Do not chain the original error, because it may quote the URL, which can contain a secret.
             raise NotSentError(f"{self._parameters.place}: {reason}") from None

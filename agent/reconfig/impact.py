@@ -64,7 +64,7 @@ async def find_disruptions(
             timeout, minimum = format_duration(new.limits.check_ms), format_duration(MIN_UNTESTED_TIMEOUT_MS)
             reasons.append(
                 f"{old.tag}: timeouts.quick_check would be {timeout}, which cannot be tested because the "
-                f"resource is not running normally on this node. Set it to at least {minimum}."
+                f"resource is not running normally on this node. Set the timeout to at least {minimum}."
             )
     return [*reasons, *await _run_new_checks(kits, to_check, _unknown_resources(node))]
 
@@ -186,7 +186,7 @@ def _too_short_timeouts(before: Resource, after: Resource, notices: Collection[N
         took_ms = _recent_duration_ms(after.tag, action, notices)
         if timeout_ms < (MIN_UNTESTED_TIMEOUT_MS if took_ms is None else took_ms):
             reason = (
-                "the action has never run on this node. Set it to at least "
+                "the action has never run on this node. Set the timeout to at least "
                 f"{format_duration(MIN_UNTESTED_TIMEOUT_MS)}."
             )
             if took_ms is not None:
@@ -215,8 +215,8 @@ def _has_stricter_check(old: Resource, new: Resource) -> bool:
 
 
 _VERDICTS = {
-    Health.FAILED: "its quick check fails with the new parameters",
-    Health.UNKNOWN: "its state cannot be determined with the new parameters",
+    Health.FAILED: "the resource's quick check fails with the new parameters",
+    Health.UNKNOWN: "the resource's state cannot be determined with the new parameters",
 }
 
 

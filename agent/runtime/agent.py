@@ -96,7 +96,8 @@ class Agent:
     ) -> Agent:
         """Load the state of the previous run and construct the agent.
 
-        Raise StoreError if the state cannot be loaded, or KitCreationError if a recovery kit cannot be instantiated.
+        Raise StoreError if the state cannot be loaded, or KitCreationError if a recovery kit cannot be
+        instantiated.
         """
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
@@ -345,7 +346,9 @@ class Agent:
         return await self._pending_commands.submit(command, user)
 
     def build_kits(self, config: Config) -> Mapping[Tag, Kit[Any]]:
-        """Instantiate the recovery kits of `config` without activating them. Raise KitCreationError on failure."""
+        """Instantiate the recovery kits of `config` without activating them. Raise KitCreationError
+        on failure.
+        """
         return self._kits.build(config)
 
     def activate_config(

@@ -141,7 +141,9 @@ class NoticeReplicator:
         except PeerUnavailableError as error:
             return NodeSource(
                 peer,
-                error=str(error) if ahead_s is None else "some of its events have not been received yet",
+                error=str(error)
+                if ahead_s is None
+                else "some of the node's events have not been received yet",
             )
 
     async def _fetch(

@@ -293,7 +293,7 @@ def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
             suffix, option = ("add", "--") if local_value == ABSENT else ("mod", "--")
             return f"{fact.kind}{suffix} {option}{fact.kind[0]}id {number} {fact.name}"
         case _:
-            return "make it the same on both nodes"
+            return "change the standby or the owner so that the reported item is the same on both nodes"
 
 
 def _full_disks(*paths: Path) -> Iterator[Shortfall]:

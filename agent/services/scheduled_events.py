@@ -109,7 +109,7 @@ class ScheduledEventMonitor:
                 me = self._context.me
                 question = (
                     f"{in_english(self._describe(event))}. "
-                    "Move its services to other nodes 15 minutes before that?"
+                    "Move the node's services to other nodes 15 minutes before the event?"
                 )
                 yield PendingTask(
                     Task(number=task_number(me, event.id), node=me, question=question),

@@ -21,7 +21,7 @@ from agent.storage.journal_codec import (
     tag_of,
 )
 
-DIFFERENT = "!! this version decides differently from the agent"
+DIFFERENT = "!! the replayed decision differs from the decision that the agent recorded"
 NOT_COMPARABLE = (
     "(The decisions below are made by this version. They cannot be compared with the recorded decisions, "
     "because the journal uses another checksum format. To compare them, replay the journal with the version "

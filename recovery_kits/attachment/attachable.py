@@ -68,7 +68,7 @@ class Attachable(ABC):
         response = await self._tools.aws.ec2(f"describe_{self.resource_type}s", **arguments)
         # An empty list does not prove that the object was deleted, so it is reported as a server error.
         if not (entries := response[f"{self._api_name}s"]):
-            reason = f"the response does not contain the requested ID {self.id}"
+            reason = f"EC2 returned an empty response when asked to describe {self.id}"
             raise AwsError(AwsFault.SERVER, f"Describe{self._api_name}s", "EmptyAnswer", text=reason)
         self.last_description = self.parse(entries[0])
         return self.last_description

@@ -31,7 +31,11 @@ Device = TypeVar("Device")
 AttachTimeoutMs = Annotated[
     int,
     Meta(
-        description="The timeout for detaching it, attaching it and waiting for its device to appear.", ge=0
+        description=(
+            "The timeout for detaching the volume or network interface from another instance, attaching "
+            "it to this node and waiting for its device to appear."
+        ),
+        ge=0,
     ),
 ]
 
@@ -92,7 +96,10 @@ class AttachedKit(Kit[P], Generic[P, Device]):
         if problem:
             return Check.failed(problem)
         if attachment.state != "attached":
-            return Check.unknown(f"{self._attachable.id} is {attachment}, but its device is still present")
+            return Check.unknown(
+                f"EC2 reports that {self._attachable.id} is {attachment}, but "
+                "its device is still present on this node"
+            )
         return Check.ok()
 
     def details(self) -> Mapping[str, Any]:

@@ -57,7 +57,9 @@ class ChangeTracker:
         if mismatch is None:
             return Check.ok()
         if self.may_be_stale and not everywhere:
-            return Check.not_shown(f"AWS accepted the change but does not show it: {mismatch}")
+            return Check.not_shown(
+                f"AWS accepted the change, but its API still reports a different state: {mismatch}"
+            )
         return Check.failed(mismatch, everywhere=everywhere)
 
     async def apply_and_verify(
@@ -96,7 +98,11 @@ def not_shown_error(kit: Kit[Any], action: str, mismatch: str) -> NotShownYet:
     """Return the error that an action raises if AWS accepted all changes but a read still shows
     `mismatch`.
     """
-    return NotShownYet(kit.tools.tag, action, f"AWS accepted the change but does not show it yet: {mismatch}")
+    return NotShownYet(
+        kit.tools.tag,
+        action,
+        f"AWS accepted the change, but its API does not report the new state yet: {mismatch}",
+    )
 
 
 def combine_errors(kit: Kit[Any], action: str, failures: Sequence[KitError]) -> KitError:
@@ -131,7 +137,7 @@ async def _poll_for_mismatch(
         try:
             mismatch = await with_retries(find_mismatch)
         except AwsError as error:
-            return f"cannot read the state back from AWS: {error}"
+            return f"cannot query AWS to verify the change: {error}"
         if mismatch is None:
             break
     return mismatch

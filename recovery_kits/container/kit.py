@@ -184,7 +184,7 @@ class ContainerKit(Kit[ContainerParameters]):
             return [
                 Finding(
                     f"{engine} is not installed",
-                    "install it (Debian package: podman or docker.io), or correct `engine`",
+                    "install the container engine (Debian package: podman or docker.io), or correct `engine`",
                 )
             ]
         try:

@@ -239,7 +239,8 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         return [
             Finding(
                 f"{unit} starts a database server at boot that may use this resource's data, port or socket",
-                f"unless that server has its own data, port and socket, run: systemctl disable --now {unit}",
+                "unless the database server that starts at boot has its own data, port "
+                f"and socket, run: systemctl disable --now {unit}",
                 note=True,
             )
             for unit in sorted(units)

@@ -32,7 +32,8 @@ class Volume(Attachable):
             zone=entry["AvailabilityZone"],
             attachment=Attachment(instance, attachment["State"]) if attachment else None,
             blocker=self._permanent_blocker(entry),
-            detach_command=f"unmount the volume on that instance, then run: aws ec2 detach-volume "
+            detach_command="unmount the volume on the instance that it is attached "
+            "to, then run: aws ec2 detach-volume "
             f"--volume-id {self.id} --instance-id {instance}",
             retain_command=f"aws ec2 {retain}" if attachment.get("DeleteOnTermination") else "",
         )

@@ -64,7 +64,10 @@ class EniInterface(Attachable):
         kind, mac = entry.get("InterfaceType", "interface"), entry["MacAddress"].lower()
         if entry.get("RequesterManaged") or kind not in {"interface", "efa"}:
             problem = f"{self.id} is managed by AWS (interface type: {kind}) and cannot be moved"
-            return problem, "create a network interface for the cluster"
+            return (
+                problem,
+                "create a separate network interface (ENI) for this resource, and configure that ENI instead",
+            )
         if mac != self._mac:
             return f"{self.id} has the MAC address {mac}, not {self._mac}", f'set mac = "{mac}"'
         if attachment.get("DeviceIndex") == 0:

@@ -82,7 +82,8 @@ class FilesystemParameters:
             raise BadParameter("device", f"{self.device} must not be inside the mount point")
         if self.fsck and not self.type.startswith("ext"):
             raise BadParameter(
-                "fsck", f"is supported only for ext2, ext3 and ext4, not {self.type}; remove it"
+                "fsck",
+                f"fsck is supported only for ext2, ext3 and ext4, not {self.type}; remove the parameter",
             )
 
     @property

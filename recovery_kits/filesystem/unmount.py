@@ -53,7 +53,8 @@ async def unmount(
     if problem is not None:
         holders = await _signal_holders(None, mount_point, tools)
         held_by = (
-            ", ".join(holders) or "no process; check for a swap file, a loop device or an NFS export on it"
+            ", ".join(holders)
+            or "no process; check for a swap file, a loop device or an NFS export on the filesystem"
         )
         raise MountBusyError(f"{mount_point} is busy ({problem}); held by {held_by}")
 

@@ -69,8 +69,13 @@ async def _path_findings(parameters: FilesystemParameters) -> list[Finding]:
     exists, kind = (path.is_dir, "directory") if parameters.is_bind else (path.is_file, "file")
     if await BlockingRunner(f"the disk of {path}", timeout_s=DISK_TIMEOUT_S).run(exists):
         return []
-    hint = "if it is on a filesystem of the hierarchy, run the check on the node that has it mounted"
-    return [Finding(f"{path} is not a {kind} on this node", f"create it, or correct `device`; {hint}")]
+    hint = (
+        "if the path is on a filesystem of the hierarchy, run the check "
+        "on the node that has that filesystem mounted"
+    )
+    return [
+        Finding(f"{path} is not a {kind} on this node", f"create the {kind}, or correct `device`; {hint}")
+    ]
 
 
 def _is_block_device(path: str) -> bool:
@@ -118,6 +123,9 @@ def _fstab_findings(parameters: FilesystemParameters, fstab: Path) -> list[Findi
             found.append(Finding(problem, "delete x-systemd.automount from the line"))
         elif matches and "noauto" not in options:
             found.append(
-                Finding(f"{fstab} mounts {fields[1]} at boot", "delete the line, or add noauto to it")
+                Finding(
+                    f"{fstab} mounts {fields[1]} at boot",
+                    "delete the filesystem's line from fstab, or add noauto to that line",
+                )
             )
     return found

@@ -215,7 +215,10 @@ def _check_script_findings(parameters: GenericParameters) -> list[Finding]:
         return []  # `script_findings` reports an unreadable script.
     if not text.startswith(b"#!") or b"KAGE_ACTION" in text:
         return []
-    remedy = "set `quick_check` to a health check script, or make this script act on $KAGE_ACTION"
+    remedy = (
+        "set `quick_check` to a health check script, or make the stop script read $KAGE_ACTION "
+        "so that a health check does not stop the application"
+    )
     return [
         Finding(f"`quick_check` is set to {script}, which is the script that stops the application", remedy)
     ]

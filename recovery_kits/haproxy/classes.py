@@ -98,7 +98,8 @@ class ClassTracker:
         previously_late, self._late = self._late, late
         for name in sorted(late - previously_late):
             requests = (
-                f"{on_time_percent[name]} % of its requests in the last 5 minutes were answered on time"
+                f"{on_time_percent[name]} % of the class's requests in the "
+                "last 5 minutes were answered on time"
             )
             yield (
                 "class-late",

@@ -212,7 +212,13 @@ class HaproxyKit(Kit[HaproxyParameters]):
                 render_config(self.parameters, self._instance, fingerprint="none", with_files=False),
             )
         except KitError as error:
-            return [Finding(error.reason, "correct the setting in cluster.toml, or create the missing file")]
+            return [
+                Finding(
+                    error.reason,
+                    "correct the setting in cluster.toml that HAProxy rejects; if "
+                    "the error names a missing file, create it",
+                )
+            ]
         hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
         return [finding for hook in hooks for finding in await hook.findings()]
 

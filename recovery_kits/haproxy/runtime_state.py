@@ -151,7 +151,10 @@ class ServedPools:
         else:
             drain = Drain(now=arguments.get("now") == "yes", until=until) if verb == "drain" else None
             await asyncio.to_thread(self._drains.store, name, drain)
-            confirmation = f"backend {name} receives {'no new clients' if drain else 'requests again'}"
+            confirmation = (
+                f"backend {name} "
+                f"{'is set to drain and receives no new clients' if drain else 'is no longer drained and receives requests again'}"
+            )
         if await self._proxy.running_fingerprint() is not None:
             await self.poll(emit_events=False)
         return confirmation

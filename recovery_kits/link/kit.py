@@ -110,7 +110,9 @@ class LinkKit(Kit[LinkParameters]):
     async def validate(self) -> list[Finding]:
         """Return a note for each unreachable target, which may be down or configured with the wrong port."""
         unreachable = await self._unreachable_targets()
-        remedy = "correct the entry in `reach`, or allow connections to it from this node"
+        remedy = (
+            "correct the unreachable target in `reach`, or allow connections to that target from this node"
+        )
         return [Finding(f"cannot connect to {target}", remedy, note=True) for target in unreachable]
 
     async def _unreachable_targets(self) -> list[str]:

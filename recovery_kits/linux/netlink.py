@@ -62,7 +62,11 @@ def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessa
         while True:
             for response_flags, response in _messages(sock.recv(MESSAGE_BYTES)):
                 if response_flags & _INTERRUPTED:  # NLM_F_DUMP_INTR: the dump is inconsistent.
-                    raise OSError(errno.EAGAIN, "the kernel's data changed during the netlink dump")
+                    raise OSError(
+                        errno.EAGAIN,
+                        "the kernel's netlink listing is inconsistent, because the "
+                        "data changed while it was being read",
+                    )
                 if response.type not in {_ERROR, _DONE}:
                     responses.append(response)
                     continue

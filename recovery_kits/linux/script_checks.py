@@ -52,7 +52,7 @@ def interpreter_findings(script: Path) -> list[Finding]:
     if first_line.startswith(b"\x7fELF"):
         return []
     if first_line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        remedy = "save it as UTF-8 without a byte order mark (BOM) and with Unix line endings"
+        remedy = "save the script as UTF-8 without a byte order mark (BOM) and with Unix line endings"
         return [Finding(f"{script} begins with a byte order mark, which hides its #! line", remedy)]
     if not first_line.startswith(b"#!"):
         return [
@@ -82,9 +82,20 @@ def _write_access_findings(script: Path) -> list[Finding]:
     for path in (script.resolve(), *script.resolve().parents):
         status = path.stat()
         if status.st_uid not in {0, os.geteuid()}:
-            findings.append(Finding(f"{path} is owned by uid {status.st_uid}", f"chown root {path}"))
+            findings.append(
+                Finding(
+                    f"{path} is owned by uid {status.st_uid}, so that user could "
+                    "change the script that the agent runs",
+                    f"chown root {path}",
+                )
+            )
         # In a sticky directory such as /tmp, users cannot replace each other's files.
         sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
         if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not sticky:
-            findings.append(Finding(f"{path} is writable by other users", f"chmod go-w {path}"))
+            findings.append(
+                Finding(
+                    f"{path} is writable by other users, who could change the script that the agent runs",
+                    f"chmod go-w {path}",
+                )
+            )
     return findings

@@ -100,7 +100,10 @@ class LvmKit(Kit[LvmParameters]):
             (row,) = await self._report("vgs", "vg_autoactivation")
         except (CommandFailed, OSError, ValueError) as error:
             return [
-                Finding(f"cannot find volume group {group}: {error}", "attach its disks, or correct `group`")
+                Finding(
+                    f"cannot find volume group {group}: {error}",
+                    "attach the volume group's disks, or correct `group`",
+                )
             ]
         if row["vg_autoactivation"]:
             return [

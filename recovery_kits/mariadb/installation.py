@@ -54,7 +54,7 @@ def find_installation(parameters: DatabaseParameters) -> MariadbInstallation:
     if not (data / "mysql").is_dir():
         raise MissingPrerequisiteError(
             f"{data} is not a MariaDB data directory",
-            "correct `data`, or initialize it with mariadb-install-db",
+            "correct `data`, or initialize the data directory with mariadb-install-db",
         )
     account = server_user(data, parameters.user)
     directories = (parameters.programs,) if parameters.programs else PROGRAM_DIRS

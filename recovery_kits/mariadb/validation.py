@@ -41,8 +41,14 @@ def _binary_log(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
     log = data / settings["log-bin"]
     if log.name == f"{socket.gethostname().partition('.')[0]}-bin":
         problem = f"the binary log {log.name} is named after this host, so {_NO_FAILOVER}"
-        yield Finding(problem, "give the log the same name on every node, for example: log-bin = binlog")
+        yield Finding(
+            problem, "give the binary log the same name on every node, for example: log-bin = binlog"
+        )
     if (device := log.parent.stat().st_dev) != data.stat().st_dev:
         problem = f"the binary log {log} is not on the same filesystem as the data, so {_NO_FAILOVER}"
         may_move = device != Path("/").stat().st_dev
-        yield Finding(problem, "put the log on a filesystem that moves with the data", note=may_move)
+        yield Finding(
+            problem,
+            "put the binary log on a filesystem that fails over together with the data directory",
+            note=may_move,
+        )

@@ -73,7 +73,10 @@ class BitmapRebuild:
                 raise self._refusal(f"md is busy ({state.sync_action}); repeat the command when it is idle")
             self.require_ready()
             await self._array.renew_bitmap(wanted)
-        return f"the bitmap chunk size changed from {state.chunk_bytes // KIB} KiB to {wanted // KIB} KiB"
+        return (
+            f"rebuilt the bitmap with chunks of {wanted // KIB} KiB "
+            f"(previously {state.chunk_bytes // KIB} KiB)"
+        )
 
     def _refusal(self, reason: str) -> KitError:
         return KitError(self._tag, "rebuild-bitmap", reason)

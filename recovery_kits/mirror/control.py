@@ -148,7 +148,7 @@ class Controls:
 
     async def _convert(self, arguments: Arguments) -> str:
         path, request = self._spec.disk, Request.parse(arguments)
-        converted = f"{path} is converted, and is the first replica of {self._spec.device}"
+        converted = f"converted the filesystem on {path} into the first replica of {self._spec.device}"
 
         async def check() -> Plan | None:
             disk = await self._require_idle("convert")
@@ -182,7 +182,8 @@ class Controls:
 
         async def describe(layout: Layout | None) -> str:
             return (
-                f"{path} {'already holds a plain filesystem' if layout is None else 'can be converted back'}"
+                f"{path} "
+                f"{'already holds a plain filesystem' if layout is None else 'can be converted from a mirror replica back to a plain filesystem'}"
             )
 
         async def work(_layout: Layout | None) -> str:
@@ -193,7 +194,8 @@ class Controls:
                 await self._classify_disk()
                 self._target.notify_disk_changed()
             return (
-                f"{path} holds a plain filesystem again; remove {self._spec.tag} from the configuration "
+                f"converted {path} back to a plain filesystem; remove "
+                f"{self._spec.tag} from the configuration "
                 "before you use it"
             )
 
@@ -209,7 +211,11 @@ class Controls:
             confirmed = disk.content in {DiskContent.UNRECOGNISED, DiskContent.BLANK}
             if arguments.get("only_unrecognised") == "yes" and not confirmed:
                 found = disk.problem or f"{self._spec.disk} holds a replica of this mirror"
-                raise self._refusal("wipe", f"only unrecognised content may be erased, but {found}")
+                raise self._refusal(
+                    "wipe",
+                    "the disk was not erased: the request allows erasing "
+                    f"only unrecognised content, but {found}",
+                )
             return disk
 
         async def work(_disk: FoundDisk) -> str:
@@ -317,7 +323,10 @@ class Controls:
             # Assume that this fixes the mismatch. With three nodes, only another `verify` can confirm that.
             source.mismatch_warning = ""
         scope = "a full resync" if full else "a resync of the chunks that may differ"
-        return f"{controller.node} is being reattached, and will be in sync again after {scope}"
+        return (
+            f"the replica on {controller.node} is being reattached to the mirror, "
+            f"and will be in sync again after {scope}"
+        )
 
     async def _verify(self, _arguments: Arguments) -> str:
         source = self._require_source("verify")
@@ -354,7 +363,7 @@ class Controls:
                 raise self._refusal("verify", source.mismatch_warning)
             return "the replicas are identical"
 
-        return self._start_job("verify", work, "the replicas are being compared")
+        return self._start_job("verify", work, "started comparing the mirror's replicas")
 
     def _mismatch_message(self, mismatch_bytes: int, others: Sequence[str]) -> str:
         """Return the message for a mismatch that `verify` found, or "" if the replicas are identical.
@@ -399,7 +408,9 @@ class Controls:
     async def _rebuild_bitmap(self, _arguments: Arguments) -> str:
         rebuild = BitmapRebuild(self._tools.tag, self._array, self._require_source("rebuild-bitmap"))
         rebuild.require_ready()
-        return self._start_job("rebuild-bitmap", rebuild.run, "the bitmap is being rebuilt")
+        return self._start_job(
+            "rebuild-bitmap", rebuild.run, "started rebuilding the mirror's write-intent bitmap"
+        )
 
     async def _throttle(self, arguments: Arguments) -> str:
         source, rate = self._require_source("throttle"), arguments.get("bytes_per_s", "")
@@ -418,7 +429,10 @@ class Controls:
         too.
         """
         if self._spec.tls is False:
-            raise self._refusal("encrypt", "the configuration has `tls = false`: remove that line first")
+            raise self._refusal(
+                "encrypt",
+                "cannot enable encryption while the configuration has `tls = false`: remove that line first",
+            )
         await (self._target.encrypt() if self.source is None else self._encryption.require_tls())
         return f"{self._spec.node} now requires TLS for replication"
 

@@ -407,7 +407,7 @@ class MirrorKit(Kit[MirrorParameters]):
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""
         path, member = self._spec.disk, state.member(self._spec.disk_name)
         if member is None or member.faulty:
-            return f"{path} has failed, and md continues without it"
+            return f"the local disk {path} has failed, and the mirror continues without that disk"
         if member.bad_blocks:
             return f"{path} has bad blocks that could not be written"
         source = self._controls.source
@@ -476,7 +476,9 @@ class MirrorKit(Kit[MirrorParameters]):
             yield
         except NotAgreed as refusal:
             raise self.error(
-                action, f"no majority confirmed that the local replica is the only one in sync: {refusal}"
+                action,
+                "cannot get a majority of the voters to record the local "
+                f"replica as the only one in sync: {refusal}",
             ) from refusal
         except (
             OSError,

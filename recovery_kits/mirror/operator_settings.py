@@ -76,7 +76,7 @@ class OperatorSettings:
 
     async def _save(self, settings: Settings) -> None:
         if self._format_error:
-            remedy = "install that version again, or remove the file"
+            remedy = "reinstall the newer version that wrote the settings file, or remove the file"
             raise OSError(errno.EBADMSG, f"cannot update {self._path}: {self._format_error}; {remedy}")
         content = json.dumps(self._loaded_fields | asdict(settings)).encode()
         await asyncio.to_thread(replace_file, self._path, content)

@@ -115,7 +115,8 @@ class Growth:
             result = f"the mirror had already grown to {state.size_bytes} bytes"
         elif sizes.has_room:
             return (
-                f"the mirror still has {state.size_bytes} bytes; to grow it, enlarge every node's disk first"
+                f"the mirror did not grow and still has {state.size_bytes} bytes; "
+                "to grow it, enlarge every node's disk first"
             )
         else:
             return sizes.whole_disk_message
@@ -134,7 +135,7 @@ class Growth:
             return self._source.preferred_chunk_bytes(size_bytes)
         current_bytes = (await self._state()).chunk_bytes
         if await self._array.min_chunk_bytes(size_bytes) > current_bytes:
-            raise self._refusal(f"the new size needs a new bitmap, but {blocker}")
+            raise self._refusal(f"growing the mirror requires a new write-intent bitmap, but {blocker}")
         return current_bytes
 
     async def _wait_for_resync(self, report_progress: ProgressCallback) -> ArrayState:

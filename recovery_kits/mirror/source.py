@@ -239,7 +239,7 @@ class Source:
             state = await self._array.state()
             if state is not None and not state.chunk_bytes:
                 await self._array.renew_bitmap(self.preferred_chunk_bytes(state.size_bytes))
-                self._tools.log("the mirror had no bitmap; a new one was created")
+                self._tools.log("created a new write-intent bitmap, because the mirror had none")
 
     async def _probe_disk(self) -> None:
         """Read the local disk periodically to detect a hang, and save the replica record when it is due.

@@ -137,7 +137,7 @@ class Target:
                 while await has_client(self._directory):  # noqa: ASYNC110 (the server is another process)
                     await asyncio.sleep(_POLL_INTERVAL_S)
         await self.stop_server()
-        self._tools.log(f"{self._spec.disk} is released: this node no longer maintains a replica")
+        self._tools.log(f"stopped serving {self._spec.disk}: this node no longer maintains a replica")
 
     async def encrypt(self) -> None:
         """Require TLS from now on, and restart the disk server, which forces the source to reconnect.

@@ -112,7 +112,9 @@ async def _disk_findings(
     if disk.content is DiskContent.UNRECOGNISED:
         # This is only a note, because it must not block a configuration change: `wipe` works only after the
         # mirror is in the node's configuration.
-        remedy = f"kage mirror create offers to erase it; on an added or replaced node, {spec.wipe_advice}"
+        remedy = (
+            f"kage mirror create offers to erase the disk; on an added or replaced node, {spec.wipe_advice}"
+        )
         return [Finding(disk.problem, remedy, note=True), *findings]
     return findings
 

@@ -67,7 +67,7 @@ class NfsKit(Kit[NfsParameters]):
         if fresh:
             await self._start_threads()
         if problem := (await self._inspect("restore")).problem:
-            raise self.error("restore", f"all start commands succeeded, but {problem}")
+            raise self.error("restore", f"the commands that start the NFS server succeeded, but {problem}")
 
     async def remove(self) -> None:
         """Stop the NFS server threads, remove the exports and kill the daemons.

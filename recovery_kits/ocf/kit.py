@@ -103,7 +103,9 @@ class OcfKit(Kit[OcfParameters]):
         """
         agent = self.parameters.which
         if not await asyncio.to_thread(agent.path.exists):
-            remedy = "install the package that provides it, or correct `agent` (see `kage kit list`)"
+            remedy = (
+                "install the package that provides the OCF agent, or correct `agent` (see `kage kit list`)"
+            )
             return [Finding(f"the OCF agent {agent.path} does not exist", remedy)]
         if unsafe := await asyncio.to_thread(script_findings, agent.path, "agent"):
             return unsafe
@@ -131,7 +133,11 @@ class OcfKit(Kit[OcfParameters]):
         if monitored.code in DEGRADED:
             raise WorksInPart(self.tools.tag, action, str(monitored))
         if monitored.code != SUCCESS:
-            raise self.error(action, f"start succeeded, but the service is not healthy: {monitored}")
+            raise self.error(
+                action,
+                "the OCF agent's start action succeeded, but its monitor action reports "
+                f"that the service is not healthy: {monitored}",
+            )
 
     async def _stop(self, action: str, timeout_ms: int) -> None:
         stopped = await self._call_or_raise(action, "stop", timeout_ms)
@@ -147,7 +153,9 @@ class OcfKit(Kit[OcfParameters]):
         """
         if self.tools.group is not None:
             for process in await self.tools.group.end():
-                self.tools.log(f"terminated a process that was still running after the stop: {process}")
+                self.tools.log(
+                    f"terminated a process that the OCF agent's stop action left running: {process}"
+                )
 
     async def _require_stopped(self, action: str) -> None:
         result = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms)
@@ -236,7 +244,13 @@ class OcfKit(Kit[OcfParameters]):
         result = await self._call_or_raise("validate", "validate-all", self.tools.limits.check_ms)
         if result.code == SUCCESS:
             return []
-        return [Finding(str(result), "test whether the service works despite this error", note=True)]
+        return [
+            Finding(
+                str(result),
+                "the OCF agent's validate-all action failed; test whether the service works anyway",
+                note=True,
+            )
+        ]
 
     def _paths_exist(self) -> bool:
         paths = [value for value in self.parameters.parameters.values() if str(value).startswith("/")]

@@ -66,7 +66,8 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
         if await asyncio.to_thread((data / "standby.signal").exists):
             raise self.error(
                 "restore",
-                "the server is configured as a streaming standby of another server. Delete standby.signal in "
+                "cannot start PostgreSQL: it is configured as a streaming standby "
+                "of another server. Delete standby.signal in "
                 "its data directory.",
             )
         await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)

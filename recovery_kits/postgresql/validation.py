@@ -41,7 +41,7 @@ async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> l
             results.append(Finding(problem, f"remove the {name} setting from {installed.config}"))
     if settings["archive_command"] not in {"", "(disabled)"}:
         problem = "archive_command is set, so a clean shutdown waits for WAL archiving to finish"
-        remedy = "make sure that the command fails quickly when the archive is unavailable"
+        remedy = "make sure that archive_command fails quickly when the archive is unavailable"
         results.append(Finding(problem, remedy, note=True))
     return results
 

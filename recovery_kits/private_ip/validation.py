@@ -124,7 +124,13 @@ class AssignmentValidator:
         problem = (
             f"{interface} already has {limit} addresses, the maximum per ENI for the type {instance_type}"
         )
-        return [Finding(problem, "unassign an address, use another ENI, or use a larger instance type")]
+        return [
+            Finding(
+                problem,
+                "to make room for the address, unassign another address from the ENI, "
+                "use another ENI, or use a larger instance type",
+            )
+        ]
 
 
 def _addresses(eni: Eni) -> dict[str, Mapping[str, Any]]:

@@ -202,7 +202,10 @@ class RouteKit(Kit[RouteParameters]):
         except AwsError as error:
             if not results:
                 raise errors.to_kit_error(self, action, error) from error
-            was_read, mismatches = False, dict.fromkeys(results, f"cannot read the route back: {error}")
+            was_read, mismatches = (
+                False,
+                dict.fromkeys(results, f"cannot read the route back from AWS to verify it: {error}"),
+            )
         if None in results.values():
             self._settling.record_change()
         if mismatches:

@@ -76,7 +76,9 @@ class RouteParameters:
                 "route_tables", 'list the route tables, or set route_tables_by = "vip" instead'
             )
         if self.vpc and not self.route_tables_by:
-            raise BadParameter("vpc", "applies only to route_tables_by; remove it")
+            raise BadParameter(
+                "vpc", "this parameter applies only together with route_tables_by; remove the parameter"
+            )
 
     @property
     def tag(self) -> tuple[str, str] | None:

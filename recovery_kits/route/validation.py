@@ -36,7 +36,8 @@ def no_tables_finding(parameters: RouteParameters, vpc: str) -> Finding:
     }[name]
     return Finding(
         f"no route table in {vpc} has a route to {destination}",
-        "create the initial route in the table of each subnet that must reach it: aws ec2 create-route "
+        "create the initial route in the table of each subnet that must "
+        "reach the destination: aws ec2 create-route "
         f"--route-table-id rtb-… {option} {destination} --network-interface-id eni-…",
     )
 

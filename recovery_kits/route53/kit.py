@@ -147,7 +147,9 @@ class Route53Kit(Kit[Route53Parameters]):
             findings += record_findings(await self._fetch_records(), self.parameters, self._local_owner)
         except AwsError as error:
             fallback = (
-                "try again when AWS responds" if error.unanswered else "correct `hosted_zone_id` or `name`"
+                "AWS did not respond; run the check again later"
+                if error.unanswered
+                else "correct `hosted_zone_id` or `name`"
             )
             remedy = error.step or fallback
             if error.kind is AwsFault.NOT_FOUND:
@@ -172,7 +174,8 @@ class Route53Kit(Kit[Route53Parameters]):
             raise errors.to_kit_error(self, action, error) from error
         if mismatch:
             reason = (
-                f"Route 53 accepted the change, but does not show it: {name} {mismatch}; the record may have "
+                "Route 53 accepted the change, but still reports a different record: "
+                f"{name} {mismatch}; the record may have "
                 "been changed again"
             )
             raise self.unanswered(action, reason)
@@ -228,7 +231,7 @@ class Route53Kit(Kit[Route53Parameters]):
         owner = snapshot.owner
         if owner and owner.node != self.tools.node and not from_other_nodes:
             reason = (
-                f"{owner.node} has claimed {name} in the meantime; check whether the hierarchy is also in "
+                f"{owner.node} has taken over the DNS record {name}; check whether the hierarchy is also in "
                 f"service on {owner.node}"
             )
             raise self.error(action, reason)

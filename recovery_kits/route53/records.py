@@ -81,16 +81,23 @@ class RecordSnapshot:
             if owner is None or not owner.same_resource(claimant):
                 # Every problem must start with "it ", which `describe_mismatch` removes.
                 problem = (
-                    f"it belongs to another owner: the TXT record {self.owner_record.name} contains {text}"
+                    "the DNS record belongs to another owner: the TXT record "
+                    f"{self.owner_record.name} contains {text}"
                 )
                 return problem, "choose another name, or delete the TXT record if that owner no longer exists"
         if self.record is None:
             return None
         if not self.record.plain:
-            return "it is an alias or has a routing policy", "delete it, or choose another name"
+            return (
+                "the existing DNS record is an alias or has a routing policy",
+                "delete the existing DNS record, or choose another name",
+            )
         if self.owner_record is None and not adopt:
             values = ", ".join(self.record.values)
-            return f"it already exists ({values}) and no cluster owns it", "set adopt = true, or delete it"
+            return (
+                f"the DNS record already exists ({values}) and no cluster owns it",
+                "set adopt = true to take over the existing DNS record, or delete the record",
+            )
         return None
 
     def claim(

@@ -43,5 +43,5 @@ def record_findings(
             f"{name} already has other records ({', '.join(sorted(conflicting))}), which cannot coexist with "
             f"a record of type {kind}"
         )
-        findings.append(Finding(problem, "delete those records, or choose another name"))
+        findings.append(Finding(problem, "delete the conflicting DNS records, or choose another name"))
     return findings

@@ -124,7 +124,12 @@ class SystemdKit(Kit[SystemdParameters]):
             ]
         unit = await self._status_or_raise("validate")
         if unit.load == "not-found":
-            return [Finding(f"the unit {name} does not exist", "install its package, or correct `unit`")]
+            return [
+                Finding(
+                    f"the unit {name} does not exist",
+                    "install the package that provides the unit, or correct `unit`",
+                )
+            ]
         if unit.load == "masked":
             return [Finding(f"{name} is masked", f"systemctl unmask {name}")]
         if unit.load != "loaded":

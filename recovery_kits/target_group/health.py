@@ -53,7 +53,7 @@ def parse_targets(response: Mapping[str, Any], port: int) -> dict[str, GroupTarg
 def describe_mismatch(targets: Mapping[str, GroupTarget], own: str, others: Collection[str]) -> str | None:
     """Return None if `own` is registered and none of `others` is, otherwise describe the mismatch."""
     problems = [
-        f"{other} is registered, but only {own} should be"
+        f"{other} is registered in the target group, but only {own} should be"
         for other in others
         if other in targets and targets[other].registered
     ]

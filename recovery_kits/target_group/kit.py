@@ -161,7 +161,10 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         except TimeoutError:
             failures = (f"no response within {REMOVE_TIMEOUT_S:g} s",)
         for reason in filter(None, failures):
-            self.tools.log(f"this node's target may stay registered until another node takes over: {reason}")
+            self.tools.log(
+                "cannot deregister this node from the target group, so it may stay "
+                f"registered until another node takes over: {reason}"
+            )
 
     async def recover(self) -> None:
         """Repeat `restore` to correct the registrations, without deregistering this node's target first."""
@@ -192,7 +195,11 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         except KitError as error:
             remedy = getattr(error.__cause__, "step", "list an instance ID or an address for every node")
             certain = not isinstance(error, Unanswered)
-            return [Finding(error.reason, remedy or "try again when AWS responds", certain=certain)]
+            return [
+                Finding(
+                    error.reason, remedy or "AWS did not respond; run the check again later", certain=certain
+                )
+            ]
         except AwsError as error:
             return [errors.to_finding(error, "`target_groups`")]
 

@@ -137,7 +137,9 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         except KitError as error:
             # AWS rejected the change because it is still applying an earlier attempt.
             if route == Route((attachment,), "pending"):
-                raise self.unanswered("restore", f"an earlier change is pending; {error.reason}") from error
+                raise self.unanswered(
+                    "restore", f"AWS is still applying an earlier change to the route; {error.reason}"
+                ) from error
             raise
 
     async def _upsert_route(self, table: str) -> None:

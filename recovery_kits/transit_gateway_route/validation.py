@@ -32,7 +32,13 @@ async def findings(aws: Aws, parameters: TransitGatewayRouteParameters) -> list[
                 problem = (
                     f"{table} belongs to {table_gateway}, but {attachment} belongs to {attachment_gateway}"
                 )
-                found.append(Finding(problem, "list one attachment for each table, in the same order"))
+                found.append(
+                    Finding(
+                        problem,
+                        "in `attachments`, list one attachment for each entry "
+                        "of `route_tables`, in the same order",
+                    )
+                )
     for attachment in sorted(set(attachment_of.values())):
         if attachment in attachments:
             found += await _attachment_findings(aws, attachments[attachment])

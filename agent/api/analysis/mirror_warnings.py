@@ -104,7 +104,7 @@ def _recovery_instructions(mirror: MirrorReport, recovery: RecoveryPlan) -> Iter
             if repair
             else ""
         )
-        separator = ". If that data is lost, " if repair else "; "
+        separator = ". If the data that cannot be checked is lost, " if repair else "; "
         yield f"no replica is in sync yet{unknown}{separator}{next_step}"
         converted = [
             node for node, status in mirror.nodes.items() if status.details and status.details.disk.converted
@@ -132,7 +132,8 @@ def _recovery_instructions(mirror: MirrorReport, recovery: RecoveryPlan) -> Iter
         yield f"{problems}; {command}"
         return
     yield f"{problems}: {repair}" + (
-        f". If the data there is lost{', ' if start_empty else ', run: '}{command}"
+        ". If the data on the nodes that cannot be checked is "
+        f"lost{', ' if start_empty else ', run: '}{command}"
         if recovery.command
         else ""
     )
@@ -195,7 +196,10 @@ def _leg_warning(tag: str, leg: LegDetails) -> str:
                 f"{leg.node}"
             )
         case "refused":
-            wipe = f"If you need none of its data, erase it: kage mirror wipe {tag} {leg.node}"
+            wipe = (
+                "If you need none of the data on that disk, erase the "
+                f"disk: kage mirror wipe {tag} {leg.node}"
+            )
             return f"the disk on {leg.node} was rejected as a replica{_reason_suffix(leg)}. {wipe}"
         case "queued":
             return (

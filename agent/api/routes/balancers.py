@@ -148,7 +148,7 @@ class BalancerEndpoints:
         if refused := [
             f"{command.node}: {answer.text}" for command, answer in results if not answer.accepted
         ]:
-            text = f"the command failed on some nodes ({'; '.join(refused)}). Repeat it later."
+            text = f"the command failed on some nodes ({'; '.join(refused)}). Repeat the command later."
             return AnswerReport(accepted=False, text=text)
         return answers[0]
 

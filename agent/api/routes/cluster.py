@@ -122,7 +122,7 @@ class ClusterEndpoints:
             get(
                 "/v1/stream",
                 self.stream,
-                "Subscribe to the server-sent events status, event and beat",
+                "Subscribe to a stream of server-sent events of the types `status`, `event` and `beat`",
                 "text/event-stream",
             ),
             get(
@@ -213,7 +213,7 @@ class ClusterEndpoints:
             raise HttpError(
                 400,
                 f'{hierarchy.name} is not configured to run on a node named "{body.node}"',
-                f"it can run on {' or '.join(hierarchy.nodes)}",
+                f"the hierarchy can run on {' or '.join(hierarchy.nodes)}",
             )
         if body.owner_is_off is not None and not self.privileged:
             raise HttpError(

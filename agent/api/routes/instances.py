@@ -74,7 +74,9 @@ class InstanceEndpoints:
         try:
             return to_json(await self._pools.start_order(BALANCERS))
         except LookupError as error:
-            raise HttpError(409, str(error), "`kage pools` also works on a worker node") from None
+            raise HttpError(
+                409, str(error), "to see the pools from a worker node, run `kage pools`"
+            ) from None
 
     async def run_command(self, request: Request) -> Response:
         """Validate an operator's command for a managed pool, and pass it to the pool coordinator."""

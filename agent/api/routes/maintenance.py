@@ -58,7 +58,7 @@ class MaintenanceEndpoints:
             raise HttpError(
                 400,
                 "the maintenance duration must be between 0 and one year",
-                "maintenance can be extended at any time",
+                "choose a duration of at most one year; you can extend the maintenance later",
             )
         results = [
             await self._core.command(Maintain(word=record))

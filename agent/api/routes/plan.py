@@ -68,7 +68,9 @@ class PlanEndpoints:
         plan_request = _validate_request(decode(await read_body(request), PlanWanted, BODY_HINT), status)
         if plan_request.event == "upgrade":
             raise HttpError(
-                400, "an upgrade cannot be run as a drill", "run `kage plan upgrade` to simulate it"
+                400,
+                "an upgrade cannot be run as a drill",
+                "run `kage plan upgrade` to simulate the upgrade instead",
             )
         if plan_request.event in {"node-lost", "leave"} and plan_request.name == status.node:
             text = (
@@ -125,7 +127,7 @@ def _validate_request(plan_request: PlanWanted, status: StatusReport) -> PlanWan
                 raise HttpError(
                     400,
                     f"cannot simulate or test the loss of {name}: the node is already unreachable",
-                    "run `kage status` to see its state",
+                    "run `kage status` to see the node's state",
                 )
         case "path-lost":
             paths = sorted({path.name for node in status.nodes for path in node.paths})

@@ -33,7 +33,10 @@ def to_incident(plan_request: PlanWanted) -> Incident:
         case "leave":
             return NodeLeaves(NodeId(plan_request.name))
         case "upgrade":
-            raise ValueError("an upgrade cannot be simulated as a single incident; it needs one per node")
+            raise ValueError(
+                "an upgrade cannot be simulated as a single incident, because "
+                "each node's upgrade is a separate incident"
+            )
         case "in-service":
             node = None if plan_request.node is None else NodeId(plan_request.node)
             return BringInService(hierarchy=HierarchyId(plan_request.name), node=node)

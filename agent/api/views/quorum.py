@@ -62,7 +62,7 @@ def quorum_warning(node: Node, arbiter: ArbiterView | None) -> str:
         return ""
     no_quorum = f"services on {node.state.me} must stop as soon as their leases expire"
     consequence = (
-        f"if one more is lost, services on {node.state.me} must stop" if reached == needed else no_quorum
+        f"if one more vote is lost, services on {node.state.me} must stop" if reached == needed else no_quorum
     )
     return f"{reached} of {cluster.voters} votes are available (missing: {', '.join(missing)}): {consequence}"
 

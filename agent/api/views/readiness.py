@@ -30,7 +30,11 @@ def _standby_view(
     if not node_status.eligible:  # The core's reason for ineligibility is listed first.
         problem = node_status.why_not or "the node is currently not eligible to take over the hierarchy"
         shortfalls.append(
-            ShortfallView(about=node, problem=problem, remedy="run `kage status` to see the next step")
+            ShortfallView(
+                about=node,
+                problem=problem,
+                remedy="run `kage status` to see how to make the node eligible to take over",
+            )
         )
     check = (
         None

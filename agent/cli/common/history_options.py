@@ -47,6 +47,6 @@ def warn_about_gaps(nodes: Sequence[SourceView]) -> None:
 
 def _describe_coverage(source: SourceView) -> str:
     if source.until_time is None:
-        return "none of its events are available on this node"
+        return "none of that node's events are available on this node"
     until = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(source.until_time))
-    return f"its events are available only up to {until}"
+    return f"that node's events are available only up to {until}"

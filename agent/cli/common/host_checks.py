@@ -68,10 +68,22 @@ async def _run_check(check: HostCheck) -> list[Finding]:
             return await find()
     except KitError as exc:
         certain = not isinstance(exc, Unanswered)
-        return [Finding(exc.reason, "fix this error, then run the check again", certain=certain)]
+        return [
+            Finding(
+                exc.reason,
+                "fix the error that prevented this check from completing, then run the check again",
+                certain=certain,
+            )
+        ]
     except TimeoutError:
         problem = f"the check timed out after {CHECK_TIMEOUT_S:g} s"
-        return [Finding(problem, "find out what is not responding, then run the check again", certain=False)]
+        return [
+            Finding(
+                problem,
+                "find out which device, program or service made the check time out, then run the check again",
+                certain=False,
+            )
+        ]
 
 
 def _to_view(tag: str, finding: Finding) -> FindingView:
@@ -95,13 +107,19 @@ def _startup_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
             yield FindingView(
                 tag=f"comm_path.{path.name}.{node}",
                 problem=f"the address {address} is not assigned to this host",
-                remedy=f"verify that this host is {node}; then correct the address or add it to an interface",
+                remedy=(
+                    f"verify that this host is {node}; then correct its comm path address in the "
+                    "configuration, or add that address to a network interface"
+                ),
             )
         for holder in foreign_port_holders(str(address), path.port):
             yield FindingView(
                 tag=f"comm_path.{path.name}.{node}",
                 problem=f"port {path.port} on {address} is in use by {holder}, so the agent cannot start",
-                remedy="stop that program, or set cluster.port below 1024 so that only root can bind it",
+                remedy=(
+                    "stop the program that uses the agent's port, or set cluster.port "
+                    "below 1024 so that only root can bind it"
+                ),
             )
     yield from _console_findings(config, node)
 
@@ -118,7 +136,9 @@ def _console_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
         yield FindingView(
             tag="console",
             problem=f"the console's sign-in port {port} is in use by {holder}",
-            remedy="stop that program, then run: systemctl restart kagemusha-console",
+            remedy=(
+                "stop the program that uses the console's port, then run: systemctl restart kagemusha-console"
+            ),
         )
 
 
@@ -151,7 +171,11 @@ async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: 
     }
     findings = await kits[tag].validate()
     return [
-        replace(finding, note=True, remedy=f"{providers[finding.of]} provides it once it is in service")
+        replace(
+            finding,
+            note=True,
+            remedy=f"{providers[finding.of]} will provide the missing item when that resource is in service",
+        )
         if finding.of in providers
         else finding
         for finding in findings
@@ -235,6 +259,7 @@ def _notification_checks(config: Config) -> list[HostCheck]:
 def _unreachable_finding(target: HostPort) -> Finding:
     return Finding(
         f"cannot connect to {target} within {PROBE_TIMEOUT_S:g} s",
-        "correct the address or allow the connection; a node that reaches fewer than half of the "
+        "correct the unreachable isolation_check address, or allow connections to "
+        "it; a node that reaches fewer than half of the "
         "isolation_check addresses does not take over any hierarchy",
     )

@@ -107,7 +107,7 @@ def resource_stopped(tag: str) -> Goal:
         return (
             Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
             if state.state == "OSU"
-            else Observation(blocker=f"{tag} cannot be stopped and is still running")
+            else Observation(blocker=f"{tag} failed to stop and is still running")
         )
 
     return evaluate
@@ -177,7 +177,7 @@ def _phase(hierarchy: HierarchyView, node: str) -> str:
 
 def _stop_failure(hierarchy: HierarchyView) -> str:
     stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
-    return f"a resource cannot be stopped on {', '.join(stuck)}" if stuck else ""
+    return f"a resource of the hierarchy failed to stop on {', '.join(stuck)}" if stuck else ""
 
 
 def _ineligibility(hierarchy: HierarchyView, node: str | None) -> str:

@@ -43,9 +43,11 @@ from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, 
 # last heartbeat.
 LOOKBACK_S = 1.0
 CONFIRMATION_WARNINGS = {
-    "node-lost": "The host {name} will be reset.",
+    "node-lost": "The drill will hard-reset the host {name}.",
     "path-lost": "The comm path {name} will be down between all nodes for a few seconds.",
-    "resource-failed": "{name} will be treated as failed. The service will stop, and start on another node.",
+    "resource-failed": (
+        "The resource {name} will be treated as failed. Its hierarchy will stop, and start on another node."
+    ),
     "in-service": "The service will be switched over to another node.",
     "leave": "{name} will hand over everything it runs, as at a shutdown. Then its agent will restart.",
 }
@@ -126,7 +128,7 @@ def _refusal_reason(plan: PlanReport, probe: OutageProbe | None) -> str:
         if plan.event == "path-lost" and (planned.out_ms or planned.before != planned.after):
             return f"{planned.hierarchy} would fail over, because no other comm path is up"
     if not _affected_hierarchies(plan):
-        return "no in-service hierarchy would be affected"
+        return "the drill would not affect any in-service hierarchy, so there is nothing to measure"
     if probe is not None and not probe.can_connect():
         return f"cannot connect to the --client address from this node within {CONNECT_TIMEOUT_S:g} s"
     return ""
@@ -221,7 +223,11 @@ def _await_path_recovery(client: AgentClient, path: str, timeout_s: float) -> st
             return ""
         was_down |= down
         time.sleep(POLL_INTERVAL_S)
-    return f"comm path {path} is still down" if was_down else f"comm path {path} was never reported as down"
+    return (
+        f"timed out waiting for comm path {path} to come back up after the drill"
+        if was_down
+        else f"the drill timed out before comm path {path} was reported as down"
+    )
 
 
 def _switch_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy) -> str:
@@ -259,7 +265,7 @@ def drill_page(report: DrillReport, *, width: int, bar: str) -> Page:
     for result in report.hierarchies:
         style = "green" if result.reached else "bold red"
         compared = (
-            f"  out of service for {_seconds(result.out_ms)}, planned {_seconds(result.planned.out_ms)}"
+            f"  out of service for {_seconds(result.out_ms)}, predicted {_seconds(result.planned.out_ms)}"
         )
         page += [Row(), Row((Cell(result.text, style), Cell(compared, "bold")))]
         if result.timeline is not None:
@@ -295,7 +301,7 @@ def reports_page(report: DrillsReport) -> Page:
     for drill in report.drills:
         started = time.strftime("%Y-%m-%d %H:%M", time.localtime(drill.start_time))
         for result in drill.hierarchies:
-            compared = f"{_seconds(result.out_ms)}, planned {_seconds(result.planned.out_ms)}"
+            compared = f"{_seconds(result.out_ms)}, predicted {_seconds(result.planned.out_ms)}"
             rows.append(
                 (
                     Cell(started),

@@ -98,7 +98,8 @@ def _describe_outcome(hierarchy: HierarchyView) -> str:
     if maintenance is None or maintenance.stops or hierarchy.owner is not None:
         return text
     return (
-        f"{text}: it is in maintenance, so no other node takes over. To start it on another node, run: "
+        f"{text}: the hierarchy is in maintenance, so no other node takes "
+        "over. To start it on another node, run: "
         f"kage in-service {hierarchy.name}"
     )
 

@@ -60,7 +60,10 @@ def _set_maintenance(
             if hierarchy.owner == options.name:
                 print_line(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
         for name in absent:
-            print_line(f"{name} is unreachable; it will receive this change from a peer when it reconnects.")
+            print_line(
+                f"{name} is unreachable; it will receive the change of maintenance "
+                "mode from a peer when it reconnects."
+            )
     return exits.TIMED_OUT if pending else exits.OK
 
 
@@ -90,7 +93,9 @@ def _describe_pending(status: StatusReport, options: Namespace) -> str:
     records = [view.maintenance for view in hierarchies] + [node.maintenance if node is not None else None]
     unacknowledged = {name for record in records if record is not None for name in record.unheard}
     if unacknowledged:
-        return f"waiting for {', '.join(sorted(unacknowledged))} to acknowledge the change"
+        return (
+            f"waiting for {', '.join(sorted(unacknowledged))} to acknowledge the change of maintenance mode"
+        )
     if options.stop and (running := [view.name for view in hierarchies if not _is_down(view)]):
         return f"stopping {', '.join(running)}"
     unmoved = [view for view in status.hierarchies if view.owner == options.name and view.maintenance is None]
@@ -109,4 +114,7 @@ def _describe_pending_move(hierarchy: HierarchyView, node: str) -> str:
     if any(state.eligible for state in others.values()):
         return f"{hierarchy.name} is being moved"
     reasons = "; ".join(f"{name}: {state.why_not or 'not eligible'}" for name, state in others.items())
-    return f"{hierarchy.name} stays on {node} until a standby can take over ({reasons or 'it has none'})"
+    return (
+        f"{hierarchy.name} stays on {node} until a standby can take over "
+        f"({reasons or 'no standby is configured'})"
+    )

@@ -64,7 +64,8 @@ def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
         if node != options.node and replica.details is not None and replica.details.disk.state == "foreign":
             print_error(
                 f"{replica.details.disk.path} on {node} contains other data, so it is not used as a replica",
-                f"if that data is not needed, run: kage mirror wipe {options.tag} {node}",
+                "if the existing data on that disk is not needed, run: "
+                f"kage mirror wipe {options.tag} {node}",
             )
 
 
@@ -81,7 +82,10 @@ def _run_job(
         if (details := client.mirror(options.tag).nodes[options.node].details) is not None:
             job = details.job
             if job is None or job.verb != job_verb:
-                text = f"{options.node} has no record of the job; its agent may have restarted. Run it again."
+                text = (
+                    f"{options.node} has no record of the job; its agent may "
+                    "have restarted. Run the command again."
+                )
                 return AnswerReport(accepted=False, text=text)
             if job.state != "running":
                 return AnswerReport(accepted=job.state == "done", text=job.text)
@@ -93,7 +97,7 @@ def _report(options: Namespace, result: AnswerReport | None) -> int:
     """Print a job's result, or that it timed out, and return the exit code."""
     if result is not None:
         return print_mirror_response(options, result)
-    text = f"timed out waiting for {options.node} to report the result of the job"
+    text = f"timed out waiting for {options.node} to report the result of the mirror conversion job"
     if options.json:
         print_json(AnswerReport(accepted=False, text=text))
     else:

@@ -42,7 +42,7 @@ def create(options: Namespace) -> int:
         filesystem, kind = mismatch
         print_error(
             f'{filesystem} has type = "{kind}" and cannot mount {options.mkfs}; nothing was changed',
-            f"use --mkfs {kind}, or change the type in the configuration first",
+            f"use --mkfs {kind}, or first change the type of the filesystem resource in the configuration",
         )
         return exits.REFUSED
     job = _creation_job(mirror, options.node)
@@ -153,7 +153,10 @@ def wipe(options: Namespace) -> int:
         warning += f"\n  {details.disk.why}"
     if replicas.replica_on(node).is_current:
         others = " or ".join(replicas.filesystem_on)
-        warning += f"\n  This replica is in sync. First check that the filesystem on {others} has your files."
+        warning += (
+            "\n  This replica is in sync. Before erasing it, check that "
+            f"the filesystem on {others} has your files."
+        )
     if replicas.replica_on(node).holds is Holds.UNKNOWN and not any(
         replica.is_current for replica in replicas.replicas
     ):
@@ -182,7 +185,7 @@ def force(options: Namespace) -> int:
         return exits.REFUSED
     if (replica := replicas.replica_on(node)).is_current or (replica.in_sync and not replica.reachable):
         print_error(
-            f"the replica on {node} is in sync, so it does not need to be forced",
+            f"the replica on {node} is in sync, so `kage mirror force` is not needed to bring it in service",
             f"kage in-service {mirror.hierarchy} --node {node}",
         )
         return exits.REFUSED
@@ -192,7 +195,8 @@ def force(options: Namespace) -> int:
     given = None if options.lose_writes_of is None else parse_node_list(options.lose_writes_of)
     others = [replica_set(other) for other in _hierarchy_mirrors(client, mirror) if other.tag != mirror.tag]
     rollbacks = (
-        f"  {other.tag} also reverts to its state {describe_data_age(other.replica_on(node))}."
+        f"  The mirror {other.tag} will also be rolled back to its state "
+        f"{describe_data_age(other.replica_on(node))}."
         for other in others
     )
     warning = "\n".join([*_data_loss_warning(mirror, node), *rollbacks])
@@ -217,7 +221,8 @@ def _check_node(mirror: MirrorReport, node: str) -> int:
     if node in mirror.nodes:
         return exits.OK
     print_error(
-        f'{mirror.tag} has no replica on node "{node}"', f"its nodes are {' and '.join(mirror.nodes)}"
+        f'{mirror.tag} has no replica on node "{node}"',
+        f"the mirror's nodes are {' and '.join(mirror.nodes)}",
     )
     return exits.REFUSED
 
@@ -231,11 +236,14 @@ def _data_loss_warning(mirror: MirrorReport, node: str) -> Iterator[str]:
         "lost permanently:"
     )
     if replica.holds is Holds.WHOLE:
-        yield f"  The data reverts to its state {describe_data_age(replica)}."
+        yield f"  The mirror's data will be rolled back to its state {describe_data_age(replica)}."
     else:
         yield f"  It is unknown whether the replica on {node} is complete, and how old it is."
     if newer:
-        yield f"  {newer} may have acknowledged writes that {node} is missing, and will be overwritten."
+        yield (
+            f"  {newer} may have acknowledged writes that {node} is "
+            "missing. Those writes will be overwritten."
+        )
     for other in replicas.replicas:
         if other.is_current:
             command = f"kage in-service {mirror.hierarchy} --node {other.node}"
@@ -287,7 +295,7 @@ def _await_creation(client: AgentClient, options: Namespace, started_at: float) 
 
     Return None if the node reports no creation job, which means that none is needed.
     """
-    hint = "run the same command again to resume"
+    hint = "run the same command again to resume creating the mirror"
     with ProgressLine(enabled=not options.json, interrupt_hint=hint) as progress:
         while True:
             mirror = client.mirror(options.tag)
@@ -314,7 +322,7 @@ def _creation_job(mirror: MirrorReport, node: str) -> JobDetails | None:
 def _report_timeout(options: Namespace) -> int:
     text, hint = (
         f"timed out; the replica on {options.node} is still being created",
-        "run the same command again later",
+        "run the same command again later to finish creating the mirror",
     )
     if options.json:
         print_json(MoveReport(accepted=True, reached=False, text=text, took_ms=options.timeout))

@@ -21,7 +21,9 @@ from agent.cli import exits
 from agent.cli.operate.mirror import print_mirror_response
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line
 
-NEW_VOLUME_NOTE = "A new encrypted volume looks like this, but so does raw or encrypted data."
+NEW_VOLUME_NOTE = (
+    "Unrecognised content is normal on a new encrypted volume, but may also be raw or encrypted data."
+)
 POLL_INTERVAL_S = 0.3
 _CONFIRMATION = "erase"
 
@@ -62,7 +64,7 @@ def erase_unrecognised(
             print_error(
                 f"{path} on {node} has unrecognised content, so it is not "
                 f"used as a replica. {NEW_VOLUME_NOTE}",
-                f"if the data on it is not needed, run: kage mirror wipe {options.tag} {node}",
+                f"if the data on that disk is not needed, run: kage mirror wipe {options.tag} {node}",
             )
         elif failure := _erase(client, options, node):
             return print_mirror_response(

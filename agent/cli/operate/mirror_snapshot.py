@@ -137,7 +137,8 @@ async def _back_up(
             await ec2.discard(created.values())
             names = ", ".join(created.values())
             raise SnapshotError(
-                f"the sync state of the replica on {node} changed during the snapshot; deleted {names}",
+                f"the sync state of the replica on {node} changed during the snapshot, so the "
+                f"backup may be inconsistent and was deleted ({names})",
                 "run the command again",
             )
         if set_id:
@@ -264,7 +265,10 @@ def _print(report: SnapshotSetReport) -> None:
     # These go to stderr, because scripts read the snapshot id from stdout.
     for reason, ids in by_reason.items():
         more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
-        print_error(f"ignored by --keep and not deleted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
+        print_error(
+            f"snapshots that --keep neither counted nor deleted ({reason}): "
+            f"{', '.join(ids[:MAX_LISTED])}{more}"
+        )
 
 
 def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
@@ -276,6 +280,7 @@ def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
     ]
     if others:
         print_error(
-            f"this snapshot is not consistent with snapshots of {', '.join(others)}",
+            "this snapshot covers only one mirror, so it is not consistent with "
+            f"separate snapshots of {', '.join(others)}",
             f"`kage mirror snapshot --hierarchy {mirror.hierarchy}` snapshots all mirrors at one instant",
         )

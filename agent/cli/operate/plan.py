@@ -58,7 +58,10 @@ def plan_page(report: PlanReport, *, width: int, bar: str) -> Page:
             page.append(bar_chart(planned.steps, 0, width=width, bar=bar))
     estimated = [step.name for planned in report.hierarchies for step in planned.steps if step.measured == 0]
     if estimated:
-        text = f"Estimated, because these steps were never measured: {', '.join(dict.fromkeys(estimated))}."
+        text = (
+            "The durations of these steps are estimates, because they have never been "
+            f"measured: {', '.join(dict.fromkeys(estimated))}."
+        )
         page += [Row(), Row((Cell(text, "dim"),))]
     if report.remarks:
         page += [Row(), *(Row((Cell(remark),)) for remark in report.remarks)]

@@ -78,7 +78,7 @@ def _run_for_all(options: Namespace, run: Callable[[Namespace], int]) -> int:
         return exits.USAGE
     if options.no_wait or getattr(options, "node", None) or getattr(options, "owner_is_off", None):
         text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
-        print_error(text, "specify a single hierarchy to use the other options")
+        print_error(text, "to use options other than --timeout, specify a single hierarchy instead of --all")
         return exits.USAGE
     return run(options)
 

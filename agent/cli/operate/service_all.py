@@ -98,7 +98,9 @@ class _Sequencer:
         elif operation.started_at is not None:
             self._check_progress(operation, view, operation.started_at)
         elif failed := [other for other in operation.waits_for if self._operations[other].failure]:
-            self._fail(operation, f"skipped, because it must wait for {', '.join(sorted(failed))}")
+            self._fail(
+                operation, f"skipped, because the operation did not succeed for {', '.join(sorted(failed))}"
+            )
         elif all(self._operations[other].is_done for other in operation.waits_for):
             self._start_operation(operation, view)
         if operation.is_done and operation.started_at is not None:
@@ -112,7 +114,10 @@ class _Sequencer:
         name, is_stopped = operation.item.name, _is_stopped(view)
         if self._up and is_stopped and not operation.item.stopped_with_all:
             command = f"kage {'pool start' if operation.item.is_pool else 'in-service'} {name}"
-            operation.failure, operation.is_held = "an operator stopped it individually", True
+            operation.failure, operation.is_held = (
+                "an operator stopped the service individually, not with --all",
+                True,
+            )
             self._print(
                 f"{name} stays out of service because {operation.failure}. To start it, run: {command}"
             )
@@ -192,7 +197,11 @@ class _Sequencer:
         elif failed:
             print_error(text, "`kage status` and `kage pools` show the current state")
         else:
-            print_line(text if self._up else f"{text} To start it again, run: {self._command(up=True)}")
+            print_line(
+                text
+                if self._up
+                else f"{text} To start the stopped services again, run: {self._command(up=True)}"
+            )
         return exits.OK if not failed else exits.TIMED_OUT if self._timed_out else exits.REFUSED
 
     def _command(self, *, up: bool) -> str:

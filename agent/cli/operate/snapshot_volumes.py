@@ -69,7 +69,7 @@ class Ec2Snapshots:
             await self.discard(created.values())
             raise SnapshotError(
                 f"a volume of {selection['InstanceId']} was attached or detached during the snapshot, so "
-                f"the set was deleted ({', '.join(created.values())})",
+                f"the new snapshots were deleted ({', '.join(created.values())})",
                 "run the command again",
             )
         return created
@@ -106,7 +106,8 @@ class Ec2Snapshots:
             raise SnapshotError(
                 f"cannot snapshot {', '.join(sorted(volumes))} together: they are not attached to the same "
                 "instance",
-                "correct the disks in the configuration file",
+                "in the configuration file, set each mirror's disk to a volume "
+                "that is attached to that node's instance",
             )
         response = await self._aws.ec2("describe_instances", InstanceIds=list(instances))
         instance = response["Reservations"][0]["Instances"][0]

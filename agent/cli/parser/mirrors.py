@@ -28,8 +28,8 @@ def _mirror(commands: CommandGroup) -> None:
     for name, summary in (
         ("pause", "pause replication to a node until `kage mirror resume`; its replica becomes stale"),
         ("resume", "resume replication to a node, and resync the data that changed during the pause"),
-        ("resync", "detach a node's replica, and resync the blocks that differ"),
-        ("full-resync", "detach a node's replica, and resync all of its data"),
+        ("resync", "detach and reattach a node's replica, and resync the blocks that differ"),
+        ("full-resync", "detach and reattach a node's replica, and resync all of its data"),
     ):
         action = actions.add(name, "operate.mirror:send_target_command", summary)
         action.set_defaults(verb=name)
@@ -121,7 +121,7 @@ def _wipe(actions: CommandGroup) -> None:
     action.add_argument(
         "--lose-copy-of",
         metavar="NODE",
-        help="confirm without a prompt that the replica on this node will be erased",
+        help="confirm without a prompt that the replica on NODE will be erased",
     )
 
 

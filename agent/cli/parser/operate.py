@@ -183,7 +183,9 @@ def _pool(commands: CommandGroup) -> None:
         add("start", "start the pool's instances on eligible nodes, or on one given node"),
         add("stop", "stop the pool's instances on all nodes, or on one given node, until `kage pool start`"),
     ):
-        parser.add_argument("--node", metavar="NODE", help="act only on the instance on this node")
+        parser.add_argument(
+            "--node", metavar="NODE", help="act only on the pool's instance on the given node"
+        )
     parser = add(
         "mode",
         "set whether the pool's instances are placed automatically, with operator approval, or manually",

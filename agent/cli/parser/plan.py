@@ -19,7 +19,12 @@ def _plan(commands: CommandGroup) -> None:
         event = events.add(name, "operate.plan:show_plan", event_help)
         event.set_defaults(event=name, node=None)
         event.add_argument(
-            "name", metavar=metavar, help="the name, as shown by `kage status` or `kage nodes`"
+            "name",
+            metavar=metavar,
+            help=(
+                "the name of the node, comm path, resource or hierarchy to simulate the "
+                "event on, as shown by `kage status` or `kage nodes`"
+            ),
         )
         if name == "in-service":
             event.add_argument(
@@ -59,7 +64,12 @@ def _drill(commands: CommandGroup) -> None:
         event = events.add(name, "operate.drill:drill", event_help)
         event.set_defaults(event=name, node=None)
         event.add_argument(
-            "name", metavar=metavar, help="the name, as shown by `kage status` or `kage nodes`"
+            "name",
+            metavar=metavar,
+            help=(
+                "the name of the node, comm path, resource or hierarchy to run the drill "
+                "on, as shown by `kage status` or `kage nodes`"
+            ),
         )
         if name == "in-service":
             event.add_argument(

@@ -69,7 +69,7 @@ def _iam_policy(commands: CommandGroup) -> None:
     parser.add_argument(
         "--node",
         metavar="NODE",
-        help="generate the policy for this node only (default: one policy for all nodes)",
+        help="generate the IAM policy for the given node only (default: one policy for all nodes)",
     )
     parser.add_argument(
         "--account",
@@ -117,7 +117,9 @@ def _config(commands: CommandGroup) -> None:
         "--instead-of",
         type=int,
         metavar="NUMBER",
-        help="apply the file only if this version from `kage config history` is still the active one",
+        help=(
+            "apply the file only if configuration version NUMBER (see `kage config history`) is still active"
+        ),
     )
     actions.add(
         "history",

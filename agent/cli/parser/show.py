@@ -133,7 +133,7 @@ def _add_history_filters(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--of", default="", metavar="NAME", help="show only entries about this hierarchy, resource or node"
     )
-    parser.add_argument("--here", action="store_true", help="show only entries that this node recorded")
+    parser.add_argument("--here", action="store_true", help="show only entries that the local node recorded")
 
 
 def _pools(commands: CommandGroup) -> None:

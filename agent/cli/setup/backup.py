@@ -130,7 +130,7 @@ def _peer_conflicts(backup: Bundle, node: NodeId) -> Iterator[str]:
     if not (senders := sending_peers(node, config.paths, timeout_s)):
         return
     heartbeats = collect_heartbeats(node, config.paths, backup.keyring, timeout_s)
-    advice = "from there instead of restoring the backup"
+    advice = "from a running node instead of restoring the backup"
     if peers := ", ".join(sorted(senders - heartbeats.keys())):
         yield (
             f"a different cluster key is in use on {peers}. Copy {config.key_file} and {config.source} "

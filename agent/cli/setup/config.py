@@ -43,7 +43,10 @@ def reload(options: Namespace) -> int:
     else:
         response = AgentClient(options.socket).reload_config()
     return print_response(
-        response, "the active configuration is unchanged", json=options.json, refusal_prefix=""
+        response,
+        "the file was not loaded; the agent keeps its active configuration",
+        json=options.json,
+        refusal_prefix="",
     )
 
 

@@ -78,7 +78,7 @@ def translate(status: LifekeeperStatus) -> str:
     next_step = (
         f"Complete the {count} values marked `fill in`; `kage check --offline FILE` lists them."
         if count
-        else "Validate it with `kage check --offline FILE`."
+        else "Validate this file with `kage check --offline FILE`."
     )
     head = HEADER_TEMPLATE.format(
         here=one_line(status.local_host), what_next=next_step, name=_quoted(next(iter(nodes.values())))
@@ -266,12 +266,15 @@ def _route(context: _ResourceContext) -> Iterator[str]:
         if addresses
         else f"destination = {FILL_IN}the virtual address, such as 10.1.0.10/32"
     )
-    yield 'route_tables_by = "vip"  # update every route table with a route to it, like LifeKeeper'
+    yield (
+        'route_tables_by = "vip"  # update every route table that has a '
+        "route to the destination, like LifeKeeper"
+    )
 
 
 def _systemd(_: _ResourceContext) -> Iterator[str]:
     yield 'kit = "systemd"'
-    yield f"unit = {FILL_IN}the unit that LifeKeeper started, such as httpd.service"
+    yield f"unit = {FILL_IN}the systemd unit of the service that LifeKeeper started, such as httpd.service"
 
 
 def _generic(context: _ResourceContext) -> Iterator[str]:

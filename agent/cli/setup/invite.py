@@ -136,7 +136,8 @@ def _load_active_config(options: Namespace) -> Config:
         return config
     if active_text != config.text:
         raise ConfigNotActiveError(
-            f"{config.source} is not active on this node yet. If this persists, `kage status` shows why."
+            f"{config.source} differs from the configuration that this node's agent is "
+            "running. If this persists, `kage status` shows why."
         )
     return config
 
@@ -146,15 +147,17 @@ def _describe_error(error: OSError, port: int) -> str:
         case ConfigNotActiveError() | JoinProtocolError():
             return str(error)
         case ConnectionRefusedError():
-            return "connection refused; `kage join` is not running on that host"
+            return "connection refused; `kage join` is not running on the invited host"
         case ssl.SSLError():
             return (
-                "TLS handshake failed; that host already runs an agent, or `kage join` with a "
+                "TLS handshake failed; the invited host is already running an "
+                "agent, or is running `kage join` with a "
                 "different invitation"
             )
         case TimeoutError():
             return (
-                f"no response; check that the host is up and that its TCP port {port} is reachable from "
+                "no response from the invited host; check that it is up and "
+                f"that its TCP port {port} is reachable from "
                 "this node"
             )
         case _:
@@ -169,6 +172,7 @@ def _print_result(options: Namespace, response: AnswerReport) -> int:
     else:
         print_error(
             f"{options.node}: {response.text}",
-            f"fix the problem, then run `kage node invite {options.node}` again",
+            "fix the problem that the joining host reported, then run "
+            f"`kage node invite {options.node}` again",
         )
     return exits.OK if response.accepted else exits.REFUSED

@@ -83,10 +83,13 @@ def _check_node_name(
 ) -> ErrorWithHint | None:
     names = [view.name for view in status.nodes]
     if "=" in node:
-        return "the node name is missing", f"specify the node name before {node}"
+        return "the node name is missing", f"put the node name before the argument {node} on the command line"
     if is_new:
         existing = next((name for name in names if name.casefold() == node.casefold()), None)
-        hint = f"to change its addresses or replace its host, run: kage node replace {existing} PATH=ADDRESS"
+        hint = (
+            "to change the existing node's addresses or replace its host, run: "
+            f"kage node replace {existing} PATH=ADDRESS"
+        )
         return (f"the cluster already has a node named {existing}", hint) if existing else None
     if node not in names:
         return f"{node} is not a node of this cluster", "`kage nodes` lists the nodes"
@@ -98,7 +101,8 @@ def _check_node_name(
     if is_removal and node == status.node:
         return (
             f"cannot remove {node}: it is the node on which this command is running",
-            "move its services to other nodes, stop its agent, and run this command on another node",
+            "to remove this node, move its services to other nodes, stop its "
+            "agent, and run the command on another node",
         )
     return None
 

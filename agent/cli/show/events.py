@@ -46,7 +46,8 @@ def show_events(options: Namespace) -> int:
     warn_about_gaps(report.nodes)
     if report.left_out and query.limit == MAX_LIMIT:
         print_error(
-            f"{report.left_out} earlier events were omitted", "narrow the time range, or use --severity"
+            f"{report.left_out} earlier events were omitted",
+            "to see the omitted events, narrow the time range or filter with --severity",
         )
     if not options.follow and options.json:
         print_json(report.events)

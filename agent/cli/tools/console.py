@@ -35,13 +35,14 @@ def show_address(options: Namespace) -> int:
         print_error(
             f"port {port} is in use by {taken[0]}, not by the console, "
             "so that user could use the sign-in link to impersonate you",
-            "stop that program, then run: systemctl restart kagemusha-console",
+            "stop the program that uses the console's port, then run: systemctl restart kagemusha-console",
         )
         return exits.REFUSED
     # This is only a warning, because a console in a separate network namespace is not visible here.
     if not port_holders(HOST, port):
         print_error(
-            f"no console is listening on port {port}, and a console started later will reject this link",
+            f"no console is listening on port {port}, and a console started "
+            "later will reject this sign-in link",
             "run `systemctl enable --now kagemusha-console`, then request a new link",
         )
     secret = bytes.fromhex(settings.secrets[0])

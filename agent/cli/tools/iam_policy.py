@@ -43,7 +43,8 @@ def show_policy(options: Namespace) -> int:
         print_error(
             f"the policy has {length} characters, but a role's inline "
             f"policy limit is {MAX_INLINE_POLICY_SIZE}",
-            "generate one policy for each node with --node, or attach it as managed policies",
+            "to stay within the size limit, generate one policy for each node with "
+            "--node, or split the policy into managed policies",
         )
     print_json(policy)
     return exits.OK

@@ -41,7 +41,10 @@ def make_kit(options: Namespace) -> int:
     try:
         folder.mkdir()
     except FileExistsError:
-        print_error(f"{folder.absolute()} already exists", "choose a different name or working directory")
+        print_error(
+            f"{folder.absolute()} already exists",
+            "choose a different kit name, or run the command in another directory",
+        )
         return exits.REFUSED
     for template, name in FILES.items():
         file = folder / name.format(module)

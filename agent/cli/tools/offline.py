@@ -37,17 +37,21 @@ def make_key(options: Namespace) -> int:
     step, summary = {
         "add": (
             keys.add,
-            "added a second key. Copy the file securely to every node, then run: kage keygen --promote",
+            "added a second cluster key to the key file. Copy the file securely "
+            "to every node, then run: kage keygen --promote",
         ),
         "promote": (
             keys.promote,
             (
                 "this node now sends with the other key (repeat --promote to undo this). "
-                "Once every node does, run: kage keygen --drop-old"
+                "Once every node sends with the new key, run: kage keygen --drop-old"
             ),
         ),
         "drop_old": (keys.drop_old, "deleted key {deleted}"),
-    }.get(options.step, (keys.generate, "created a new key with mode 0400. Copy it securely to every node."))
+    }.get(
+        options.step,
+        (keys.generate, "created a new cluster key file with mode 0400. Copy it securely to every node."),
+    )
     file = _key_file(options.config) if options.file is KEY_FILE else options.file
     try:
         # The file does not record which key is older. Report the id of the deleted key, so that an operator

@@ -21,5 +21,7 @@ def language() -> str:
 def _resolve_language(requested: str) -> str:
     if (name := requested.partition("_")[0]) in LANGUAGES:
         return name
-    print_error(f"unsupported KAGE_LANG {requested!r}; using English", f"set it to {' or '.join(LANGUAGES)}")
+    print_error(
+        f"unsupported KAGE_LANG {requested!r}; using English", f"set KAGE_LANG to {' or '.join(LANGUAGES)}"
+    )
     return "en"

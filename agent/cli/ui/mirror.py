@@ -103,7 +103,11 @@ def _activity(mirror: MirrorReport) -> Iterator[Cell]:
     for node, replica in mirror.nodes.items():
         if (leg := mirror.leg(node)) is not None:
             if text := format_resync_progress(leg):
-                risk = f"; until then, only {mirror.owner} has all the data" if len(mirror.in_sync) == 1 else ""
+                risk = (
+                    f"; until the resync completes, only {mirror.owner} has all the data"
+                    if len(mirror.in_sync) == 1
+                    else ""
+                )
                 yield Cell(f"{node}: {text}{risk}", "cyan")
             if (last := leg.last_resync) is not None:
                 kind = "changed blocks only" if last.kind == "union" else last.kind

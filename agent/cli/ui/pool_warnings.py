@@ -11,7 +11,9 @@ from agent.api.reports.balancers import BALANCERS
 from agent.cli.ui.screen import Cell, Row
 from agent.pools.reports import PoolShown
 
-NO_COORDINATOR = "no coordinator: too few nodes are reachable, or their pool configurations differ"
+NO_COORDINATOR = (
+    "no node is coordinating the pool: too few nodes are reachable, or their pool configurations differ"
+)
 
 
 def fetch_full_status(client: AgentClient, report: StatusReport) -> WholeStatus:

@@ -23,5 +23,6 @@ def notes(hierarchies: Iterable[HierarchyDraft]) -> Iterator[str]:
                 if address.version == network.version and not any(other in network for _, other in addresses):
                     yield (
                         f"{tag} has the address {address}, but {route_tag} routes {network} to the node, so "
-                        "clients can reach neither. Use the same address in both resources."
+                        "clients cannot reach the service at either address. Use "
+                        "the same address in both resources."
                     )

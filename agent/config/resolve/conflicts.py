@@ -29,7 +29,7 @@ def clash_text(clash: Clash, problems: Problems) -> str:
             f"{clash.thing} is the fixed address of a node, set by {holder}. Choose an address that can "
             "move between the nodes."
         )
-    remedy = "Correct or remove one of the two resources."
+    remedy = "Change or remove one of the two resources, so that they do not manage the same object."
     if clash.thing.startswith("port "):
         remedy = "Give one of the two resources a different port (for a mirror, set `port`)."
     return f"{clash.thing} is already managed by {holder}. {remedy}"

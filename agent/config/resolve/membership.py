@@ -106,7 +106,8 @@ def _connectivity_blockers(before: Config, after: Config) -> Iterator[str]:
         )
         if set(old_paths.values()).isdisjoint(new_paths.values()):
             yield (
-                f"all addresses of {node} would change at once. If a new host replaces the node, run `kage "
+                f"the address or port of {node} would change on every comm path at once. "
+                "If a new host replaces the node, run `kage "
                 f"node replace {node}`. Otherwise, change one comm path at a time."
             )
         else:
@@ -116,5 +117,5 @@ def _connectivity_blockers(before: Config, after: Config) -> Iterator[str]:
     ):
         yield (
             f"{' and '.join(disconnected)} would lose contact during the change, because no comm path "
-            "between them keeps its name and addresses. Change one comm path at a time."
+            "between them keeps its name, port and addresses. Change one comm path at a time."
         )

@@ -69,7 +69,8 @@ def check_votes(
         if fencing.required is False:
             problems.add(
                 ("fencing", "required"),
-                'fencing must be required with quorum = "none", because nothing else prevents two nodes '
+                'fencing.required cannot be false with quorum = "none", '
+                "because nothing else prevents two nodes "
                 f"from running the same hierarchy. {_REMOVE_OR_USE_MAJORITY}",
             )
 
@@ -78,9 +79,9 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
     """Yield warnings about quorum, watchdog and self-fencing settings that are valid but risky."""
     if cluster.quorum is Quorum.NONE:
         consequence = (
-            "each fences the other, and both may be stopped"
+            "each node fences the other, and both may be stopped"
             if cluster.fencing is Fencing.REQUIRED
-            else "each considers the other lost, and both may run the same hierarchy (split-brain)"
+            else "each node considers the other lost, and both may run the same hierarchy (split-brain)"
         )
         yield (
             'Quorum is disabled (quorum = "none"). If all comm paths between two running nodes fail, '
@@ -90,7 +91,8 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
     if cluster.voters >= 4 and cluster.voters % 2 == 0:
         extra_voter = "a witness" if cluster.arbiter else "an [arbiter] or a witness"
         yield (
-            f"With {cluster.voters} votes, the cluster tolerates the loss of {(cluster.voters - 1) // 2}, "
+            f"With {cluster.voters} votes, the cluster can lose "
+            f"{(cluster.voters - 1) // 2} of them and keep quorum, "
             f"which is no more than with {cluster.voters - 1} votes. Add a vote ({extra_voter}), or remove "
             "one."
         )
@@ -112,7 +114,7 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
     if action is OnAuthorityLost.STOP and quorum is Quorum.NONE:
         problems.add(
             ("cluster", "on_authority_lost"),
-            'this setting has no effect with quorum = "none", because a node then never loses quorum. '
+            'on_authority_lost has no effect with quorum = "none", because a node then never loses quorum. '
             f"{_REMOVE_OR_USE_MAJORITY}",
         )
     elif action is OnAuthorityLost.STOP and not has_timeout:
@@ -124,7 +126,7 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
     elif has_timeout and action in (OnAuthorityLost.REBOOT, OnAuthorityLost.POWEROFF):
         problems.add(
             ("cluster", "stop_within"),
-            f"this setting has no effect, because on_authority_lost = {show(action)} acts immediately. "
+            f"stop_timeout has no effect, because on_authority_lost = {show(action)} acts immediately. "
             'Remove it, or set on_authority_lost = "stop".',
         )
 
@@ -150,7 +152,7 @@ def _self_fence_notes(cluster: Cluster) -> Iterator[str]:
         yield (
             'With on_authority_lost = "poweroff", the kernel first shuts down devices, and applications '
             "keep running for a second or more, which exceeds takeover_margin. Increase takeover_margin, or "
-            'use "reboot".'
+            'set on_authority_lost = "reboot".'
         )
     if cluster.on_authority_lost is not OnAuthorityLost.STOP:
         return
@@ -158,7 +160,8 @@ def _self_fence_notes(cluster: Cluster) -> Iterator[str]:
         remove_ms = _remove_ms(hierarchy)
         if remove_ms > cluster.stop_within_ms:
             yield (
-                f"The remove timeouts of {hierarchy.name} allow it {format_duration(remove_ms)} to stop, "
+                f"Stopping {hierarchy.name} can take up to {format_duration(remove_ms)} "
+                "according to its remove timeouts, "
                 f"which exceeds stop_timeout = {show(format_duration(cluster.stop_within_ms))}. A node that "
                 "loses quorum may therefore reboot before all resources have stopped."
             )

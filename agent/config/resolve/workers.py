@@ -34,7 +34,7 @@ def read_workers(document: Table, nodes: Sequence[NodeId], problems: Problems) -
         problems.add(
             ("cluster", "workers"),
             "a cluster needs at least two voting nodes, and workers do not vote. Add a node, or remove one "
-            "from this list.",
+            "from cluster.workers.",
         )
     return [node for node in nodes if node in listed]
 

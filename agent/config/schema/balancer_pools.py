@@ -272,7 +272,9 @@ class PoolTable:
         if bool(self.members) is (self.members_by is not None):
             raise BadParameter("members", "exactly one of members and members_by must be set")
         if isinstance(self.requests_at_once, int) and self.requests_at_once < 1:
-            raise BadParameter("requests_at_once", "must be at least 1. Omit the key for no limit.")
+            raise BadParameter(
+                "requests_at_once", "max_concurrent_requests must be at least 1. Omit the key for no limit."
+            )
         if (self.members_by is None) is not (self.port is None):
             raise BadParameter("port", "port and members_by must be set together. Set both, or neither.")
         names = Counter(member.name for member in self.each_member())

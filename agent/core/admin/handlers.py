@@ -214,7 +214,7 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
         record_failure(
             context,
             reachability.yield_record(
-                context, name, f"an operator moved the hierarchy, although {comparison}", at
+                context, name, f"an operator moved the hierarchy to another node, although {comparison}", at
             ),
         )
         text, effects = f"{text}, although {comparison}", [context.authority.persist()]
@@ -260,7 +260,7 @@ def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | 
     text = f"cleared the failures of {name}" + (f" locally and on {', '.join(others)}" if others else "")
     remove_failure = machine.state.unremoved
     if remove_failure is not None and stop_failure.retry_removal(machine):
-        return _accept(f"retrying the removal of {remove_failure.tag}", effects)
+        return _accept(f"trying again to stop the resource {remove_failure.tag}", effects)
     if owner == context.state.me:
         failed = [
             spec.tag

@@ -75,7 +75,8 @@ def handle_forward(context: NodeContext, sender: NodeId, message: Forward, at: I
             ]
         case ForwardTo(to):
             text = (
-                f"the command was forwarded to {context.state.me}, which expects {to} to execute it. "
+                f"the command was forwarded to {context.state.me}, which did not execute "
+                f"it because it considers {to} responsible. "
                 "Retry in a moment"
             )
             return [Send(sender, Reply(request=message.request, accepted=False, text=text))]

@@ -53,7 +53,8 @@ def change_rejection(
 ) -> str:
     """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
 
-    With `at=FOREVER`, report only reasons that waiting alone does not resolve.
+    With `at=FOREVER`, treat all timed waits as over. Other temporary reasons, such as a pending disk write,
+    are still reported.
     """
     before = shared.cluster
     if before.voters_mark == after.voters_mark:
@@ -91,7 +92,9 @@ def change_rejection(
             and election.arbiter is not None
             and not election.arbiter.shares_voter_list
         ):
-            reasons.append(f"not all arbiters have recorded the previous change yet ({election.name})")
+            reasons.append(
+                f"not all arbiters have recorded the previous change of voters yet ({election.name})"
+            )
     reasons += [
         _promise_rejection(elections, name, at)
         if name in departing
@@ -140,7 +143,7 @@ def _remaining_peer_rejection(shared: ElectionContext, name: NodeId, after: Clus
     return (
         ""
         if _uses_current_or_new_list(shared, name, after)
-        else f"{name} has not applied the previous change yet"
+        else f"{name} has not applied the previous change of voters yet"
     )
 
 
@@ -168,7 +171,10 @@ def _register_rejection(election: Election, node: NodeId) -> str:
     if node in election.shared.quorum.confirmed_off and election.register.owner != election.shared.me:
         return ""
     if node == election.register.owner:
-        reason = f"{election.name} is owned by {node}, so another node must take it over first. If none does"
+        reason = (
+            f"{election.name} is owned by {node}, so another node must take "
+            "it over first. If no node takes it over"
+        )
     elif node in election.register.suspects:
         reason = f"{election.name} was taken over from {node}, which must be fenced first. If fencing fails"
     else:
@@ -196,7 +202,14 @@ def _recent_restart_rejection(shared: ElectionContext, peer: NodeId, at: Instant
     themselves.
     """
     is_long_known = at >= later(shared.peers[peer].met_at, shared.promise_ms(peer))
-    return "" if is_long_known else f"the agent on {peer} became reachable too recently. Try again shortly"
+    return (
+        ""
+        if is_long_known
+        else (
+            f"the agent on {peer} became reachable so recently that leases from "
+            "before then may still be valid. Try again shortly"
+        )
+    )
 
 
 def _departing_nodes(before: Cluster, after: Cluster) -> set[NodeId]:
@@ -236,7 +249,10 @@ def _step_rejection(before: Cluster, after: Cluster, departing: set[NodeId]) -> 
     if len(departing) > len(removed) and after.runs_ms < before.runs_ms:
         return "the change replaces a host and also shortens a cluster timeout. Apply the two separately"
     if not _majorities_overlap(before, after, staying_nodes=len(before.nodes) - len(departing)):
-        return "too few voters remain: the removed or new voters could form a majority without them"
+        return (
+            "the change is unsafe: the removed or new voters could form a "
+            "majority without any of the voters that stay"
+        )
     return ""
 
 

@@ -51,7 +51,7 @@ def ineligibility_reason(shared: ElectionContext, elections: Iterable[Election])
     ):
         return f"the node's stored state is new or was lost, so it must first hear from {names}"
     return (
-        "the node is waiting for the votes of the host that it replaces to expire"
+        "the node replaces an old host, and must wait until the votes that the old host cast have expired"
         if _is_replacement(shared)
         else ""
     )

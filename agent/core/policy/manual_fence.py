@@ -48,7 +48,7 @@ def confirmation_rejection(context: NodeContext, name: HierarchyId, node: NodeId
     if node not in awaited and not ownerless_awaits_fencing:
         return f"{node} does not own {name} (current owner: {register.owner or 'none'})"
     if node == context.state.me or context.peer_status(node) is PeerStanding.ALIVE:
-        return f"{node} is not off: its agent is responding"
+        return f"cannot record {node} as powered off: its agent is responding"
     return ""
 
 

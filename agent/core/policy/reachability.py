@@ -94,7 +94,10 @@ def describe_difference(context: NodeContext, name: HierarchyId, node: NodeId) -
     if local is None or remote is None or not lead(context, name, node):
         return ""
     me = context.state.me
-    return f"{node} reaches {remote.reached} of {remote.asked} targets and {me} reaches {local.reached}"
+    return (
+        f"{node} reaches {remote.reached} of {remote.asked} monitored network "
+        f"targets and {me} reaches {local.reached}"
+    )
 
 
 def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
@@ -118,7 +121,10 @@ def describe_outlook(context: NodeContext, name: HierarchyId) -> str:
             f"To move it, run: kage in-service {name} --node {ahead}"
         )
     elif ahead in hierarchy.outreached:
-        outcome = f"the hierarchy moves to {ahead} if this persists for {STABLE_LEAD_MS // 1_000} s"
+        outcome = (
+            f"the hierarchy moves to {ahead} if that node keeps reaching more "
+            f"network targets for {STABLE_LEAD_MS // 1_000} s"
+        )
     else:
         outcome = f"{ahead} is not eligible to take over"
     return f"{describe_difference(context, name, ahead)}: {outcome}"

@@ -170,7 +170,7 @@ def restart_rejection(context: NodeContext, name: HierarchyId, at: Instant) -> s
     ):
         return "the hierarchy is not in service on this node, or is about to stop"
     if preconditions.runs_without_fencing(context, name):
-        return "the hierarchy could not be started again until its former owner is fenced"
+        return "once stopped, the hierarchy could not be started again until its former owner is fenced"
     return (
         ""
         if context.authority.status(name, at) is AuthorityStatus.HELD

@@ -285,7 +285,10 @@ class ReplicaSet:
             return ""
         if replica.in_sync:
             pause = f"kage mirror pause {self.tag} {node}"
-            return f"the replica on {node} is in sync. If another replica is in sync too, first run: {pause}"
+            return (
+                f"cannot erase the replica on {node} while it is in sync. If another "
+                f"replica is in sync too, first run: {pause}"
+            )
         has_other_complete = any(
             other.is_current or (other.reachable and other.holds is Holds.WHOLE) for other in others
         )

@@ -74,7 +74,14 @@ def release_if_stopped(context: NodeContext, name: HierarchyId, at: Instant) -> 
 
 
 def may_say_goodbye(context: NodeContext) -> bool:
-    """Return whether the agent may send its goodbye, because peers know the fate of all its hierarchies."""
+    """Return whether the stopping agent may announce its exit to its peers.
+
+    Every hierarchy must meet one of these conditions:
+    - It is exempt from needing a lease.
+    - It stays on this node, and its register is committed as unattended.
+    - It needs no lease, has not lost its authority, and has no unreported release to wait for. If it stays on
+      this node, it must also be down, the wait must have timed out, and the host must not be shutting down.
+    """
     return all(_permits_goodbye(context, name) for name in context.machines)
 
 

@@ -51,7 +51,8 @@ class HookRecord(msgspec.Struct, frozen=True, kw_only=True):
         error = self.trouble
         if error is None:
             interrupted = (
-                "the agent restarted while the program was running. Check on that node whether it finished."
+                "the agent restarted while the update program was running. Check "
+                "on that node whether the program finished."
             )
             error = interrupted if self.boot == boot_id() else ""
         return HookResult(roll=self.roll, trouble=error[:MAX_ERROR_CHARS])
@@ -94,7 +95,7 @@ class HookRunner:
             async with asyncio.timeout(HOOK_TIMEOUT_S):
                 await self._run_program(*shlex.split(hook.program), env=env)
         except (CommandFailed, OSError) as error:
-            return str(error) or f"the program timed out after {HOOK_TIMEOUT_S / 60:g} min"
+            return str(error) or f"the update program timed out after {HOOK_TIMEOUT_S / 60:g} min"
         return ""
 
 

@@ -245,11 +245,15 @@ class Conversion:
     async def _verify_header(self, layout: Layout) -> None:
         leg = await read_leg(layout.header_reader(self._read))
         if not isinstance(leg, Leg):
-            raise ConversionError(f"mdadm wrote no valid header ({leg.problem}); the filesystem is unchanged")
+            raise ConversionError(
+                "cannot convert the filesystem: mdadm wrote no valid mirror header "
+                f"({leg.problem}); the filesystem is unchanged"
+            )
         found = (leg.superblock.data_offset_bytes, leg.superblock.size_bytes)
         if found != (expected := (layout.header_bytes, layout.filesystem_end)):
             raise ConversionError(
-                f"mdadm chose data offset and size {found} instead of {expected}; the filesystem is unchanged"
+                f"cannot convert the filesystem: mdadm chose data offset and size {found} "
+                f"instead of {expected}; the filesystem is unchanged"
             )
 
 

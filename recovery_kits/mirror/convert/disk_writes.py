@@ -34,7 +34,7 @@ class RawDisk:
         """Read `length` bytes at `offset`, bypassing the page cache. Raises OSError."""
         with mmap.mmap(-1, length) as buffer:  # O_DIRECT needs aligned memory.
             if os.preadv(self._descriptor, [buffer], offset) != length:
-                raise self.error(f"the disk ends before byte {offset + length}")
+                raise self.error(f"cannot read up to byte {offset + length}: the disk is too small")
             return buffer[:]
 
     def write(self, offset: int, content: bytes) -> None:
@@ -44,7 +44,10 @@ class RawDisk:
             os.pwritev(self._descriptor, [buffer], offset)
         os.fsync(self._descriptor)
         if self.read(offset, len(content)) != content:
-            raise self.error(f"the data written at byte {offset} was different when it was read back")
+            raise self.error(
+                f"write verification failed: the data written at byte {offset} "
+                "was different when it was read back"
+            )
 
     def error(self, reason: str) -> OSError:
         """Return an OSError whose message is the disk's path followed by `reason`."""
@@ -114,4 +117,6 @@ def _require_unchanged(disk: RawDisk, planned_head: bytes) -> None:
 
 def _require_label(disk: RawDisk, layout: Layout) -> None:
     if parse_label(disk.read(0, BLOCK)) != layout:
-        raise disk.error("the conversion label changed after it was read")
+        raise disk.error(
+            "the disk's conversion label changed while the command was running; run the command again"
+        )

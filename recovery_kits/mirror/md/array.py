@@ -253,7 +253,8 @@ class Array:
             raise self._error(f"{device}: {leg.problem}")
         if missing := local.bitmap.dirty - leg.bitmap.dirty:
             raise self._error(
-                f"the bitmap on {device} does not yet record {len(missing)} chunks that another leg needs"
+                f"the write-intent bitmap on {device} does not yet mark {len(missing)} chunks "
+                "that must still be resynced to another replica"
             )
 
     async def fail(self, device: str) -> None:
@@ -345,7 +346,9 @@ class Array:
         """Start a resync from `offset_bytes` to the end of the array, even to legs that are in sync."""
         state = await self._sysfs_reader.run(self._running)
         if not state.chunk_bytes:
-            raise self._error("the array currently has no write-intent bitmap; repeat the command")
+            raise self._error(
+                "cannot start the resync: the array currently has no write-intent bitmap; repeat the command"
+            )
         async with self._frozen():
             await self._mark_dirty(_chunks_from(offset_bytes, state), resync=True)
 
@@ -409,7 +412,10 @@ class Array:
             cleared = (await self._written_bitmap()).header.events_cleared
             if state.chunk_bytes not in {0, chunk_bytes} or cleared >= events + 2:
                 return
-        raise self._error("cannot create a write-intent bitmap that is distinguishable from the old one")
+        raise self._error(
+            "cannot replace the write-intent bitmap: md's event counter has not advanced enough for "
+            "a returning replica to detect the replacement. Try again."
+        )
 
     async def _set_bitmap(self, chunk_bytes: int, *options: str) -> None:
         """Run `mdadm --grow` with `options`, unless the bitmap's chunk size is already `chunk_bytes`.
@@ -436,7 +442,7 @@ class Array:
             if (bitmap := (await self._read_local_leg()).bitmap) is not None:
                 return bitmap
             await asyncio.sleep(_BUSY_PAUSE_S)
-        raise self._error(f"md did not write the new bitmap to {self.disk}")
+        raise self._error(f"timed out waiting for md to write the new write-intent bitmap to {self.disk}")
 
     async def _mark_dirty(self, chunks: Chunks, *, resync: bool = False) -> None:
         """Mark `chunks` dirty in the bitmap of the frozen array, and verify the bits on the local disk.
@@ -492,7 +498,10 @@ class Array:
         if leg.bitmap is None:
             raise self._error(f"{self.disk}: {leg.problem}")
         if missing := chunks - leg.bitmap.dirty:
-            raise self._error(f"md did not mark {len(missing)} of {len(chunks)} chunks dirty in the bitmap")
+            raise self._error(
+                f"cannot schedule chunks for a resync: md did not mark {len(missing)} "
+                f"of {len(chunks)} chunks dirty in the bitmap"
+            )
 
     async def _read_local_leg(self) -> Leg:
         return await self._require_leg(self.disk)

@@ -77,7 +77,7 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
     if isinstance(newer, str):
         return newer
     if newer.chunks != header.chunks:
-        return "the bitmap was recreated while it was being read"
+        return "cannot read the write-intent bitmap: it was recreated during the read"
     bits = bytes(content[HEADER_BYTES:end])
     return Bitmap(newer, await asyncio.to_thread(Chunks.from_bits, bits, newer.chunks))
 

@@ -39,7 +39,8 @@ def plan_resync(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | 
     undrained = description.partition(" ")[2].strip()
     if undrained == str(found.superblock.device_uuid):
         return FullResync(
-            "the target was the source earlier and stopped before it had replicated every write; "
+            "the target node used to be the mirror's source, and stopped "
+            "before it had replicated every write; "
             "the unsent writes are lost"
         )
     return chunks_to_resync(running, found)
@@ -82,9 +83,11 @@ def leg_mismatch(running: Leg, found: Leg | NoLeg, slot: int | None) -> str:
         return f"the target's disk no longer holds a leg: {found.problem}"
     ours, theirs = running.superblock, found.superblock
     if theirs.array_uuid != ours.array_uuid or theirs.slot is None or theirs.slot != slot:
-        return "the target now serves a different leg"
+        return "the target node now serves a different disk than before it was disconnected"
     if theirs.device_in_slot(ours.slot) is None:
-        return "the target's leg was used without the source's leg while it was disconnected"
+        return (
+            "the target's replica may have diverged: it was used without the source while it was disconnected"
+        )
     if abs(theirs.events - ours.events) > _MAX_EVENT_SKEW:
         return (
             f"the target's replica has diverged: its md event counter is {theirs.events}, "

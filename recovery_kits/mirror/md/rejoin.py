@@ -132,7 +132,7 @@ def _bitmap_gap(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> 
     if holder not in (None, running.superblock.number):
         return "a third disk has taken the source's slot in the returning leg's superblock"
     if running.superblock.device_in_slot(leg.slot) not in (None, leg.number):
-        return "a third disk has taken the returning leg's slot"
+        return "another disk has taken the returning leg's slot in the md array"
     cleared, their_cleared = ours.header.events_cleared, theirs.header.events_cleared
     if cleared > leg.events:
         return (
@@ -145,7 +145,10 @@ def _bitmap_gap(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> 
             f"bitmap was last cleared at event {cleared}"
         )
     if holder is None and leg.write_mostly and leg.raid_disks > _TWO_LEGS:
-        return "the returning leg was resynced from another source, and its bitmap may not record all of that"
+        return (
+            "the returning leg was resynced from another source, and its bitmap may "
+            "not record every chunk that this resync changed"
+        )
     if holder is None and cleared > their_cleared + _IDLE_STEP:
         return (
             f"the legs were written independently; the source's bitmap was cleared at md event {cleared}, "

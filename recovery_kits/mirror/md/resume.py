@@ -52,7 +52,10 @@ def mark_resumable(device: Path, leg: Leg) -> None:
     start = leg.superblock.bitmap_at_bytes
     block = read_direct(device, SUPERBLOCK_AT, SUPERBLOCK_BYTES)
     if leg.bitmap is None or start is None or parse_superblock(block) != leg.superblock:
-        raise OSError(errno.ESTALE, f"the leg on {device} has changed since it was read")
+        raise OSError(
+            errno.ESTALE,
+            f"cannot resume the interrupted resync: the leg on {device} has changed since it was read",
+        )
     length = -(-(HEADER_BYTES + leg.bitmap.header.bits_bytes) // _BLOCK) * _BLOCK
     bitmap = int.from_bytes(read_direct(device, start, length), "little")
     for first, last in uncopied_chunks(leg).ranges:

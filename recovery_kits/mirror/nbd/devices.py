@@ -86,7 +86,11 @@ async def reconfigure(index: int, sock: socket.socket, *, identifier: str, timeo
         timeout_s, subject, lambda: _send_with_socket(_RECONFIGURE, payload, sock)
     )
     if not accepted:
-        raise NbdError(subject, "the kernel does not consider the old connection dead yet", errno.EALREADY)
+        raise NbdError(
+            subject,
+            "cannot reconnect the NBD device yet: the kernel still considers the old connection alive",
+            errno.EALREADY,
+        )
 
 
 async def disconnect(index: int, *, timeout_s: float = 30.0) -> None:
@@ -121,7 +125,11 @@ def find(identifier: str) -> int | None:
         if _first_line(device / "backend") == identifier
     ]
     if len(indexes) > 1:
-        raise NbdError(f"nbd {identifier}", f"several devices have this identifier: {sorted(indexes)}")
+        raise NbdError(
+            f"nbd {identifier}",
+            "cannot identify the NBD device: several devices have the "
+            f"same backend identifier: {sorted(indexes)}",
+        )
     return indexes[0] if indexes else None
 
 
@@ -182,7 +190,9 @@ async def _run_in_thread(timeout_s: float, subject: str, request: Callable[[], T
             return await asyncio.to_thread(request)
     except TimeoutError:
         raise NbdError(
-            subject, f"the kernel did not respond within {timeout_s:g} s", errno.ETIMEDOUT
+            subject,
+            f"the kernel did not respond to an NBD device request within {timeout_s:g} s",
+            errno.ETIMEDOUT,
         ) from None
     except OSError as error:
         raise _to_nbd_error(subject, error) from error

@@ -125,7 +125,7 @@ class Session:
         )
         magic, errno, cookie = protocol.REPLY.unpack(await wire.read_exactly(protocol.REPLY.size))
         if (magic, cookie) != (protocol.REPLY_MAGIC, self._cookie):
-            raise wire.error("the server sent an invalid reply to a request")
+            raise wire.error("the disk server sent an invalid reply to an NBD read or write request")
         if errno:  # NBD uses the error numbers of Linux.
             action = "write" if command == protocol.WRITE else "read"
             reason = f"cannot {action} {length} bytes at offset {offset}: {os.strerror(errno)}"
@@ -150,7 +150,10 @@ async def request_tls(wire: Wire) -> None:
     await wire.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_START_TLS, 0))
     kind, _ = await _read_option_reply(wire, protocol.OPTION_START_TLS)
     if kind != protocol.ACK:
-        remedy = "Run `kage mirror encrypt`, or set `tls = true` if that node runs the first release"
+        remedy = (
+            "Run `kage mirror encrypt`, or set `tls = true` if the disk server's "
+            "node runs the first release of Kagemusha"
+        )
         raise wire.error(f"the disk server does not offer TLS. {remedy}")
 
 
@@ -170,14 +173,18 @@ async def select_export(wire: Wire, name: str) -> ExportInfo:
         kind, reply = await _read_option_reply(wire, protocol.OPTION_GO)
         if kind == protocol.ACK:
             if info is None:
-                raise wire.error("the server accepted the export without reporting its size")
+                raise wire.error(
+                    "the NBD handshake failed: the disk server did not report the size of its disk"
+                )
             return replace(info, description=description, sector_bytes=sector_bytes)
         if kind == protocol.ERROR_TLS_REQUIRED:
             reason = "the disk server requires TLS. Check that `tls` is the same in all nodes' configurations"
             raise NbdError(wire.subject, reason, errno.ENOKEY)
         if kind & protocol.ERROR:
             text = reply.decode(errors="replace")[:_MAX_ERROR_TEXT_LENGTH]
-            raise wire.error(f"the server refused the export: {text!r} (NBD error {kind & ~protocol.ERROR})")
+            raise wire.error(
+                f"the disk server refused access to its disk: {text!r} (NBD error {kind & ~protocol.ERROR})"
+            )
         if kind == protocol.INFO and len(reply) >= protocol.INFO_TYPE.size:
             (info_type,) = protocol.INFO_TYPE.unpack_from(reply)
             if info_type == protocol.INFO_EXPORT:
@@ -195,7 +202,7 @@ async def _read_option_reply(wire: Wire, expected_option: int) -> tuple[int, byt
         await wire.read_exactly(protocol.OPTION_REPLY.size)
     )
     if (magic, option) != (protocol.OPTION_REPLY_MAGIC, expected_option):
-        raise wire.error("the server sent an invalid reply to a handshake option")
+        raise wire.error("the disk server sent an invalid reply to an NBD handshake option")
     if length > _MAX_REPLY_BYTES:
         raise wire.error(
             f"the server's handshake reply has {length} bytes; the maximum is {_MAX_REPLY_BYTES}"

@@ -63,7 +63,10 @@ class RelayLauncher:
         self._taken, self._starting = asyncio.Event(), asyncio.Lock()
 
     async def keep_ready(self, export: str, log: Callable[[str], None]) -> None:
-        """Keep a spare relay running for the next call of `open`, until the task is cancelled."""
+        """Keep a spare NBD relay process running so that the next `open` need not wait for one to start.
+
+        Run until the task is cancelled.
+        """
         try:
             while True:
                 try:
@@ -135,7 +138,9 @@ class RelayLauncher:
                     await self._run(sys.executable, *PYTHON_FLAGS, str(_PROGRAM), str(path), export)
                     sock, _ = await asyncio.get_running_loop().sock_accept(listener)
             except TimeoutError:
-                raise NbdError(export, f"the relay did not start within {_START_TIMEOUT_S:g} s") from None
+                raise NbdError(
+                    export, f"the replication relay process did not start within {_START_TIMEOUT_S:g} s"
+                ) from None
             except (CommandFailed, OSError) as error:
                 raise NbdError(export, f"cannot start the relay: {error}") from error
             finally:

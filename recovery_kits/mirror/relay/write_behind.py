@@ -94,7 +94,10 @@ class WriteBehind:
             if tasks[0] not in done or tasks[0].exception():
                 raise next(error for error in errors if error is not None)
         except (NbdError, OSError) as error:
-            return f"{self._backlog.bytes} bytes did not reach the target: {error}"
+            return (
+                f"asynchronous replication stopped before {self._backlog.bytes} bytes "
+                f"of queued writes reached the target: {error}"
+            )
         finally:
             for task in tasks:
                 task.cancel()
@@ -201,7 +204,10 @@ class WriteBehind:
         while True:
             magic, error, cookie = REPLY.unpack(await self._target.read_exactly(REPLY.size))
             if magic != protocol.REPLY_MAGIC or not self._pending or cookie != self._pending[0].cookie:
-                raise self._target.error("the server sent an unexpected reply")
+                raise self._target.error(
+                    "the target's disk server sent an NBD reply that does "
+                    "not match the oldest pending request"
+                )
             if error:
                 raise self._target.error(f"the target's disk failed: {os.strerror(error)}")
             pending = self._pending.popleft()

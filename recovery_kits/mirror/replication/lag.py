@@ -75,7 +75,7 @@ class LagTracker:
         offset, chunk = local.superblock.data_offset_bytes, local.bitmap.header.chunk_bytes
         lacking = self._unsent.unsent_chunks(self._node, offset, chunk)
         return (
-            FullResync("the writes that the previous relay had not sent are unknown")
+            FullResync("there is no record of which writes the previous relay had not yet sent to the target")
             if lacking is None
             else to_copy | lacking
         )

@@ -157,7 +157,9 @@ class LegController:
     def _delay_slow_leg(self) -> None:
         """Delay the next attach of a leg that was dropped as too slow, and log the reason."""
         self._step_backoff.defer(later(self._context.clock_ms(), _SLOW_RETRY_DELAY_MS))
-        retry = f"the source will try to attach it again after {_SLOW_RETRY_DELAY_MS // 60_000} min"
+        retry = (
+            f"the source will try to attach the slow replica again after {_SLOW_RETRY_DELAY_MS // 60_000} min"
+        )
         self.last_error = f"the target took {self._health.too_slow_ms} ms per request; {retry}"
         self._context.log(f"{self.node}: {self.last_error}")
 
@@ -298,7 +300,9 @@ class LegController:
         self._context.queue.release(self.node)
         self.link.find_device()
         self.must_reattach = False
-        self._context.log(f"{self.node}: the leg was detached from the array")
+        self._context.log(
+            f"{self.node}: the replica was detached from the mirror and no longer receives writes"
+        )
 
     async def _attach(self) -> None:
         """Connect to the target, validate its leg, and add the leg to the array to be resynced."""

@@ -109,7 +109,7 @@ class Link:
             except NbdError:
                 if path_index == order[-1]:
                     raise
-        raise NbdError(self.node, "the node has no address to replicate to")
+        raise NbdError(self.node, "cannot replicate to the target node: no address is known for it")
 
     async def open_next_address(self, *, timeout_s: float) -> Session:
         """Open an NBD session over the target's next address, because the current address has just failed."""

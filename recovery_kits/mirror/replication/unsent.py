@@ -63,9 +63,9 @@ class UnsentWrites:
         except FileNotFoundError:
             self._leg, self._nodes, self._unknown_keys = "", {}, {}
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            remedy = "run `kage mirror full-resync` for every node and then remove the file"
+            remedy = "run `kage mirror full-resync` for every node and then remove the unreadable state file"
             if isinstance(error, NewerFormatError):
-                remedy = f"install that version again, or {remedy}"
+                remedy = f"reinstall the newer version that wrote the file, or {remedy}"
             raise OSError(
                 errno.EBADMSG, f"cannot parse {self._state_file}: {error}. To fix this, {remedy}"
             ) from error

@@ -146,7 +146,10 @@ class Acceptor:
                 self._child = None
                 return
             await asyncio.sleep(_EXIT_POLL_S)
-        raise TimeoutError(f"process {self._child} was killed, but is still waiting for the disk")
+        raise TimeoutError(
+            f"the disk server's process {self._child} was killed, but has not "
+            "exited because it is still waiting for disk I/O"
+        )
 
     def _tls_context(self) -> ssl.SSLContext:
         """Create a server TLS context from the certificate files now in the server's directory."""

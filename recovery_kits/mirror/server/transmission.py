@@ -163,7 +163,10 @@ class Transmission:
             return _Request(command, cookie)
         in_range = 0 < length <= protocol.MAX_REQUEST_BYTES and offset + length <= self._disk.size_bytes
         if magic != protocol.REQUEST_MAGIC or command not in (READ, WRITE) or not in_range:
-            raise OSError(errno.EPROTO, f"invalid request: command {command}, {length} bytes at {offset}")
+            raise OSError(
+                errno.EPROTO,
+                f"the client sent an invalid NBD request: command {command}, {length} bytes at {offset}",
+            )
         sector = self._disk.sector_bytes
         start, end = offset - offset % sector, offset + length + -(offset + length) % sector
         self._bytes += end - start
