@@ -57,7 +57,7 @@ def out_of_memory_error() -> KitError:
     return error
 
 
-EXHAUSTED_PREFIX = "this machine is out of a resource: "
+EXHAUSTED_PREFIX = "the host has run out of a system resource: "
 DEFECT_PREFIX = "the kit has a defect: "
 NOT_TEXT: Any = ValueError("no text")
 
@@ -75,7 +75,10 @@ async def test_timeout_detail_includes_last_command_output(tmp_path: Path) -> No
     async with action_harness(wait) as each:
         each.start(timeout_ms=100)
         _, detail = await each.wait_result()
-        assert detail == "not done within 0.1 s; ended; sh said last: starting; no such file: it.conf"
+        assert (
+            detail
+            == "timed out after 0.1 s and was cancelled; last output of sh: starting; no such file: it.conf"
+        )
 
 
 @on_loop
@@ -104,7 +107,7 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
         each.start(timeout_ms=50, max_timeout_ms=most_ms)
         outcome, detail = await each.wait_result()
         assert outcome is Outcome.TIMED_OUT
-        assert detail.endswith("its last progress: recovering")
+        assert detail.endswith("last reported progress: recovering")
 
 
 @pytest.mark.parametrize(
@@ -131,7 +134,12 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
         # An unknown outcome of a remove would trigger no escalation.
         (Action.REMOVE, raising(out_of_memory_error()), Outcome.FAILED, "no process"),
         (Action.CHECK, raising(Unanswered("t", "quick-check", "no answer")), Outcome.UNKNOWN, "no answer"),
-        (Action.REMOVE, raising(asyncio.CancelledError()), Outcome.FAILED, "the kit cancelled itself"),
+        (
+            Action.REMOVE,
+            raising(asyncio.CancelledError()),
+            Outcome.FAILED,
+            "the kit cancelled its own action",
+        ),
         # The remaining cases are defects in the kit.
         (
             Action.REMOVE,
@@ -143,7 +151,7 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
             Action.REMOVE,
             raising(SystemExit(3)),
             Outcome.FAILED,
-            f"{DEFECT_PREFIX}RuntimeError: it called sys.exit(3)",
+            f"{DEFECT_PREFIX}RuntimeError: the kit called sys.exit(3)",
         ),
         (
             Action.CHECK,
@@ -184,7 +192,7 @@ async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
 async def test_action_is_cancelled_on_timeout() -> None:
     async with action_harness(forever) as each:
         each.start(timeout_ms=20)
-        assert await each.wait_result() == (Outcome.TIMED_OUT, "not done within 0.02 s; ended")
+        assert await each.wait_result() == (Outcome.TIMED_OUT, "timed out after 0.02 s and was cancelled")
         assert each.kit.cancelled == 1
 
 
@@ -211,7 +219,7 @@ async def test_kit_ignoring_cancellation_is_abandoned_as_timed_out(
             each.actions.cancel(action)
         outcome, detail = await each.wait_result()
         assert outcome is Outcome.TIMED_OUT
-        assert detail.startswith("it can't be ended")
+        assert detail.startswith("the action did not exit when cancelled")
         each.kit.called.append("let go")
         (left,) = [task for task in asyncio.all_tasks() if task.get_name() == f"kit of {TAG}"]
         left.cancel()
@@ -268,7 +276,7 @@ async def test_action_completing_during_cancellation_reports_success() -> None:
 async def test_action_on_resource_without_kit_fails() -> None:
     async with action_harness(forever) as each:
         each.start(tag=Tag("elsewhere"))
-        assert await each.wait_result() == (Outcome.FAILED, "this node has no parameters for it")
+        assert await each.wait_result() == (Outcome.FAILED, "the resource is not configured for this node")
 
 
 @on_loop

@@ -65,7 +65,7 @@ async def test_hung_control_times_out_without_blocking_other_requests(
     async with running(agent):
         hanging = asyncio.create_task(send_control(agent, "hang"))
         assert (await send_control(agent, "pause", node="b")).accepted
-        assert "not done within 0.3 s" in (await hanging).text
+        assert "timed out after 0.3 s" in (await hanging).text
 
 
 @on_loop
@@ -88,7 +88,7 @@ async def test_controls_beyond_concurrency_limit_are_rejected_as_busy(
         crowded = await send_control(agent, "pause", node="b")
         assert (crowded.accepted, crowded.text) == (
             False,
-            "this node is busy with other requests; try again",
+            "the node is handling too many kit requests. Try again later.",
         )
         let_go.set()
         assert [each.text for each in await asyncio.gather(*waiting)] == ["done", "done"]

@@ -34,7 +34,10 @@ async def test_device_alias_conflict_is_reported_for_new_resource(
         Tag("x"): filesystem_kit("/dev/x"),
     }
     ((tag, finding),) = await find_alias_conflicts(kits, ["db"])
-    assert (tag, finding.problem) == ("db", "old uses device /dev/null too, under another name")
+    assert (tag, finding.problem) == (
+        "db",
+        "the resource old already uses device /dev/null under another name",
+    )
     assert await find_alias_conflicts(kits, ["x"]) == []
     cluster = read_config(write_config(tmp_path)).cluster
     assert any(
@@ -81,9 +84,12 @@ async def test_preflight_skips_objects_provided_by_inactive_dependencies(tmp_pat
         found = await preflight_errors(config.cluster, made, changed, [Tag(each) for each in active])
         return [each.partition(" (")[0].partition(";")[0] for each in found]
 
-    disk, point = "data: /dev/md/copies is not a block device here", "data: /no/data is not a directory"
+    disk, point = (
+        "data: /dev/md/copies is not a block device on this node",
+        "data: /no/data is not a directory",
+    )
     scripts = [f"program: /no/data/{each}: No such file or directory" for each in ("start", "stop")]
-    device = "vip: no such device ens77"
+    device = "vip: network device ens77 does not exist"
     assert await objected() == [point, device]
     assert await objected("copies") == [disk, point, device]
     assert await objected("copies", "data") == [disk, point, *scripts, device]

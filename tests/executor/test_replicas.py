@@ -27,7 +27,7 @@ def replicated(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mark the generic kit as replicated, and let it start without an in-sync replica."""
     monkeypatch.setattr(GenericKit, "replicated", True)
     for asker in ("fitness", "reconcile"):
-        monkeypatch.setattr(f"agent.core.{asker}.why_not_in_sync", lambda _parts, _name: "")
+        monkeypatch.setattr(f"agent.core.{asker}.out_of_sync_reason", lambda _parts, _name: "")
 
 
 def resource(agent: Agent) -> Resource:
@@ -79,7 +79,7 @@ async def test_commit_on_non_owner_raises_not_agreed(tmp_path: Path) -> None:
         await until(lambda: notices_of_kind(agent, "in-service"))
         await agent.command(TakeOutOfService(hierarchy=NAME))
         await until(lambda: notices_of_kind(agent, "out-of-service"))
-        with pytest.raises(NotAgreed, match=f"this node doesn't own {NAME}"):
+        with pytest.raises(NotAgreed, match=f"this node does not own the hierarchy {NAME}"):
             await copies.agree({ME, NodeId("elsewhere")})
 
 

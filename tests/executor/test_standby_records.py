@@ -85,5 +85,5 @@ async def test_damaged_record_is_logged_and_deleted(
     (tmp_path / "run/standby/web@generic.json").write_bytes(content)
     async with running(await agent_with(tmp_path, "")):
         assert "web" not in recorded(tmp_path)
-    assert "cannot withdraw web@generic" in caplog.text
+    assert "Cannot clean up the removed resource web@generic" in caplog.text
     assert withdrawals.tags == []

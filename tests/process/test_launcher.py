@@ -75,7 +75,7 @@ def test_path_crossing_other_filesystem_is_not_in_memory(on_root: Path) -> None:
 def test_failed_direct_exec_gives_same_result_as_setpriv(run: Runner, on_root: Path) -> None:
     path = Path(script(on_root, "echo ran"))
     path.chmod(0o644)
-    with pytest.raises(CommandFailed, match=r"exited with 126: .*Permission denied"):
+    with pytest.raises(CommandFailed, match=r"exited with code 126: .*Permission denied"):
         asyncio.run(run(str(path)))
     path.chmod(0o755)
     path.write_text("echo without a first line")

@@ -140,7 +140,7 @@ def test_large_output_is_bounded_in_result_log_and_spool(run: Runner, folder: Pa
     printed = asyncio.run(run("sh", "-c", "yes 1234567 | head -c 10000000; echo last", log=lines.append))
     assert printed.endswith("last\n")
     assert len(printed) <= spool.FILE_BYTES
-    assert "more lines were printed than are logged" in lines[-1]
+    assert "more lines of output were not logged" in lines[-1]
     assert len(lines) < 20 * output.LINES_PER_S
     assert lengths(folder) == [0], "the one that nothing was printed into waits for the next command"
 

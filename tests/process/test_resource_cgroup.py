@@ -91,7 +91,7 @@ def test_command_runs_when_group_cannot_be_created(tmp_path: Path, run: Runner) 
         assert await group.run("echo", "started") == "started\n"
         with pytest.raises(FileNotFoundError):
             await group.run("/no/such/program")
-        with pytest.raises(CommandFailed, match="exited with 3: "):
+        with pytest.raises(CommandFailed, match="exited with code 3: "):
             await group.run("sh", "-c", "exit 3")
         assert group.is_empty()
 

@@ -50,9 +50,9 @@ def test_failure_includes_exit_code_and_last_4_kib_of_output(run: Runner) -> Non
 def test_missing_program_is_distinguished_from_failing_program(run: Runner) -> None:
     with pytest.raises(FileNotFoundError, match="/no/such/program"):
         asyncio.run(run("/no/such/program"))
-    with pytest.raises(CommandFailed, match=r"exited with 126: /etc/passwd: Permission denied"):
+    with pytest.raises(CommandFailed, match=r"exited with code 126: /etc/passwd: Permission denied"):
         asyncio.run(run("/etc/passwd"))
-    with pytest.raises(CommandFailed, match="exited with 127"):
+    with pytest.raises(CommandFailed, match="exited with code 127"):
         asyncio.run(run("sh", "-c", "no-such-command"))
 
 
@@ -142,8 +142,8 @@ def test_unkillable_command_is_abandoned_and_not_started_again(
             with pytest.raises(asyncio.CancelledError):
                 await task
         (stuck,) = (child for child in psutil.Process().children() if child.name() == "sleep")
-        assert f"sleep 600: process {stuck.pid} can't be killed; left behind" in caplog.text
-        with pytest.raises(CommandFailed, match=f"an earlier one, pid {stuck.pid}, still hangs"):
+        assert f"sleep 600: cannot kill process {stuck.pid}; abandoning it" in caplog.text
+        with pytest.raises(CommandFailed, match=rf"an earlier run .*\(pid {stuck.pid}\) is still hung"):
             await run("sleep", "600")
         stuck.send_signal(signal.SIGKILL)
         await until(lambda: not stuck.is_running())  # The process must also be reaped.

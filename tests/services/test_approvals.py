@@ -32,7 +32,7 @@ def test_approval_request_is_listed_and_answerable_on_every_node() -> None:
     world, asker, other = pending_failover()
     tasks, silent = asyncio.run(other.collect())
     assert silent == {A: "it doesn't answer"}
-    assert [each.question for each in tasks] == ["db-01 is lost. Shall db-02 take groupware over?"]
+    assert [each.question for each in tasks] == ["db-01 is unreachable. Fail groupware over to db-02?"]
     assert [each.number for each in asyncio.run(asker.collect())[0]] == [tasks[0].number]
     assert asyncio.run(other.answer(tasks[0].number, accept=True)).accepted
     world.run(1_000)

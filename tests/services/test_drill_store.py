@@ -33,7 +33,7 @@ async def test_listing_merges_reports_of_peers_and_names_failed_peers(tmp_path: 
         b.agent.rpc.register(replace(drill_store.REPORTS, response=TEXT), garbage)
         known = await here.collect()
         assert (known.reports, [*known.errors]) == ([report(0)], ["b"])
-        assert known.errors["b"].startswith("its answer can't be read")
+        assert known.errors["b"].startswith("cannot decode the node's reply")
 
 
 async def garbage(_request: None) -> str:

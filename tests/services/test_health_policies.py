@@ -152,7 +152,9 @@ def test_monitor_mode_emits_one_notice_and_never_restarts() -> None:
     watched = WatchHarness(PolicyMode.MONITOR)
     watched.evaluate()
     watched.evaluate()
-    assert watched.notices == ["shop on app-01: it has run for more than 60 min (health policy old)"]
+    assert watched.notices == [
+        "shop on app-01 violates the health policy old: the service has been running for more than 60 min"
+    ]
     assert "稼働時間が 60 分を超えました" in watched.japanese[0]
     assert watched.restarts == []
 
@@ -190,7 +192,7 @@ def test_denied_restart_is_proposed_again_after_min_restart_interval() -> None:
         (asked,) = watched.watch.pending_tasks()
         assert asyncio.run(asked.decide(False)).accepted
         watched.evaluate()
-        assert [*watched.watch.open()] == []
+        assert [*watched.watch.pending_tasks()] == []
         watched.now_ms += HOUR_MS
 
 
@@ -202,7 +204,9 @@ def test_exempt_subject_is_reported_but_not_restarted(
     watched.is_exempt = True
     watched.evaluate()
     assert (watched.restarts, [*watched.watch.pending_tasks()]) == ([], [])
-    assert watched.notices == ["shop on app-01: it has run for more than 60 min (health policy old)"]
+    assert watched.notices == [
+        "shop on app-01 violates the health policy old: the service has been running for more than 60 min"
+    ]
     watched.is_exempt = False
     watched.evaluate()
     assert len(watched.restarts) + len([*watched.watch.pending_tasks()]) == 1

@@ -30,7 +30,7 @@ from tests.support.loopback import loopback
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
-DIVERGENCE_MARKER = "!! this version decides differently from the agent"
+DIVERGENCE_MARKER = "!! the replayed decision differs from the decision that the agent recorded"
 
 
 class Writer:
@@ -104,7 +104,7 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
     for path in files:
         assert path.stat().st_size < 3_000 + 8_000, "a header, and one line too many"
         lines = list(replay(path))
-        assert lines[0].startswith("node db-01, agent 0.1.0, from ")
+        assert lines[0].startswith("Journal of node db-01, agent version 0.1.0, starting ")
         assert not [line for line in lines if DIVERGENCE_MARKER in line or line == NOT_COMPARABLE]
         began.append(int(lines[0].split()[5]))
     assert began == sorted(began, reverse=True)
@@ -127,22 +127,22 @@ def test_replay_reports_truncated_last_line(tmp_path: Path) -> None:
     begin_of_last = whole.rindex(b"\n", 0, -1) + 1
     for end in range(begin_of_last + 1, len(whole)):
         path.write_bytes(whole[:end])
-        assert list(replay(path))[-1] == "(line 21 is cut off: the agent ended while writing it)"
+        assert list(replay(path))[-1] == "(Line 21 is truncated because the agent exited while writing it.)"
 
 
 @pytest.mark.parametrize(
     ("number", "damage", "why"),
     [
-        (1, b"", "line 1: not of an agent's journal, or damaged"),
+        (1, b"", "line 1: the file is damaged or is not an agent journal"),
         (1, b"{}", "line 1: "),
         (1, b"\x00" * 50, "line 1: "),
         (7, b'{"event":', "line 7: "),
         (7, b"\x00" * 50, "line 7: "),
-        (7, b'{"event":{"kind":"Tick","at":3}}', "line 7: .*Tick can't have happened then"),
+        (7, b'{"event":{"kind":"Tick","at":3}}', "line 7: .*Tick is not valid in the replayed state"),
         (
             7,
             b'{"event":{"kind":"HeartbeatHeard","at":9999999999999,"peer":"x","path":"y","incarnation":1,"answers":1}}',
-            "line 7: .*HeartbeatHeard can't have happened then: KeyError",
+            "line 7: .*HeartbeatHeard is not valid in the replayed state: KeyError",
         ),
         (7, b'{"event":{"kind":"Reply","request":"1","accepted":true,"text":""}}', "line 7: "),
     ],
@@ -178,7 +178,7 @@ def test_unreadable_journal_of_newer_version_names_that_version(
     lines = path.read_bytes().splitlines()
     lines[number - 1] = line
     path.write_bytes(b"\n".join(lines) + b"\n")
-    why = f"line {number}: agent 99.0 wrote it, and this is .*: replay it with that version"
+    why = f"line {number}: .*written by version 99.0, and this is .*; try replaying it with 99.0"
     with pytest.raises(ReplayError, match=why):
         list(replay(path))
 
@@ -205,16 +205,16 @@ def test_journal_resumes_in_new_file_after_full_disk(
     writer.tick(10)
     wait_until(lambda: journals(tmp_path) and ticks_in(journals(tmp_path)[0]) == 10)
     with files_no_larger_than(1_000):
-        writer.tick_until(lambda: "can't be written" in caplog.text)
+        writer.tick_until(lambda: "Cannot write the event journal" in caplog.text)
         tried = writer.journal._new_file_at
         # Wait for several failed retries.
         writer.tick_until(lambda: writer.journal._new_file_at > tried + 0.1)
         assert len(journals(tmp_path)) == 1, "what can't be written pushes nothing out"
-    assert caplog.text.count("can't be written") == 1
+    assert caplog.text.count("Cannot write the event journal") == 1
     writer.tick_until(lambda: len(journals(tmp_path)) == 2)
     writer.tick(10)
     close(writer.journal)
-    assert "the event journal lacks " in caplog.text
+    assert "The event journal has resumed after dropping " in caplog.text
     for path in journals(tmp_path):
         assert not [line for line in replay(path) if DIVERGENCE_MARKER in line]
 
@@ -224,7 +224,7 @@ def test_journal_retries_when_directory_cannot_be_created(
 ) -> None:
     (tmp_path / "file").write_text("")
     writer = Writer(Journal(tmp_path / "file" / "journal", "0.1.0", retry_s=0.02))
-    writer.tick_until(lambda: "can't be written" in caplog.text)
+    writer.tick_until(lambda: "Cannot write the event journal" in caplog.text)
     (tmp_path / "file").unlink()
     writer.tick_until(lambda: journals(tmp_path / "file" / "journal"))
     close(writer.journal)

@@ -248,8 +248,8 @@ async def test_unreadable_file_loses_only_history(tmp_path: Path, caplog: pytest
     await log.flush()
     assert len(log.newest(5)) == 1
     assert log.newest(1)[0].id >= int(time.time()) - 60, "above all that the file may hold"
-    assert "can't be read" in caplog.text
-    assert "kept in memory only" in caplog.text
+    assert "so earlier events are not shown" in caplog.text
+    assert "kept only in memory" in caplog.text
 
 
 @on_loop
@@ -266,7 +266,7 @@ async def test_full_disk_is_logged_once_and_notices_are_written_later(
         for number in range(3):
             log.add(notice(str(number)))
             await log.flush()
-    assert caplog.text.count("kept in memory only") == 1
+    assert caplog.text.count("kept only in memory") == 1
     await log.flush()
     assert [each.notice.text for each in (await open_log(path)).all()] == ["0", "1", "2"]
     log.add(notice("3"))

@@ -176,10 +176,10 @@ async def test_save_on_hung_disk_times_out_then_fails_fast(
     # Use the short timeout only while the disk hangs, because a working disk may be slow.
     with monkeypatch.context() as impatient:
         impatient.setattr(store._disk._runner, "_timeout_s", 0.1)
-        with pytest.raises(StoreError, match=r"state.db: the disk didn't answer within 0.1 s"):
+        with pytest.raises(StoreError, match=r"state.db: the disk did not respond within 0.1 s"):
             await store.save(durable(2), "boot")
     for _ in range(3):
-        with pytest.raises(StoreError, match="hasn't answered earlier requests"):
+        with pytest.raises(StoreError, match="has not responded to earlier requests"):
             await store.save(durable(3), "boot")
     assert len(begun) == 1
     back.set()
@@ -250,8 +250,9 @@ async def test_newer_format_is_rejected_and_left_unchanged(
     with pytest.raises(StoreError) as caught:
         await store.load()
     assert str(caught.value) == (
-        f"{path}: written by kagemusha 2.0.0 in format 2; this is {VERSION}, which reads format 1. It "
-        "wasn't changed: install 2.0.0 again"
+        f"{path} was written by kagemusha 2.0.0 in format 2, but this "
+        f"version ({VERSION}) reads only format 1. "
+        "The file was not modified. Reinstall 2.0.0."
     )
     await store.close()
     assert path.read_bytes() == before

@@ -61,9 +61,9 @@ async def test_hung_call_times_out_and_later_calls_fail_fast(
     # Use the short timeout only while the disk hangs, because a working disk may be slow.
     with monkeypatch.context() as impatient:
         impatient.setattr(disk._runner, "_timeout_s", 0.05)
-        with pytest.raises(OSError, match=r"didn't answer within 0\.05 s"):
+        with pytest.raises(OSError, match=r"did not respond within 0\.05 s"):
             await disk.run(lambda: back.wait(30))
-    with pytest.raises(OSError, match="hasn't answered earlier requests"):
+    with pytest.raises(OSError, match="has not responded to earlier requests"):
         await disk.run(lambda: pytest.fail("it must not be tried"))
     back.set()
     await until(lambda: not disk.pending_count)
@@ -107,13 +107,13 @@ async def test_failure_to_start_thread_raises_oserror(monkeypatch: pytest.Monkey
 def test_process_exits_while_disk_call_hangs() -> None:
     program = """
 import asyncio, threading
-from agent.system.blocking import Disk
+from agent.system.blocking import DiskRunner
 async def main():
     try:
-        await Disk(0.05).do(threading.Event().wait)
+        await DiskRunner(0.05).run(threading.Event().wait)
     except OSError as error:
         print(error.strerror)
 asyncio.run(main())
 """
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=20, check=True)
-    assert ended.stdout == b"the disk didn't answer within 0.05 s\n"
+    assert ended.stdout == b"the disk did not respond within 0.05 s\n"

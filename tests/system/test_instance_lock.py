@@ -13,8 +13,8 @@ from agent.system.instance_lock import DirectoryInUseError, lock_directories
 HOLD = """
 import sys, time
 from pathlib import Path
-from agent.system.instance_lock import only_agent
-with only_agent([Path(sys.argv[1])]):
+from agent.system.instance_lock import lock_directories
+with lock_directories([Path(sys.argv[1])]):
     print("held", flush=True)
     time.sleep(600)
 """
@@ -25,7 +25,7 @@ def test_locked_directory_is_rejected_until_released(tmp_path: Path) -> None:
         assert (tmp_path / "a" / "state").stat().st_mode & 0o777 == 0o700
         with (
             pytest.raises(
-                DirectoryInUseError, match=rf"^{tmp_path}/a/run is in use by another agent; .*--runtime-dir"
+                DirectoryInUseError, match=rf"^{tmp_path}/a/run is in use by another agent[.] .*--runtime-dir"
             ),
             lock_directories([tmp_path / "b", tmp_path / "a" / "run"]),
         ):

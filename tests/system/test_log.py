@@ -53,10 +53,10 @@ def test_blocked_log_queues_lines_and_counts_dropped_ones(held: BlockedHandler) 
     assert not held.lines
     held.free.set()
     beside.flush()
-    (lost,) = [each for each in held.lines if "lost" in each]
+    (lost,) = [each for each in held.lines if "Dropped" in each]
     kept = [each for each in held.lines if each != lost]
     assert kept == [f"INFO line {number}" for number in range(len(kept))]
-    assert lost == f"WARNING {10 - len(kept)} lines of this log are lost: writing it was blocked"
+    assert lost == f"WARNING Dropped {10 - len(kept)} log lines because writing the log was blocked."
 
 
 def test_process_runs_and_exits_while_stderr_is_blocked() -> None:

@@ -8,13 +8,13 @@ import subprocess
 import sys
 
 FREE_LARGE_BLOCKS_PROGRAM = """
-from agent.system.memory import give_back_large_blocks
+from agent.system.memory import tune_malloc
 
 def resident_mb():
     with open("/proc/self/statm") as told:
         return int(told.read().split()[1]) // 256
 
-give_back_large_blocks()
+tune_malloc()
 before = resident_mb()
 block = b"x" * (20 << 20)
 del block  # from now on glibc alone would keep what is smaller
@@ -37,7 +37,7 @@ def test_freed_large_blocks_are_returned_to_operating_system() -> None:
 
 SOCKET_READS_PROGRAM = """
 import asyncio, resource, socket
-from agent.system.memory import give_back_large_blocks
+from agent.system.memory import tune_malloc
 
 async def faults():
     ours, theirs = socket.socketpair()
@@ -48,7 +48,7 @@ async def faults():
         await reader.readexactly(1)
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
-give_back_large_blocks()
+tune_malloc()
 print(asyncio.run(faults()))
 """
 

@@ -11,8 +11,8 @@ from agent.system.clock import boot_id, boottime_ms
 
 ENABLE_REALTIME_PROGRAM = """
 import os, subprocess
-from agent.system.realtime import take_precedence
-refused = take_precedence()
+from agent.system.realtime import enable_realtime
+refused = enable_realtime()
 locked = next(line for line in open("/proc/self/status") if line.startswith("VmLck")).split()[1]
 child = subprocess.run(["chrt", "-p", "0"], capture_output=True, text=True).stdout
 print(os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK == os.SCHED_RR, int(locked) > 0, "OTHER" in child)
@@ -37,14 +37,14 @@ def test_realtime_settings_are_applied_or_reported_and_not_inherited() -> None:
 
 THREAD_PRIORITY_PROGRAM = """
 import os, subprocess, threading
-from agent.system.realtime import precede, take_precedence
+from agent.system.realtime import enable_realtime, raise_thread_priority
 
 def policy():
     return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
 
 def see():
     before = policy()
-    precede()
+    raise_thread_priority()
     child = subprocess.run(["chrt", "-p", "0"], capture_output=True, text=True).stdout
     print(before, policy(), "OTHER" in child)
 
@@ -54,7 +54,7 @@ def in_thread():
     thread.join()
 
 in_thread()
-refused = take_precedence()
+refused = enable_realtime()
 in_thread()
 print("real-time priority" in "; ".join(refused))
 """

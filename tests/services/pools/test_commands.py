@@ -96,8 +96,11 @@ def test_only_one_rolling_change_runs_at_a_time() -> None:
     assert run_command(page, "end-roll")[0] == PoolState(runs=(ONE, TWO))
     assert run_command(PoolState(runs=(ONE,)), "end-roll") == (None, message("roll-absent", pool="shop"))
     running = replace(page, roll=replace(page.roll, now=ONE, step=Step.RUN))
-    assert progress(running) == "run on app-01, 3 left"
-    assert progress(running, [ONE]) == "app-01 isn't heard: waits for it at run, 3 left"
+    assert progress(running) == "run step on app-01; nodes remaining: 3"
+    assert (
+        progress(running, [ONE])
+        == "waiting for unreachable worker app-01 at the run step; nodes remaining: 3"
+    )
     halted = replace(page, roll=replace(page.roll, halted="it failed on app-01"))
     assert progress(halted) == "halted: it failed on app-01"
     assert run_command(halted, "roll")[0] is not None

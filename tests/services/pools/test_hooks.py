@@ -60,7 +60,7 @@ def test_hook_result_survives_agent_restart(machine: WorkerHost, fails: bool) ->
     machine.fails = fails
     ran = machine.run_agent(UPGRADE)
     assert ran == {
-        "shop": HookResult(roll=7, trouble="/opt/upgrade exited with 1: no space" if fails else "")
+        "shop": HookResult(roll=7, trouble="/opt/upgrade exited with code 1: no space" if fails else "")
     }
     assert machine.run_agent(UPGRADE) == ran
     assert machine.programs == ["/opt/upgrade 2.1"]
@@ -69,7 +69,7 @@ def test_hook_result_survives_agent_restart(machine: WorkerHost, fails: bool) ->
 def test_hook_interrupted_by_agent_restart_counts_as_failed(machine: WorkerHost) -> None:
     machine.blocks = True
     assert machine.run_agent(UPGRADE) == {}
-    assert "see on that node whether it has ended" in machine.run_agent(UPGRADE)["shop"].trouble
+    assert "Check on that node whether the program finished" in machine.run_agent(UPGRADE)["shop"].trouble
     assert len(machine.programs) == 1
 
 

@@ -210,9 +210,11 @@ def test_notices_are_translated_while_responses_and_state_stay_english(
         assert pool.rolling.startswith("halted: ")
         assert shows(pool.rolling, "halt-no-room", least=4)
         assert farm.notices_containing(f"{WORKERS[0]} で起動します")
-        assert farm.notices_containing("の順に変更します")
+        assert farm.notices_containing("の順に行います")
         assert len(farm.notices_containing("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1
-        assert farm.notices_containing(f"{WORKERS[0]} から応答がありません。そこでは shop が動いていました")
+        assert farm.notices_containing(
+            f"{WORKERS[0]} から応答がありません。そこでは shop のインスタンスが動いていました"
+        )
         assert farm.notices_containing("最低 4 個必要ですが、現在は 3 個です")
 
     farm.run(story)

@@ -103,7 +103,7 @@ def test_workers_activate_new_configuration_one_at_a_time(tmp_path: Path) -> Non
         first, second, _ = made.wait_two_active()
         text = (tmp_path / "cluster.toml").read_text().replace('id = "shop"', 'id = "store"')
         refused = made.agents["w1"].api.apply_config(text, dry_run=False)
-        assert (refused.accepted, "run this on a or b" in refused.text) == (False, True)
+        assert (refused.accepted, "Run this command on a or b" in refused.text) == (False, True)
         assert made.agents["a"].api.apply_config(text, dry_run=False).accepted
         digest = made.agents["a"].api.config().digest
         wait_until(

@@ -213,16 +213,16 @@ def test_denied_proposal_does_not_block_replacement_of_lost_instance(
         await farm.coordinators[planner].execute(Order(pool=SHOP, do="mode", mode="supervised"))
         farm.cpu = 0.95
         await asyncio.sleep(70)
-        await answer("busy for a minute", accept=False)
+        await answer("under high load for a minute", accept=False)
         await asyncio.sleep(5)
         assert not [*farm.coordinators[planner].pending_tasks()]
         first, second = (NodeId(each.split()[1]) for each in farm.actions)
         farm.kill(first)
         await asyncio.sleep(5)
-        await answer(f"in the place of {first}", accept=False)
+        await answer(f"replaces its instance on {first}", accept=False)
         farm.kill(second)
         await asyncio.sleep(5)
-        await answer(f"in the place of {second}", accept=True)
+        await answer(f"replaces its instance on {second}", accept=True)
         await farm.coordinators[planner].execute(Order(pool=SHOP, do="mode", mode="automatic"))
         await asyncio.sleep(5)
         assert farm.healthy_count() == 2
