@@ -106,7 +106,7 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
         lines = list(replay(path))
         assert lines[0].startswith("Journal of node db-01, agent version 0.1.0, starting ")
         assert not [line for line in lines if DIVERGENCE_MARKER in line or line == NOT_COMPARABLE]
-        began.append(int(lines[0].split()[5]))
+        began.append(int(lines[0].split()[8]))
     assert began == sorted(began, reverse=True)
 
 
