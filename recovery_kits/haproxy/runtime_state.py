@@ -152,8 +152,9 @@ class ServedPools:
             drain = Drain(now=arguments.get("now") == "yes", until=until) if verb == "drain" else None
             await asyncio.to_thread(self._drains.store, name, drain)
             confirmation = (
-                f"backend {name} "
-                f"{'is set to drain and receives no new clients' if drain else 'is no longer drained and receives requests again'}"
+                f"backend {name} is set to drain and receives no new clients"
+                if drain
+                else f"backend {name} is no longer drained and receives requests again"
             )
         if await self._proxy.running_fingerprint() is not None:
             await self.poll(emit_events=False)

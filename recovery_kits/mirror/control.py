@@ -181,10 +181,9 @@ class Controls:
             return await self._conversion.plan_reversal(await self._require_idle("unconvert"))
 
         async def describe(layout: Layout | None) -> str:
-            return (
-                f"{path} "
-                f"{'already holds a plain filesystem' if layout is None else 'can be converted from a mirror replica back to a plain filesystem'}"
-            )
+            if layout is None:
+                return f"{path} already holds a plain filesystem"
+            return f"{path} can be converted from a mirror replica back to a plain filesystem"
 
         async def work(_layout: Layout | None) -> str:
             async with self._exclusive_disk("unconvert"):

@@ -93,7 +93,10 @@ def test_imds_outage_keeps_cached_credentials_and_logs_one_warning(
     runner.run(scene())
     told = [record.getMessage() for record in caplog.records if record.name == "agent.aws.refresh"]
     assert len(told) == 1
-    assert "cannot renew the AWS credentials of this node; they remain valid until they expire" in told[0]
+    assert (
+        "cannot renew the AWS credentials of this node; the current "
+        "credentials remain valid until they expire" in told[0]
+    )
     assert "hush" not in caplog.text
 
 

@@ -35,7 +35,8 @@ def test_hung_calls_time_out_and_full_thread_pool_rejects_new_calls(
             assert (error.kind, error.code) == (AwsFault.NETWORK, "TimedOut")
         assert impatient.under_way == THREADS
         with pytest.raises(
-            AwsError, match=f"the request was not sent because {THREADS} earlier calls are still in progress"
+            AwsError,
+            match=f"the request was not sent because {THREADS} earlier AWS calls are still in progress",
         ):
             await impatient.ec2("describe_route_tables")
 

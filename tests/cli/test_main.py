@@ -102,7 +102,7 @@ def test_keygen_creates_key_and_does_not_overwrite_it(
     assert main(["keygen", str(key)]) == 1
     said = capsys.readouterr()
     first, second = said.out.splitlines()
-    assert first == f"{key}: created a new key with mode 0400. Copy it securely to every node."
+    assert first == f"{key}: created a new cluster key file with mode 0400. Copy it securely to every node."
     assert second == f"Active key ID: {keys.load(key).active_id.hex()}"
     assert said.err.startswith(f"kage: {key}: the key file already exists")
     assert secret not in said.out + said.err

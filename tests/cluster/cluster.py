@@ -194,11 +194,11 @@ class Cluster(ClusterLab):
         return found()[0]
 
     def peer(self, seen_by: str) -> NodeView:
-        """Return the status of the other node, as the node `config_for_node` reports it."""
+        """Return the status of the other node, as the node `seen_by` reports it."""
         return next(node for node in self.status(seen_by).nodes if node.name != seen_by)
 
     def path_states(self, seen_by: str) -> Mapping[str, str]:
-        """Return the state of each comm path, "up" or "down", as the node `config_for_node` reports it."""
+        """Return the state of each comm path, "up" or "down", as the node `seen_by` reports it."""
         return {path.name: path.state for path in self.peer(seen_by).paths}
 
     def wait_connected(self, *nodes: str) -> None:

@@ -12,13 +12,15 @@ from agent.core.ids import NodeId, Tag
 from tests.config.parsing import parsed
 
 NODE = NodeId("db-01")
-RESTART = "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
+RESTART = (
+    "restart the agent with `systemctl restart kagemusha` to activate the change. Applications keep running."
+)
 RESTART_ALL_REMEDY = (
     "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
     "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all agents."
 )
 STOP_REMEDY = (
-    "Undo the change, or stop {0} with `kage out-of-service {0}`, "
+    "Undo the configuration change, or stop {0} with `kage out-of-service {0}`, "
     "then run `kage config apply FILE` (or `kage config reload` on every node)"
 )
 EMPTY_PLAN = Plan((), (), (), (), (), (), ())
@@ -163,21 +165,21 @@ def refusal(what: str, why: str, hierarchy: str, then: str) -> tuple[str, str]:
 
 def test_deleting_hierarchy_in_service_is_rejected() -> None:
     before = parsed(append=WEB)
-    why = "the new configuration deletes it"
+    why = "the new configuration deletes the hierarchy"
     assert plan_change(before, parsed(), "mail").refusals == refusal("web", why, "web", "")
     assert plan_change(before, parsed(), "vip", "server") == EMPTY_PLAN
 
 
 def test_renaming_hierarchy_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("hierarchy.web", "hierarchy.post").replace("mail", "letters"))
-    why = "the new configuration renames it to post"
+    why = "the new configuration renames the hierarchy to post"
     assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("web", why, "web", "post")
     assert plan_change(parsed(append=WEB), renamed, "vip") == EMPTY_PLAN
 
 
 def test_renaming_resource_in_service_is_rejected() -> None:
     renamed = parsed(append=WEB.replace("resource.mail", "resource.letters"))
-    why = "the new configuration renames it to letters"
+    why = "the new configuration renames the resource to letters"
     assert plan_change(parsed(append=WEB), renamed, "mail").refusals == refusal("mail", why, "web", "web")
     assert plan_change(parsed(append=WEB), renamed) == EMPTY_PLAN
 
@@ -185,7 +187,7 @@ def test_renaming_resource_in_service_is_rejected() -> None:
 def test_moving_resource_in_service_to_other_hierarchy_is_rejected() -> None:
     before = parsed(append=WEB + OTHER)
     moved = parsed(append=WEB.replace(MAIL, "") + OTHER + MAIL.replace("hierarchy.web", "hierarchy.app"))
-    why = "the new configuration moves it from hierarchy web to app"
+    why = "the new configuration moves the resource from hierarchy web to app"
     assert plan_change(before, moved, "mail").refusals == refusal("mail", why, "web", "web")
     assert plan_change(before, moved, "vip", "server") == EMPTY_PLAN
 
@@ -213,7 +215,7 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     assert plan_change(both, second, "mail").refusals == (
         f"cannot change web while it is in service on db-01: {why}",
         (
-            "Undo the change, or first move web with `kage in-service web "
+            "Undo the configuration change, or first move web with `kage in-service web "
             "--node db-02` and then make the change again."
         ),
     )
@@ -247,7 +249,9 @@ def test_parameter_change_for_standby_only_gives_empty_plan() -> None:
 
 def test_replacing_dependency_of_unchanged_running_resource_is_rejected() -> None:
     other = parsed(('restore = "/opt/server/restore"', 'restore = "/opt/server/begin"'))
-    why = "restarting it with the new parameters would also stop the resources that depend on it: vip"
+    why = (
+        "restarting the resource with the new parameters would also stop the resources that depend on it: vip"
+    )
     assert plan_change(parsed(), other, "vip", "server").refusals == refusal("server", why, "app", "app")
     assert plan_change(parsed(), other, "server").refusals == ()
     both = parsed(

@@ -56,7 +56,7 @@ def test_too_many_resources_are_rejected() -> None:
         parse(tables, SOURCE, KITS)
     assert str(refused.value).endswith(
         "hierarchy: the configuration has 1,001 resources, but an agent supports at most 1,000. "
-        "Split them into two clusters."
+        "Split the configuration into two clusters."
     )
 
 

@@ -115,7 +115,7 @@ PROBLEM_CASES: dict[str, tuple[AccountCheck, Cloud, str, str]] = {
     "a virtual address of the VPC's": (
         account.check_virtual_addresses,
         replace(GOOD, vpcs={"vpc-1": (ip_network("10.0.0.0/15"),)}),
-        "the route destination 10.1.0.10/32 overlaps the CIDR block 10.0.0.0/15 of vpc-1",
+        "the route destination 10.1.0.10/32 overlaps the VPC's CIDR block 10.0.0.0/15 of vpc-1",
         "outside",
     ),
     "a table without a subnet": (

@@ -44,7 +44,7 @@ class Channel:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_TIMEOUT_S, 0))
         self._numbers = itertools.count(1)
         self._sending = threading.Lock()
-        self._lock = threading.Lock()  # Protects `_waiting` and `_check_flow`.
+        self._lock = threading.Lock()  # Protects `_waiting` and `_closed`.
         self._waiting: dict[int, queue.Queue[Message]] = {}
         self._closed = False
         self._thread = threading.Thread(target=self._read, name=f"{name}: channel", daemon=True)

@@ -131,7 +131,7 @@ class MirroredCluster(VmCluster):
         self.wait_until(in_sync, WAIT_TIMEOUT_S, "both replicas are in sync")
 
     def owner(self, seen_by: str) -> str:
-        """Return the owner of the hierarchy, as the node `config_for_node` reports it."""
+        """Return the owner of the hierarchy, as the node `seen_by` reports it."""
         owner = self.hierarchy(seen_by).owner
         assert owner is not None
         return owner

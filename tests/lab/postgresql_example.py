@@ -122,7 +122,7 @@ class PostgresqlExample:
         self._wait(runs, f"in service on {node}")
 
     def wait_in_sync(self, seen_by: str) -> None:
-        """Wait until both replicas are in sync and the peer of `config_for_node` is eligible to take over."""
+        """Wait until both replicas are in sync and the peer of `seen_by` is eligible to take over."""
 
         def in_sync() -> bool:
             found = self.hierarchy(seen_by)

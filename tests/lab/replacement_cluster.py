@@ -138,7 +138,7 @@ class ReplacementCluster(Instances):
         return GuestClient(self.guests[node])
 
     def hierarchy(self, seen_by: str) -> HierarchyView:
-        """Return the status of the cluster's only hierarchy, as the node `config_for_node` reports it."""
+        """Return the status of the cluster's only hierarchy, as the node `seen_by` reports it."""
         (found,) = self.api(seen_by).status().hierarchies
         return found
 

@@ -126,7 +126,9 @@ def reconfigure(cluster: MirroredCluster, slow_target: str) -> None:
     """Set `slow_target` on both nodes. The hierarchy is out of service during the change."""
     owner = cluster.current_owner()
     assert cluster.api(owner).take_out_of_service(HIERARCHY).accepted
-    cluster.wait_until(lambda: cluster.hierarchy(owner).owner is None, WAIT_TIMEOUT_S, "it is out of service")
+    cluster.wait_until(
+        lambda: cluster.hierarchy(owner).owner is None, WAIT_TIMEOUT_S, "no node is running the hierarchy"
+    )
     cluster.configure({f"{RESOURCE}.{TAG}.slow_target": slow_target})
     for node in OTHER:
         answer = cluster.api(node).reload_config()

@@ -57,7 +57,9 @@ def test_chunk_size_changes_only_by_rebuild_bitmap_and_without_resync(calm: Mirr
     assert chunk_kib(calm, SOURCE) == 64
     with calm.writing(SOURCE) as writes:
         calm.control(SOURCE, "rebuild-bitmap")
-        assert calm.wait_job(SOURCE)["text"] == "the bitmap chunk size changed from 64 KiB to 256 KiB"
+        assert (
+            calm.wait_job(SOURCE)["text"] == "rebuilt the bitmap with chunks of 256 KiB (previously 64 KiB)"
+        )
         writes.wait_for_progress()
         assert (calm.leg(SOURCE)["state"], calm.leg(SOURCE)["last_resync"]) == ("in-sync", None)
         calm.control(SOURCE, "pause", node=TARGET)

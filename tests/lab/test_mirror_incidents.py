@@ -127,7 +127,7 @@ def halt_resync_at(cluster: MirroredCluster, owner: str, percent: int) -> None:
 
 
 def disk_state(cluster: MirroredCluster, seen_by: str, node: str) -> str:
-    """Return the state of a node's mirror disk (such as "partial"), as the node `config_for_node`
+    """Return the state of a node's mirror disk (such as "partial"), as the node `seen_by`
     reports it.
     """
     return cluster.mirror(seen_by).nodes[node].holds

@@ -1,6 +1,7 @@
 """Tests that run docs/tutorials/quickstart.md verbatim on two guests with a bare Debian system.
 
-The later tests check the resulting cluster against the table of systemd behaviour in docs/reference/systemd.md.
+The later tests check the resulting cluster against the table of systemd behaviour in
+docs/reference/systemd.md.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class QuickStartRunner(page.PageRunner):
         return ""
 
     def wait_in_service(self, on: str, seen_by: str) -> None:
-        """Wait until `config_for_node` reports the hierarchy in service on node `on`, and its web server
+        """Wait until `seen_by` reports the hierarchy in service on node `on`, and its web server
         accepts connections.
         """
         what = f"{seen_by} sees hello in service on {on}"
@@ -203,7 +204,9 @@ def test_package_upgrade_restarts_agent_and_leaves_service_running(lab: VmLab) -
 
 @pytest.mark.long
 def test_virtual_address_returns_within_one_second_after_networkd_restart(lab: VmLab) -> None:
-    """systemd-networkd removes every address that it did not configure; see docs/reference/supported-systems.md."""
+    """systemd-networkd removes every address that it did not configure; see
+    docs/reference/supported-systems.md.
+    """
     node = lab.guests["db-02"]
     node.shell(UNDER_NETWORKD, timeout_s=WAIT_TIMEOUT_S)
     QuickStartRunner(lab).wait_in_service("db-02", seen_by="db-02")

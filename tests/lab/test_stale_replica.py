@@ -36,7 +36,10 @@ def test_node_with_stale_replica_starts_nothing_and_advises_operator(cluster: Mi
     fail_standby(cluster, owner, records)
     cluster.power_cut(owner, some(seed=2))
     cluster.start(other)
-    said = f"start {owner}. If the data there is lost, run: kage mirror force {TAG} {other}"
+    said = (
+        f"start {owner}. If the data on the nodes that cannot be checked is "
+        f"lost, run: kage mirror force {TAG} {other}"
+    )
     cluster.wait_until(lambda: said in status_advice(cluster, other), WAIT_TIMEOUT_S, "it says what to do")
     asked = cluster.api(other).bring_in_service(HIERARCHY, other)
     assert not asked.accepted

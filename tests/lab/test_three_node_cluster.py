@@ -65,6 +65,6 @@ def test_mirror_extended_to_three_nodes_fails_over_only_to_in_sync_replicas(
     print(f"{sum(each.count() for each in (first, second, third))} records")
 
     assert trio.api(THIRD).take_out_of_service(HIERARCHY).accepted
-    trio.wait(lambda: trio.hierarchy(THIRD).owner is None, "it is out of service")
+    trio.wait(lambda: trio.hierarchy(THIRD).owner is None, "no node is running the hierarchy")
     shut_down(trio)
     assert count_differing_blocks(trio) == 0

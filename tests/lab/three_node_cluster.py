@@ -100,7 +100,7 @@ class ThreeNodeCluster(VmLab):
         return GuestClient(self.guests[node])
 
     def hierarchy(self, seen_by: str) -> HierarchyView:
-        """Return the status of the cluster's only hierarchy, as the node `config_for_node` reports it."""
+        """Return the status of the cluster's only hierarchy, as the node `seen_by` reports it."""
         (found,) = self.api(seen_by).status().hierarchies
         return found
 
@@ -127,7 +127,7 @@ class ThreeNodeCluster(VmLab):
         self.wait(lambda: self.hierarchy(node).nodes[node].phase == "running", f"in service on {node}")
 
     def wait_in_sync(self, seen_by: str, *nodes: str) -> None:
-        """Wait until `config_for_node` reports an in-sync set that consists of exactly `nodes`."""
+        """Wait until `seen_by` reports an in-sync set that consists of exactly `nodes`."""
         description = f"the in-sync set is {', '.join(nodes)}"
         self.wait(lambda: sorted(self.hierarchy(seen_by).in_sync) == sorted(nodes), description)
 

@@ -63,5 +63,6 @@ async def test_hung_script_is_killed_with_its_children(tmp_path: Path) -> None:
 async def test_missing_script_is_reported_with_remedy(tmp_path: Path) -> None:
     missing = ScriptDestination(ScriptParameters(command=(str(tmp_path / "none"),)))
     assert await send_error(missing) == (
-        f"{tmp_path}/none does not exist or is not executable (install it and run chmod +x {tmp_path}/none)"
+        f"{tmp_path}/none does not exist or is not executable (install the "
+        f"program and run chmod +x {tmp_path}/none)"
     )

@@ -133,7 +133,10 @@ def test_all_option_follows_order_and_skips_individually_stopped_hierarchy(tmp_p
 
         before = len(made.calls(*actions_except("restore")))
         told = kage_output(made, "b", "in-service", "--all")
-        assert "old stays out of service because an operator stopped it individually" in told
+        assert (
+            "old stays out of service because an operator stopped the service individually, not with --all"
+            in told
+        )
         assert told.endswith("Everything else is in service.\n")
         made.wait_active_on("w1", "w2")
         restored = [each.split()[2] for each in made.calls(*actions_except("restore"))[before:]]

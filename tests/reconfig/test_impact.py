@@ -88,7 +88,9 @@ async def test_validation_waits_for_slow_check_beyond_response_timeout(
         rewrite(tmp_path, (CHECK, f'quick_check = "{fails}"'))
         for text in (None, (tmp_path / "cluster.toml").read_text()):
             would = await reloader.preview(text)
-            assert "its quick check fails with the new parameters" in would.text, "a slow check is waited for"
+            assert "the resource's quick check fails with the new parameters" in would.text, (
+                "a slow check is waited for"
+            )
         assert (await reloader.reload()).message == message("reload-in-progress")
         await until(lambda: reloader.rejection is not None)
         assert not notices_of_kind(agent, "config-loaded")

@@ -106,7 +106,10 @@ async def test_hierarchy_rename_is_rejected_until_out_of_service(tmp_path: Path)
         rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
         result = await reloader.reload()
         assert not result.accepted
-        assert "app while it is in service on a: the new configuration renames it to shop" in result.text
+        assert (
+            "app while it is in service on a: the new configuration renames the hierarchy to shop"
+            in result.text
+        )
         assert agent.config is before
         assert is_rejected(reloader, result.text)
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
@@ -179,7 +182,7 @@ async def test_changed_check_script_must_pass_and_restarts_nothing(tmp_path: Pat
         done = len(notices_of_kind(agent, "action-finished"))
         rewrite(tmp_path, ('quick_check = "/bin/true"', 'quick_check = "/bin/false"'))
         refused = (await reloader.reload()).text
-        assert "its quick check fails with the new parameters" in refused
+        assert "the resource's quick check fails with the new parameters" in refused
         assert "if db really is broken, run kage stop db --above" in refused
         rewrite(tmp_path, ('quick_check = "/bin/false"', 'quick_check = "/bin/echo"\ninfo = "other"'))
         assert (await reloader.reload()).accepted
@@ -338,7 +341,7 @@ async def test_pending_configuration_is_saved_at_exit_unless_disk_is_full(
     [
         (
             ("hierarchy.app", "hierarchy.shop"),
-            "app while it is in service on a: the new configuration renames it",
+            "app while it is in service on a: the new configuration renames the hierarchy",
         ),
         (('id = "x"', 'id = "z"'), "db would change while in service"),
     ],

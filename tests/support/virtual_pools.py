@@ -112,7 +112,7 @@ class _InstantDisk:
 
     def __init__(self, _limit_s: float) -> None: ...
 
-    async def do(self, work: Callable[[], Any]) -> Any:
+    async def run(self, work: Callable[[], Any]) -> Any:
         return work()
 
 
@@ -122,7 +122,7 @@ class _FakeUsage:
     def __init__(self, farm: PoolSimulation) -> None:
         self._farm, self.shares = farm, dict[str, float]()
 
-    def take(self, _used_s: object) -> None: ...
+    def sample(self, _used_s: object) -> None: ...
 
     @property
     def cpu(self) -> float:

@@ -51,7 +51,7 @@ class WorkerCluster(Loopback):
             self.agents[node] = self.start(node)
 
     def pool(self, seen_by: str) -> PoolShown | None:
-        """Return the pool's status as the node `config_for_node` reports it, or None if its API is
+        """Return the pool's status as the node `seen_by` reports it, or None if its API is
         unavailable.
         """
         with contextlib.suppress(ApiError):

@@ -101,8 +101,10 @@ def _check_node_name(
     if is_removal and node == status.node:
         return (
             f"cannot remove {node}: it is the node on which this command is running",
-            "to remove this node, move its services to other nodes, stop its "
-            "agent, and run the command on another node",
+            (
+                "to remove this node, move its services to other nodes, stop its "
+                "agent, and run the command on another node"
+            ),
         )
     return None
 

@@ -37,8 +37,10 @@ def make_key(options: Namespace) -> int:
     step, summary = {
         "add": (
             keys.add,
-            "added a second cluster key to the key file. Copy the file securely "
-            "to every node, then run: kage keygen --promote",
+            (
+                "added a second cluster key to the key file. Copy the file securely "
+                "to every node, then run: kage keygen --promote"
+            ),
         ),
         "promote": (
             keys.promote,

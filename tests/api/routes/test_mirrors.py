@@ -150,7 +150,8 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
             (
                 "the replica on db-01 is missing writes that db-02 may have; the replica "
                 "on db-02 does not exist (the disk holds other "
-                "data): check the disk on db-02. If the data there is lost, run: kage mirror "
+                "data): check the disk on db-02. If the data on the nodes that "
+                "cannot be checked is lost, run: kage mirror "
                 f"force {TAG} db-01"
             ),
         ),

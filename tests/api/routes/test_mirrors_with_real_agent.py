@@ -132,7 +132,7 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
         assert born.remarks == [
             (
                 "no replica is in sync yet, but the data on b cannot be checked: "
-                "first start b. If that data is lost, "
+                "first start b. If the data that cannot be checked is lost, "
                 "choose the node that gets the first replica: kage mirror create db NODE --lose-writes-of b"
             )
         ]
@@ -157,7 +157,8 @@ async def test_mirror_create_pause_and_force_work_against_real_agent(
 
         assert await kage("mirror", "status") == 0
         assert (
-            "  b: 25 % copied, 3.0 KiB left; until then, only a has all the data\n" in capsys.readouterr().out
+            "  b: 25 % copied, 3.0 KiB left; until the resync completes, only a has all the data\n"
+            in capsys.readouterr().out
         )
         assert await kage("mirror", "pause", "db", "b") == 0
         assert await kage("mirror", "resume", "db", "b") == 1

@@ -82,7 +82,7 @@ def test_quorum_warning_appears_when_no_spare_vote_remains() -> None:
     world.run(5_000)
     node = world.node(A)
     assert quorum_warning(node, None) == (
-        "2 of 3 votes are available (missing: db-02): if one more is lost, services on db-01 must stop"
+        "2 of 3 votes are available (missing: db-02): if one more vote is lost, services on db-01 must stop"
     )
     alone = Node.starting(
         A,

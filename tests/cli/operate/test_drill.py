@@ -55,7 +55,10 @@ def test_drill_rejects_hierarchy_that_is_out_of_service(
 
     monkeypatch.setattr(agent, "plan", starts)
     assert kage("drill", "in-service", "groupware", "--yes") == 1
-    assert "no in-service hierarchy would be affected" in capsys.readouterr().err
+    assert (
+        "the drill would not affect any in-service hierarchy, so there is nothing to measure"
+        in capsys.readouterr().err
+    )
     assert not agent.drills
 
 

@@ -76,7 +76,7 @@ def test_force_explains_data_loss_and_lossless_alternative(
         "kage: groupware will run on the replica on db-01. Writes that this "
         "replica is missing will be lost permanently:\n"
         "  It is unknown whether the replica on db-01 is complete, and how old it is.\n"
-        "  db-02 may have acknowledged writes that db-01 is missing, and will be overwritten.\n"
+        "  db-02 may have acknowledged writes that db-01 is missing. Those writes will be overwritten.\n"
         "  db-02 is reachable and in sync. To avoid any data loss, run instead: "
         "kage in-service groupware --node db-02\n"
         "  Disk on db-01: a resync to it was never finished\n"
@@ -97,7 +97,7 @@ def test_force_explains_data_loss_and_lossless_alternative(
         (
             LOCAL_STALE,
             ("force", TAG, "db-02"),
-            "the replica on db-02 is in sync, so it does not need to be forced",
+            "the replica on db-02 is in sync, so `kage mirror force` is not needed to bring it in service",
             "kage in-service groupware --node db-02",
         ),
         (
@@ -136,7 +136,9 @@ def test_force_shows_date_that_data_reverts_to(
     agent.statuses = [stopped_mirror_status("db-02", away=True, db_01=replica_view("whole", at))]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
-    assert f"\n  The data reverts to its state as of {date}.\n" in capsys.readouterr().err
+    assert (
+        f"\n  The mirror's data will be rolled back to its state as of {date}.\n" in capsys.readouterr().err
+    )
 
 
 def test_suggested_force_option_works_without_in_sync_replica(
@@ -163,7 +165,7 @@ def test_force_does_not_describe_blank_disk_as_complete_replica(
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     warning = capsys.readouterr().err
-    assert "The data reverts to its state as of" in warning
+    assert "The mirror's data will be rolled back to its state as of" in warning
     assert "To avoid any data loss" not in warning
     assert "db-02 may have acknowledged writes" not in warning
 
@@ -214,4 +216,4 @@ def test_force_lists_sibling_mirrors_that_also_revert(
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_700_000_000))
-    assert f"\n  mirror-dir2 also reverts to its state as of {date}.\n" in capsys.readouterr().err
+    assert f"\n  mirror-dir2 will also be rolled back to its state as of {date}.\n" in capsys.readouterr().err

@@ -121,7 +121,7 @@ def test_keep_spares_snapshots_of_another_cluster_with_the_same_names(
         assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
     assert sorted(volumes.complete_snapshots().values()) == sorted([volumes.ids[1], staging.ids[1]])
     assert (
-        f"ignored by --keep and not deleted (not of this cluster's volumes): {production}"
+        f"snapshots that --keep neither counted nor deleted (not of this cluster's volumes): {production}"
         in capsys.readouterr().err
     )
 

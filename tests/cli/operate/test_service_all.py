@@ -42,7 +42,7 @@ def test_stop_all_follows_dependency_order_and_prints_progress(
         "shop is out of service",
         "Stopping groupware.",
         "groupware is out of service",
-        "Everything is out of service. To start it again, run: kage in-service --all",
+        "Everything is out of service. To start the stopped services again, run: kage in-service --all",
     ]
     assert [(each.pool, each.do, each.with_all) for each in agent.orders] == [
         ("shop", "stop", True),
@@ -58,7 +58,7 @@ def test_stop_all_leaves_hierarchy_running_if_dependent_pool_does_not_stop(
     assert kage("out-of-service", "--all", "--timeout", "100ms") == 4
     told = capsys.readouterr().err
     assert "kage: shop: timed out; current state: failed on app-01" in told
-    assert "kage: groupware: skipped, because it must wait for shop" in told
+    assert "kage: groupware: skipped, because the operation did not succeed for shop" in told
     assert "kage: still not out of service: groupware, shop" in told
     assert not agent.commands
 
@@ -72,7 +72,7 @@ def test_start_all_skips_pool_whose_dependency_was_stopped_separately(
     told = capsys.readouterr()
     assert "groupware stays out of service" in told.out
     assert "To start it, run: kage in-service groupware" in told.out
-    assert "kage: shop: skipped, because it must wait for groupware" in told.err
+    assert "kage: shop: skipped, because the operation did not succeed for groupware" in told.err
     assert not agent.commands
     assert not agent.orders
 

@@ -173,7 +173,8 @@ def test_rejected_reload_prints_reason(
     said = capsys.readouterr()
     assert said.out == ""
     assert said.err == (
-        "kage: cluster.toml:3: cluster.name: missing\n  hint: the active configuration is unchanged\n"
+        "kage: cluster.toml:3: cluster.name: missing\n  hint: the file was not "
+        "loaded; the agent keeps its active configuration\n"
     )
 
 
@@ -239,7 +240,10 @@ def test_plan_prints_outage_steps_and_unmeasured_estimates(
     assert first == "groupware  moves from db-01 to db-02  out of service for about 0.4 s"
     assert [step.split()[0] for step in steps] == ["remove", "ownership", "restore"]
     assert steps[2].endswith("340 ms")
-    assert guessed == "Estimated, because these steps were never measured: remove ip-vip."
+    assert (
+        guessed
+        == "The durations of these steps are estimates, because they have never been measured: remove ip-vip."
+    )
     agent.plan_error = "the state of db-02 isn't known"
     assert kage("plan", "node-lost", "db-01") == 1
     assert not agent.commands

@@ -144,7 +144,7 @@ def test_renamed_hierarchy_never_runs_twice_in_any_restart_order(
         mark = now_ms()  # The previous run may have rejected the file too.
         cluster.agents[node].start()
         refused = cluster.wait_for_event(mark, node, "config-refused")
-        assert "the new configuration renames it to collaboration" in refused.text
+        assert "the new configuration renames the hierarchy to collaboration" in refused.text
         cluster.wait_until(lambda: cluster.in_service("db-01"), TIMEOUT_S, "the service is looked after")
     assert cluster.hierarchy("db-02").owner == "db-01"
     cluster.wait_down("db-02")  # The node's initial checks may still be running.

@@ -59,16 +59,20 @@ def in_resource(tag: str, *pairs: str) -> Edit:
 
 MISTAKES = {
     "hierarchy renamed": Mistake(
-        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "renames it to office"
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "renames the hierarchy to office"
     ),
     "renamed on one node": Mistake(
-        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"), "renames it to office", (OTHER,)
+        replace_text(f"hierarchy.{HIERARCHY}", "hierarchy.office"),
+        "renames the hierarchy to office",
+        (OTHER,),
     ),
-    "resource renamed": Mistake(replace_text("cyde_5_0", "cyde_5_1"), "renames it to cyde_5_1"),
+    "resource renamed": Mistake(replace_text("cyde_5_0", "cyde_5_1"), "renames the resource to cyde_5_1"),
     "hierarchy copied": Mistake(
         copy_table(HIERARCHY_TABLE, replace_text(HIERARCHY, "copy")), "is already managed by"
     ),
-    "hierarchy deleted": Mistake(delete_table_tree(HIERARCHY_TABLE), "the new configuration deletes it"),
+    "hierarchy deleted": Mistake(
+        delete_table_tree(HIERARCHY_TABLE), "the new configuration deletes the hierarchy"
+    ),
     "resource deleted": Mistake(
         chain_edits(delete_table(f"{RESOURCE}.route-vip"), replace_text('"route-vip"', '"cyss_cbgrn"')),
         "deleting it would also stop",

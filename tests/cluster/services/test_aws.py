@@ -116,7 +116,7 @@ def test_takeover_serves_clients_while_ec2_lists_stale_routes(cluster: Cluster) 
     cluster.wait_served(client)
     served_s = now_s()
     assert (
-        "does not show it yet"
+        "does not report the new state yet"
         in cluster.wait_for_event(mark, "db-02", "resource-unknown", tag="route-vip").text
     )
     shown = "resource-recovered"

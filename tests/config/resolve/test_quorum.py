@@ -202,7 +202,7 @@ REQUIRED = f"\n[fencing]\nrequired = true\n{STOP_INSTANCE}"
         (
             [*THIRD_NODE],
             WATCHDOG,
-            ["With 4 votes, the cluster tolerates the loss of 1, which is no more than with 3 votes."],
+            ["With 4 votes, the cluster can lose 1, which is no more than with 3 votes."],
         ),
         ([*THIRD_NODE, without_arbiter()], WATCHDOG, []),
         ([without_arbiter('quorum = "none"')], "", ["Quorum is disabled"]),
@@ -238,4 +238,6 @@ def test_remove_timeouts_exceeding_stop_timeout_cause_warning() -> None:
 
     assert notes("150s", "30s") == ()  # 30 s for vip, plus 120 s for the script that it depends on.
     (note,) = notes("150s", "31s")
-    assert note.startswith("The remove timeouts of app allow it 151s to stop, which exceeds stop_timeout = ")
+    assert note.startswith(
+        "Stopping app allow it 151s according to its remove timeouts, which exceeds stop_timeout = "
+    )

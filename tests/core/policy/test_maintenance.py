@@ -224,7 +224,7 @@ def test_stop_for_maintenance_is_reported_as_out_of_service() -> None:
     world = running()
     maintain(world, stops=True)
     assert [each.text for each in notices_of_kind(world, Kind.MOVE_BEGUN)] == [
-        "Taking the hierarchy out of service: it must be stopped for maintenance."
+        "Taking the hierarchy out of service: maintenance mode requires the hierarchy to be stopped."
     ]
 
 

@@ -52,7 +52,7 @@ def test_owner_without_targets_hands_over_after_stable_lead() -> None:
     assert world.in_service(GROUPWARE) == [A]
     assert explanation(world, A) == (
         "db-01 owns groupware; db-02 reaches 3 of 3 targets and db-01 reaches 0: the "
-        "hierarchy moves to db-02 if this persists for 5 s"
+        "hierarchy moves to db-02 if that node keeps reaching more network targets for 5 s"
     )
     world.run(1_500)
     assert world.in_service(GROUPWARE) == [B]

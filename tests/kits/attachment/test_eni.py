@@ -77,7 +77,8 @@ def test_restore_rejects_aws_managed_interface(
     with (
         zone.stub_response("describe_network_interfaces", card.describe_response(**changes)),
         pytest.raises(
-            KitError, match=r"managed by AWS .* cannot be moved; create a network interface for the cluster"
+            KitError,
+            match=r"managed by AWS .* cannot be moved; create a separate network interface (ENI) for this resource, and configure that ENI instead",
         ),
     ):
         card.restore("db-03")

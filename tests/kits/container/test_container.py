@@ -183,7 +183,9 @@ def test_validate_suggests_remedy_for_each_problem(
         return [each.remedy for each in asyncio.run(kit(table, engine="docker").validate())]
 
     monkeypatch.setattr("shutil.which", lambda _name, path: None)
-    assert remedies() == ["install it (Debian package: podman or docker.io), or correct `engine`"]
+    assert remedies() == [
+        "install the container engine (Debian package: podman or docker.io), or correct `engine`"
+    ]
     monkeypatch.setattr("shutil.which", lambda name, path: name)
     table.respond("docker", response=command_failure("docker"))
     assert remedies() == ["systemctl enable --now docker"]

@@ -226,7 +226,7 @@ class World:
     async def ensure_bitmap_written(self, device: str) -> None:
         if self.bitmap_failures:
             self.bitmap_failures -= 1
-            raise OSError(errno.EIO, f"the bitmap on {device} does not yet record 3 chunks")
+            raise OSError(errno.EIO, f"the bitmap on {device} does not yet mark 3 chunks")
 
     async def _read_local_leg(self) -> Leg:
         leg = await read_leg(Image(self.local_leg.image()))

@@ -46,7 +46,7 @@ class FakeMirror:
 
 def test_rebuild_replaces_bitmap_using_preferred_chunk_size() -> None:
     mirror = FakeMirror()
-    assert mirror.rebuild() == "the bitmap chunk size changed from 64 KiB to 4096 KiB"
+    assert mirror.rebuild() == "rebuilt the bitmap with chunks of 4096 KiB (previously 64 KiB)"
     assert mirror.renewals == [4 * MIB]
 
 

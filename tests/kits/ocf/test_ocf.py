@@ -160,9 +160,9 @@ def test_check_is_unknown_when_agent_cannot_be_spawned(agent: ScriptedAgent) -> 
 
 def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
     agent.respond("monitor", "7")
-    assert (
-        failure_reason(agent.kit(), "restore")
-        == "start succeeded, but the service is not healthy: monitor: exit code 7, not running"
+    assert failure_reason(agent.kit(), "restore") == (
+        "the OCF agent's start action succeeded, but its monitor action reports that the "
+        "service is not healthy: monitor: exit code 7, not running"
     )
     agent.respond("monitor", "0")
     assert (
@@ -232,7 +232,7 @@ def test_remove_kills_and_logs_leftover_processes(agent: ScriptedAgent, apps: Pa
     asyncio.run(agent.kit(group=group).remove())
     assert group.is_empty()
     assert any(
-        line.startswith("terminated a process that was still running after the stop: sleep")
+        line.startswith("terminated a process that the OCF agent's stop action left running: sleep")
         for line in agent.host.lines
     )
 

@@ -201,9 +201,9 @@ def test_validate_reports_each_problem_that_would_fail_restore(db_01: Node, zone
     zone.put("10.0.9.9")
     (finding,) = db_01.validate()
     assert finding.problem == (
-        f"cannot write the A record {NAME}: it already exists (10.0.9.9) and no cluster owns it"
+        f"cannot write the A record {NAME}: the DNS record already exists (10.0.9.9) and no cluster owns it"
     )
-    assert finding.remedy == "set adopt = true, or delete it"
+    assert finding.remedy == "set adopt = true to take over the existing DNS record, or delete the record"
     assert list(db_01.validate(adopt=True)) == []
     (finding,) = db_01.validate(record_type="CNAME", value="db-01.example.net")
     assert "already has other records (A)" in finding.problem

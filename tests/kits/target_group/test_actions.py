@@ -78,7 +78,7 @@ def test_recover_reverts_external_changes_and_keeps_own_target(
     check = db_01.check()
     assert check.health is Health.FAILED
     assert check.why == (
-        f"web: {db_02.instance} is registered, but only {db_01.instance} should "
+        f"web: {db_02.instance} is registered in the target group, but only {db_01.instance} should "
         f"be; api: {db_01.instance} is not registered"
     )
     for _ in range(2):

@@ -146,7 +146,10 @@ def test_remove_succeeds_and_logs_any_aws_fault(db_01: Node, aws_server: AwsServ
     db_01.remove()
     assert db_01.lines
     assert all(
-        line.startswith("this node's target may stay registered until another node takes over: ")
+        line.startswith(
+            "cannot deregister this node from the target group, so it may stay "
+            "registered until another node takes over: "
+        )
         for line in db_01.lines
     )
     assert len(aws_server.control.journal(DEREGISTER)) == len(db_01.groups)  # One attempt per group.
@@ -159,5 +162,6 @@ def test_remove_returns_after_own_timeout_when_aws_hangs(
     aws_server.control.set_faults(Rule(fault="hang"))
     db_01.remove()
     assert db_01.lines == [
-        "this node's target may stay registered until another node takes over: no response within 0.05 s"
+        "cannot deregister this node from the target group, so it may stay registered "
+        "until another node takes over: no response within 0.05 s"
     ]

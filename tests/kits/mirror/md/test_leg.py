@@ -124,7 +124,10 @@ def test_bitmap_updated_during_read_returns_latest_content() -> None:
 def test_bitmap_recreated_during_read_is_none() -> None:
     leg = asyncio.run(read_leg(ChangingLeg(DiskLeg(), DiskLeg(chunk=131072))))
     assert isinstance(leg, Leg)
-    assert (leg.bitmap, leg.problem) == (None, "the bitmap was recreated while it was being read")
+    assert (leg.bitmap, leg.problem) == (
+        None,
+        "cannot read the write-intent bitmap: it was recreated during the read",
+    )
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,8 @@ def test_diverged_target_of_three_way_mirror_gets_full_resync() -> None:
     assert resync_plan(source, here) == Chunks(((1, 2), (9, 9)))
     full = resync_plan(replace(source, device_flags=1), here)
     assert full == FullResync(
-        "the returning leg was resynced from another source, and its bitmap may not record all of that"
+        "the returning leg was resynced from another source, and its bitmap may "
+        "not record every chunk that this resync changed"
     )
     followed = replace(source, device_flags=1, roles=[0, 1, 2])
     assert resync_plan(followed, here) == Chunks(((1, 2), (9, 9)))

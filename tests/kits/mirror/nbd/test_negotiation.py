@@ -96,7 +96,7 @@ def test_server_refuses_unknown_export(place: NbdSandbox) -> None:
         leg = place.export()
         await place.server(leg).start()
         with pytest.raises(
-            NbdError, match=rf"^127\.0\.0\.1:{leg.port}/dir2: the server refused the export: "
+            NbdError, match=rf"^127\.0\.0\.1:{leg.port}/dir2: the disk server refused access to its disk: "
         ):
             await negotiate("127.0.0.1", leg.port, "dir2", timeout_s=LONG_TIMEOUT_S)
 

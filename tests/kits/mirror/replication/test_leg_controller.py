@@ -258,7 +258,7 @@ async def test_replica_joins_in_sync_set_only_after_its_bitmap_is_written(world:
         world.leg, world.bitmap_failures = {"slot": 1}, 2
         await world.run_steps(1)
         assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.NO
-        assert "does not yet record 3 chunks" in world.controller.details()["why"]
+        assert "does not yet mark 3 chunks" in world.controller.details()["why"]
         await world.run_steps(30)
         assert world.in_sync_set.agreed_status("db-02") is AgreedStatus.YES
         assert world.controller.details()["why"] == ""
@@ -335,7 +335,7 @@ async def test_slow_leg_is_dropped_if_configured_and_retried_later(strict: World
         await strict.run_steps(20)
         assert strict.controller.details()["state"] == "slow"
         assert (
-            "ms per request; the source will try to attach it again after 5 min"
+            "ms per request; the source will try to attach the slow replica again after 5 min"
             in strict.controller.details()["why"]
         )
         assert len(strict.actions) == 3
