@@ -201,6 +201,7 @@ class Kind(Enum):
     RESOURCE_FAILED = "resource-failed"
     RESOURCE_RECOVERED = "resource-recovered"
     RESOURCE_UNKNOWN = "resource-unknown"
+    STOP_FORCED = "stop-forced"
     IN_SERVICE = "in-service"
     OUT_OF_SERVICE = "out-of-service"
     NOWHERE_TO_GO = "nowhere-to-go"

@@ -174,6 +174,7 @@ class KitFactory:
             secrets=self._secrets,
             log=log,
             tell=lambda text: self._emit(Kind.RESOURCE_RECOVERED, Severity.WARNING, text, tag),
+            report_forced_stop=lambda text: self._emit(Kind.STOP_FORCED, Severity.WARNING, text, tag),
             tell_pool=partial(self._emit_pool_event, tag),
             progress=partial(self._progress, tag),
         )

@@ -225,6 +225,9 @@ class Tools:
     # The resource's control group. It is None if the host has no cgroup v2 or the agent was not started by
     # its systemd unit, in which case the application's processes are not tracked.
     group: Group | None = None
+    # Emits a `stop-forced` warning to operators. Use it when the application did not stop gracefully and the
+    # kit has to escalate, and say why.
+    report_forced_stop: Callable[[str], None] = field(default=lambda _text: None)
 
     @property
     def start(self) -> Run:
