@@ -177,7 +177,7 @@ def test_unreadable_record_is_rejected_and_never_overwritten(
             with pytest.raises(ArbiterRefusedError, match=says) as caught:
                 await attempt
             assert "app" in caught.value.text
-            assert "delete the record" in caught.value.remedy
+            assert "delete the arbiter's record" in caught.value.remedy
         assert bench.stored(HIERARCHY) == content
 
     runner.run(scene())

@@ -146,7 +146,7 @@ def test_write_reports_arbiter_unavailable_if_read_back_fails(
         if trouble:
             bench.inject_fault("write", trouble)
         bench.inject_fault("read", StoreFault.BROKEN)
-        with pytest.raises(ArbiterUnavailableError, match="reading the record back failed"):
+        with pytest.raises(ArbiterUnavailableError, match="cannot read the arbiter's record to check"):
             await arbiter.write(HIERARCHY, record(), version if trouble else None)
 
     runner.run(scene())

@@ -64,7 +64,7 @@ def test_denied_assume_role_error_names_role_and_remedy(
     error = expect_error(runner, session)
     assert (error.kind, error.operation, error.role) == (AwsFault.AUTH, "AssumeRole", NETWORK_ROLE)
     assert f"AssumeRole as {NETWORK_ROLE}: AccessDenied" in str(error)
-    assert "sts:AssumeRole on that role" in error.step
+    assert "sts:AssumeRole on the target role" in error.step
     describe_route_tables(
         runner, session, NETWORK_ROLE
     )  # The call succeeds once the permission has been granted.

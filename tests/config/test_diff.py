@@ -16,8 +16,9 @@ RESTART = (
     "restart the agent with `systemctl restart kagemusha` to activate the change. Applications keep running."
 )
 RESTART_ALL_REMEDY = (
-    "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
-    "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all agents."
+    "nodes with different values could each have a majority (split-brain). Undo the change, or take every "
+    "hierarchy out of service and then restart all agents. Except for cluster.quorum and cluster.name, you "
+    "can instead try a rolling restart with `kage config apply FILE`."
 )
 STOP_REMEDY = (
     "Undo the configuration change, or stop {0} with `kage out-of-service {0}`, "
@@ -211,7 +212,7 @@ def test_removing_owner_from_hierarchy_nodes_is_rejected() -> None:
     """
     both, nodes = parsed(append=WEB), 'nodes = ["db-01", "db-02"]'
     first, second = (parsed(append=WEB.replace(nodes, f'nodes = ["{each}"]')) for each in ("db-01", "db-02"))
-    why = "the new configuration does not allow db-01 to run it"
+    why = "the new configuration does not allow db-01 to run the hierarchy"
     assert plan_change(both, second, "mail").refusals == (
         f"cannot change web while it is in service on db-01: {why}",
         (

@@ -107,7 +107,8 @@ PROBLEM_CASES: dict[str, tuple[AccountCheck, Cloud, str, str]] = {
         account.check_source_dest_checks,
         with_interface(2, checks_source=True),
         (
-            "it on db-02, assuming that eni-2 is its eth0: the source/destination check is enabled on "
+            "it on db-02, assuming that eni-2 is that node's network device eth0: "
+            "the source/destination check is enabled on "
             "eni-2, so the ENI drops packets routed to the virtual address"
         ),
         "--network-interface-id eni-2 --no-source-dest-check",
@@ -181,9 +182,9 @@ def test_source_dest_check_uses_local_device_to_eni_mapping() -> None:
         DoctorOutcome.PROBLEM,
         "it on db-01: the source/destination check is enabled on eni-9",
     )
-    assert (
-        other.text
-        == "it on db-02, assuming that eni-2 is its eth0: the source/destination check is disabled on eni-2"
+    assert other.text == (
+        "it on db-02, assuming that eni-2 is that node's network device eth0: "
+        "the source/destination check is disabled on eni-2"
     )
 
 

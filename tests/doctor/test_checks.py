@@ -95,7 +95,7 @@ def test_doctor_describes_account_once_and_modifies_nothing(
     said = run_account_checks(route_config(world))
     assert list(said) == [check.name for check in CHECKS if check.group == ACCOUNT]
     assert [text for _, text in said["addresses"]] == [
-        f"{node.name} is running as EC2 instance {node.instance_id} in {node.availability_zone}"
+        f"node {node.name} is running as EC2 instance {node.instance_id} in {node.availability_zone}"
         for node in world.nodes
     ]
     for name in (

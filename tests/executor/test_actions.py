@@ -138,7 +138,7 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
             Action.REMOVE,
             raising(asyncio.CancelledError()),
             Outcome.FAILED,
-            "the kit cancelled its own action",
+            "the action failed because it was cancelled inside the recovery kit, not by the agent",
         ),
         # The remaining cases are defects in the kit.
         (

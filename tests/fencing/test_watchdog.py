@@ -107,7 +107,7 @@ def test_open_arms_watchdog_with_requested_timeout(
             WatchdogModel(options=WDIOF_MAGICCLOSE | WDIOF_SETTIMEOUT | WDIOF_ALARMONLY),
             "does not reset the host",
         ),
-        (WatchdogModel(options=WDIOF_SETTIMEOUT), "stops when the agent dies"),
+        (WatchdogModel(options=WDIOF_SETTIMEOUT), "is disarmed if the agent dies"),
     ],
     ids=[
         "too-long",
@@ -332,7 +332,7 @@ def test_failed_disarm_raises_error_warning_of_reset(
     node = node_on(machine)
     node.open()
     machine.broken = True
-    with pytest.raises(WatchdogError, match="will reset this host"):
+    with pytest.raises(WatchdogError, match="expect it to reset this host"):
         node.close(disarm=True)
 
 

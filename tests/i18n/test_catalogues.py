@@ -127,7 +127,7 @@ def test_nested_phrases_are_translated_and_plain_values_are_not() -> None:
         "about", what=message("action-ended", action="restore", outcome=message("outcome-failed")), why="{no}"
     )
     stored = json.loads(json.dumps(message("clauses", clauses=(ended, message("in-sync", node="b")))))
-    assert texts().render(stored) == "Action restore failed: {no}; b is in sync again"
+    assert texts().render(stored) == "Action restore failed: {no}; the replica on b is in sync again"
     assert texts("ja").render(stored) == "restore\uff1a失敗\uff1a{no}。b は再び同期しています"
 
 

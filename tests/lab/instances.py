@@ -1,4 +1,6 @@
-"""Two simulated EC2 instances with Debian and a blank data disk each, in a VPC set up as in docs/tutorials/aws.md.
+"""Two simulated EC2 instances with Debian and a blank data disk each.
+
+Their VPC is set up as in docs/tutorials/aws.md.
 
 They boot from `debian.DATABASE`. Their services and login shells find the AWS test server through systemd's
 default environment.

@@ -127,7 +127,7 @@ def reconfigure(cluster: MirroredCluster, slow_target: str) -> None:
     owner = cluster.current_owner()
     assert cluster.api(owner).take_out_of_service(HIERARCHY).accepted
     cluster.wait_until(
-        lambda: cluster.hierarchy(owner).owner is None, WAIT_TIMEOUT_S, "no node is running the hierarchy"
+        lambda: cluster.hierarchy(owner).owner is None, WAIT_TIMEOUT_S, "the hierarchy is out of service"
     )
     cluster.configure({f"{RESOURCE}.{TAG}.slow_target": slow_target})
     for node in OTHER:

@@ -194,7 +194,7 @@ def check_round_trip(cluster: ConversionCluster) -> None:
     with pytest.raises(CommandFailedError, match=r"unknown filesystem type|wrong fs type|busy"):
         cluster.shell(FIRST, f"mount {cluster.disk} {MANUAL_MOUNT}")
     cluster.assert_rejected("does not hold a converted filesystem", "mirror", "unconvert", TAG, SECOND)
-    assert "can be converted back" in cluster.command(*UNCONVERT, "--dry-run")
+    assert "can be converted from a mirror replica back" in cluster.command(*UNCONVERT, "--dry-run")
     cluster.command(*UNCONVERT)
     cluster.check_device(cluster.disk)
 

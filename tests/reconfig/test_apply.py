@@ -172,7 +172,7 @@ async def test_apply_does_not_promise_catch_up_for_replaced_host(tmp_path: Path,
     [
         (
             lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'),
-            "the new configuration does not allow a to run it",
+            "the new configuration does not allow a to run the hierarchy",
         ),
         (lambda text: text.replace("hierarchy.app", "hierarchy.shop"), "the new configuration"),
         (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration deletes the hierarchy"),

@@ -104,7 +104,7 @@ async def test_validation_waits_for_slow_check_beyond_response_timeout(
             'remove = "10ms"',
             (
                 "db: timeouts.remove would be 10ms, but the action has never run on this node. "
-                "Set it to at least 1s"
+                "Set the timeout to at least 1s"
             ),
         ),
     ],

@@ -121,7 +121,7 @@ def test_switchover_to_new_host_is_rejected_until_it_votes() -> None:
     scene.run(GRANT_MS // 2)
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))]
     assert not answer.accepted
-    assert "the votes of the host that it replaces" in answer.text
+    assert "the votes that the old host cast" in answer.text
 
 
 def test_temporary_wait_does_not_reject_change_permanently() -> None:
@@ -130,7 +130,7 @@ def test_temporary_wait_does_not_reject_change_permanently() -> None:
     scene.crash(CANDIDATE)
     scene.start(CANDIDATE)
     scene.run(GRANT_MS // 2)
-    assert "became reachable too recently" in scene.change_rejection(OWNER, after)
+    assert "became reachable so recently" in scene.change_rejection(OWNER, after)
     assert scene.node(OWNER).context.authority.membership_change_rejection(after, FOREVER) == ""
 
 

@@ -137,7 +137,7 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
             {},
             (
                 "no replica is in sync yet, but the data on db-02 cannot be "
-                "checked: first start db-02. If that data is "
+                "checked: first start db-02. If the data that cannot be checked is "
                 f"lost, choose the node that gets the first replica: kage mirror create {TAG} NODE "
                 "--lose-writes-of db-02"
             ),
@@ -177,7 +177,7 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
             {"db_01": target_details()},
             (
                 "the replica on db-01 is missing writes that db-02 may "
-                "have: start db-02. If the data there is "
+                "have: start db-02. If the data on the nodes that cannot be checked is "
                 f"lost, run: kage mirror force {TAG} db-01"
             ),
         ),
@@ -197,8 +197,8 @@ ONLY_DB_01_SUFFIX = " (only db-01 currently has all the data)"
             },
             (
                 "the disk on db-02 was rejected as a replica: it holds an ext4 "
-                "filesystem. If you need none of its data, "
-                f"erase it: kage mirror wipe {TAG} db-02{ONLY_DB_01_SUFFIX}"
+                "filesystem. If you need none of the data on that disk, "
+                f"erase the disk: kage mirror wipe {TAG} db-02{ONLY_DB_01_SUFFIX}"
             ),
         ),
         (

@@ -109,7 +109,7 @@ group = "nowhere"
 """
     assert any("/dev/nowhere/data" in each for each in checked.findings(volume, ALONE))
     assert not any("/dev/nowhere/data" in each for each in checked.findings(volume + below, ALONE))
-    assert "group provides it" in checked.text
+    assert "group will provide the missing item" in checked.text
 
 
 def test_check_finds_programs_regardless_of_user_path(

@@ -42,7 +42,7 @@ def test_switchover_drill_prints_planned_outage(
 ) -> None:
     agent.statuses = [status(), status(), status(), status(ON_DB_02)]
     assert kage("drill", "in-service", "groupware", "--node", "db-02", "--yes") == 0
-    assert "planned 0.4 s" in capsys.readouterr().out
+    assert "predicted 0.4 s" in capsys.readouterr().out
     assert [(each.event, each.node) for each in agent.drills] == [("in-service", "db-02")]
 
 

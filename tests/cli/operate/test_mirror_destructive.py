@@ -104,13 +104,13 @@ def test_force_explains_data_loss_and_lossless_alternative(
             LOCAL_STALE,
             ("force", TAG, "db-9"),
             f'{TAG} has no replica on node "db-9"',
-            "its nodes are db-01 and db-02",
+            "the mirror's nodes are db-01 and db-02",
         ),
         (
             ALONE,
             ("wipe", TAG, "db-9"),
             f'{TAG} has no replica on node "db-9"',
-            "its nodes are db-01 and db-02",
+            "the mirror's nodes are db-01 and db-02",
         ),
     ],
 )
@@ -216,4 +216,7 @@ def test_force_lists_sibling_mirrors_that_also_revert(
     ]
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_700_000_000))
-    assert f"\n  mirror-dir2 will also be rolled back to its state as of {date}.\n" in capsys.readouterr().err
+    assert (
+        f"\n  The mirror mirror-dir2 will also be rolled back to its state as of {date}.\n"
+        in capsys.readouterr().err
+    )

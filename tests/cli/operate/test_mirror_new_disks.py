@@ -60,7 +60,10 @@ def test_create_lists_unrecognised_disks_and_asks_once(
     assert kage("mirror", "create", TAG, "db-01") == code
     assert disks.requests == requests
     prompt = capsys.readouterr().err
-    assert f"  db-01: {DISK}\n  db-02: {DISK}\nA new encrypted volume looks like this" in prompt
+    assert (
+        f"  db-01: {DISK}\n  db-02: {DISK}\nUnrecognised content is normal on a new encrypted volume"
+        in prompt
+    )
     assert prompt.count("Type erase to continue: ") == 1
 
 
@@ -115,4 +118,7 @@ def test_wipe_explains_unrecognised_content(
 ) -> None:
     agent.statuses, agent.details = [ALONE], {"db-02": target_details(state="unrecognised")}
     assert kage("mirror", "wipe", TAG, "db-02") == 2
-    assert "will be erased.\n  A new encrypted volume looks like this" in capsys.readouterr().err
+    assert (
+        "will be erased.\n  Unrecognised content is normal on a new encrypted volume"
+        in capsys.readouterr().err
+    )

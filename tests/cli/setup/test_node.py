@@ -28,7 +28,7 @@ def three(agent, monkeypatch):
         ("add eni-0=10.0.1.4 eni-1=10.0.2.4", "the node name is missing"),
         ("add DB-02 eni-0=10.0.1.4", "already has a node named db-02"),
         ("add db-04 eni-0=10.0.1.4 eni-0=10.0.1.5", "eni-0 is specified more than once"),
-        ("remove db-01", "run this command on another node"),
+        ("remove db-01", "run the command on another node"),
     ],
 )
 def test_invalid_node_arguments_are_rejected_with_reason(three, kage, capsys, words, said):

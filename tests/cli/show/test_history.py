@@ -95,8 +95,10 @@ def test_history_warns_about_unreachable_nodes_and_clock_offset(
         assert said.out
         clock = "kage: the clock of db-04 is 5.2 s behind this node's clock, "
         assert said.err.splitlines() == [
-            "kage: db-02: the node is unreachable; that node's events are "
-            "available only up to 2026-12-24 03:00:00",
+            (
+                "kage: db-02: the node is unreachable; that node's events are "
+                "available only up to 2026-12-24 03:00:00"
+            ),
             "kage: db-03: no response within 1 s; none of that node's events are available on this node",
             clock + "so the timestamps of its events are offset by that amount",
             "  hint: run `kage doctor` on both nodes to check clock synchronization",

@@ -128,7 +128,7 @@ def test_journal_from_bundle_replays_identically(
     capsys.readouterr()
     assert main(["replay", str(journal)]) == 0
     replayed = capsys.readouterr().out
-    assert "decides differently" not in replayed
+    assert "the replayed decision differs" not in replayed
     assert main(["replay", str(home / "from-bundle")]) == 0
     assert capsys.readouterr().out == replayed
 

@@ -73,4 +73,4 @@ def test_unknown_language_warns_once_and_falls_back_to_english(
     out, err = capsys.readouterr()
     assert "b is in sync again" in out
     assert err.count("unsupported KAGE_LANG 'jp'") == 1
-    assert "set it to en or ja" in err
+    assert "set KAGE_LANG to en or ja" in err

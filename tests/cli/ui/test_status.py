@@ -109,7 +109,8 @@ STATES = {
             warnings=[
                 "the arbiter is unavailable (since 2026-11-18 11:02:10): throttled",
                 (
-                    "2 of 3 votes are available (missing: the arbiter): if one more is lost, services here "
+                    "2 of 3 votes are available (missing: the arbiter): if "
+                    "one more vote is lost, services here "
                     "must stop"
                 ),
             ]

@@ -39,9 +39,8 @@ def test_hierarchy_moves_only_to_node_that_reaches_more_backends(cluster: Cluste
     try:
         moved = cluster.wait_for_event(cut_at_ms, "db-01", "failover-begun")
         cluster.wait_in_service("db-02")
-        reached = (
-            r"db-02 reaches [123] of 3 targets and db-01 reaches [012]"  # Checks may lag on a busy host.
-        )
+        # Checks may lag on a busy host.
+        reached = r"db-02 reaches [123] of 3 monitored network targets and db-01 reaches [012]"
         assert re.search(reached, moved.text), moved.text
         begun = cluster.wait_for_event(cut_at_ms, "db-02", "in-service")
         print(f"moved {begun.at_ms - cut_at_ms} ms after the cut")

@@ -75,10 +75,10 @@ MISTAKES = {
     ),
     "resource deleted": Mistake(
         chain_edits(delete_table(f"{RESOURCE}.route-vip"), replace_text('"route-vip"', '"cyss_cbgrn"')),
-        "deleting it would also stop",
+        "deleting the resource would also stop",
     ),
     "node left out": Mistake(
-        replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), f"does not allow {ONE} to run it"
+        replace_text(f'"{ONE}", "{OTHER}"', f'"{OTHER}"'), f"does not allow {ONE} to run the hierarchy"
     ),
     "start script mistyped": Mistake(
         in_resource("cyde_5_0", 'restore = "/mnt', 'restore = "/mtn'), "cyde_5_0"

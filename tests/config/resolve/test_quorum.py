@@ -202,7 +202,12 @@ REQUIRED = f"\n[fencing]\nrequired = true\n{STOP_INSTANCE}"
         (
             [*THIRD_NODE],
             WATCHDOG,
-            ["With 4 votes, the cluster can lose 1, which is no more than with 3 votes."],
+            [
+                (
+                    "With 4 votes, the cluster can lose 1 of them and keep quorum, "
+                    "which is no more than with 3 votes."
+                )
+            ],
         ),
         ([*THIRD_NODE, without_arbiter()], WATCHDOG, []),
         ([without_arbiter('quorum = "none"')], "", ["Quorum is disabled"]),
@@ -239,5 +244,5 @@ def test_remove_timeouts_exceeding_stop_timeout_cause_warning() -> None:
     assert notes("150s", "30s") == ()  # 30 s for vip, plus 120 s for the script that it depends on.
     (note,) = notes("150s", "31s")
     assert note.startswith(
-        "Stopping app allow it 151s according to its remove timeouts, which exceeds stop_timeout = "
+        "Stopping app can take up to 151s according to its remove timeouts, which exceeds stop_timeout = "
     )

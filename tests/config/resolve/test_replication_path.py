@@ -81,7 +81,10 @@ def test_changed_comm_path_leaves_the_mirror_running(before: str, after: str) ->
 
 
 def test_other_parameter_changed_together_with_comm_path_is_refused() -> None:
-    assert "it holds replicated data" in plan_in_service("", REPLICATION + 'mode = "async"').refusals[0]
+    assert (
+        "the resource holds replicated data"
+        in plan_in_service("", REPLICATION + 'mode = "async"').refusals[0]
+    )
 
 
 @pytest.mark.parametrize(("before", "after"), [(CHUNK, ""), ("", CHUNK), (CHUNK, "bitmap_chunk_kib = 4096")])
@@ -90,4 +93,4 @@ def test_changed_bitmap_chunk_leaves_the_mirror_running(before: str, after: str)
 
 
 def test_other_parameter_changed_together_with_bitmap_chunk_is_refused() -> None:
-    assert "it holds replicated data" in plan_in_service(CHUNK, "port = 10810").refusals[0]
+    assert "the resource holds replicated data" in plan_in_service(CHUNK, "port = 10810").refusals[0]

@@ -47,7 +47,8 @@ def test_forged_node_argument_cannot_wipe_in_sync_replica(named: str) -> None:
         why = send_kit_command(
             world, A, verb, receiver=B, node=named, overwrite="yes", lose_writes_of="db-01,db-02"
         )
-        assert why.startswith("the replica on db-01 "), (verb, why)
+        start = "cannot erase the replica on db-01 " if verb == "wipe" else "the replica on db-01 "
+        assert why.startswith(start), (verb, why)
 
 
 def test_forcing_stale_replica_requires_lose_writes_of() -> None:

@@ -51,13 +51,15 @@ def test_owner_without_targets_hands_over_after_stable_lead() -> None:
     world.run(STABLE_LEAD_MS - 500)
     assert world.in_service(GROUPWARE) == [A]
     assert explanation(world, A) == (
-        "db-01 owns groupware; db-02 reaches 3 of 3 targets and db-01 reaches 0: the "
+        "db-01 owns groupware; db-02 reaches 3 of 3 monitored network targets and db-01 reaches 0: the "
         "hierarchy moves to db-02 if that node keeps reaching more network targets for 5 s"
     )
     world.run(1_500)
     assert world.in_service(GROUPWARE) == [B]
     told = [each.text for _, _, each in world.notices if each.kind is Kind.FAILOVER_BEGUN]
-    assert told == ["Failing over to db-02. Cause: db-02 reaches 3 of 3 targets and db-01 reaches 0"]
+    assert told == [
+        "Failing over to db-02. Cause: db-02 reaches 3 of 3 monitored network targets and db-01 reaches 0"
+    ]
 
 
 @pytest.mark.parametrize("left", [2, 0])
@@ -165,7 +167,10 @@ def test_flapping_connectivity_causes_only_one_handover(switchback: Switchback) 
 def test_switchover_to_node_with_fewer_targets_warns_and_proceeds() -> None:
     world = running_with_reach({A: 3, B: 0})
     request = world.command(A, bring_in_service(B))
-    assert "although db-02 reaches 0 of 3 targets and db-01 reaches 3" in world.answers[request].text
+    assert (
+        "although db-02 reaches 0 of 3 monitored network targets and db-01 reaches 3"
+        in world.answers[request].text
+    )
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [B]
 

@@ -78,7 +78,7 @@ def test_restore_rejects_aws_managed_interface(
         zone.stub_response("describe_network_interfaces", card.describe_response(**changes)),
         pytest.raises(
             KitError,
-            match=r"managed by AWS .* cannot be moved; create a separate network interface (ENI) for this resource, and configure that ENI instead",
+            match=r"managed by AWS .* cannot be moved; create a separate network interface \(ENI\)",
         ),
     ):
         card.restore("db-03")

@@ -78,7 +78,10 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
                 await run_until(kit(check_expect="(").attend(), lambda: False)
 
             first = {"name": members[0].at}
-            assert await kit().control("drain", first) == f"backend {members[0].at} receives no new clients"
+            assert (
+                await kit().control("drain", first)
+                == f"backend {members[0].at} is set to drain and receives no new clients"
+            )
             await kit().recover()
             await kit(balance="round-robin").recover()  # The changed setting causes a reload.
             visitor.answers.clear()

@@ -82,6 +82,6 @@ async def test_wipe_of_unrecognised_content_refuses_any_other_content(
     world = World(monkeypatch, tmp_path)
     monkeypatch.setattr(world.kit._controls, "_classify_disk", world._classify_disk)
     world.kit._replica.holds, world.found = Holds.FOREIGN, FoundDisk(content)
-    with pytest.raises(KitError, match="only unrecognised content may be erased"):
+    with pytest.raises(KitError, match="allows erasing only unrecognised content"):
         await world.kit.control("wipe", {"only_unrecognised": "yes"})
     assert world.kit.details()["job"] is None

@@ -112,7 +112,7 @@ async def test_newer_settings_format_is_reported_and_never_overwritten(tmp_path:
     await memory.load(said.append)
     why = "a newer version of kagemusha wrote the file in format 2, but this version reads only format 1"
     assert said == [f"cannot load {path}, so the saved pause and throttle settings are ignored: {why}"]
-    with pytest.raises(OSError, match=f"cannot update .*m.json: {why}; install that version again"):
+    with pytest.raises(OSError, match=f"cannot update .*m.json: {why}; reinstall the newer version"):
         await memory.pause("db-02", paused=False)
     assert path.read_text() == text
 

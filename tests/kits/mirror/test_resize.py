@@ -201,7 +201,9 @@ async def test_grow_never_replaces_bitmap_while_target_runs_older_release(
 ) -> None:
     world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", current=False))
     world.smallest_chunk_bytes = 2 * CHUNK_BYTES
-    with pytest.raises(KitError, match=r"needs a new bitmap.*upgrade db-03, run kage mirror pause m db-03"):
+    with pytest.raises(
+        KitError, match=r"requires a new write-intent bitmap.*upgrade db-03, run kage mirror pause m db-03"
+    ):
         await world.run_growth()
     assert world.actions == []
     world.smallest_chunk_bytes = CHUNK_BYTES

@@ -30,7 +30,9 @@ def test_restore_waits_until_address_has_moved() -> None:
 def test_slow_move_raises_not_shown_yet_and_later_passes_check() -> None:
     aws = SlowAws(PEER_ENI, polls_until_moved=4)
     ours = kit(aws)
-    with pytest.raises(NotShownYet, match=r"does not show it yet: 10\.0\.3\.50 is assigned to no ENI"):
+    with pytest.raises(
+        NotShownYet, match=r"does not report the new state yet: 10\.0\.3\.50 is assigned to no ENI"
+    ):
         asyncio.run(ours.restore())
     assert [asyncio.run(ours.quick_check()).health for _ in range(2)] == [Health.UNKNOWN, Health.OK]
     assert aws.holder == LOCAL_ENI

@@ -96,7 +96,10 @@ def test_repair_permission_is_scoped_to_interface_when_configured() -> None:
             {"route_tables": TABLES, "route_tables_by": "vip"},
             "route_tables_by: set route_tables or route_tables_by",
         ),
-        ({"route_tables": TABLES, "vpc": "vpc-00000000"}, "vpc: applies only to route_tables_by"),
+        (
+            {"route_tables": TABLES, "vpc": "vpc-00000000"},
+            "vpc: this parameter applies only together with route_tables_by",
+        ),
         ({"route_tables": (TABLES[0], TABLES[0])}, f"route_tables: {TABLES[0]} is listed twice"),
     ],
 )

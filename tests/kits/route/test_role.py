@@ -52,7 +52,7 @@ def test_denied_assume_role_is_reported_with_remedy(db_02: Node, aws_server: Aws
         db_02.restore(role_arn=ROLE)
     assert db_02.check(role_arn=ROLE).health is Health.UNKNOWN
     (finding,) = db_02.validate(role_arn=ROLE)
-    assert "sts:AssumeRole on that role" in finding.remedy
+    assert "sts:AssumeRole on the target role" in finding.remedy
     assert set(operations(aws_server)) == {"sts:AssumeRole"}
 
 

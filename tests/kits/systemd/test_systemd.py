@@ -171,7 +171,7 @@ def test_check_is_unknown_when_output_has_no_states(table: ScriptedRunner, answe
 @pytest.mark.parametrize(
     ("systemd", "remedy"),
     [
-        (FakeSystemctl("inactive", load="not-found"), "install its package"),
+        (FakeSystemctl("inactive", load="not-found"), "install the package that provides the unit"),
         (FakeSystemctl("inactive", load="masked"), f"systemctl unmask {UNIT}"),
         (FakeSystemctl("inactive", load="bad-setting"), f"systemctl status {UNIT}"),
         (FakeSystemctl("active", file="enabled"), f"systemctl disable {UNIT}"),

@@ -162,6 +162,8 @@ def test_remove_returns_after_own_timeout_when_aws_hangs(
     aws_server.control.set_faults(Rule(fault="hang"))
     db_01.remove()
     assert db_01.lines == [
-        "cannot deregister this node from the target group, so it may stay registered "
-        "until another node takes over: no response within 0.05 s"
+        (
+            "cannot deregister this node from the target group, so it may stay registered "
+            "until another node takes over: no response within 0.05 s"
+        )
     ]

@@ -66,8 +66,8 @@ def test_reconnect_accepts_unchanged_leg() -> None:
 @pytest.mark.parametrize(
     ("disk", "why"),
     [
-        (DiskLeg(array=OTHER), "a different leg"),
-        (DiskLeg(roles=[1, 0]), "a different leg"),
+        (DiskLeg(array=OTHER), "a different disk"),
+        (DiskLeg(roles=[1, 0]), "a different disk"),
         (DiskLeg(roles=[FAULTY, 1]), "used without"),
         (DiskLeg(events=30), "the target's replica has diverged"),
         (DiskLeg(events=50), "the target's replica has diverged"),

@@ -116,7 +116,8 @@ def test_request_that_hangs_in_kernel_times_out(
         try:
             with pytest.raises(
                 NbdError,
-                match=r"^nbd4: disconnect: the kernel did not respond to an NBD device request within 0\.05 s",
+                match=r"^nbd4: disconnect: the kernel did not respond "
+                r"to an NBD device request within 0\.05 s",
             ):
                 await devices.disconnect(4, timeout_s=0.05)
         finally:

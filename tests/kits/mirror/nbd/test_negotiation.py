@@ -121,12 +121,12 @@ def test_refused_connection_reports_os_error() -> None:
         (GREETING[:17], "closed the connection"),
         (GREETING[:16] + b"\x00\x00", "too old"),
         (GREETING, "closed the connection"),
-        (GREETING + bytes(20), "an invalid reply to a handshake option"),
+        (GREETING + bytes(20), "an invalid reply to an NBD handshake option"),
         (
             GREETING + struct.pack(">QIII", 0x3E889045565A9, 6, ACK, 0),
-            "an invalid reply to a handshake option",
+            "an invalid reply to an NBD handshake option",
         ),
-        (GREETING + option_reply(ACK), "without reporting its size"),
+        (GREETING + option_reply(ACK), "did not report the size of its disk"),
         (GREETING + export_info(4_096)[:-1], "closed the connection"),
         (GREETING + option_reply(3, b"\x00\x00" + bytes(8)), "has 10 bytes instead of 12"),
         (GREETING + option_reply(3, b"\x00\x00" + bytes(900)), "has 902 bytes instead of 12"),
@@ -134,7 +134,7 @@ def test_refused_connection_reports_os_error() -> None:
         (GREETING + option_reply(3, b"x"), "closed the connection"),
         (
             GREETING + option_reply(REFUSED_UNKNOWN, b"\xff" * 4_000),
-            "refused the export: '\N{REPLACEMENT CHARACTER}{200}'",
+            "refused access to its disk: '\N{REPLACEMENT CHARACTER}{200}'",
         ),
         (GREETING + option_reply(ACK, length=4_097), "reply has 4097 bytes"),
         (GREETING + option_reply(3, length=0xFFFFFFFF), "reply has 4294967295 bytes"),
@@ -163,8 +163,11 @@ def test_negotiation_with_trickling_server_times_out() -> None:
     ("reply", "reason"),
     [
         (b"", "closed the connection"),
-        (bytes(16), "an invalid reply to a request"),
-        (struct.pack(">IIQ", 0x67446698, 0, 2) + bytes(512), "an invalid reply to a request"),
+        (bytes(16), "an invalid reply to an NBD read or write request"),
+        (
+            struct.pack(">IIQ", 0x67446698, 0, 2) + bytes(512),
+            "an invalid reply to an NBD read or write request",
+        ),
         (struct.pack(">IIQ", 0x67446698, 5, 1), "cannot read 512 bytes at offset 1024: Input/output error"),
         (struct.pack(">IIQ", 0x67446698, 0, 1) + bytes(511), "closed the connection"),
     ],
