@@ -150,7 +150,7 @@ async def test_standby_that_cannot_reach_backends_is_not_ready(
         name = node(standby).state.cluster.hierarchies[0].name
         await until(lambda: reach_of.lead(node(standby).context, name, ME) > 0)
         (shortfall,) = (await check_now(standby)).shortfalls
-        assert shortfall.problem == "a reaches 1 of 1 targets and b reaches 0"
+        assert shortfall.problem == "a reaches 1 of 1 monitored network targets and b reaches 0"
 
 
 @on_loop
