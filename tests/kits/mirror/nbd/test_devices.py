@@ -99,7 +99,7 @@ def test_find_matches_device_identifier_and_rejects_duplicates(
     assert find("mine-too") == 12
     assert find("") is None
     (tmp_path / "nbd3/backend").write_text("mine\n")
-    with pytest.raises(NbdError, match=r"^nbd mine: several devices .*\[0, 3\]"):
+    with pytest.raises(NbdError, match=r"^nbd mine: cannot identify .*: several devices .*\[0, 3\]"):
         find("mine")
 
 
