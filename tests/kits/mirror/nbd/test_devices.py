@@ -99,7 +99,7 @@ def test_find_matches_device_identifier_and_rejects_duplicates(
     assert find("mine-too") == 12
     assert find("") is None
     (tmp_path / "nbd3/backend").write_text("mine\n")
-    with pytest.raises(NbdError, match=r"^nbd mine: several devices .*\[0, 3\]"):
+    with pytest.raises(NbdError, match=r"^nbd mine: cannot identify .*: several devices .*\[0, 3\]"):
         find("mine")
 
 
@@ -116,7 +116,8 @@ def test_request_that_hangs_in_kernel_times_out(
         try:
             with pytest.raises(
                 NbdError,
-                match=r"^nbd4: disconnect: the kernel did not respond to an NBD device request within 0\.05 s",
+                match=r"^nbd4: disconnect: the kernel did not respond "
+                r"to an NBD device request within 0\.05 s",
             ):
                 await devices.disconnect(4, timeout_s=0.05)
         finally:
