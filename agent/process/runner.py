@@ -35,11 +35,11 @@ from agent.process.output import Log, Output
 from agent.process.spool import Spool
 from agent.system.child import ENVIRONMENT, Child, run_shielded
 from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.results import last_lines
 
 MAX_CONCURRENT_COMMANDS = 256  # Each command uses three of the 1,024 descriptors that a service has.
 _POLL_INTERVAL_S = 0.1  # the interval at which a running command's output is read
 _KILL_POLL_INTERVAL_S = 0.01
-_LAST_LINES = 3  # the number of trailing output lines that are reported for a cancelled command
 
 _log = logging.getLogger(__name__)
 
@@ -122,8 +122,8 @@ class Runner:
             finally:
                 output.flush()
             # Attach the last output to the exception, because it may explain why the command hung.
-            if last_lines := _last_lines(output.tail()):
-                error.add_note(f"last output of {Path(argv[0]).name}: {last_lines}")
+            if lines := last_lines(output.tail()):
+                error.add_note(f"last output of {Path(argv[0]).name}: {lines}")
             raise
         return child.reap()
 
@@ -146,12 +146,6 @@ class Runner:
 
     async def _process_tree(self, child: Child) -> set[psutil.Process]:
         return await asyncio.get_running_loop().run_in_executor(self._scanner, _find_process_tree, child.pid)
-
-
-def _last_lines(text: str) -> str:
-    """Return the last few non-blank lines of a command's output, joined into one line."""
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    return "; ".join(lines[-_LAST_LINES:])
 
 
 def _failure(argv: tuple[str, ...], code: int, output: Output) -> Exception:

@@ -29,6 +29,7 @@ from recovery_kits.lb_health import processes
 from recovery_kits.lb_health.responder import ResponderConfig
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.linux.processes import PYTHON_FLAGS
+from recovery_kits.sdk.results import last_lines
 
 T = TypeVar("T")
 KILL_TIMEOUT_S = 5.0  # How long to wait for a killed responder to exit.
@@ -95,7 +96,7 @@ class LbHealthKit(Kit[LbHealthParameters]):
         try:
             await self.tools.run(*program, self._owner, self._desired_config.to_json())
         except CommandFailed as error:
-            raise self.error("restore", error.output.strip()) from error
+            raise self.error("restore", last_lines(error.output) or str(error)) from error
         except OSError as error:
             raise self.error("restore", str(error)) from error
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.sdk.results import last_lines
 
 ROOT = Path("/usr/lib/ocf")
 # The OCF agents' state directory. Their package creates it at boot, but not during installation.
@@ -64,7 +65,7 @@ class OcfResult:
 
     action: str
     code: int  # The exit code, or the negated number of the signal that killed the OCF agent.
-    reason: str = ""  # The failure reason that the OCF agent printed, if any.
+    reason: str = ""  # The failure reason that the OCF agent printed, or else its last lines.
 
     def __str__(self) -> str:
         """Format the result, such as `no such file nginx.conf (monitor: exit code 7, not running)`."""
@@ -132,7 +133,7 @@ async def call(
     try:
         await run(str(agent.path), action, env=environment, log=on_output)
     except CommandFailed as failure:
-        return OcfResult(action, failure.code, _extract_reason(failure.output))
+        return OcfResult(action, failure.code, _extract_reason(failure.output) or last_lines(failure.output))
     except asyncio.CancelledError as cancelled:
         for error in errors:
             cancelled.add_note(f"last error from the OCF agent: {error}")

@@ -11,6 +11,13 @@ from agent.core.enums import Health
 # A category of host objects that a resource can provide or need. See `Kit.brings` and `Kit.looks_at`.
 Part = Literal["files", "disks", "network devices"]
 EVERY_PART: tuple[Part, ...] = get_args(Part)
+LAST_LINES = 5  # The number of trailing output lines that an error message shows.
+
+
+def last_lines(output: str) -> str:
+    """Return the last non-blank lines of a command's output, which usually explain its error."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    return "; ".join(lines[-LAST_LINES:])
 
 
 class KitError(Exception):
@@ -59,13 +66,13 @@ class CommandFailed(Exception):  # noqa: N818
     """Raised when a command exits with a non-zero status.
 
     `code` is the exit status, which is negative for a signal. `output` is the end of the command's stdout and
-    stderr.
+    stderr, and the string form shows its last lines.
     """
 
     def __init__(self, argv: Sequence[str], code: int, output: str) -> None:
         as_another_user = argv[0] == "setpriv" and "--" in argv[:-1]
         program = argv[argv.index("--") + 1] if as_another_user else argv[0]
-        super().__init__(f"{program} exited with code {code}: {output.strip() or '(no output)'}")
+        super().__init__(f"{program} exited with code {code}: {last_lines(output) or '(no output)'}")
         self.argv, self.code, self.output = tuple(argv), code, output
 
 

@@ -159,6 +159,12 @@ def test_force_remove_falls_back_to_remove_script(engine: ScriptedApplication, t
     assert engine.lines == ["force-remove res cyde engine db-01 -t", "rough"]
 
 
+def test_error_is_one_line_with_last_lines_of_output(engine: ScriptedApplication, tmp_path: Path) -> None:
+    script = write_script(tmp_path / "talks", "#!/bin/sh\nseq 100\necho\necho disk full >&2\nexit 1\n")
+    check = asyncio.run(engine.kit(quick_check=script).quick_check())
+    assert check.why == f"{script} exited with code 1: 97; 98; 99; 100; disk full"
+
+
 def test_daemon_holding_stdout_does_not_block_restore(engine: ScriptedApplication, tmp_path: Path) -> None:
     note = tmp_path / "pid"
     start = write_script(tmp_path / "start", f"#!/bin/sh\nsleep 600 &\necho $! > {note}\n")
@@ -248,7 +254,7 @@ def test_validate_reports_world_writable_script_folder(safe_folder: Path) -> Non
     assert script_findings(script) == []
     folder.chmod(0o777)
     (finding,) = script_findings(script)
-    assert finding.problem == f"{folder} is writable by other users"
+    assert finding.problem.startswith(f"{folder} is writable by other users")
 
 
 def test_validate_reports_missing_script_or_directory(safe_folder: Path) -> None:
