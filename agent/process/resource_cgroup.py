@@ -21,10 +21,11 @@ from pathlib import Path
 
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError
+from recovery_kits.linux.cgroups import pids_in
+from recovery_kits.linux.shutdown import wait_for_shutdown
 
 EXIT_TIMEOUT_S = 2.0  # the time to wait after SIGTERM, and again after SIGKILL
 _POLL_INTERVAL_S = 0.01
-_EMPTY_LINKS = 2  # the link count of a directory without subdirectories
 
 
 class ControlGroup:
@@ -35,15 +36,7 @@ class ControlGroup:
 
     def processes(self) -> list[int]:
         """Return the PIDs in this cgroup and in any child cgroups that the application has created."""
-        pids, folders = list[int](), [str(self._folder)]
-        # This runs after every check, so it avoids the overhead of Path and of needless directory listings.
-        for folder in folders:
-            with suppress(OSError):  # The application has removed the cgroup.
-                with open(f"{folder}/cgroup.procs", "rb") as procs:  # noqa: PTH123 (faster than Path)
-                    pids += map(int, procs.read().split())
-                if os.stat(folder).st_nlink > _EMPTY_LINKS:  # noqa: PTH116
-                    folders += [entry.path for entry in os.scandir(folder) if entry.is_dir()]
-        return pids
+        return pids_in(self._folder)
 
     def cpu_s(self) -> float | None:
         """Return the total CPU time in seconds that the cgroup's processes have used, or None if it is
@@ -93,21 +86,18 @@ class ResourceGroup(ControlGroup):
         """Return whether the cgroup contains no processes."""
         return not self.processes()
 
-    async def end(self) -> tuple[str, ...]:
+    async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
         """Terminate all processes in the cgroup with SIGTERM and then SIGKILL, and return their descriptions.
 
-        Raise KitError if a process survives.
+        SIGKILL is postponed for up to `limit_s` while the processes make progress. Raise KitError if a
+        process survives.
         """
-        signalled = dict[int, str]()
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            deadline = time.monotonic() + EXIT_TIMEOUT_S
-            signalled |= self._signal(number)
-            while not self.is_empty():
-                if time.monotonic() >= deadline:
-                    break
-                await asyncio.sleep(_POLL_INTERVAL_S)
-                if number is signal.SIGKILL:  # Also kill processes that were forked meanwhile.
-                    signalled |= self._signal(number)
+        signalled = self._signal(signal.SIGTERM)
+        await wait_for_shutdown(self.processes, stall_s=EXIT_TIMEOUT_S, limit_s=max(limit_s, EXIT_TIMEOUT_S))
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        while not self.is_empty() and time.monotonic() < deadline:
+            signalled |= self._signal(signal.SIGKILL)  # Repeat, because a process may have forked meanwhile.
+            await asyncio.sleep(_POLL_INTERVAL_S)
         if survivors := self.processes():
             raise KitError(self._tag, "remove", f"cannot kill {', '.join(map(_describe_process, survivors))}")
         return tuple(signalled.values())

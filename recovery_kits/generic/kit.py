@@ -20,6 +20,7 @@ from agent.core.enums import Action
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same
 from recovery_kits.linux.script_checks import interpreter_findings, script_findings
+from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +89,7 @@ class GenericKit(Kit[GenericParameters]):
 
     kind = "generic"
     brings, looks_at = ("disks",), ("files",)
+    by_limits = True
     summary = "any application with start, stop and check scripts, such as self-contained LifeKeeper scripts"
     Parameters = GenericParameters
 
@@ -117,12 +119,19 @@ class GenericKit(Kit[GenericParameters]):
         await self._run_or_raise(Action.RESTORE, self.parameters.restore)
 
     async def remove(self) -> None:
-        """Stop the application by running its `remove` script."""
+        """Run the `remove` script, and wait for any process that is still shutting down."""
+        deadline = shutdown_deadline(self.tools)
         await self._run_or_raise(Action.REMOVE, self.parameters.remove)
+        await wait_for_leftovers(self.processes, deadline, self.tools)
 
     async def force_remove(self) -> None:
         """Run the `force_remove` script, or run the `remove` script again if there is none."""
         await self._run_or_raise(Action.FORCE_REMOVE, self.parameters.force_remove or self.parameters.remove)
+        if self.parameters.force_remove is not None:
+            self.tools.report_forced_stop(
+                "the remove script failed or exceeded timeouts.remove, so the application was stopped with "
+                f"{self.parameters.force_remove}"
+            )
 
     async def recover(self) -> None:
         """Repair the application on this node by running its `recover` script."""

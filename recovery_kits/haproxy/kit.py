@@ -126,7 +126,13 @@ class HaproxyKit(Kit[HaproxyParameters]):
         If the ports cannot be confirmed closed, kill HAProxy.
         """
         if not await self._close_ports():
+            with self._as_kit_error("remove"):
+                was_running = await self._proxy.has_processes()
             await self._kill("remove")
+            if was_running:
+                self.tools.report_forced_stop(
+                    "HAProxy did not confirm that its ports were closed, so it was killed"
+                )
         try:
             await self._proxy.drop_clients()
         except (CommandFailed, OSError) as error:

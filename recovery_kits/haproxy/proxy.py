@@ -114,14 +114,11 @@ class Proxy:
 
     async def kill(self) -> None:
         """Kill all processes of this HAProxy instance and wait until they exit. Raise OSError on failure."""
-        configuration = str(self._instance.configuration)
-        await asyncio.to_thread(
-            processes.kill_all,
-            PROGRAM,
-            lambda process: configuration in process.argv,
-            _KILL_TIMEOUT_S,
-            _worker_uids(),
-        )
+        await asyncio.to_thread(processes.kill_all, PROGRAM, self._is_own, _KILL_TIMEOUT_S, _worker_uids())
+
+    async def has_processes(self) -> bool:
+        """Return whether any process of this HAProxy instance exists, even one that does not respond."""
+        return bool(await asyncio.to_thread(processes.running, PROGRAM, self._is_own, _worker_uids()))
 
     async def open_ports(self) -> bool:
         """Enable the frontend, and return whether HAProxy is now listening on all of its ports."""
@@ -168,6 +165,9 @@ class Proxy:
             if await self.closed_ports() == expected_closed:
                 return True
         return False
+
+    def _is_own(self, process: processes.Process) -> bool:
+        return str(self._instance.configuration) in process.argv
 
     def _written_fingerprint(self) -> str | None:
         match = _WRITTEN_FINGERPRINT.search(self._instance.configuration.read_text())

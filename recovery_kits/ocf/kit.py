@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Same, WorksInPart
 from recovery_kits.linux.script_checks import script_findings
+from recovery_kits.linux.shutdown import shutdown_deadline
 from recovery_kits.ocf import agents
 from recovery_kits.ocf.agents import DEGRADED, NOT_INSTALLED, NOT_RUNNING, SUCCESS, OcfResult
 from recovery_kits.ocf.metadata import Metadata, MetadataError, describe
@@ -70,7 +72,7 @@ class OcfKit(Kit[OcfParameters]):
         exited.
         """
         await self._call_or_raise("force-remove", "stop", self.tools.limits.remove_ms)
-        await self._kill_leftovers()
+        await self._kill_leftovers("force-remove")
         await self._require_stopped("force-remove")
 
     async def recover(self) -> None:
@@ -140,22 +142,29 @@ class OcfKit(Kit[OcfParameters]):
             )
 
     async def _stop(self, action: str, timeout_ms: int) -> None:
+        deadline = shutdown_deadline(self.tools) if action == "remove" else 0.0
         stopped = await self._call_or_raise(action, "stop", timeout_ms)
         if stopped.code not in {SUCCESS, NOT_INSTALLED}:
             raise self.error(action, str(stopped))
         await self._require_stopped(action)
-        await self._kill_leftovers()
+        await self._kill_leftovers(action, deadline)
 
-    async def _kill_leftovers(self) -> None:
+    async def _kill_leftovers(self, action: str, deadline: float = 0.0) -> None:
         """Kill the processes that remain in the resource's control group after `stop`.
 
         An example is the workers of a killed master process, which keep serving clients and holding the port.
+        Processes that are shutting down may continue until the monotonic time `deadline`.
         """
-        if self.tools.group is not None:
-            for process in await self.tools.group.end():
-                self.tools.log(
-                    f"terminated a process that the OCF agent's stop action left running: {process}"
-                )
+        if self.tools.group is None:
+            return
+        leftovers = await self.tools.group.end(limit_s=deadline - time.monotonic())
+        for process in leftovers:
+            self.tools.log(f"terminated a process that the OCF agent's stop action left running: {process}")
+        if leftovers and action != "recover":  # Leftovers are expected after a crash.
+            self.tools.report_forced_stop(
+                f"the stop action of ocf:{self.parameters.which} left {len(leftovers)} of its processes "
+                f"running, such as {leftovers[0]}, so they were terminated"
+            )
 
     async def _require_stopped(self, action: str) -> None:
         result = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms)

@@ -63,11 +63,11 @@ class Group(Protocol):
     def processes(self) -> Collection[int]:
         """Return the PIDs of the processes in the control group."""
 
-    async def end(self) -> tuple[str, ...]:
+    async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
         """Terminate all processes in the control group with SIGTERM, followed by SIGKILL after 2 s.
 
-        Return a description of each terminated process, such as "nginx (pid 4711)". Raise KitError if a
-        process cannot be killed.
+        SIGKILL is postponed for up to `limit_s` while the processes make progress. Return a description of
+        each terminated process, such as "nginx (pid 4711)". Raise KitError if a process cannot be killed.
         """
 
 

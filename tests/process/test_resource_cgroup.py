@@ -73,6 +73,48 @@ def test_process_ignoring_sigterm_is_killed(apps: Path, run: Runner) -> None:
     asyncio.run(scenario())
 
 
+FLUSHES_ON_SIGTERM = """
+import os, signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+if pid := os.fork():
+    open(f"{sys.argv[1]}.pid", "w").write(str(pid))
+    os._exit(0)
+signal.sigwait([signal.SIGTERM])
+for _ in range(30):
+    open("/dev/null", "wb").write(bytes(1 << 20))
+    time.sleep(0.1)
+open(sys.argv[1], "w").close()
+"""
+
+
+def test_process_that_makes_progress_is_not_killed(apps: Path, run: Runner, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        group = ResourceGroup(apps, "web", run)
+        await group.run("python3", "-c", FLUSHES_ON_SIGTERM, str(tmp_path / "flushed"))
+        assert len(await group.end(limit_s=60)) == 1
+
+    asyncio.run(scenario())
+    assert (tmp_path / "flushed").exists()
+
+
+def test_generic_remove_waits_for_shutdown_that_outlasts_script(
+    apps: Path, run: Runner, tmp_path: Path
+) -> None:
+    flushed, script = tmp_path / "flushed", tmp_path / "stop"
+    script.write_text(f"#!/bin/sh\nkill $(cat {flushed}.pid)\n")
+    script.chmod(0o755)
+
+    async def scenario() -> None:
+        group = ResourceGroup(apps, "web", run)
+        await group.run("python3", "-c", FLUSHES_ON_SIGTERM, str(flushed))
+        parameters = GenericParameters(id="web", restore=script, remove=script)
+        await GenericKit(parameters, replace(tools(run), group=group)).remove()
+        assert flushed.exists()
+        assert group.is_empty()
+
+    asyncio.run(scenario())
+
+
 def test_ending_one_group_leaves_other_group_running(apps: Path, run: Runner) -> None:
     async def scenario() -> None:
         web, till = ResourceGroup(apps, "web", run), ResourceGroup(apps, "till", run)
@@ -107,10 +149,13 @@ def test_only_restore_and_recover_scripts_run_in_group(tmp_path: Path) -> None:
         class Group:
             run = inside
 
+            def processes(self) -> list[int]:
+                return []
+
             def is_empty(self) -> bool:
                 return True
 
-            async def end(self) -> tuple[str, ...]:
+            async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
                 return ()
 
         script = tmp_path / "script"

@@ -127,6 +127,26 @@ def test_withdraw_stops_haproxy_process(members: tuple[FakeBackend, FakeBackend]
     asyncio.run(delete())
 
 
+def test_remove_warns_only_if_it_has_to_kill_haproxy(
+    members: tuple[FakeBackend, FakeBackend], tools: Tools
+) -> None:
+    pool, forced = Pool("shop", PoolTable(members=tuple(member.at for member in members))), list[str]()
+    parameters = HaproxyParameters(listen=(free_address(),), pool=pool)
+    kit = HaproxyKit(parameters, replace(tools, report_forced_stop=forced.append))
+
+    async def stop() -> None:
+        await kit.remove()
+        await kit.restore()
+        await kit.remove()
+        assert forced == []
+        await kit.restore()
+        (tools.site.runtime_dir / "haproxy" / "res" / "orders").unlink()
+        await kit.remove()
+
+    asyncio.run(stop())
+    assert forced == ["HAProxy did not confirm that its ports were closed, so it was killed"]
+
+
 def test_two_balancers_on_one_node_are_independent(
     members: tuple[FakeBackend, FakeBackend], tools: Tools
 ) -> None:

@@ -64,6 +64,7 @@ class Host:
 
     def __init__(self, run: Run) -> None:
         self.run, self.lines = UnprivilegedRunner(run), list[str]()
+        self.forced = list[str]()  # The warnings about forced stops.
 
     def kit(
         self,
@@ -83,6 +84,7 @@ class Host:
             limits=limits or Limits(),
             log=self.lines.append,
             group=group,
+            report_forced_stop=self.forced.append,
         )
         return OcfKit(OcfParameters(agent=agent, parameters=parameters or {}, **others), tools)  # type: ignore[arg-type]
 

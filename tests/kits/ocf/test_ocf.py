@@ -184,6 +184,7 @@ def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
             "1 it(res)[7]: Dec 24 03:31:42 ERROR: it is broken",
             "it is broken (start: exit code 1, generic error)",
         ),
+        ("1 no licence", "no licence (start: exit code 1, generic error)"),
         ("5", "start: exit code 5, not installed on this node"),
         ("77", "start: exit code 77, not defined by OCF"),
     ],
@@ -235,6 +236,8 @@ def test_remove_kills_and_logs_leftover_processes(agent: ScriptedAgent, apps: Pa
         line.startswith("terminated a process that the OCF agent's stop action left running: sleep")
         for line in agent.host.lines
     )
+    (warning,) = agent.host.forced
+    assert "left 1 of its processes running, such as sleep" in warning
 
 
 def test_recover_stops_then_starts(agent: ScriptedAgent) -> None:
