@@ -92,18 +92,18 @@ class NfsKit(Kit[NfsParameters]):
 
         The call has no timeout of its own. The agent's timeout for the quick check detects a hung server.
         """
+        check = Check.ok()
         try:
-            state = await self._server.inspect()
-        except INSPECT_ERRORS as error:
-            return Check.unknown(f"cannot check the NFS server: {error}")
-        if state.problem:
-            return Check.failed(state.problem)
+            if problem := (await self._server.inspect()).problem:
+                return Check.failed(problem)
+        except INSPECT_ERRORS as error:  # The NULL call can still show that the server is down.
+            check = Check.unknown(f"cannot check the NFS server: {error}")
         try:
             await null_call(_LOOPBACK)
         except (OSError, ValueError) as error:
             health = Check.unknown if is_resource_exhaustion(error) else Check.failed
             return health(f"the NFS server does not respond on port {PORT}: {error}")
-        return Check.ok()
+        return check
 
     async def recover(self) -> None:
         """Start any missing NFS components without disrupting clients.

@@ -134,10 +134,12 @@ def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: FakeNfsHost) -> 
     "problem", [command_failure("exportfs"), FileNotFoundError(2, "No such file", "exportfs")]
 )
 def test_failing_exportfs_makes_check_unknown_and_actions_fail(
-    table: ScriptedRunner, problem: Exception
+    machine: FakeNfsHost, table: ScriptedRunner, problem: Exception
 ) -> None:
     table.respond("exportfs", response=problem)
     nfs = kit(table)
+    assert asyncio.run(nfs.quick_check()).health is Health.FAILED  # The server refuses the NULL call.
+    machine.threads = 8
     assert asyncio.run(nfs.quick_check()).health is Health.UNKNOWN
     for action in (nfs.restore, nfs.remove, nfs.force_remove, nfs.recover):
         with pytest.raises(KitError, match="cannot check the NFS server"):
