@@ -2,26 +2,44 @@
 
 Invariants:
 - If systemd cannot be queried, the check result is UNKNOWN and never FAILED.
-- `remove` returns only when systemd reports that the unit is stopped.
+- `remove` returns only when systemd reports that the unit is stopped, and so is every service that it wraps.
 """
 
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated
 
 from msgspec import Meta
 
-from agent.core.enums import Health
 from agent.core.model import Thing
 from agent.system.programs import find_program
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Same
+from recovery_kits.contract import (
+    Check,
+    CommandFailed,
+    Finding,
+    Health,
+    Kit,
+    KitError,
+    Same,
+    Tools,
+    WorksInPart,
+)
+from recovery_kits.linux.runtime_record import RuntimeRecord
+from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
+from recovery_kits.systemd.health import (
+    DAEMON_AGE_S,
+    Degraded,
+    RestartHistory,
+    check_members,
+    check_state,
+    check_without_process,
+)
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
 
-_JOURNAL_HINT = "; for details, run `journalctl -u {}`"
-_STATE_PROPERTIES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy")
-_RESTARTING = frozenset({"auto-restart", "auto-restart-queued"})  # systemd 254 added the second state.
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
 _REQUIREMENT_PROPERTIES = "FragmentPath,DropInPaths,ExecStart,User,Group"
 
@@ -41,27 +59,6 @@ class SystemdParameters:
     ]
 
 
-@dataclass(frozen=True)
-class UnitStatus:
-    """The state of a systemd unit, as reported by `systemctl show`."""
-
-    load: str
-    active: str
-    sub: str
-    result: str
-    file: str  # The UnitFileState, such as "enabled", "disabled" or "static".
-    triggers: str  # The socket, timer and path units that can start this unit, separated by spaces.
-
-    @property
-    def stopped(self) -> bool:
-        """Return whether the unit is inactive or failed. systemd reports an unknown unit as inactive."""
-        return self.active in {"inactive", "failed"}
-
-    def __str__(self) -> str:
-        """Format the unit's state for messages, for example `failed (failed, exit-code)`."""
-        return f"{self.active} ({self.sub}{'' if self.result in {'', 'success'} else f', {self.result}'})"
-
-
 class SystemdKit(Kit[SystemdParameters]):
     """Manages one systemd unit, such as postgresql@15-main.service, as a resource."""
 
@@ -69,7 +66,14 @@ class SystemdKit(Kit[SystemdParameters]):
     brings, looks_at = ("disks",), ("files",)
     summary = "a systemd unit"
     Parameters = SystemdParameters
-    _main_pid = 0  # The PID of the unit's main process at the last query, or 0.
+    by_limits = True
+
+    def __init__(self, parameters: SystemdParameters, tools: Tools) -> None:
+        super().__init__(parameters, tools)
+        self._pids = list[int]()  # The main processes of the unit and its members at the last check.
+        self._restarts = dict[str, RestartHistory]()  # The history of the unit and of each member, by name.
+        # The ID of the latest invocation in which a unit with RemainAfterExit had a daemon.
+        self._daemon_seen = RuntimeRecord(self.kind, tools)
 
     @classmethod
     def touches(cls, parameters: SystemdParameters) -> tuple[Thing, ...]:
@@ -85,38 +89,52 @@ class SystemdKit(Kit[SystemdParameters]):
         await self._start("recover", "restart")
 
     async def remove(self) -> None:
-        """Stop the systemd unit, and verify that it is stopped."""
-        unit = await self._status_or_raise("remove")
-        if unit.load != "loaded" and unit.stopped:
+        """Stop the systemd unit, verify that it is stopped, and warn if systemd had to kill it."""
+        deadline, before = shutdown_deadline(self.tools), await self._with_parts("remove")
+        running = [unit for unit in before if not unit.stopped]
+        if before[0].load != "loaded" and not running:
             return
-        await self._systemctl("remove", "stop")
-        await self._require_stopped("remove")
+        for unit in await self._stop("remove", running):
+            if unit.result == "timeout":
+                self.tools.report_forced_stop(
+                    f"{unit.name} did not stop within its TimeoutStopSec, so systemd terminated it"
+                )
+        # With KillMode=process, as for an init script, systemd does not wait for the daemon to exit.
+        await wait_for_leftovers(
+            lambda: [pid for unit in running for pid in unit.pids()], deadline, self.tools
+        )
 
     async def force_remove(self) -> None:
         """Send SIGKILL to every process of the unit, then stop the unit and verify that it is stopped."""
-        if (await self._status_or_raise("force-remove")).stopped:
+        running = [unit for unit in await self._with_parts("force-remove") if not unit.stopped]
+        if not running:
             return
+        names = [unit.name for unit in running]
+        self.tools.report_forced_stop(
+            f"the stop of {', '.join(names)} failed or exceeded timeouts.remove, so SIGKILL is sent"
+        )
         try:
-            await self._systemctl("force-remove", "kill", "--signal=SIGKILL")
+            await self._systemctl("force-remove", names, "kill", "--signal=SIGKILL")
         except KitError as error:  # The unit may have just exited. The final state is verified below.
             self.tools.log(str(error))
-        await self._systemctl("force-remove", "stop")
-        await self._require_stopped("force-remove")
+        await self._stop("force-remove", running)
 
     async def quick_check(self) -> Check:
-        """Derive the resource's health from the unit's state, or report UNKNOWN if the query fails."""
+        """Check the unit's state, processes and restarts. Raise `WorksInPart` if it may not be working."""
         try:
-            unit = await self._show()
-        except (CommandFailed, OSError, ValueError) as error:
+            return await self._check("quick-check")
+        except QUERY_ERRORS as error:
             return Check.unknown(f"cannot query systemd: {error}")
-        return _evaluate(self.parameters.unit, unit)
 
     def processes(self) -> Collection[int]:
-        """Return the PID of the unit's main process, if it had one at the last query."""
-        return (self._main_pid,) if self._main_pid else ()
+        """Return the PIDs of the application's main processes at the last check."""
+        return tuple(self._pids)
 
     async def validate(self) -> list[Finding]:
-        """Check that the unit can be loaded, and that neither it nor a unit that triggers it is enabled."""
+        """Check that the unit can be loaded, and that neither it nor a unit that triggers it is enabled.
+
+        Also add a note for a unit whose state says little about the application.
+        """
         name = self.parameters.unit
         if find_program("systemctl") is None:
             return [
@@ -134,13 +152,14 @@ class SystemdKit(Kit[SystemdParameters]):
             return [Finding(f"{name} is masked", f"systemctl unmask {name}")]
         if unit.load != "loaded":
             return [Finding(f"systemd cannot load {name}: {unit.load}", f"systemctl status {name}")]
+        notes = _monitoring_notes(unit)
         if unit.file in _ENABLED:
-            return [Finding(f"{name} starts automatically at boot", f"systemctl disable {name}")]
-        return [
+            return [Finding(f"{name} starts automatically at boot", f"systemctl disable {name}"), *notes]
+        return notes + [
             Finding(
                 f"{trigger} is enabled and can start {name} on any node", f"systemctl disable --now {trigger}"
             )
-            for trigger in unit.triggers.split()
+            for trigger in unit.triggers
             if (await self._status_or_raise("validate", trigger)).file in _ENABLED
         ]
 
@@ -157,68 +176,109 @@ class SystemdKit(Kit[SystemdParameters]):
         accounts = [Same("user", properties.get("User", "")), Same("group", properties.get("Group", ""))]
         return requirements + [account for account in accounts if account.name and not account.name.isdigit()]
 
+    async def _check(self, action: str) -> Check:
+        """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate."""
+        unit = await query_unit(self.tools.run, self.parameters.unit)
+        members = [await query_unit(self.tools.run, name) for name in unit.members if not unit.stopped]
+        self._pids = [service.main_pid for service in (unit, *members) if service.main_pid]
+        verdict = self._evaluate(unit)
+        if not verdict.why and unit.is_wrapper:
+            verdict = check_members(unit, [(member, self._evaluate(member)) for member in members])
+        if isinstance(verdict, Degraded):
+            raise WorksInPart(self.tools.tag, action, verdict.why)
+        if verdict.health is Health.FAILED and unit.active != "inactive":
+            return Check.failed(verdict.why + await describe_output(self.tools.run, (members or [unit])[0]))
+        return verdict
+
+    def _evaluate(self, unit: UnitStatus) -> Check | Degraded:
+        """Return the verdict on the unit or on one of its members, and record what was observed."""
+        restarts = self._restarts.setdefault(unit.name, RestartHistory()).observe(unit, time.monotonic())
+        if (state := check_state(unit)).why:
+            return state
+        if restarts.why or not unit.remains or unit.is_wrapper or unit.active != "active":
+            return restarts
+        is_own, pids = unit.name == self.parameters.unit, unit.pids()
+        if not pids and unit.sub != "running":
+            return check_without_process(unit, self._daemon_seen.read() if is_own else "")
+        self._pids += pids
+        if is_own and unit.active_for_s >= DAEMON_AGE_S:
+            self._daemon_seen.write(unit.invocation)
+        return restarts
+
     async def _start(self, action: str, verb: str) -> None:
         unit = await self._status_or_raise(action)
         if verb == "start" and unit.active == "active":
-            return
+            if (await self._check_or_raise(action)).health is not Health.FAILED:
+                return
+            verb = "restart"  # systemd would ignore a start, although the application is dead.
         if unit.load == "not-found":
-            raise self.error(action, f"the unit {self.parameters.unit} does not exist", missing=True)
-        if unit.active == "failed":  # Without a reset, systemd's start rate limit may block the start.
-            await self._systemctl(action, "reset-failed")
-        await self._systemctl(action, verb)
-        check = _evaluate(self.parameters.unit, await self._status_or_raise(action))
-        if check.health is Health.FAILED:
+            raise self.error(action, f"the unit {unit.name} does not exist", missing=True)
+        # Without a reset, systemd's start rate limit may block the start.
+        units = [unit, *[await self._status_or_raise(action, name) for name in unit.members]]
+        if failed := [service.name for service in units if service.active == "failed"]:
+            await self._systemctl(action, failed, "reset-failed")
+        self._restarts.clear()
+        try:
+            await self._systemctl(action, [unit.name], verb)
+        except KitError as error:
+            output = await describe_output(self.tools.run, await self._status_or_raise(action))
+            raise self.error(action, error.reason.removesuffix(".") + output) from error
+        if (check := await self._check_or_raise(action)).health is Health.FAILED:
             raise self.error(action, f"systemctl {verb} succeeded, but {check.why}")
 
-    async def _require_stopped(self, action: str) -> None:
-        unit = await self._status_or_raise(action)
-        if not unit.stopped:
-            raise self.error(action, f"systemctl stop succeeded, but {self.parameters.unit} is still {unit}")
+    async def _stop(self, action: str, running: list[UnitStatus]) -> list[UnitStatus]:
+        """Stop the unit, verify that the `running` units have stopped, and return their new states."""
+        # Name the wrapped services too, because systemctl waits only for the units that it is given.
+        names = dict.fromkeys([self.parameters.unit, *(unit.name for unit in running)])
+        await self._systemctl(action, names, "stop")
+        after = [await self._status_or_raise(action, unit.name) for unit in running]
+        for unit in after:
+            if not unit.stopped:
+                raise self.error(action, f"systemctl stop succeeded, but {unit.name} is still {unit}")
+        self._pids = []
+        self._daemon_seen.write("")
+        return after
 
-    async def _systemctl(self, action: str, verb: str, *options: str) -> None:
+    async def _systemctl(self, action: str, names: Collection[str], verb: str, *options: str) -> None:
         try:
             await self.tools.run(
-                "systemctl",
-                "--no-ask-password",
-                verb,
-                *options,
-                "--",
-                self.parameters.unit,
-                log=self.tools.log,
+                "systemctl", "--no-ask-password", verb, *options, "--", *names, log=self.tools.log
             )
         except (CommandFailed, OSError) as error:
             raise self.error(action, f"systemctl {verb}: {error}") from error
 
-    async def _status_or_raise(self, action: str, other: str | None = None) -> UnitStatus:
+    async def _check_or_raise(self, action: str) -> Check:
         try:
-            return await self._show(other)
-        except (CommandFailed, OSError, ValueError) as error:
+            return await self._check(action)
+        except QUERY_ERRORS as error:
             raise self.error(action, f"cannot query systemd: {error}") from error
 
-    async def _show(self, other: str | None = None) -> UnitStatus:
-        """Query the state of this resource's unit, or of the unit named `other`.
+    async def _with_parts(self, action: str) -> list[UnitStatus]:
+        """Return the state of the resource's unit, followed by those of the services that it wraps."""
+        unit = await self._status_or_raise(action)
+        return [unit, *[await self._status_or_raise(action, name) for name in unit.parts]]
 
-        Raise CommandFailed or OSError if systemctl fails, and ValueError if its output has no state.
-        """
-        name = other or self.parameters.unit
-        output = await self.tools.run(
-            "systemctl", "show", f"--property={','.join(_STATE_PROPERTIES)},MainPID", "--", name
+    async def _status_or_raise(self, action: str, other: str | None = None) -> UnitStatus:
+        try:
+            return await query_unit(self.tools.run, other or self.parameters.unit)
+        except QUERY_ERRORS as error:
+            raise self.error(action, f"cannot query systemd: {error}") from error
+
+
+def _monitoring_notes(unit: UnitStatus) -> list[Finding]:
+    """Return a note if the unit is a wrapper or an init script, which is active even without a daemon."""
+    if unit.is_wrapper and unit.name.endswith(".service"):
+        instance = unit.name.replace(".service", "@INSTANCE.service")
+        names = unit.members or unit.parts
+        remedy = (
+            "set " + " or ".join(f'unit = "{name}"' for name in names)
+            if names
+            else f"set `unit` to the service that runs the application, such as {instance}"
         )
-        properties = dict(line.partition("=")[::2] for line in output.splitlines())
-        if not properties.get("LoadState") or not properties.get("ActiveState"):
-            raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
-        if other is None:
-            self._main_pid = int(properties.get("MainPID") or 0)
-        return UnitStatus(*(properties.get(key, "") for key in _STATE_PROPERTIES))
-
-
-def _evaluate(name: str, unit: UnitStatus) -> Check:
-    if unit.load == "not-found":
-        return Check.failed(f"the unit {name} does not exist")
-    if unit.active in {"active", "reloading", "refreshing"}:  # A unit keeps serving while it reloads.
-        return Check.ok()
-    if unit.sub in _RESTARTING:  # A crash loop must not be mistaken for an endless start.
-        return Check.failed(f"{name} exited, and systemd is about to restart it{_JOURNAL_HINT.format(name)}")
-    if unit.active == "activating":
-        return Check.unknown(f"{name} is {unit}")
-    return Check.failed(f"{name} is {unit}{_JOURNAL_HINT.format(name) if unit.active == 'failed' else ''}")
+        return [Finding(f"{unit.name} is only a wrapper and runs no process itself", remedy, note=True)]
+    if unit.type == "forking" and unit.remains:
+        origin = f" from the init script {unit.source}" if unit.source else ""
+        problem = f"systemd does not track the daemon of {unit.name}{origin}"
+        remedy = f"set RemainAfterExit=no and PIDFile= with `systemctl edit {unit.name}`"
+        return [Finding(problem, f"if the unit starts a daemon, {remedy}", note=True)]
+    return []

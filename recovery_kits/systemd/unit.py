@@ -1,0 +1,129 @@
+"""Reads the state, the processes and the journal of systemd units."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.linux.cgroups import pids_in
+from recovery_kits.sdk.results import LAST_LINES, last_lines
+
+QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `query_unit` raises.
+# The mount points of systemd's cgroup hierarchy on a unified, a hybrid and a legacy host.
+CGROUP_MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
+JOURNAL_TIMEOUT_S = 1.0  # A hung journal must not delay the recovery.
+_COMMANDS = ("ExecStartPre", "ExecStart", "ExecStartPost", "ExecStop", "ExecStopPost")
+_PROPERTIES = (
+    *("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy", "Job", "SourcePath"),
+    *("Type", "RemainAfterExit", "MainPID", "ControlGroup", "NRestarts", "InvocationID", "ExecMainCode"),
+    *("ActiveEnterTimestampMonotonic", "ConsistsOf", "Wants", "Requires", *_COMMANDS),
+)
+_KILLED = "2"  # CLD_KILLED, as the value of ExecMainCode.
+
+
+@dataclass(frozen=True)
+class UnitStatus:
+    """The state of a systemd unit, as reported by `systemctl show`."""
+
+    name: str
+    load: str
+    active: str
+    sub: str
+    result: str
+    file: str  # The UnitFileState, such as "enabled", "disabled" or "static".
+    triggers: tuple[str, ...]  # The socket, timer and path units that can start this unit.
+    has_job: bool  # systemd has queued a start or stop of the unit.
+    source: str  # The file from which the unit was generated, such as an init script, or "".
+    type: str  # The service's Type, such as "forking" or "oneshot", or "" for another kind of unit.
+    remains: bool  # RemainAfterExit is set, so the unit stays active without any process.
+    main_pid: int
+    main_killed: bool  # A signal terminated the main process.
+    cgroup: str
+    restarts: int  # The number of automatic restarts since the last explicit start.
+    invocation: str  # An ID that changes with every start.
+    active_for_s: float
+    is_wrapper: bool  # The unit is a target or a service that runs nothing, and only groups other units.
+    parts: tuple[str, ...]  # The services that stop when this wrapper stops.
+    members: tuple[str, ...]  # The parts that also start when this wrapper starts.
+
+    @property
+    def stopped(self) -> bool:
+        """Return whether the unit is inactive or failed. systemd reports an unknown unit as inactive."""
+        return self.active in {"inactive", "failed"}
+
+    def pids(self) -> list[int]:
+        """Return the PIDs that are now in the unit's control group."""
+        found = (pids_in(Path(mount + self.cgroup)) for mount in CGROUP_MOUNTS if self.cgroup)
+        return next(filter(None, found), [])
+
+    def __str__(self) -> str:
+        """Format the unit's state for messages, for example `failed (failed, exit-code)`."""
+        return f"{self.active} ({self.sub}{'' if self.result in {'', 'success'} else f', {self.result}'})"
+
+
+async def query_unit(run: Run, name: str) -> UnitStatus:
+    """Return the state of a unit.
+
+    Raise CommandFailed or OSError if systemctl fails, and ValueError if its output has no state.
+    """
+    output = await run("systemctl", "show", f"--property={','.join(_PROPERTIES)}", "--", name)
+    values = dict.fromkeys(_PROPERTIES, "")
+    for key, _, value in (line.partition("=") for line in output.splitlines()):
+        if key in values:  # A unit with several commands has one line for each.
+            values[key] = f"{values[key]} {value}".strip()
+    if not values["LoadState"] or not values["ActiveState"]:
+        raise ValueError(f"the output of systemctl show contains no unit state: {output.strip()!r}")
+    is_wrapper = name.endswith(".target") or _runs_nothing(values)
+    parts = sorted(part for part in _names(values["ConsistsOf"]) if is_wrapper and part.endswith(".service"))
+    started = _names(f"{values['Wants']} {values['Requires']}")
+    return UnitStatus(
+        name=name,
+        load=values["LoadState"],
+        active=values["ActiveState"],
+        sub=values["SubState"],
+        result=values["Result"],
+        file=values["UnitFileState"],
+        triggers=_names(values["TriggeredBy"]),
+        has_job=values["Job"] not in {"", "0"},
+        source=values["SourcePath"],
+        type=values["Type"],
+        remains=values["RemainAfterExit"] == "yes",
+        main_pid=int(values["MainPID"] or 0),
+        main_killed=values["ExecMainCode"] == _KILLED,
+        cgroup=values["ControlGroup"],
+        restarts=int(values["NRestarts"] or 0),
+        invocation=values["InvocationID"],
+        active_for_s=time.monotonic() - int(values["ActiveEnterTimestampMonotonic"] or 0) / 1e6,
+        is_wrapper=is_wrapper,
+        parts=tuple(parts),
+        members=tuple(part for part in parts if part in started),
+    )
+
+
+async def describe_output(run: Run, unit: UnitStatus) -> str:
+    """Return a suffix for an error message, with the last lines of the unit's latest run if it logged any."""
+    lines = ""
+    if unit.invocation:
+        options = ("--quiet", "--no-pager", "--output=cat", f"--lines={LAST_LINES}")
+        with suppress(CommandFailed, OSError):  # TimeoutError is an OSError.
+            async with asyncio.timeout(JOURNAL_TIMEOUT_S):
+                lines = await run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}")
+    output = f": {last_lines(lines)}" if lines.strip() else ""
+    return f"{output}; for details, run `journalctl -u {unit.name}`"
+
+
+def _runs_nothing(values: Mapping[str, str]) -> bool:
+    """Return whether a service stays active although its only command is `true`."""
+    programs = re.findall(r"\{ path=([^ ;]+)", " ".join(values[key] for key in _COMMANDS))
+    return values["RemainAfterExit"] == "yes" and {Path(program).name for program in programs} == {"true"}
+
+
+def _names(value: str) -> tuple[str, ...]:
+    """Split a list of unit names. systemctl quotes a name that contains a backslash, and doubles that."""
+    return tuple(name[1:-1].replace("\\\\", "\\") if name.startswith('"') else name for name in value.split())

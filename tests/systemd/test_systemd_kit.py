@@ -1,0 +1,165 @@
+"""Tests of the `systemd` kit against a real systemd, with units whose state `active` can mislead."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.core.enums import Health
+from agent.process.runner import Runner
+from recovery_kits.contract import Check, KitError, Site, WorksInPart
+from recovery_kits.systemd import SystemdKit
+from recovery_kits.systemd.kit import SystemdParameters
+from recovery_kits.testing import tools
+from tests.machines.machine import Machine, wait_until
+from tests.systemd import systemd_container
+from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
+
+REMAINS = "[Service]\nRemainAfterExit=yes\n"
+UNITS = {
+    "setup.service": f"{REMAINS}Type=oneshot\nExecStart=touch /run/set-up",
+    "launcher.service": f"{REMAINS}Type=oneshot\nExecStart=sh -c 'sleep 600 & echo $! >/run/launched.pid'",
+    "db.service": f"[Unit]\nWants=db@main\\x2d1.service\n{REMAINS}Type=oneshot\nExecStart=/bin/true",
+    "db@.service": "[Unit]\nPartOf=db.service\nBefore=db.service\n"
+    "[Service]\nExecStart=sleep 600\nExecStop=sh -c 'sleep 1; touch /run/db-stopped'",
+    "empty.service": f"{REMAINS}Type=oneshot\nExecStart=/bin/true",
+    "stubborn.service": "[Service]\nType=forking\n"
+    "ExecStart=sh -c 'trap \"\" TERM; sleep 600 &'\nTimeoutStopSec=1",
+    "broken.service": "[Service]\nType=notify\nExecStart=sh -c 'echo no such table; sleep 2; exit 3'",
+}
+INIT_SCRIPT = """#!/bin/sh
+case $1 in
+start) [ -e /run/no-daemon ] || { setsid sleep 600 & echo $! >/run/vendor.pid; } ;;
+stop) kill "$(cat /run/vendor.pid)"; exit 0 ;;
+esac
+"""
+MEMBER = "db@main\\x2d1.service"
+
+
+@pytest.fixture(scope="module")
+def box(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+    if reason := systemd_container.skip_reason():
+        pytest.skip(reason)
+    folder = tmp_path_factory.mktemp("systemd-kit")
+    files = {f"etc/systemd/system/{name}": text for name, text in UNITS.items()}
+    for name, text in {**files, "etc/init.d/vendor": INIT_SCRIPT}.items():
+        (path := folder / "tree" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"{text}\n")
+    (folder / "tree/etc/init.d/vendor").chmod(0o755)
+    (folder / "disk").mkdir()
+    container = SystemdContainer(Machine("kit", folder / "logs", disk=folder / "disk"), folder / "tree")
+    try:
+        container.machine.boot()
+        container.boot()
+        yield container
+    finally:
+        container.machine.power_off()
+        container.close()
+
+
+class Host:
+    """Runs the actions of `systemd` kits against the container, each on a new instance of the kit."""
+
+    def __init__(self, box: SystemdContainer, folder: Path) -> None:
+        self.box, self.forced, self._folder = box, list[str](), folder
+
+    def kit(self, unit: str) -> SystemdKit:
+        """Create a kit for `unit`, as after a restart of the agent."""
+        runner = Runner(self._folder / "output")
+
+        async def run(*argv: str, **_options: object) -> str:
+            return await runner("nsenter", f"--target={self.box.init_pid}", "--all", "--wd=/", *argv)
+
+        own = replace(tools(run), site=Site(runtime_dir=self._folder), report_forced_stop=self.forced.append)
+        return SystemdKit(SystemdParameters(unit=unit), own)
+
+    def check(self, unit: str) -> Check:
+        """Return the result of a quick check, which is UNKNOWN for a degraded unit."""
+        try:
+            return asyncio.run(self.kit(unit).quick_check())
+        except WorksInPart as error:
+            return Check.unknown(error.reason)
+
+    def wait_unhealthy(self, unit: str) -> Check:
+        """Wait until the unit is no longer healthy, and return the result of its check."""
+        wait_until(lambda: self.check(unit).health is not Health.OK, TIMEOUT_S, f"{unit} is unhealthy", 0.2)
+        return self.check(unit)
+
+
+@pytest.fixture
+def host(box: SystemdContainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    monkeypatch.setattr("recovery_kits.systemd.unit.CGROUP_MOUNTS", (str(box.path("/sys/fs/cgroup")),))
+    monkeypatch.setattr("recovery_kits.systemd.unit.JOURNAL_TIMEOUT_S", 60)
+    monkeypatch.setattr("recovery_kits.systemd.kit.DAEMON_AGE_S", 0)
+    return Host(box, tmp_path)
+
+
+def test_oneshot_unit_without_process_is_healthy(host: Host) -> None:
+    asyncio.run(host.kit("setup.service").restore())
+    assert host.check("setup.service") == Check.ok()
+    assert asyncio.run(host.kit("setup.service").validate()) == []
+
+
+def test_oneshot_unit_is_degraded_when_its_background_process_exits(host: Host) -> None:
+    asyncio.run(host.kit("launcher.service").restore())
+    assert host.check("launcher.service") == Check.ok()
+    host.box.run("sh", "-c", "kill -KILL $(cat /run/launched.pid)")
+    check = host.wait_unhealthy("launcher.service")
+    assert (check.health, "the processes that it started have exited" in check.why) == (Health.UNKNOWN, True)
+
+
+def test_init_script_fails_when_daemon_dies_and_is_degraded_if_it_never_had_one(host: Host) -> None:
+    (note,) = asyncio.run(host.kit("vendor.service").validate())
+    assert (note.note, "/etc/init.d/vendor" in note.problem) == (True, True)
+    asyncio.run(host.kit("vendor.service").restore())
+    host.box.run("sh", "-c", "kill -KILL $(cat /run/vendor.pid)")
+    check = host.wait_unhealthy("vendor.service")
+    assert (check.health, "its daemon has exited" in check.why) == (Health.FAILED, True)
+    asyncio.run(host.kit("vendor.service").restore())
+    assert host.check("vendor.service") == Check.ok()
+
+    host.box.run("touch", "/run/no-daemon")
+    with pytest.raises(KitError, match=r"restart succeeded, but .* its daemon has exited"):
+        asyncio.run(host.kit("vendor.service").recover())
+    asyncio.run(host.kit("vendor.service").remove())
+    with pytest.raises(WorksInPart, match="has no process"):
+        asyncio.run(host.kit("vendor.service").restore())
+
+
+def test_wrapper_is_named_checked_and_stopped_through_its_member(host: Host) -> None:
+    (note,) = asyncio.run(host.kit("db.service").validate())
+    assert (note.note, note.remedy) == (True, f'set unit = "{MEMBER}"')
+    asyncio.run(host.kit("db.service").restore())
+    assert host.check("db.service") == Check.ok()
+    host.box.run("systemctl", "kill", "--signal=KILL", MEMBER)
+    check = host.wait_unhealthy("db.service")
+    assert (check.health, MEMBER in check.why) == (Health.FAILED, True)
+
+    asyncio.run(host.kit("db.service").recover())
+    assert host.check("db.service") == Check.ok()
+    host.box.run("rm", "-f", "/run/db-stopped")
+    asyncio.run(host.kit("db.service").remove())
+    assert host.box.path("/run/db-stopped").exists()
+    assert host.forced == []
+
+
+def test_wrapper_without_members_is_degraded(host: Host) -> None:
+    with pytest.raises(WorksInPart, match="runs no process and starts no service"):
+        asyncio.run(host.kit("empty.service").restore())
+
+
+def test_stop_that_systemd_escalates_is_reported(host: Host) -> None:
+    asyncio.run(host.kit("stubborn.service").restore())
+    asyncio.run(host.kit("stubborn.service").remove())
+    assert host.forced == [
+        "stubborn.service did not stop within its TimeoutStopSec, so systemd terminated it"
+    ]
+
+
+def test_failed_start_shows_last_lines_of_unit(host: Host) -> None:
+    with pytest.raises(KitError, match="no such table"):
+        asyncio.run(host.kit("broken.service").restore())
