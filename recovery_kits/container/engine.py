@@ -6,16 +6,14 @@ does not respond, an exception is raised instead.
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import msgspec
 
+from recovery_kits.container.main_process import MainProcess
 from recovery_kits.contract import CommandFailed, Run
 
 ENGINE_ERROR_CODE = (
     125  # The exit code for a failure of the engine itself, rather than of the container's command.
 )
-_PROC = Path("/proc")
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):
@@ -46,9 +44,8 @@ class ContainerState(msgspec.Struct, frozen=True):
             return (
                 f"the container exited with code {self.code}{', out of memory' if self.out_of_memory else ''}"
             )
-        if not _is_alive(
-            self.pid
-        ):  # Podman relies on its monitor process, conmon, which may have died as well.
+        # Podman relies on its monitor process, conmon, which may have died as well.
+        if MainProcess.find(self.pid) is None:
             return "the engine reports the container as running, but its process no longer exists"
         return (
             "the image's health check is failing" if self.health and self.health.status == "unhealthy" else ""
@@ -69,10 +66,3 @@ async def inspect_container(run: Run, engine: str, name: str) -> ContainerState 
             return None
         raise
     return msgspec.json.decode(output, type=ContainerState)
-
-
-def _is_alive(pid: int) -> bool:
-    try:
-        return (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False

@@ -4,30 +4,43 @@ Invariants:
 - The container exists only on the node where it is in service: `restore` creates it from its image, and
   `remove` deletes it. No engine can therefore start it at boot, and persistent data must be on volumes.
 - No image is ever pulled. `validate` reports a missing image before a failover needs it.
-- An unresponsive engine does not count as a failure of the container.
+- An unresponsive engine does not count as a failure of the container, but a vanished process does.
+- Without the engine, `remove` succeeds only if it is certain that nothing of the container runs.
 """
 
 from __future__ import annotations
 
 import asyncio
+import signal
+import time
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
+import msgspec
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from agent.system.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError
+from recovery_kits.container.main_process import MainProcess
+from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Tools
+from recovery_kits.linux.runtime_record import RuntimeRecord
+from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
+from recovery_kits.sdk.results import LAST_LINES, last_lines
 
 POLL_INTERVAL_S = 0.5
+# The share of `timeouts.check` for which the engine may take to inspect the container. A hung engine would
+# otherwise time out the check, which counts as a failure of the container.
+INSPECT_TIMEOUT_SHARE = 0.75
+INSPECT_EXITED_TIMEOUT_S = 5.0  # A shorter limit applies once the main process is known to have exited.
+KILL_TIMEOUT_S = 5.0  # How long a killed container may take to exit.
 # The `run` options that this kit controls.
 RESERVED_OPTIONS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")
 # After a power failure, Podman's storage may still reserve the name of a container that Podman does not list.
 _ENGINE_OPTIONS = {"podman": ("--replace",), "docker": ()}
-_LOG_TAIL_LINES = "3"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,8 +87,8 @@ class ContainerParameters:
     stop_within_ms: Annotated[
         int,
         Meta(
-            description="How long the container may take to stop gracefully before it is killed. At most "
-            "half of `timeouts.remove` is used.",
+            description="How long a stopping container may make no progress before it is killed. The whole "
+            "stop may take half of `timeouts.remove`.",
             ge=0,
             le=3_600_000,
         ),
@@ -97,8 +110,14 @@ class ContainerKit(Kit[ContainerParameters]):
     brings, looks_at = (), ()
     by_limits = True
     summary = "a Podman or Docker container"
-    _main_pid = 0  # The PID of the container's main process at the last inspection, or 0.
     Parameters = ContainerParameters
+
+    def __init__(self, parameters: ContainerParameters, tools: Tools) -> None:
+        super().__init__(parameters, tools)
+        # The main process that the container had when it was last seen running. The name is part of the
+        # record's path, so that a reconfigured resource does not inherit the record of another container.
+        self._record = RuntimeRecord(f"{self.kind}/{parameters.engine}-{parameters.name}", tools)
+        self._main_pid = 0  # The PID of the container's main process at the last inspection, or 0.
 
     @classmethod
     def touches(cls, parameters: ContainerParameters) -> tuple[Thing, ...]:
@@ -126,6 +145,7 @@ class ContainerKit(Kit[ContainerParameters]):
         if state is None or state.failure_reason:
             if state is not None:
                 await self._delete("restore")
+            self._record.write("")  # Until the next inspection, an unknown process may be running.
             fixed_options = (
                 "--detach",
                 "--restart=no",
@@ -143,17 +163,18 @@ class ContainerKit(Kit[ContainerParameters]):
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def remove(self) -> None:
-        """Stop the container gracefully, and delete it."""
-        if await self._inspect_or_raise("remove") is not None:
-            timeout_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) // 1_000
-            await self._try_engine("remove", "stop", "-t", str(timeout_s), self.parameters.name)
-            await self._delete("remove")
+        """Stop the container gracefully, and delete it. Kill it with a warning if its shutdown stalls."""
+        await self._remove("remove", graceful=True)
 
     async def force_remove(self) -> None:
         """Kill the container, and delete it."""
-        if await self._inspect_or_raise("force-remove") is not None:
-            await self._try_engine("force-remove", "kill", self.parameters.name)
-            await self._delete("force-remove")
+        await self._remove("force-remove", graceful=False)
+
+    async def recover(self) -> None:
+        """Replace the container. Fail without delay if the engine does not respond, so that it can move."""
+        if not await self._remove("recover", graceful=True):
+            raise self.error("recover", f"{self.parameters.engine} is not responding")
+        await self.restore()
 
     async def quick_check(self) -> Check:
         """Check that the container is running, and run the configured `check` command inside it."""
@@ -163,12 +184,11 @@ class ContainerKit(Kit[ContainerParameters]):
         try:
             await self.tools.run(parameters.engine, "exec", parameters.name, *parameters.check)
         except CommandFailed as error:
-            reason = f"{' '.join(parameters.check)} exited with {error.code}: {error.output.strip()}"
-            if error.code == ENGINE_ERROR_CODE:
-                return Check.unknown(reason)
-            # Docker also exits with 1 if its daemon has stopped in the meantime, so inspect the state again.
-            state_check = await self._check_state()
-            return state_check if state_check.why else Check.failed(reason)
+            reason = f"{' '.join(parameters.check)} exited with {error.code}: {last_lines(error.output)}"
+            # The container or Docker's daemon may have stopped in the meantime, so inspect the state again.
+            if (state_check := await self._check_state()).why:
+                return state_check
+            return Check.unknown(reason) if error.code == ENGINE_ERROR_CODE else Check.failed(reason)
         except OSError as error:
             return Check.unknown(f"cannot run {parameters.engine}: {error}")
         return Check.ok()
@@ -197,13 +217,104 @@ class ContainerKit(Kit[ContainerParameters]):
             return [Finding(f"the image {image} is not present on this node", f"{engine} pull {image}")]
         return []
 
+    async def _remove(self, action: str, *, graceful: bool) -> bool:
+        """Stop and delete the container, and return whether the engine responded."""
+        deadline = shutdown_deadline(self.tools)
+        try:
+            state = await self._inspect_with_timeout()
+        except (CommandFailed, OSError, ValueError) as error:
+            cause = self.error(action, f"{self.parameters.engine} is not responding: {error}")
+            await self._remove_without_engine(cause, deadline if graceful else None)
+            return False
+        if state is None:
+            return True
+        main = self._main_process()
+        if main is not None and main.is_alive():
+            if not graceful:
+                self._report_kill("could not be stopped within timeouts.remove")
+            if not (graceful and not state.paused and await self._stop(main, deadline)):
+                await self._try_engine(action, "kill", self.parameters.name)
+        try:
+            await self._delete(action)
+        except KitError:
+            if main is None or not await asyncio.to_thread(main.is_container_gone):
+                raise
+            self.tools.log("the container has exited but cannot be deleted; the next restore replaces it")
+        return True
+
+    async def _remove_without_engine(self, cause: KitError, deadline: float | None) -> None:
+        """Stop the container with signals, and raise `cause` unless it is then certain that nothing runs.
+
+        `deadline` limits the graceful shutdown. With None, the container is killed immediately.
+        """
+        if (main := self._main_process()) is None:
+            raise cause
+        with suppress(PermissionError):  # The result is verified below.
+            if deadline is not None:
+                main.send_signal(signal.SIGTERM)
+                await self._wait_for_shutdown(main, deadline)
+            elif main.is_alive():
+                self._report_kill("could not be stopped within timeouts.remove")
+            main.send_signal(signal.SIGKILL)
+            await wait_for_shutdown(main.family, stall_s=KILL_TIMEOUT_S, limit_s=KILL_TIMEOUT_S)
+        if not await asyncio.to_thread(main.is_container_gone):
+            raise cause
+        self._main_pid = 0
+        self.tools.log(f"the container has exited but is not deleted, because {cause.reason}")
+
+    async def _stop(self, main: MainProcess, deadline: float) -> bool:
+        """Have the engine send the container's stop signal, and return whether the container then exited."""
+        # The engine's timeout is only a backstop, because the engine cannot see the progress of a shutdown.
+        timeout_s = str(self.tools.limits.remove_ms // 1_000 + 1)
+        stop = asyncio.create_task(self._try_engine("remove", "stop", "-t", timeout_s, self.parameters.name))
+        exited = asyncio.create_task(self._wait_for_shutdown(main, deadline))
+        try:
+            done, _ = await asyncio.wait([stop, exited], return_when=asyncio.FIRST_COMPLETED)
+            if stop in done and stop.result():
+                return True
+            if not await exited:
+                main.send_signal(signal.SIGKILL)  # Podman refuses to kill a container that is stopping.
+            return await stop
+        except PermissionError:
+            return False
+        finally:
+            stop.cancel()
+            exited.cancel()
+            await asyncio.wait([stop, exited])
+
+    async def _wait_for_shutdown(self, main: MainProcess, deadline: float) -> bool:
+        """Wait while the container's shutdown makes progress. Warn and return False if it must be killed."""
+        started = time.monotonic()
+        stall_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) / 1_000
+        limit_s = max(stall_s, deadline - started)
+        if await wait_for_shutdown(main.family, stall_s=stall_s, limit_s=limit_s):
+            return True
+        if stall_s:  # With a timeout of 0, the operator has asked for SIGKILL.
+            waited_s = time.monotonic() - started
+            setting = "half of timeouts.remove" if waited_s >= limit_s else "stop_timeout without progress"
+            self._report_kill(f"was still running {waited_s:.0f} s after its stop signal ({setting})")
+        return False
+
+    def _report_kill(self, reason: str) -> None:
+        self.tools.report_forced_stop(f"the container {self.parameters.name} {reason}, so it is killed")
+
+    def _main_process(self) -> MainProcess | None:
+        """Return the main process that the container had when it was last seen running, if that is known."""
+        try:
+            return msgspec.json.decode(self._record.read(), type=MainProcess)
+        except msgspec.DecodeError:
+            return None
+
     async def _check_state(self) -> Check:
         """Check the container's state as the engine reports it, without running the `check` command."""
         parameters = self.parameters
         try:
-            state = await self._inspect()
+            state = await self._inspect_with_timeout()
         except (CommandFailed, OSError, ValueError) as error:
-            return Check.unknown(f"{parameters.engine} is not responding: {error}")
+            reason, main = f"{parameters.engine} is not responding: {error}", self._main_process()
+            if main is not None and await asyncio.to_thread(main.is_container_gone):
+                return Check.failed(f"{parameters.name}: the container's process has exited, and {reason}")
+            return Check.unknown(reason)
         if state is None:
             return Check.failed(f"the container {parameters.name} does not exist")
         return (
@@ -236,7 +347,7 @@ class ContainerKit(Kit[ContainerParameters]):
         lines = list[str]()
         name, engine = self.parameters.name, self.parameters.engine
         try:
-            await self.tools.run(engine, "logs", "--tail", _LOG_TAIL_LINES, name, log=lines.append)
+            await self.tools.run(engine, "logs", "--tail", str(LAST_LINES), name, log=lines.append)
         except (CommandFailed, OSError):
             return []
         return lines
@@ -247,10 +358,26 @@ class ContainerKit(Kit[ContainerParameters]):
         except (CommandFailed, OSError, ValueError) as error:
             raise self.error(action, f"{self.parameters.engine} is not responding: {error}") from error
 
+    async def _inspect_with_timeout(self) -> ContainerState | None:
+        """Inspect the container, and raise TimeoutError before the agent would cancel a check or a remove."""
+        limits, main = self.tools.limits, self._main_process()
+        timeout_s = min(limits.check_ms * INSPECT_TIMEOUT_SHARE, limits.remove_ms / 4) / 1_000
+        if main is not None and not main.is_alive():
+            timeout_s = min(timeout_s, INSPECT_EXITED_TIMEOUT_S)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._inspect()
+        except TimeoutError:
+            raise TimeoutError(f"the inspection timed out after {timeout_s:g} s") from None
+
     async def _inspect(self) -> ContainerState | None:
-        """Inspect the container and record the PID of its main process. Errors from the engine propagate."""
+        """Inspect the container and record its main process. Errors from the engine propagate."""
         state = await inspect_container(self.tools.run, self.parameters.engine, self.parameters.name)
-        self._main_pid = state.pid if state is not None and state.running else 0
+        # Podman reports a container that is stopping as not running, but still with its PID.
+        main = MainProcess.find(state.pid) if state is not None and state.pid else None
+        self._main_pid = main.pid if main is not None else 0
+        if main is not None:
+            self._record.write(msgspec.json.encode(main).decode())
         return state
 
     async def _try_engine(self, action: str, *arguments: str) -> bool:

@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,8 +22,9 @@ from agent.process.runner import Runner
 from recovery_kits.container import ContainerKit
 from recovery_kits.container.engine import inspect_container
 from recovery_kits.container.kit import ContainerParameters
-from recovery_kits.contract import KitError
+from recovery_kits.contract import KitError, Site, Tools
 from recovery_kits.testing import tools
+from tests.kits.fakes import ScriptedRunner, command_failure
 from tests.support.commands import is_process_running
 from tests.support.waiting import wait_until
 
@@ -57,6 +59,10 @@ class Podman:
 
     def __init__(self, folder: Path, pid: int) -> None:
         self._run, self._enter = Runner(folder / "output"), ("nsenter", f"--target={pid}", "--mount", "--")
+        self.forced = list[str]()  # The warnings about forced stops.
+        self.tools: Tools = replace(
+            tools(self), site=Site(runtime_dir=folder), report_forced_stop=self.forced.append
+        )
         self._env = {"HOME": str(folder), "PATH": os.environ["PATH"]}
         for name, text in (("CONTAINERS_CONF", CONTAINERS), ("CONTAINERS_STORAGE_CONF", STORAGE)):
             file = folder / name
@@ -104,7 +110,7 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
             command=("sh", "-c", script),
             check=("sh", "-c", "exit 0"),
         )
-        return ContainerKit(parameters, tools(podman))
+        return ContainerKit(parameters, podman.tools)
 
     def pid() -> int:
         state = asyncio.run(inspect_container(podman, "podman", "shop"))
@@ -142,7 +148,29 @@ def test_restore_succeeds_despite_orphaned_name_in_storage(podman: Podman, tmp_p
     (listed,) = (*tmp_path.glob("images/libpod/bolt_state.db"), *tmp_path.glob("images/db.sql"))
     listed.unlink()
     parameters = ContainerParameters(name="shop", image="localhost/shop:7.1", command=("sh", "-c", SERVES))
-    kit = ContainerKit(parameters, tools(podman))
+    kit = ContainerKit(parameters, podman.tools)
     assert asyncio.run(kit.quick_check()).why == "the container shop does not exist"
     asyncio.run(kit.restore())
     assert asyncio.run(kit.quick_check()).health is Health.OK
+
+
+def test_container_that_ignores_its_stop_signal_is_killed_with_warning(podman: Podman) -> None:
+    parameters = ContainerParameters(
+        name="shop", image="localhost/shop:7.1", command=("sleep", "600"), stop_within_ms=1_000
+    )
+    kit = ContainerKit(parameters, podman.tools)
+    asyncio.run(kit.restore())
+    asyncio.run(kit.remove())
+    assert asyncio.run(inspect_container(podman, "podman", "shop")) is None
+    (warning,) = podman.forced
+    assert "after its stop signal" in warning
+
+    asyncio.run(kit.restore())
+    (pid,) = kit.processes()
+    broken = ScriptedRunner()
+    broken.respond("podman", response=command_failure("podman", code=125))
+    without_engine = ContainerKit(parameters, replace(podman.tools, run=broken))
+    assert asyncio.run(without_engine.quick_check()).health is Health.UNKNOWN
+    asyncio.run(without_engine.force_remove())
+    assert not is_process_running(pid)
+    assert asyncio.run(without_engine.quick_check()).health is Health.FAILED

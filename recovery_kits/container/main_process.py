@@ -1,0 +1,88 @@
+"""Tracks a container's processes in /proc, so that their state is known while the engine does not respond.
+
+Invariants:
+- A process is identified by its PID and start time, so a reused PID is not mistaken for it.
+- A container counts as gone only if none of its processes can be left. That is so if its own control group is
+  empty, or if it has none and the init process of its PID namespace has exited.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+_PROC = Path("/proc")
+_CONTAINER_ID = re.compile(rb"[0-9a-f]{64}")  # Both engines name a container's control group after its ID.
+
+
+class MainProcess(msgspec.Struct, frozen=True):
+    """The identity of a container's main process."""
+
+    pid: int
+    since: int  # The start time in clock ticks.
+    is_init: bool  # The process is PID 1 of its namespace, so the kernel kills the others when it exits.
+    cgroup_id: (
+        str  # The container's ID in the name of its control group, or "" if it has no group of its own.
+    )
+
+    @classmethod
+    def find(cls, pid: int) -> MainProcess | None:
+        """Return the identity of the process `pid`, or None if it has exited."""
+        if (since := _start_time(pid)) is None:
+            return None
+        is_init = re.search(rb"^NSpid:.*\d\s1$", _read(pid, "status"), re.MULTILINE) is not None
+        own_ids = _CONTAINER_ID.findall(_read(os.getpid(), "cgroup"))  # The agent may run in a container.
+        ids = [found for found in _CONTAINER_ID.findall(_read(pid, "cgroup")) if found not in own_ids]
+        return cls(pid, since, is_init, ids[-1].decode() if ids else "")
+
+    def is_alive(self) -> bool:
+        """Return whether the main process is running."""
+        return _start_time(self.pid) == self.since
+
+    def family(self) -> list[int]:
+        """Return the PIDs of the main process and its descendants, or [] if the main process has exited."""
+        pids = [self.pid] if self.is_alive() else []
+        for pid in pids:
+            pids += map(int, _read(pid, f"task/{pid}/children").split())
+        return pids
+
+    def is_container_gone(self) -> bool:
+        """Return whether it is certain that nothing of the container runs. Blocks while it scans /proc."""
+        if self.is_alive():
+            return False
+        if not self.cgroup_id:
+            return self.is_init
+        # The group also reveals a container that was restarted by hand, and so has another main process.
+        # Podman's monitor process has a group of the same ID, but is not part of the container.
+        member = re.compile(rb"(?<!conmon-)" + self.cgroup_id.encode())
+        pids = (int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal())
+        return not any(member.search(_read(pid, "cgroup")) and _start_time(pid) is not None for pid in pids)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the main process, unless it has exited. May raise PermissionError."""
+        with suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(self.pid)
+            try:
+                if self.is_alive():
+                    signal.pidfd_send_signal(pidfd, number)
+            finally:
+                os.close(pidfd)
+
+
+def _start_time(pid: int) -> int | None:
+    """Return the start time of a process in clock ticks, or None if all of its threads have exited."""
+    stat = _read(pid, "stat").rpartition(b")")[2].split()
+    return None if not stat or (stat[0] == b"Z" and int(stat[17]) <= 1) else int(stat[19])
+
+
+def _read(pid: int, name: str) -> bytes:
+    """Return a file of a process, or b"" if it has exited. Any other error, such as EMFILE, propagates."""
+    try:
+        return (_PROC / str(pid) / name).read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return b""
