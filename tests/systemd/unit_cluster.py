@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from tests.systemd import systemd_container
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 NODES = ("db-01", "db-02")
-CONFIG = """
+CLUSTER_TABLES = """
 [cluster]
 name = "units"
 quorum = "none"
@@ -34,7 +34,8 @@ db-02 = "10.0.2.4"
 
 [self_fence]
 command = ["/bin/false"]
-
+"""
+SHOP = """
 [hierarchy.shop]
 nodes = ["db-01", "db-02"]
 
@@ -82,15 +83,19 @@ echo "$KAGE_ACTION" >>/mnt/disk/done
 class Cluster:
     """Two systemd containers with the units installed as the packages install them."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(
+        self, folder: Path, config: str = CLUSTER_TABLES + SHOP, files: Mapping[str, str] | None = None
+    ) -> None:
+        """Prepare a cluster with the given cluster.toml, and with additional `files` by absolute path."""
+        self._config, self._files = config, files or {}
         self.vpc = Machine("vpc", folder / "logs")
         self.key = secrets.token_hex(32) + "\n"
         self.boxes: dict[str, SystemdContainer] = {}
         self.folder = folder
         self.network: Network
 
-    def start(self) -> None:
-        """Boot both containers and start their agents."""
+    def start(self, setup: Sequence[str] = ()) -> None:
+        """Boot both containers and start their agents. The shell commands in `setup` run on db-01 first."""
         self.vpc.boot()
         self.network = Network(self.vpc, ())
         for number, name in enumerate(NODES, start=1):
@@ -101,6 +106,8 @@ class Cluster:
             machine.boot()
             self.network.plug_in(machine)
             self.boxes[name].boot()
+            for command in setup if name == NODES[0] else ():
+                self.boxes[name].run("sh", "-ec", command)
             self.boxes[name].run(*PROGRAM, "/etc/kagemusha/cluster.toml")
             self.boxes[name].run("systemctl", "enable", "report.timer")
             self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
@@ -172,9 +179,13 @@ class Cluster:
         (tree / "usr/local/lib/till").write_text(TILL)
         (tree / "etc/hostname").write_text(name)
         (tree / "usr/local/lib/till").chmod(0o755)
-        (tree / "etc/kagemusha/cluster.toml").write_text(CONFIG)
+        (tree / "etc/kagemusha/cluster.toml").write_text(self._config)
         (tree / "etc/kagemusha/cluster.key").write_text(self.key)
         (tree / "etc/kagemusha/cluster.key").chmod(0o400)
+        for path, text in self._files.items():
+            (file := tree / path.removeprefix("/")).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{text}\n")
+            file.chmod(0o755 if text.startswith("#!") else 0o644)
         return tree
 
 
