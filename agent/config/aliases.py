@@ -94,11 +94,11 @@ def _aliased_tables(
         ("fencing.level.*.node.*", "fencing level"),
         ("notify.*", "notify"),
     ):
-        for where, table in _find(document, pattern):
+        for where, table in find_tables(document, pattern):
             yield where, table, ALIASES[kind]
     for where, resource in (
-        *_find(document, "hierarchy.*.resource.*"),
-        *_find(document, "pool.*.resource.*"),
+        *find_tables(document, "hierarchy.*.resource.*"),
+        *find_tables(document, "pool.*.resource.*"),
     ):
         kind = str(resource.get("kit"))
         # A third-party kit may have a parameter that is named like an alias. The key then belongs to the kit.
@@ -106,17 +106,17 @@ def _aliased_tables(
         common = {original: alias for original, alias in ALIASES["resource"].items() if alias not in taken}
         own = {original: alias for original, alias in kit_aliases(kind).items() if original in taken}
         yield where, resource, common | own
-        for inner, table in _find(resource, "limits", where):
+        for inner, table in find_tables(resource, "limits", where):
             yield inner, table, ALIASES["timeouts"]
-        for inner, table in _find(resource, "node.*", where):
+        for inner, table in find_tables(resource, "node.*", where):
             yield inner, table, common | own
 
 
-def _find(
+def find_tables(
     table: dict[str, Any], pattern: str, where: KeyPath = ()
 ) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
     """Yield the tables below `table` that match a dotted pattern, in which "*" matches any key."""
     first, _, rest = pattern.partition(".")
     for key in table if first == "*" else [first]:
         if isinstance(inner := table.get(key), dict):
-            yield from _find(inner, rest, (*where, key)) if rest else [((*where, key), inner)]
+            yield from find_tables(inner, rest, (*where, key)) if rest else [((*where, key), inner)]

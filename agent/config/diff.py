@@ -295,6 +295,8 @@ class _Comparison:
             return
         old_setup, new_setup = self._old.resources[tag], self._new.resources[tag]
         if (old_setup.kit, old_setup.parameters.get(node)) == (new_setup.kit, new_setup.parameters.get(node)):
+            if old_setup.health_checks.get(node) != new_setup.health_checks.get(node):
+                self.retuned.append(tag)
             return
         if before.replicated and not _may_change_in_service(old_setup, new_setup, node):
             self._reject(

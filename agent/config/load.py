@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from agent.config.additions import find_additions
 from agent.config.aliases import resolve_aliases
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
 from agent.config.model import AwsSetup, Config, PathAddresses, SelfFence, SelfFenceTable
@@ -41,6 +42,7 @@ from agent.config.toml.reader import Table, read, reject_unknown, subtable
 from agent.config.toml.values import Problems
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
+from agent.core.protocol_version import KEY_ALIASES
 from agent.system.text import decode_text
 
 T = TypeVar("T")
@@ -194,7 +196,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *address_warnings.notes(draft.hierarchies),
             *(f"{show_key(where)}: {reason}" for where, reason in violations.values()),
         ),
-        aliased_keys=aliased_keys,
+        new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document),
         borne=tuple(violations),
     )
 

@@ -15,6 +15,7 @@ from agent.config.schema.arbiter import ArbiterParameters
 from agent.config.schema.console import ConsoleSetup
 from agent.config.schema.fencing import FencingLevel
 from agent.config.schema.health import HealthSetup
+from agent.config.schema.health_check import HealthCheckTable
 from agent.config.schema.notify import NotifySetup
 from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import Region
@@ -45,6 +46,7 @@ class ResourceSetup:
     tag: Tag
     kit: str
     parameters: Mapping[NodeId, Any]
+    health_checks: Mapping[NodeId, HealthCheckTable] = field(default_factory=dict)  # Empty if it has none.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,8 +149,9 @@ class Config:
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.
     borne: tuple[Borne, ...] = ()  # Grandfathered violations, which were active before their check existed.
-    # Paths of the keys that the file spells in a way that earlier releases cannot read.
-    aliased_keys: tuple[str, ...] = field(default=(), compare=False)
+    # The keys, spellings and kits in the file that earlier releases cannot read, each with the first protocol
+    # version that can. See `agent.config.additions`.
+    new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def arbiters(self) -> tuple[ArbiterParameters, ...]:

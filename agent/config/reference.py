@@ -13,6 +13,7 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.console import ConsoleTable, ConsoleUserTable
 from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
 from agent.config.schema.health import HealthTable
+from agent.config.schema.health_check import HealthCheckTable
 from agent.config.schema.notify import KINDS as DESTINATIONS
 from agent.config.schema.notify import NotifyTable
 from agent.config.schema.request_classes import ClassTable
@@ -61,6 +62,11 @@ networks that fail independently, are recommended.
 _RESOURCE_NOTE = """\
 Put the parameters of the resource's recovery kit ([kits.md](kits.md)) in the same table. To override a
 parameter for one node, set it in `[hierarchy.NAME.resource.TAG.node.NODE]`.
+"""
+
+_HEALTH_CHECK_NOTE = """\
+A [health check](../how-to/health-checks.md) tests a resource as its clients do, in addition to the kit's own
+check. To override a key for one node, set it in `[hierarchy.NAME.resource.TAG.node.NODE.health-check]`.
 """
 
 _POOL_NOTE = """\
@@ -125,6 +131,7 @@ def reference() -> str:
         _section("[hierarchy.NAME.confirm_failover]", ConfirmTable),
         _section("[hierarchy.NAME.resource.TAG]", ResourceTable, _RESOURCE_NOTE),
         _section("[hierarchy.NAME.resource.TAG.timeouts]", LimitsTable),
+        _section("[hierarchy.NAME.resource.TAG.health-check]", HealthCheckTable, _HEALTH_CHECK_NOTE),
         _section("[pool.NAME]", PoolTable, _POOL_NOTE),
         _section("[pool.NAME], run by the cluster", InstancesTable, _INSTANCES_NOTE),
         _section("[health.NAME]", HealthTable, _HEALTH_NOTE),

@@ -40,10 +40,11 @@ from agent.core.events import (
     Stopping,
     Suspected,
     Tick,
+    Tracked,
 )
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
 from agent.core.phrases import message
-from agent.core.policy import in_sync_set, maintenance, preconditions, reachability, shutdown
+from agent.core.policy import in_sync_set, maintenance, preconditions, reachability, shutdown, tracking
 from agent.core.policy.reconcile import recheck_changed_resources, restart_in_place
 from agent.core.resources.action_results import apply_result
 from agent.core.state import Goal
@@ -90,6 +91,8 @@ def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa:
             return shutdown.handle_host_shutdown(context, event.at)
         case Stopping():
             return shutdown.handle_agent_stop(context, event.at)
+        case Tracked():
+            return tracking.handle_result(context, event)
         case Suspected():
             _handle_suspected(context, event)
         case Retiring(tags=tags):

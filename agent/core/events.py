@@ -15,7 +15,7 @@ from agent.core.messages import (
     ReplicaReport,
     Report,
 )
-from agent.core.model import Cluster
+from agent.core.model import Cluster, TrackResult
 from agent.core.protocol_version import FIRST_VERSION
 
 
@@ -197,6 +197,15 @@ class ReachFound:
 
 
 @dataclass(frozen=True)
+class Tracked:
+    """The health check of a `track` resource has a new result on this node."""
+
+    at: Instant
+    tag: Tag
+    result: TrackResult
+
+
+@dataclass(frozen=True)
 class Suspected:
     """A resource may have failed, for example because its process exited, and should be checked now."""
 
@@ -299,6 +308,7 @@ Event = (
     | CopyFound
     | ReachFound
     | Suspected
+    | Tracked
     | Retiring
     | RestartRequested
     | ConfigLoaded

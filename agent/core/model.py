@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.core.enums import Fencing, OnAuthorityLost, OnShutdown, Quorum, Switchback
+from agent.core.enums import Fencing, Health, OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 
 
@@ -55,6 +55,24 @@ class Resource:
     replicated: bool = False  # whether each node has its own replica of the resource's data
     may_lose: str = ""  # describes the data that a failover may lose; "" if no acknowledged write is lost
     touches: tuple[Thing, ...] = ()  # the objects that the resource manages on any of its nodes
+    # Whether only a health check monitors the resource. That check cannot tell on which node it is running.
+    health_check_only: bool = False
+    tracked: bool = (
+        False  # whether its health check determines each node's eligibility; see `policy.tracking`
+    )
+
+    @property
+    def is_detectable(self) -> bool:
+        """Return whether a check can find out if the resource is running on this node."""
+        return self.check_interval_ms > 0 and not self.health_check_only
+
+
+@dataclass(frozen=True)
+class TrackResult:
+    """The result of a `track` resource's health check on this node, after `fall` and `rise` are applied."""
+
+    health: Health
+    why: str = ""  # the reason, unless the check passes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,7 +23,7 @@ from agent.core.messages import (
     Report,
     VoteRecord,
 )
-from agent.core.model import Cluster
+from agent.core.model import Cluster, TrackResult
 from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 
 
@@ -99,6 +99,7 @@ class ResourceRecord:
     added: bool = False  # added or changed by a reload, and not seen to work yet
     retiring: bool = False  # being stopped because a pending configuration changes or removes it
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
+    track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
 
     @property
     def is_excluded(self) -> bool:

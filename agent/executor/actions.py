@@ -14,6 +14,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from agent.core.effects import StartAction
@@ -21,6 +22,7 @@ from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.fault_injection import FaultInjector
+from agent.executor.health_checks import HealthMonitor
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
@@ -91,6 +93,7 @@ class ActionRunner:
         wait_for_background_task: Callable[[Tag], Awaitable[None]] = _no_wait,
         on_executed: Callable[[Tag], None] = _ignore_action_end,
         fault_injector: FaultInjector | None = None,
+        monitor_of: Callable[[Tag], HealthMonitor | None] = lambda _tag: None,
     ) -> None:
         self._group, self._clock_ms, self._on_finished = group, clock_ms, on_finished
         self._wait_for_background_task = (
@@ -98,6 +101,7 @@ class ActionRunner:
         )
         self._on_executed = on_executed  # Called after each action that a kit has executed.
         self._fault_injector = fault_injector or FaultInjector()
+        self._monitor_of = monitor_of  # Returns a resource's health check, if it has one.
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._in_progress: dict[ActionId, _RunningAction] = {}
         self._latest: dict[
@@ -167,7 +171,12 @@ class ActionRunner:
             self._report_result(request, Outcome.FAILED, injected_failure)
             return
         await self._wait_for_background_task(request.tag)
-        task = asyncio.create_task(_perform(kit, request.action), name=f"kit of {request.tag}")
+        monitor = self._monitor_of(request.tag)
+        if request.action is Action.CHECK and monitor is not None and monitor.first_result is not None:
+            # The health check has its own timeout, so this wait does not count toward the kit's.
+            await asyncio.wait([monitor.first_result, cancelled], return_when=asyncio.FIRST_COMPLETED)
+        work = _perform(kit, request.action, monitor, partial(self.record_progress, request.tag))
+        task = asyncio.create_task(work, name=f"kit of {request.tag}")
         try:
             await _wait_until_deadline(running, task, cancelled)
             in_time = task.done() or cancelled.done()
@@ -239,11 +248,44 @@ def _truncate(detail: str) -> str:
     return f"{detail[:DETAIL_HEAD_CHARS]} … {detail[-(MAX_DETAIL_CHARS - DETAIL_HEAD_CHARS - 3) :]}"
 
 
-async def _perform(kit: Kit[Any], action: Action) -> Check:
+async def _perform(
+    kit: Kit[Any], action: Action, monitor: HealthMonitor | None, report_progress: Callable[[str], None]
+) -> Check:
+    """Execute an action of a kit, together with the resource's health check if that applies to the action."""
     try:
+        if monitor is not None and action is Action.CHECK and monitor.in_service:
+            return await _check_with(kit, monitor)
+        if monitor is not None and action in {Action.RESTORE, Action.RECOVER} and not monitor.probe.tracked:
+            return await _start_and_wait(kit, action, monitor, report_progress)
         return await _call(kit, action)
     except SystemExit as error:  # Otherwise, asyncio would propagate SystemExit and terminate the agent.
         raise RuntimeError(f"the kit called sys.exit({error.code!r})") from error
+
+
+async def _check_with(kit: Kit[Any], monitor: HealthMonitor) -> Check:
+    """Return the worse of the health check's latest result and the result of the kit's check, if any."""
+    if monitor.check.health is Health.FAILED or not kit.can_check(kit.parameters):
+        return monitor.check
+    check = await _call(kit, Action.CHECK)
+    return monitor.check if check.health is Health.OK else check
+
+
+async def _start_and_wait(
+    kit: Kit[Any], action: Action, monitor: HealthMonitor, report_progress: Callable[[str], None]
+) -> Check:
+    """Restore or recover a resource, and wait for its health check to pass.
+
+    An inconclusive health check does not keep the resource out of service. It raises an alarm instead.
+    """
+    try:
+        await _call(kit, action)
+    except WorksInPart:
+        await monitor.wait_until_passing(report_progress)
+        raise
+    health = await monitor.wait_until_passing(report_progress)
+    if health.health is Health.UNKNOWN:
+        raise WorksInPart(kit.tools.tag, action.value, health.why)
+    return health
 
 
 async def _call(kit: Kit[Any], action: Action) -> Check:

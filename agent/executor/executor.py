@@ -14,6 +14,8 @@ from agent.executor.background import BackgroundTasks
 from agent.executor.controls import KitControls
 from agent.executor.exit_monitor import ExitMonitor
 from agent.executor.fault_injection import FaultInjector
+from agent.executor.health_checks import HealthChecks
+from agent.executor.probe import Probe
 from agent.executor.reachability import ReachabilityMonitor
 from agent.executor.standby_records import StandbyRecords
 from agent.system.clock import boottime_ms
@@ -23,7 +25,8 @@ from recovery_kits.contract import Kit
 class KitExecutor:
     """Runs the kits' actions, background tasks and control requests, and monitors their applications.
 
-    The monitors detect killed application processes and poll the reachability of the kits' network targets.
+    The monitors detect killed application processes, run the resources' health checks, and poll the
+    reachability of the kits' network targets.
     """
 
     def __init__(
@@ -38,6 +41,7 @@ class KitExecutor:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._exit_monitor = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
         self.background_tasks = BackgroundTasks(group, on_task_failure, standbys)
+        self._health_checks = HealthChecks(group, feed)
         self.actions = ActionRunner(
             group,
             boottime_ms,
@@ -45,26 +49,30 @@ class KitExecutor:
             wait_for_background_task=self.background_tasks.wait_until_stopped,
             on_executed=self._exit_monitor.refresh_pids,
             fault_injector=fault_injector,
+            monitor_of=self._health_checks.monitor_of,
         )
         self.controls = KitControls(group, boottime_ms, feed)
         self._reachability = ReachabilityMonitor(group, feed)
         self._exit_monitor.open()
 
-    def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """Use `kits` for new work. Actions and control requests in progress keep their old kits."""
+    def use(self, kits: Mapping[Tag, Kit[Any]], probes: Mapping[Tag, Probe]) -> None:
+        """Use `kits` and the health checks `probes` for new work. Work in progress keeps its old kits."""
         self._kits = kits
+        self._health_checks.use(probes)
         for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.use(kits)
 
     def after_step(self, node_context: NodeContext) -> None:
-        """Update the background tasks and the reachability monitor after a step of the core."""
+        """Update the background tasks and the monitors after a step of the core."""
         self.background_tasks.after_step(node_context)
         self._reachability.after_step(node_context)
+        self._health_checks.after_step(node_context)
 
     def abandon(self) -> None:
         """Cancel all kit tasks because the agent is exiting. Resources stay in their current state."""
         for component in (self.actions, self.background_tasks, self.controls, self._reachability):
             component.abandon()
+        self._health_checks.abandon()
 
     def close(self) -> None:
         """Stop monitoring application processes."""

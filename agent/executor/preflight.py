@@ -14,6 +14,7 @@ from typing import Any
 
 from agent.core.ids import Tag
 from agent.core.model import Cluster, Thing
+from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import Finding, Kit, KitError, Part
 
 CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
@@ -22,26 +23,39 @@ _log = logging.getLogger(__name__)
 
 
 async def preflight_errors(
-    cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
+    cluster: Cluster,
+    kits: Mapping[Tag, Kit[Any]],
+    tags: Collection[Tag],
+    active: Collection[Tag],
+    *,
+    probes: Mapping[Tag, Probe] = NO_PROBES,
 ) -> list[str]:
     """Return one message for each problem that would keep the resources `tags` from working on this host.
 
     `active` lists the resources that are in service on this node.
     """
-    found = [*await blocking_findings(cluster, kits, tags, active), *await find_alias_conflicts(kits, tags)]
+    found = [
+        *await blocking_findings(cluster, kits, tags, active, probes=probes),
+        *await find_alias_conflicts(kits, tags),
+    ]
     return [f"{tag}: {finding.problem} ({finding.remedy})" for tag, finding in found]
 
 
 async def blocking_findings(
-    cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
+    cluster: Cluster,
+    kits: Mapping[Tag, Kit[Any]],
+    tags: Collection[Tag],
+    active: Collection[Tag],
+    *,
+    probes: Mapping[Tag, Probe] = NO_PROBES,
 ) -> list[tuple[Tag, Finding]]:
-    """Validate the resources `tags`, and return the findings that would certainly make an action fail.
+    """Validate the resources `tags` and their `probes`, and return the findings that block an action.
 
     Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
     is not mounted on this node.
     """
     local_tags = [tag for tag in tags if tag in kits]
-    found = await asyncio.gather(*(_validate(tag, kits[tag]) for tag in local_tags))
+    found = await asyncio.gather(*(_validate(tag, kits[tag], probes.get(tag)) for tag in local_tags))
     return [
         (tag, finding)
         for tag, tag_findings in zip(local_tags, found, strict=True)
@@ -121,10 +135,10 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
         return ()
 
 
-async def _validate(tag: Tag, kit: Kit[Any]) -> list[Finding]:
+async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None) -> list[Finding]:
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
-            findings = await kit.validate()
+            findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
     except (KitError, TimeoutError) as error:
         _log.info(
             "Cannot validate the resource %s on this host: %s", tag, str(error) or "the check timed out"

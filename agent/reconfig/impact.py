@@ -24,6 +24,7 @@ from agent.core.node import Node
 from agent.core.policy.switchback import preferred_node
 from agent.core.resources.machine import action_timeout_ms
 from agent.core.state import Activity, Goal
+from agent.executor.probe import Probe, build_probes
 from recovery_kits.contract import Check, Kit, KitError, Unanswered
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 
@@ -66,7 +67,10 @@ async def find_disruptions(
                 f"{old.tag}: timeouts.quick_check would be {timeout}, which cannot be tested because the "
                 f"resource is not running normally on this node. Set the timeout to at least {minimum}."
             )
-    return [*reasons, *await _run_new_checks(kits, to_check, _unknown_resources(node))]
+    return [
+        *reasons,
+        *await _run_new_checks(kits, build_probes(after, kits), to_check, _unknown_resources(node)),
+    ]
 
 
 def is_working(node: Node, tag: Tag) -> bool:
@@ -147,7 +151,10 @@ def altered_resources(before: Config, after: Config) -> tuple[Tag, ...]:
 
 
 async def _run_new_checks(
-    kits: Mapping[Tag, Kit[Any]], resources: Sequence[Resource], already_unknown: Collection[Tag]
+    kits: Mapping[Tag, Kit[Any]],
+    probes: Mapping[Tag, Probe],
+    resources: Sequence[Resource],
+    already_unknown: Collection[Tag],
 ) -> list[str]:
     """Run the new quick checks on working `resources`, and return an error for each check that does not pass.
 
@@ -156,7 +163,7 @@ async def _run_new_checks(
     """
     checkable = [resource for resource in resources if resource.tag in kits and resource.check_interval_ms]
     checks = await asyncio.gather(
-        *(_run_quick_check(kits[resource.tag], resource.limits.check_ms) for resource in checkable)
+        *(_run_checks(resource, kits[resource.tag], probes.get(resource.tag)) for resource in checkable)
     )
     return [
         f"{resource.tag} is working, but {_VERDICTS[check.health]}: {check.why}"
@@ -229,6 +236,17 @@ def _recent_duration_ms(tag: Tag, action: Action, notices: Collection[Notice]) -
         and notice.took_ms is not None
     ]
     return max(durations[-RECENT_RUNS:], default=None)
+
+
+async def _run_checks(resource: Resource, kit: Kit[Any], probe: Probe | None) -> Check:
+    """Run a resource's quick check and its health check, and return the worse result."""
+    check = (
+        Check.ok() if resource.health_check_only else await _run_quick_check(kit, resource.limits.check_ms)
+    )
+    if probe is None or check.health is Health.FAILED:
+        return check
+    result = await probe.run()
+    return check if result.health is Health.OK else result
 
 
 async def _run_quick_check(kit: Kit[Any], timeout_ms: int) -> Check:

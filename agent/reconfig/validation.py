@@ -16,9 +16,10 @@ from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import CURRENT_VERSION, KEY_ALIASES
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.executor.factory import KitCreationError
 from agent.executor.preflight import preflight_errors
+from agent.executor.probe import build_probes
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
 from agent.plan.incidents import ConfigReplaced
@@ -118,22 +119,23 @@ class ChangeValidator:
         return config
 
     async def check_readable_everywhere(self, config: Config) -> None:
-        """Raise ConfigRejectedError if `config` introduces key spellings that another node may not read.
+        """Raise ConfigRejectedError if `config` introduces a key or kit that another node may not read.
 
         A voting node is judged by its last known protocol version. Workers send no heartbeats, so they are
         queried, and a worker that does not respond counts as too old.
         """
         context = self._context
-        if not config.aliased_keys or context.config.aliased_keys or is_worker(context.me, context.config):
+        required = max(config.new_syntax.values(), default=0)
+        in_use = max(context.config.new_syntax.values(), default=0)
+        if required <= in_use or is_worker(context.me, context.config):
             return
         workers = [node for node in context.config.guests if node in config.guests]
         voters = [node for node in context.peers if node in config.cluster.nodes]
         replies, _ = await context.rpc.call_all(workers, PROTOCOL_VERSION, None)
         versions = {**replies, **{node: context.cluster.protocol_version(node) for node in voters}}
-        if too_old := [node for node in (*voters, *workers) if versions.get(node, 0) < KEY_ALIASES]:
-            raise ConfigRejectedError(
-                message("config-alias-unsupported", keys=config.aliased_keys, nodes=too_old)
-            )
+        if too_old := [node for node in (*voters, *workers) if versions.get(node, 0) < required]:
+            keys = [key for key, since in config.new_syntax.items() if since == required]
+            raise ConfigRejectedError(message("config-syntax-unsupported", keys=keys, nodes=too_old))
 
     async def validate(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         """Validate `config`, and return the plan for activating it and the kits built from it.
@@ -179,7 +181,8 @@ class ChangeValidator:
             raise ConfigRejectedError(str(error)) from error
         active = self.active_resources()
         changed_tags = [tag for tag in new_kits if before.resources.get(tag) != config.resources[tag]]
-        if reasons := await preflight_errors(config.cluster, new_kits, changed_tags, active):
+        probes = build_probes(config, new_kits)
+        if reasons := await preflight_errors(config.cluster, new_kits, changed_tags, active, probes=probes):
             raise ConfigRejectedError(
                 "\n".join(reasons)
             )  # Omit the advice below, which cannot resolve these errors.

@@ -50,6 +50,7 @@ from agent.core.phrases import Text, message
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
+from agent.executor.probe import build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
 from agent.executor.usage import UsageMeter
@@ -244,7 +245,7 @@ class Agent:
                 self._executor = executor = KitExecutor(
                     group, self.feed, warn, self._standbys, fault_injector=self.fault_injector
                 )
-                executor.use(self._kits.kits)
+                executor.use(self._kits.kits, build_probes(self.config, self._kits.kits))
                 executor.background_tasks.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._driver.attach(self.node)
                 tasks = self.supervisor.start(group, *self._jobs())
@@ -368,7 +369,7 @@ class Agent:
         """
         self._kits.use(kits if kits is not None else self.build_kits(config))
         if self._executor is not None:
-            self._executor.use(self._kits.kits)
+            self._executor.use(self._kits.kits, build_probes(config, self._kits.kits))
         self.config = config
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
         self.external.update_config(config)

@@ -49,6 +49,7 @@ _CLASSES: dict[str, type[Any]] = {
     "CopyFound": events.CopyFound,
     "ReachFound": events.ReachFound,
     "Suspected": events.Suspected,
+    "Tracked": events.Tracked,
     "Retiring": events.Retiring,
     "BeginningAnew": events.RestartRequested,
     "ConfigLoaded": events.ConfigLoaded,

@@ -1,8 +1,6 @@
 """The `link` recovery kit: probes the TCP ports that a hierarchy needs from every node that may run it.
 
 Invariants:
-- The kit starts and stops nothing. "In service" is only a marker file in the agent's runtime directory, which
-  a reboot removes.
 - An unreachable target raises an alarm but does not fail the check, because other nodes may not reach it
   either. agent/core/policy/reachability.py compares the nodes' results and decides whether to move the
   hierarchy.
@@ -19,9 +17,9 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.toml.host_port import HostPort
-from agent.core.model import Thing
-from recovery_kits.contract import Check, Finding, Kit, Tools
+from recovery_kits.contract import Check, Finding, Tools
 from recovery_kits.link.targets import LinkTarget
+from recovery_kits.linux.marker_kit import MarkerKit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,52 +41,24 @@ class LinkParameters:
             raise BadParameter("reach", "the same host and port is listed twice. Remove the duplicate.")
 
 
-class LinkKit(Kit[LinkParameters]):
+class LinkKit(MarkerKit[LinkParameters]):
     """Monitors whether this node can connect to a list of TCP ports on other hosts."""
 
     kind = "link"
-    brings, looks_at = (), ()
     summary = "moves a hierarchy to a node that can reach more of the hosts that it depends on"
     Parameters = LinkParameters
-    is_application = False
 
     def __init__(self, parameters: LinkParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._marker_file = tools.site.runtime_dir / self.kind / tools.tag
         self._targets = [LinkTarget(endpoint) for endpoint in parameters.reach]
-
-    @classmethod
-    def can_recover(cls, parameters: LinkParameters) -> bool:  # noqa: ARG003
-        """Return False, because a lost network connection cannot be repaired by a local recovery."""
-        return False
-
-    @classmethod
-    def touches(cls, parameters: LinkParameters) -> tuple[Thing, ...]:  # noqa: ARG003
-        """Return no managed objects, because this kit only probes other hosts."""
-        return ()
-
-    async def restore(self) -> None:
-        """Create the marker file that records that the resource is in service on this node."""
-        try:
-            self._marker_file.parent.mkdir(parents=True, exist_ok=True)
-            self._marker_file.touch()
-        except OSError as error:
-            raise self.error("restore", f"cannot create the in-service marker file: {error}") from error
-
-    async def remove(self) -> None:
-        """Delete the marker file that records that the resource is in service on this node."""
-        try:
-            self._marker_file.unlink(missing_ok=True)
-        except OSError as error:
-            raise self.error("remove", f"cannot delete the in-service marker file: {error}") from error
 
     async def quick_check(self) -> Check:
         """Probe the targets, and report UNKNOWN if any is unreachable.
 
         Fail only if the marker file is missing.
         """
-        if not self._marker_file.exists():
-            return Check.failed("the resource is not in service on this node")
+        if (check := await super().quick_check()) != Check.ok():
+            return check
         unreachable = await self._unreachable_targets()
         return Check.unknown(f"cannot connect to {', '.join(unreachable)}") if unreachable else Check.ok()
 

@@ -145,7 +145,7 @@ def test_original_key_has_same_alias_in_every_table() -> None:
 def test_any_mix_of_spellings_gives_same_model_digest_and_warnings(preferred: list[tuple[str, str]]) -> None:
     original, mixed = parsed(spell([])), parsed(spell(preferred))
     assert replace(mixed, text=original.text, text_digest=original.text_digest) == original
-    assert (len(mixed.aliased_keys), original.aliased_keys) == (len(preferred), ())
+    assert (len(mixed.new_syntax), original.new_syntax) == (len(preferred), {})
 
 
 @pytest.mark.parametrize(("kind", "original"), KEYS)
@@ -186,4 +186,4 @@ def test_parameter_of_third_party_kit_is_not_taken_for_alias() -> None:
     text = f"{spell([])}{resource}timeouts = 3\nattach_timeout = 4\n"
     config = parse(text, Path("cluster.toml"), {**kits(), "custom": custom})
     parameters = config.resources["own"].parameters["db-01"]
-    assert (parameters.timeouts, parameters.attach_timeout, config.aliased_keys) == (3, 4, ())
+    assert (parameters.timeouts, parameters.attach_timeout, config.new_syntax) == (3, 4, {})

@@ -41,7 +41,7 @@ async def test_preferred_spelling_is_rejected_while_older_peer_is_down(
         b.agent.stop()
         await until(lambda: a.agent.rpc.unavailable_reason(PEER))
         a.file.write_text(text + PREFERRED)
-        rejection = fields(await a.reloader.reload(), "config-alias-unsupported")
+        rejection = fields(await a.reloader.reload(), "config-syntax-unsupported")
         assert (list(rejection["keys"]), rejection["nodes"]) == (
             ["hierarchy.app.resource.web.timeouts"],
             [PEER],

@@ -24,6 +24,7 @@ from agent.core.effects import (
 from agent.core.enums import (
     Action,
     ArbiterOutcome,
+    Health,
     Holds,
     Outcome,
     Phase,
@@ -59,6 +60,7 @@ from agent.core.events import (
     Stopping,
     Suspected,
     Tick,
+    Tracked,
 )
 from agent.core.ids import ActionId, Instant, RequestId, Tag
 from agent.core.messages import (
@@ -86,6 +88,7 @@ from agent.core.messages import (
     VoteRequest,
     VoteState,
 )
+from agent.core.model import TrackResult
 from agent.core.node import Node
 from agent.storage import journal_codec
 from agent.storage.journal_codec import (
@@ -153,6 +156,7 @@ EVENTS: list[Event] = [
     KitAnswered(AT, REQUEST, accepted=True, text="paused"),
     ReplicasChanged(AT, NAME, TAG, (A, B)),
     CopyFound(AT, NAME, ReplicaReport(tag=TAG, holds=Holds.WHOLE, as_of_s=1_800_000_000)),
+    Tracked(AT, Tag("primary"), TrackResult(Health.FAILED, "the status is 503")),
     ReachFound(AT, NAME, ReachabilityReport(reached=1, asked=3, mark="5d41402a")),
     ReportHeard(AT, B, 1, REPORT),
     PeerLeft(AT, B, 1),

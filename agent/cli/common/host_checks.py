@@ -28,6 +28,7 @@ from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.preflight import dependencies_of, find_alias_conflicts
+from agent.executor.probe import build_probes
 from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
 from agent.i18n import in_english
@@ -170,6 +171,8 @@ async def _validate_resource(config: Config, kits: Mapping[Tag, Kit[Any]], tag: 
         for part in kits[dependency].brings
     }
     findings = await kits[tag].validate()
+    for probe in build_probes(config, {tag: kits[tag]}).values():
+        findings = [*findings, *await probe.validate()]
     return [
         replace(
             finding,

@@ -29,6 +29,8 @@ from agent.core.ids import ActionId, NodeId, Tag
 from agent.core.resources.machine import action_timeout_ms, max_total_ms
 from agent.executor.actions import ActionRunner
 from agent.executor.factory import KitFactory
+from agent.executor.health_checks import HealthMonitor
+from agent.executor.probe import build_probes
 from agent.system.clock import boottime_ms
 from agent.system.hostname import this_node
 from agent.system.text import one_line
@@ -98,8 +100,12 @@ async def _run(config: Config, node: NodeId, tag: Tag, action: Action) -> Action
         )
         with closing(factory):
             async with asyncio.TaskGroup() as group:
-                actions = ActionRunner(group, boottime_ms, results.append)
-                actions.use(factory.make(config))
+                probes = build_probes(config, factory.make(config))
+                monitors = {name: HealthMonitor(probe) for name, probe in probes.items()}
+                actions = ActionRunner(group, boottime_ms, results.append, monitor_of=monitors.get)
+                actions.use(factory.kits)
+                if action is Action.CHECK and tag in monitors:
+                    await monitors[tag].check_once()
                 actions.start(_start_action_effect(config, tag, action))
                 for signal_number in (signal.SIGINT, signal.SIGTERM):
                     asyncio.get_running_loop().add_signal_handler(signal_number, actions.cancel, ActionId(1))

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.config.model import ResourceSetup
+from agent.config.resolve.health_checks import check_virtual_addresses
 from agent.config.resolve.pool_references import Pools, read_pools
 from agent.config.resolve.resources import Kits, ResourceDraft, read_resource
 from agent.config.tables import HierarchyTable, Name
@@ -77,6 +78,7 @@ def check_resources(drafts: Sequence[HierarchyDraft], problems: Problems, only: 
         if any(member.where[0] == only for member in draft.resources.values()):
             _check_dependencies(draft, owners, problems)
             _check_cycles(draft, problems)
+            _check_health_check_addresses(draft, problems)
 
 
 def sorted_resources(draft: HierarchyDraft) -> tuple[Resource, ...]:
@@ -119,7 +121,11 @@ def notes(drafts: Iterable[HierarchyDraft]) -> Iterator[str]:
     for draft in drafts:
         for tag, resource in draft.resources.items():
             if resource.ignores_interval:
-                yield f"The resource {tag} has no health check, so its check_interval is ignored."
+                yield (
+                    f"The kit of {tag} has no check, so only its health-check.interval applies."
+                    if resource.health_checks
+                    else f"The resource {tag} has no health check, so its check_interval is ignored."
+                )
             yield from (f"{tag}: {note}" for note in resource.notes)
 
 
@@ -211,6 +217,30 @@ def _check_dependencies(draft: HierarchyDraft, owners: Mapping[str, str], proble
             else:
                 hint = "" if problems.has_many else did_you_mean(child, draft.resources)
                 problems.add(where, f"this hierarchy has no resource with the tag {show(child)}{hint}")
+
+
+def _check_health_check_addresses(draft: HierarchyDraft, problems: Problems) -> None:
+    providers = {address: tag for tag, resource in draft.resources.items() for address in resource.answers_on}
+    for tag, resource in draft.resources.items():
+        if any(check.address in providers for check in resource.health_checks.values()):
+            available = set() if resource.is_tracked else _with_dependencies(draft, tag)
+            check_virtual_addresses(
+                resource.health_checks,
+                resource.where,
+                providers=providers,
+                available=available,
+                problems=problems,
+            )
+
+
+def _with_dependencies(draft: HierarchyDraft, tag: str) -> set[str]:
+    """Return a tag and its direct and indirect dependencies, tolerating unknown tags and cycles."""
+    found, todo = {tag}, [tag]
+    while todo:
+        new = draft.resources.keys() & set(draft.resources[todo.pop()].depends_on) - found
+        found |= new
+        todo += new
+    return found
 
 
 def _check_cycles(draft: HierarchyDraft, problems: Problems) -> None:

@@ -9,10 +9,12 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from agent.config.model import ResourceSetup
+from agent.config.resolve.health_checks import HealthChecks, read_health_checks
 from agent.config.resolve.pool_references import Pools, resolve_pool_references
+from agent.config.schema import health_check
 from agent.config.tables import Name, ResourceTable
 from agent.config.toml.overrides import read_for_nodes, read_overrides
-from agent.config.toml.positions import KeyPath
+from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import NodeId, Tag
@@ -87,6 +89,12 @@ class ResourceDraft:
     answers_on: tuple[Address, ...]  # The virtual IP addresses on all of its nodes.
     leads: tuple[Network, ...]
     notes: tuple[str, ...]
+    health_checks: HealthChecks
+
+    @property
+    def is_tracked(self) -> bool:
+        """Return whether the resource's health check runs on every node and determines its eligibility."""
+        return self.settings is not None and self.settings.kit == health_check.TRACK_KIT
 
     @property
     def ignores_interval(self) -> bool:
@@ -98,13 +106,16 @@ class ResourceDraft:
     def resource(self) -> Resource:
         """Build the core's `Resource` model. Call this only if validation found no errors."""
         assert self.settings is not None, self.tag
-        check_interval_ms = self.settings.check_interval_ms or self.default_check_interval_ms
+        configured_ms = None if self.ignores_interval else self.settings.check_interval_ms
+        check_interval_ms = configured_ms or self.default_check_interval_ms
         return Resource(
             tag=Tag(self.tag),
             kit=self.settings.kit,
             depends_on=tuple(Tag(child) for child in self.depends_on),
             limits=self.settings.core_limits(),
-            check_interval_ms=check_interval_ms if self.can_check else 0,
+            check_interval_ms=check_interval_ms if self.can_check or self.health_checks else 0,
+            health_check_only=bool(self.health_checks) and not self.can_check,
+            tracked=self.is_tracked,
             check_failures=self.settings.check_failures,
             local_recovery=self.settings.local_recovery and self.can_recover,
             max_recoveries=self.settings.max_recoveries,
@@ -119,7 +130,12 @@ class ResourceDraft:
     def setup(self) -> ResourceSetup:
         """Build the `ResourceSetup` from which the runtime creates the resource's kit."""
         assert self.settings is not None, self.tag
-        return ResourceSetup(tag=Tag(self.tag), kit=self.settings.kit, parameters=self.parameters)
+        return ResourceSetup(
+            tag=Tag(self.tag),
+            kit=self.settings.kit,
+            parameters=self.parameters,
+            health_checks=self.health_checks,
+        )
 
 
 def read_resource(
@@ -137,6 +153,7 @@ def read_resource(
     settings = read_known(ResourceTable, table, lambda key: (*where, key), problems)
     kit = _kit_of(table, where, kits, problems)
     parameters: dict[NodeId, Any] = {}
+    health_checks: HealthChecks = {}
     if kit is not None:
         kit_keys = parameters_of(kit.Parameters)
         for key in kit_keys.keys() & {*_COMMON_KEYS, "node"}:
@@ -145,14 +162,20 @@ def read_resource(
                 f"the kit {kit.kind} cannot be used: its parameter {key} has the same name as a key that is "
                 "common to all resources",
             )
-        reject_unknown(table, [*_COMMON_KEYS, *kit_keys, "node"], where, problems)
+        reject_unknown(table, [*_COMMON_KEYS, *kit_keys, health_check.KEY, "node"], where, problems)
+        node_tables = read_overrides(table, where, nodes, scope="this hierarchy", problems=problems)
+        health_checks = read_health_checks(table, node_tables, where, nodes=nodes, problems=problems)
+        if kit.kind == health_check.TRACK_KIT:
+            _check_track(table, where, problems)
         overrides = {
             node: resolve_pool_references(
-                override, kit_keys, (*where, "node", node), pools=pools, problems=problems
+                {key: value for key, value in override.items() if key != health_check.KEY},
+                kit_keys,
+                (*where, "node", node),
+                pools=pools,
+                problems=problems,
             )
-            for node, override in read_overrides(
-                table, where, nodes, scope="this hierarchy", problems=problems
-            ).items()
+            for node, override in node_tables.items()
         }
         table = resolve_pool_references(table, kit_keys, where, pools=pools, problems=problems)
         parameters = read_for_nodes(
@@ -178,7 +201,25 @@ def read_resource(
         answers_on=_collect(kit.answers_on, parameters) if kit else (),
         leads=_collect(kit.leads, parameters) if kit else (),
         notes=_collect(kit.notes, parameters) if kit else (),
+        health_checks=health_checks,
     )
+
+
+def _check_track(table: Table, where: KeyPath, problems: Problems) -> None:
+    """Report a `track` resource that has no health check or could not move its hierarchy."""
+    if where[0] == "pool":
+        problems.add(
+            (*where, "kit"),
+            "the track kit selects the node of a hierarchy, so a pool cannot use it. Add a "
+            f"{health_check.KEY} table to another resource of the pool instead.",
+        )
+    elif health_check.KEY not in table:
+        problems.add(
+            where,
+            f"the track kit needs a health check. Add a [{show_key((*where, health_check.KEY))}] table.",
+        )
+    if table.get("failover") is False:
+        problems.add((*where, "failover"), "a track resource always moves its hierarchy. Remove this key.")
 
 
 def _collect(query: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:

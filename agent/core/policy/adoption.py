@@ -14,7 +14,7 @@ from agent.core.state import Activity, Goal
 def is_assumed_running(machine: HierarchyMachine, spec: Resource) -> bool:
     """Return whether to assume that a resource without a quick check runs, because other resources do."""
     is_unknown = machine.state.resources[spec.tag].activity is Activity.UNKNOWN
-    return is_unknown and spec.check_interval_ms == 0 and machine.some_active
+    return is_unknown and not spec.is_detectable and machine.some_active
 
 
 def needs_no_start(machine: HierarchyMachine) -> bool:
@@ -38,7 +38,7 @@ def probe_again(context: NodeContext, machine: HierarchyMachine, at: Instant) ->
         return effects
     for spec, resource in machine.resources():
         is_inconclusive = (
-            resource.activity is Activity.UNKNOWN and resource.unknown_why and spec.check_interval_ms
+            resource.activity is Activity.UNKNOWN and resource.unknown_why and spec.is_detectable
         )
         is_idle = resource.running is None and not resource.stopped
         if is_inconclusive and is_idle and context.deadlines.passed(resource.check_at, at):

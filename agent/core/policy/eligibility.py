@@ -10,7 +10,7 @@ from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
-from agent.core.policy import maintenance, reachability
+from agent.core.policy import maintenance, reachability, tracking
 from agent.core.policy.placement import Candidate, reported_ineligibility
 from agent.core.policy.replica_rules import REPLACED_DISK, REPLICA_DEFECTS
 
@@ -36,7 +36,7 @@ def ineligibility_reason(context: NodeContext, name: HierarchyId, at: Instant) -
         return reason
     if (failed := active_failure(context, name, at)) is not None and _has_live_peer(context, name):
         return f"{failed.tag} failed on the node: {failed.why}"
-    return _self_fence_reason(context, name, at)
+    return _self_fence_reason(context, name, at) or tracking.ineligibility_reason(machine)
 
 
 def out_of_sync_reason(context: NodeContext, name: HierarchyId) -> str:

@@ -34,6 +34,7 @@ from agent.core.policy import (
     stop_failure,
     switchback,
     takeover,
+    tracking,
 )
 from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, out_of_sync_reason
 from agent.core.policy.placement import describe_no_successor
@@ -253,7 +254,7 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
         return _continue_move(context, machine, hierarchy.leaving, at)
     if context.state.departing:
         return _apply_on_shutdown(context, machine, at)
-    if (effects := _apply_maintenance(context, machine, at)) is not None:
+    if effects := _apply_maintenance(context, machine, at) or _apply_tracking(context, machine, at):
         return effects
     if hierarchy.goal is not Goal.UP:
         return _start_when_ready(context, machine, at)
@@ -276,6 +277,23 @@ def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Ins
     if (target := switchback.due_target(context, machine, at)) is not None:
         return start_move(context, name, at, message("switchback", node=target), to=target)
     return machine.advance(at)
+
+
+def _apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+    """Stop the hierarchy if a tracked check fails, so that another node takes over. Return None if not."""
+    if (failed := tracking.failed_check(machine)) is None:
+        return None
+    name, (tag, why) = machine.spec.name, failed
+    successor = best_successor(context, name, at)
+    machine.state.leaving = PendingRelease(successor=successor)
+    if successor is None:
+        obstacle = describe_no_successor(candidates(context, name, at))
+        text = message("stops-for-tracked-check", why=why, because=obstacle)
+        notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=tag)
+    else:
+        text = message("failing-over", to=str(successor), why=message("about", what=tag, why=why))
+        notice = machine.notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text)
+    return [notice, *machine.set_goal(Goal.DOWN, at)]
 
 
 def _start_when_ready(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -313,7 +331,8 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
     if machine.state.goal is Goal.PROBE and machine.running_actions:
         return adoption.cancel_probes(machine)
     # The hierarchy may have kept running after this node's own replica left the in-sync set.
-    if machine.is_down and out_of_sync_reason(context, name):
+    # A tracked check may likewise have stopped passing since this node became the owner.
+    if machine.is_down and (out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)):
         return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
     if machine.all_active:
         effects.append(notify(at, Kind.ADOPTED, Severity.INFO, message("adopted"), hierarchy=name))

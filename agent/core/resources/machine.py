@@ -48,6 +48,7 @@ class HierarchyMachine:
         self.spec, self.state, self._new_action, self._deadlines = spec, state, new_action, deadlines
         self._specs = {resource.tag: resource for resource in spec.resources}
         self._entries = tuple((resource, state.resources[resource.tag]) for resource in spec.resources)
+        self.tracked = tuple(resource.tag for resource in spec.resources if resource.tracked)
         self._probed = False
         # Maps the id of each action in progress to the tag of its resource.
         self.running_actions = {

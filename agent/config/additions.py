@@ -1,0 +1,47 @@
+"""The keys and kits that earlier releases cannot read, with the protocol version that introduced each.
+
+An agent rejects a file with a key or kit that it does not know. A change that introduces one is therefore
+rejected while an older node is in the cluster (`ChangeValidator.check_readable_everywhere`). Register every
+addition to the file's syntax in one of the tables below.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from agent.config.aliases import find_tables
+from agent.config.toml.positions import KeyPath, show_key
+
+NEW_KITS: Mapping[str, int] = {
+    "mysql": 3,
+    "track": 3,
+}
+# Keys by the table that contains them. A table is named by its dotted path, in which "*" matches any name.
+# "resource" stands for the table of any resource, and "kit NAME" for those with that kit.
+NEW_KEYS: Mapping[str, Mapping[str, int]] = {
+    "resource": {"health-check": 3},
+}
+
+
+def find_additions(document: dict[str, Any]) -> dict[str, int]:
+    """Return each new key or kit that `document` uses, with the protocol version that can read it."""
+    found = dict[str, int]()
+    for name, where, table in _named_tables(document):
+        found |= {
+            show_key((*where, key)): since for key, since in NEW_KEYS.get(name, {}).items() if key in table
+        }
+        if name.startswith("kit ") and (kit := name.removeprefix("kit ")) in NEW_KITS:
+            found[f'kit = "{kit}"'] = NEW_KITS[kit]
+    return found
+
+
+def _named_tables(document: dict[str, Any]) -> Iterator[tuple[str, KeyPath, dict[str, Any]]]:
+    """Yield the tables that may contain additions, each with its name in `NEW_KEYS` and its path."""
+    for pattern in NEW_KEYS:
+        yield from ((pattern, *found) for found in find_tables(document, pattern))
+    for pattern in ("hierarchy.*.resource.*", "pool.*.resource.*"):
+        for where, resource in find_tables(document, pattern):
+            for path, table in ((where, resource), *find_tables(resource, "node.*", where)):
+                yield "resource", path, table
+                yield f"kit {resource.get('kit')}", path, table

@@ -1,0 +1,173 @@
+"""Runs the health check of a resource once: an HTTP request, a TCP connection or a command.
+
+Invariants:
+- HTTP and TCP checks run on the event loop and start no process.
+- A check that exceeds its timeout is cancelled, and has failed.
+- A check that this host cannot perform, for example for lack of file descriptors, is UNKNOWN. So is an
+  untrusted certificate, because a restart or a failover would not replace it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+from agent.config.model import Config
+from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
+from agent.config.toml.durations import format_duration
+from agent.core.enums import Health
+from agent.core.ids import NodeId, Tag
+from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
+from agent.system.blocking import BlockingRunner
+from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
+from recovery_kits.linux.exhaustion import is_resource_exhaustion
+from recovery_kits.linux.script_checks import script_findings
+
+_HEALTHY_STATUSES = range(200, 400)
+_DISK_TIMEOUT_S = 2.0
+
+
+class Probe:
+    """The health check of one resource on this node."""
+
+    def __init__(self, settings: HealthCheckTable, tools: Tools, *, tracked: bool = False) -> None:
+        self.settings, self._tools = settings, tools
+        self.tracked = tracked  # Whether the check belongs to a `track` resource.
+        self._endpoint = settings.endpoint
+        self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
+        self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
+        self._tls: ssl.SSLContext | None = None
+
+    def is_same_check(self, other: Probe) -> bool:
+        """Return whether another probe of this resource has the same configuration."""
+        return (self.settings, self.tracked) == (other.settings, other.tracked)
+
+    async def run(self) -> Check:
+        """Run the check once, and return its result with a reason that names the check's target."""
+        result = await self._run()
+        if result.health is Health.OK:
+            return result
+        verb = "failed" if result.health is Health.FAILED else "is inconclusive"
+        return replace(result, why=f"the health check of {self.settings.target} {verb}: {result.why}")
+
+    async def validate(self) -> list[Finding]:
+        """Return the problems with the check's program or CA certificate on this host, without running it."""
+        if command := self.settings.command:
+            findings = await self._disk.run(lambda: script_findings(Path(command[0]), f"{KEY}.command"))
+            return [replace(finding, of="files") for finding in findings]
+        if self.settings.tls_authority is not None and (problem := await self._load_tls()):
+            return [
+                Finding(
+                    problem, f"set `{KEY}.tls_authority` to a PEM file with the CA certificate", of="files"
+                )
+            ]
+        return []
+
+    async def _run(self) -> Check:
+        settings = self.settings
+        if settings.uses_tls and self._tls is None and (problem := await self._load_tls()):
+            return Check.unknown(problem)
+        try:
+            async with asyncio.timeout(settings.timeout_ms / 1_000):
+                return await (self._run_command(settings.command) if settings.command else self._connect())
+        except TimeoutError:
+            return Check.failed(f"timed out after {format_duration(settings.timeout_ms)}")
+        except ssl.SSLCertVerificationError as error:
+            self._tls = None  # The CA file may be replaced before the next check.
+            return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
+        except (BadResponseError, CommandFailed, ssl.SSLError) as error:
+            return Check.failed(str(error))
+        except ValueError as error:  # TLS does not accept every host name, such as one with an empty label.
+            return Check.unknown(f"invalid host name: {error}")
+        except OSError as error:
+            reason = os.strerror(error.errno) if error.errno else str(error) or "the connection was closed"
+            if settings.command or is_resource_exhaustion(error):
+                return Check.unknown(f"cannot run it on this host: {reason}")
+            return Check.failed(reason)
+
+    async def _run_command(self, command: tuple[str, ...]) -> Check:
+        await self._tools.run(*command, env={"KAGE_TAG": self._tools.tag, "KAGE_NODE": self._tools.node})
+        return Check.ok()
+
+    async def _connect(self) -> Check:
+        settings, endpoint, tls = self.settings, self._endpoint, self._tls
+        server_name = (settings.tls_name or settings.host or endpoint.host) if tls else None
+        reader, writer = await asyncio.open_connection(
+            endpoint.host, endpoint.port, ssl=tls, server_hostname=server_name
+        )
+        try:
+            if not self._request:
+                return Check.ok()
+            writer.write(self._request)
+            return self._evaluate(await _read_response(reader))
+        finally:
+            writer.transport.abort()
+
+    def _evaluate(self, response: Response) -> Check:
+        statuses, pattern = self.settings.status, self.settings.expect
+        if response.status not in (statuses or _HEALTHY_STATUSES):
+            expected = " or ".join(map(str, statuses)) or "200 to 399"
+            return Check.failed(f"the status is {response.status} instead of {expected}")
+        if pattern is not None and not re.search(pattern, response.body.decode(errors="replace")):
+            return Check.failed(f"the body of the response does not match {pattern}")
+        return Check.ok()
+
+    async def _load_tls(self) -> str:
+        """Create the TLS context in a worker thread. Return the reason if that fails, and otherwise ""."""
+        try:
+            self._tls = await self._disk.run(lambda: _tls_context(self.settings))
+        except OSError as error:
+            return (
+                f"cannot load {self.settings.tls_authority or 'the TLS library'}: {error.strerror or error}"
+            )
+        return ""
+
+
+NO_PROBES: Mapping[Tag, Probe] = MappingProxyType({})
+
+
+def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Probe]:
+    """Return a probe for each resource in `kits` that has a health check in `config`."""
+    return {
+        tag: Probe(checks[NodeId(kit.tools.node)], kit.tools, tracked=kit.kind == TRACK_KIT)
+        for tag, kit in kits.items()
+        if (checks := config.resources[tag].health_checks)
+    }
+
+
+def _http_request(settings: HealthCheckTable) -> bytes:
+    body = (settings.body or "").encode()
+    lines = [
+        f"{'POST' if body else 'GET'} {settings.path or '/'} HTTP/1.1",
+        f"Host: {settings.host or settings.endpoint}",
+        "User-Agent: kagemusha",
+        "Connection: close",
+        *([f"Content-Length: {len(body)}"] if body else []),
+    ]
+    return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+async def _read_response(reader: asyncio.StreamReader) -> Response:
+    data = b""
+    while True:
+        received = await reader.read(MAX_BODY_BYTES)
+        data += received
+        if (response := parse_response(data, closed=not received)) is not None:
+            return response
+
+
+def _tls_context(settings: HealthCheckTable) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = settings.tls_name is not None
+    if settings.tls_authority is None:
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        context.load_verify_locations(settings.tls_authority)
+    return context

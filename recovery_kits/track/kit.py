@@ -1,0 +1,24 @@
+"""The `track` recovery kit: runs a hierarchy only on a node on which a health check passes.
+
+The agent runs the resource's `health-check` on every node (agent/executor/health_checks.py), and
+agent/core/policy/tracking.py acts on the results. The kit itself only records where it is in service.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from recovery_kits.linux.marker_kit import MarkerKit
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrackParameters:
+    """The `track` kit has no parameters, because the resource's `health-check` table defines the check."""
+
+
+class TrackKit(MarkerKit[TrackParameters]):
+    """Follows something that another program manages, such as the primary of a Patroni cluster."""
+
+    kind = "track"
+    summary = "runs a hierarchy only on a node that passes a health check, such as a Patroni primary"
+    Parameters = TrackParameters

@@ -1,0 +1,189 @@
+"""Tests of health checks and `track` resources in running agents, against real HTTP servers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.comm import comm
+from agent.core.enums import Phase, ResourceState
+from agent.core.ids import Tag
+from agent.core.state import Activity
+from agent.runtime.agent import Agent
+from tests.support.health_server import HealthServer, health_server, response
+from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
+from tests.support.in_process_pair import DEAD_AFTER, InProcessNode, running_node, running_pair
+from tests.support.messages import fields
+from tests.support.waiting import on_loop, until
+
+WEB = Tag("web")
+
+
+def web_config(home: Path, *, kit_check: bool = True, settings: str = "") -> str:
+    """Return a configuration with the resource `web`, whose scripts log to `home`, and one above it."""
+    script = home / "web.sh"
+    script.write_text(
+        f"#!/bin/sh\ncase $KAGE_ACTION in\nquick-check) exec test -e {home}/$KAGE_NODE.$KAGE_TAG;;\n"
+        f"remove) rm -f {home}/$KAGE_NODE.$KAGE_TAG;;\n*) touch {home}/$KAGE_NODE.$KAGE_TAG;;\nesac\n"
+        f'echo "$KAGE_ACTION" >> {home}/$KAGE_NODE.$KAGE_TAG.calls\n'
+    )
+    script.chmod(0o755)
+    keys = ["restore", "remove", "recover", *(["quick_check"] if kit_check else [])]
+    scripts = "".join(f'{key} = "{script}"\n' for key in keys)
+    more = (
+        '[hierarchy.app.resource.top]\nkit = "generic"\nid = "top"\ndepends_on = ["web"]\n'
+        f'restore = "{script}"\nremove = "{script}"\nquick_check = "{script}"\n'
+        f'[hierarchy.app.resource.web]\nkit = "generic"\nid = "web"\n{scripts}{settings}'
+    )
+    # The default resource always passes its check, as if the hierarchy were already running on every node.
+    return (
+        write_config(home, dead_after=DEAD_AFTER).read_text().partition("[hierarchy.app.resource.db]")[0]
+        + more
+    )
+
+
+def health_check(server: HealthServer, more: str = "") -> str:
+    return f'health-check = {{ port = {server.port}, interval = "100ms", timeout = "30s"{more} }}\n'
+
+
+def calls(home: Path, node: str = "a") -> list[str]:
+    log = home / f"{node}.web.calls"
+    return log.read_text().split() if log.exists() else []
+
+
+def phase(node: InProcessNode) -> Phase:
+    return node.node_context.machines[NAME].phase
+
+
+def state(node: InProcessNode, tag: str) -> ResourceState:
+    return next(report.state for report in node.node_context.machines[NAME].reports() if report.tag == tag)
+
+
+def texts(agent: Agent, kind: str) -> list[str]:
+    return [entry.notice.text for entry in notices_of_kind(agent, kind)]
+
+
+async def more_checks(server: HealthServer, count: int = 5) -> None:
+    target = len(server.requests) + count
+    await until(lambda: len(server.requests) >= target)
+
+
+@pytest.mark.parametrize("kit_check", [True, False])
+@on_loop
+async def test_restore_and_recover_wait_for_health_check(tmp_path: Path, kit_check: bool) -> None:
+    async with health_server(503) as server:
+        text = web_config(tmp_path, kit_check=kit_check, settings=health_check(server))
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await more_checks(server)
+            assert a.node_context.machines[NAME].state.resources[Tag("top")].running is None
+            assert phase(a) is Phase.STARTING
+            server.reply = response(200)
+            await until(lambda: phase(a) is Phase.RUNNING)
+            server.reply = response(500)
+            await until(lambda: "recover" in calls(tmp_path))
+            await more_checks(server)
+            assert state(a, WEB) is ResourceState.OSF
+            (reason,) = texts(a.agent, "resource-failed")
+            assert reason.endswith(
+                f"http://127.0.0.1:{server.port}/ failed: the status is 500 instead of 200 to 399"
+            )
+            server.reply = response(200)
+            await until(lambda: state(a, WEB) is ResourceState.ISP)
+            assert calls(tmp_path) == [*([] if kit_check else ["remove"]), "restore", "recover"]
+
+
+@on_loop
+async def test_restore_timeout_reports_last_failure_of_health_check(tmp_path: Path) -> None:
+    async with health_server(503) as server:
+        text = web_config(tmp_path, settings=health_check(server) + 'timeouts.restore = "3s"\n')
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until(lambda: texts(a.agent, "resource-failed"))
+            assert "the status is 503" in texts(a.agent, "resource-failed")[0]
+
+
+@pytest.mark.parametrize("kit_check", [True, False])
+@on_loop
+async def test_restarted_agent_adopts_and_checks_resource(tmp_path: Path, kit_check: bool) -> None:
+    async with health_server() as server:
+        text = web_config(tmp_path, kit_check=kit_check, settings=health_check(server))
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until(lambda: phase(a) is Phase.RUNNING)
+        server.reply = response(500)
+        async with running_node(tmp_path / "a", ME, text):
+            await until(lambda: "recover" in calls(tmp_path))
+            server.reply = response(200)
+            assert calls(tmp_path) == [*([] if kit_check else ["remove"]), "restore", "recover"]
+
+
+@on_loop
+async def test_health_check_changes_in_service_without_restart(tmp_path: Path) -> None:
+    async with health_server() as first, health_server(404) as second:
+        text = web_config(tmp_path)
+        async with running_pair(tmp_path, text) as (a, b):
+            await until(lambda: phase(a) is Phase.RUNNING)
+            assert (await a.coordinator.apply(text + health_check(first), dry_run=False)).accepted
+            await more_checks(first)
+            # The standby does not mistake the owner's response for a resource of its own.
+            assert b.node_context.machines[NAME].state.resources[WEB].activity is Activity.INACTIVE
+            rejected = await a.coordinator.apply(text + health_check(second), dry_run=False)
+            assert not rejected.accepted
+            assert "the status is 404" in rejected.text
+            missing = await a.coordinator.apply(text + 'health-check.command = ["/no/such"]\n', dry_run=False)
+            assert "correct `health-check.command`" in missing.text
+            changed = text + health_check(second, ", status = [404]")
+            assert (await a.coordinator.apply(changed, dry_run=False)).accepted
+            first.reply = response(500)
+            await more_checks(second)
+            assert (calls(tmp_path), state(a, WEB)) == (["restore"], ResourceState.ISP)
+
+
+def track(on_a: HealthServer, on_b: HealthServer) -> str:
+    return (
+        f'[hierarchy.app.resource.primary]\nkit = "track"\n{health_check(on_a)}'
+        f"node.b.health-check.port = {on_b.port}\n"
+    )
+
+
+@on_loop
+async def test_hierarchy_follows_tracked_check_back_and_forth(tmp_path: Path) -> None:
+    async with health_server(503) as on_a, health_server() as on_b:
+        text = web_config(tmp_path) + track(on_a, on_b)
+        async with running_pair(tmp_path, text) as (a, b):
+            await until(lambda: phase(b) is Phase.RUNNING)
+            assert calls(tmp_path) == []
+            for (old, old_server), (new, new_server) in [((b, on_b), (a, on_a)), ((a, on_a), (b, on_b))] * 2:
+                old_server.reply = response(503)
+                await until(lambda old=old: phase(old) is Phase.STOPPED)
+                new_server.reply = response(200)
+                await until(lambda new=new: phase(new) is Phase.RUNNING)
+            assert a.node_context.state.failures == b.node_context.state.failures == []
+
+
+@on_loop
+async def test_added_track_resource_moves_nothing_until_it_has_passed(tmp_path: Path) -> None:
+    async with health_server(503) as on_a, health_server() as on_b:
+        text = web_config(tmp_path)
+        async with running_pair(tmp_path, text) as (a, b):
+            await until(lambda: phase(a) is Phase.RUNNING)
+            assert (await a.coordinator.apply(text + track(on_a, on_b), dry_run=False)).accepted
+            await until(lambda: any("503" in text for text in texts(a.agent, "resource-unknown")))
+            await more_checks(on_a)
+            assert phase(a) is Phase.RUNNING
+            on_a.reply = response(200)
+            await more_checks(on_a)
+            on_a.reply = response(503)
+            await until(lambda: phase(b) is Phase.RUNNING)
+
+
+@on_loop
+async def test_health_check_is_rejected_while_older_peer_is_in_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(comm, "CURRENT_VERSION", 2)
+    text = web_config(tmp_path)
+    async with health_server() as server, running_pair(tmp_path, text) as (a, _):
+        await until(lambda: a.node_context.state.peers[PEER].vocabulary == 2)
+        a.file.write_text(text + f'[hierarchy.app.resource.primary]\nkit = "track"\n{health_check(server)}')
+        rejection = fields(await a.reloader.reload(), "config-syntax-unsupported")
+        assert sorted(rejection["keys"]) == ["hierarchy.app.resource.primary.health-check", 'kit = "track"']
