@@ -17,9 +17,10 @@ from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from recovery_kits.aws.address_kit import FloatingAddressKit
 from recovery_kits.aws.eni_lookup import DeviceParameter, InterfaceParameter
-from recovery_kits.contract import ALWAYS, Finding, Permission
+from recovery_kits.contract import ALWAYS, Finding, Permission, Tools
 from recovery_kits.elastic_ip.address import Address, parse_address
 from recovery_kits.elastic_ip.validation import address_findings, gateway_findings, private_address_findings
+from recovery_kits.linux.connections import DynamicAddresses
 
 AllocationId = Annotated[
     str, Meta(pattern=r"^eipalloc-[0-9a-f]{8,17}\Z", examples=["eipalloc-0123456789abcdef0"])
@@ -58,13 +59,22 @@ class ElasticIpParameters:
             )
 
 
-class ElasticIpKit(FloatingAddressKit[ElasticIpParameters]):
+class ElasticIpKit(FloatingAddressKit[ElasticIpParameters], DynamicAddresses):
     """Recovery kit that associates one Elastic IP with a network interface (ENI) of the active node."""
 
     kind = "elastic-ip"
     summary = "an Elastic IP that is associated with the active node"
     Parameters: ClassVar[type[Any]] = ElasticIpParameters
     names = "`allocation_id`, `public_ip` or `interface`"
+    is_behind_nat = True
+
+    def __init__(self, parameters: ElasticIpParameters, tools: Tools) -> None:
+        super().__init__(parameters, tools)
+        self._private_addresses: tuple[IPv4Address, ...] = ()
+
+    def current_addresses(self) -> tuple[IPv4Address, ...]:
+        """Return the private address of this node with which the Elastic IP was last seen associated."""
+        return self._private_addresses
 
     @classmethod
     def touches(cls, parameters: ElasticIpParameters) -> tuple[Thing, ...]:
@@ -124,7 +134,11 @@ class ElasticIpKit(FloatingAddressKit[ElasticIpParameters]):
         await self._associate(allocation, interface, authority=self.tools.authority)
 
     async def _describe_mismatch(self, interface: str) -> str | None:
-        return (await self._describe_address()).describe_mismatch(interface, self.parameters.private_address)
+        address = await self._describe_address()
+        mismatch = address.describe_mismatch(interface, self.parameters.private_address)
+        if mismatch is None and address.private:
+            self._private_addresses = (IPv4Address(address.private),)
+        return mismatch
 
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
         """Check that the Elastic IP can be associated with `eni`, and that this node's IAM role may do so."""

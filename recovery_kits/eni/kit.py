@@ -22,6 +22,8 @@ from recovery_kits.aws.eni_lookup import InterfaceId
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.eni.interface import EniInterface
 from recovery_kits.eni.link import EniDevice, find_link
+from recovery_kits.ip.links import Links
+from recovery_kits.linux.connections import Address, ConnectionResetter, DynamicAddresses
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +52,7 @@ class EniParameters:
     wait_ms: AttachTimeoutMs = 120_000
 
 
-class EniKit(AttachedKit[EniParameters, EniDevice]):
+class EniKit(AttachedKit[EniParameters, EniDevice], DynamicAddresses):
     """Recovery kit that attaches one elastic network interface (ENI) to the active node."""
 
     kind = "eni"
@@ -63,6 +65,7 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
         interface = EniInterface(parameters.interface, parameters.device_index, parameters.mac, tools)
         super().__init__(parameters, tools, interface, parameters.wait_ms)
         self._root = root
+        self._resetter = ConnectionResetter(tools.log)
 
     @classmethod
     def touches(cls, parameters: EniParameters) -> tuple[Thing, ...]:
@@ -90,9 +93,16 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
         await self._set_link_state("restore", await self._attach(), up=True)
 
     async def remove(self) -> None:
-        """Set the link down if the interface is present on this node. The interface stays attached."""
+        """Reset the interface's TCP connections and set its link down. The interface stays attached."""
         if link := self._find_device():
+            if link.up:
+                await self._resetter.reset(self.current_addresses)
             await self._set_link_state("remove", link, up=False)
+
+    def current_addresses(self) -> list[Address]:
+        """Return the IP addresses that the interface has on this node."""
+        link = self._find_device()
+        return Links().addresses_of(link.name, self.parameters.mac) if link else []
 
     def details(self) -> Mapping[str, Any]:
         """Return the interface ID, the local device name and the last known attachment."""

@@ -3,7 +3,7 @@
 The frames are built in this module because the usual tools (arping, ndsend) differ between distributions.
 
 Sources: RFC 5227 §3 and RFC 826 (ARP announcement), RFC 4861 §4.4 and §7.2.6 (unsolicited neighbor
-advertisement), RFC 2464 §7 (multicast over Ethernet), RFC 1071 (checksum).
+advertisement), RFC 2464 §7 (multicast over Ethernet).
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import socket
 import struct
 import threading
 from ipaddress import IPv4Address, IPv6Address
+
+from recovery_kits.linux.checksum import internet_checksum
 
 _ETHERTYPE_ARP, _ETHERTYPE_IPV6 = 0x0806, 0x86DD
 _ALL_NODES = IPv6Address("ff02::1")
@@ -58,16 +60,8 @@ def neighbour_advertisement(mac: bytes, address: IPv6Address) -> bytes:
     override = 0x20000000
     body = struct.pack("!I16sBB6s", override, address.packed, 2, 1, mac)
     pseudo = address.packed + _ALL_NODES.packed + struct.pack("!II", len(body) + 4, socket.IPPROTO_ICMPV6)
-    checksum = _internet_checksum(pseudo + struct.pack("!BBH", 136, 0, 0) + body)
+    checksum = internet_checksum(pseudo + struct.pack("!BBH", 136, 0, 0) + body)
     icmp = struct.pack("!BBH", 136, 0, checksum) + body
     fixed = struct.pack("!IHBB", 6 << 28, len(icmp), socket.IPPROTO_ICMPV6, 255)
     header = struct.pack("!6s6sH", b"\x33\x33" + _ALL_NODES.packed[-4:], mac, _ETHERTYPE_IPV6)
     return header + fixed + address.packed + _ALL_NODES.packed + icmp
-
-
-def _internet_checksum(data: bytes) -> int:
-    """Compute the Internet checksum (RFC 1071) of `data`, which must have an even length."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF

@@ -27,6 +27,7 @@ from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Check, Finding, Kit, Tools, address_on_node
 from recovery_kits.ip.announce import announce
 from recovery_kits.ip.links import AddressAssignment, AddressView, Links, LinkState, find_remover
+from recovery_kits.linux.connections import ConnectionResetter
 from recovery_kits.linux.netlink import MESSAGE_BYTES
 
 T = TypeVar("T")
@@ -93,6 +94,7 @@ class IpKit(Kit[IpParameters]):
         super().__init__(parameters, tools)
         self._links = links or Links()
         self._kernel = BlockingRunner("the kernel", timeout_s=NETLINK_TIMEOUT_S)
+        self._resetter = ConnectionResetter(tools.log)
 
     @classmethod
     def touches(cls, parameters: IpParameters) -> tuple[Thing, ...]:
@@ -130,16 +132,34 @@ class IpKit(Kit[IpParameters]):
             self._announce(link)
 
     async def remove(self) -> None:
-        """Delete the address from the configured device. Raises KitError if another device also has it."""
+        """Reset the address's TCP connections, and delete the address from the configured device.
+
+        Raises KitError if another device also has the address.
+        """
         view = await self._require_view("remove")
+        await self._reset_connections(view)
+        await self._delete_from_device(view)
+
+    async def recover(self) -> None:
+        """Delete the address and add it again. Its connections are not reset, because they can continue."""
+        await self._delete_from_device(await self._require_view("remove"))
+        await self.restore()
+
+    async def _reset_connections(self, view: AddressView) -> None:
+        if view.holders:
+            await self._resetter.reset(lambda: self.answers_on(self.parameters))
+
+    async def _delete_from_device(self, view: AddressView) -> None:
         device = self.parameters.device
         await self._delete("remove", [holder for holder in view.holders if holder.device == device])
         if elsewhere := [holder for holder in view.holders if holder.device != device]:
             raise self.error("remove", self._conflict_message(elsewhere[0]))
 
     async def force_remove(self) -> None:
-        """Delete the address from every device that has it."""
-        await self._delete("force-remove", (await self._require_view("force-remove")).holders)
+        """Reset the address's TCP connections, and delete the address from every device that has it."""
+        view = await self._require_view("force-remove")
+        await self._reset_connections(view)
+        await self._delete("force-remove", view.holders)
 
     async def quick_check(self) -> Check:
         """Check that the device is up and has the address, and that the address is usable."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import struct
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_address
 from pathlib import Path
 
 from recovery_kits.linux.netlink import (
@@ -80,16 +80,12 @@ class Links:
 
         `device` is also queried individually, because its state in a dump can be up to a second old.
         """
-        links = dict(
-            _parse_link(message.content)
-            for message in request(_ROUTE, _GET_LINK, DUMP, _LINK_HEADER.pack(0, 0, 0, 0, 0))
-        )
+        links = _list_links()
         if (known := links.get(device)) is not None:
             (reply,) = request(_ROUTE, _GET_LINK, ACKNOWLEDGE, _LINK_HEADER.pack(0, 0, known.index, 0, 0))
             links[device] = _parse_link(reply.content)[1]
         names = {link.index: name for name, link in links.items()}
-        listed = request(_ROUTE, _GET_ADDRESS, DUMP, _ADDRESS_HEADER.pack(_family(address), 0, 0, 0, 0))
-        addresses = [_parse_address(message.content) for message in listed]
+        addresses = _list_addresses(_family(address))
         return AddressView(
             links,
             [
@@ -100,6 +96,14 @@ class Links:
                 if packed == address.packed and index in names
             ],
         )
+
+    def addresses_of(self, device: str, mac: str) -> list[Address]:
+        """Return the IP addresses of `device`, or none if it is missing or has another MAC address."""
+        link = _list_links().get(device)
+        if link is None or link.mac != mac:
+            return []
+        assigned = _list_addresses(socket.AF_INET) + _list_addresses(socket.AF_INET6)
+        return [ip_address(packed) for index, _, _, packed in assigned if index == link.index]
 
     def add(self, address: IPv4Interface | IPv6Interface, device: str) -> None:
         """Add the address to `device` without duplicate address detection, so it is usable at once."""
@@ -155,6 +159,16 @@ def _describe_sender(port: int) -> str:
         return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
     except OSError:
         return "an unknown process"
+
+
+def _list_links() -> dict[str, LinkState]:
+    listed = request(_ROUTE, _GET_LINK, DUMP, _LINK_HEADER.pack(0, 0, 0, 0, 0))
+    return dict(_parse_link(message.content) for message in listed)
+
+
+def _list_addresses(family: int) -> list[tuple[int, int, int, bytes]]:
+    listed = request(_ROUTE, _GET_ADDRESS, DUMP, _ADDRESS_HEADER.pack(family, 0, 0, 0, 0))
+    return [_parse_address(message.content) for message in listed]
 
 
 def _parse_link(content: bytes) -> tuple[str, LinkState]:

@@ -10,7 +10,8 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 ACKNOWLEDGE, DUMP, CREATE, EXCLUSIVE = 4, 0x300, 0x400, 0x200  # request flags (NLM_F_*)
@@ -48,17 +49,20 @@ def request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessag
     """
     for _ in range(_MAX_ATTEMPTS - 1):
         try:
-            return _request(protocol, kind, flags, body)
+            return list(responses(protocol, kind, flags, body))
         except BlockingIOError:  # EAGAIN: the request had no effect, so it is safe to retry.
             continue
-    return _request(protocol, kind, flags, body)
+    return list(responses(protocol, kind, flags, body))
 
 
-def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessage]:
+def responses(protocol: int, kind: int, flags: int, body: bytes) -> Iterator[RawMessage]:
+    """Send a netlink request once, and yield its response messages as they arrive. Raise OSError on failure.
+
+    The kernel produces a dump in parts, so a caller that stops early does not pay for the rest.
+    """
     with open_socket(protocol) as sock:
         sock.settimeout(_RESPONSE_TIMEOUT_S)
-        sock.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body)
-        responses = list[RawMessage]()
+        sock.send(_encode_request(kind, flags, body))
         while True:
             for response_flags, response in _messages(sock.recv(MESSAGE_BYTES)):
                 if response_flags & _INTERRUPTED:  # NLM_F_DUMP_INTR: the dump is inconsistent.
@@ -68,12 +72,31 @@ def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[RawMessa
                         "data changed while it was being read",
                     )
                 if response.type not in {_ERROR, _DONE}:
-                    responses.append(response)
+                    yield response
                     continue
                 (code,) = _ERRNO.unpack_from(response.content)
                 if code:
                     raise OSError(-code, os.strerror(-code))
-                return responses
+                return
+
+
+def send_batch(protocol: int, kind: int, bodies: Collection[bytes]) -> list[int]:
+    """Send several requests that have no response in one system call, and return the errno of each failure.
+
+    The length of each body must be a multiple of four bytes.
+    """
+    errors = list[int]()
+    if bodies:
+        with open_socket(protocol) as sock, suppress(BlockingIOError):
+            sock.send(b"".join(_encode_request(kind, 0, body) for body in bodies))
+            for _ in bodies:  # The kernel has already processed the requests and queued its error messages.
+                (code,) = _ERRNO.unpack_from(sock.recv(MESSAGE_BYTES, socket.MSG_DONTWAIT), _HEADER.size)
+                errors.append(-code)
+    return errors
+
+
+def _encode_request(kind: int, flags: int, body: bytes) -> bytes:
+    return _HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body
 
 
 def open_socket(protocol: int, groups: Iterable[int] = ()) -> socket.socket:

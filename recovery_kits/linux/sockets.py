@@ -96,6 +96,11 @@ def listening(ports: Collection[HostPort]) -> set[HostPort]:
         return {in_hex[local_address] for local_address in listed if local_address in in_hex}
 
 
+def listening_ports() -> set[int]:
+    """Return the ports that have a listening TCP socket on any address. Raise OSError on failure."""
+    return {port for _, port in _listeners()}
+
+
 def _listeners() -> Iterator[tuple[bytes, int]]:
     """Yield the packed address and the port of each listening TCP socket.
 

@@ -10,6 +10,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from pathlib import Path
@@ -71,22 +72,29 @@ class NetworkNamespace:
 def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkNamespace]:
     """Yield a temporary network namespace.
 
-    The kit's netlink timeout is raised, because the kernel may be busy with the namespaces of other tests.
+    The kit's netlink timeouts are raised, because the kernel may be busy with the namespaces of other tests.
     """
     monkeypatch.setattr("recovery_kits.ip.kit.NETLINK_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("recovery_kits.linux.connections.RESET_TIMEOUT_S", 30.0)
     if os.geteuid() != 0:
         pytest.skip("a thread of this process has to enter the namespace: run as root")
+    with network_namespace() as world:
+        world.sh(SET_UP)
+        for device in ("v0", "v1"):
+            world.wait_for_link("UP", device)
+        yield world
+
+
+@contextmanager
+def network_namespace() -> Iterator[NetworkNamespace]:
+    """Create an empty network namespace for the duration of the block."""
     with subprocess.Popen(
         ["unshare", "--net", "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE
     ) as holder:
         try:
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"\n"
-            world = NetworkNamespace(holder.pid)
-            world.sh(SET_UP)
-            for device in ("v0", "v1"):
-                world.wait_for_link("UP", device)
-            yield world
+            yield NetworkNamespace(holder.pid)
         finally:
             holder.kill()
 

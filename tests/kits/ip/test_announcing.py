@@ -12,8 +12,9 @@ from ipaddress import IPv4Interface, IPv6Address, IPv6Interface
 import pytest
 
 from recovery_kits.contract import KitError
-from recovery_kits.ip.announce import _internet_checksum, announce, arp_announcement, neighbour_advertisement
+from recovery_kits.ip.announce import announce, arp_announcement, neighbour_advertisement
 from recovery_kits.ip.links import Address, AddressAssignment, AddressView, LinkState
+from recovery_kits.linux.checksum import internet_checksum
 from tests.kits.ip.conftest import V4, V6, FakeLinks, NetworkNamespace, in_namespace, kit
 
 
@@ -65,7 +66,7 @@ def test_neighbour_advertisement_has_valid_checksum() -> None:
     source_and_target, icmp = packet[8:40], packet[40:]
     assert (packet[6], packet[7], len(icmp)) == (socket.IPPROTO_ICMPV6, 255, 32)
     pseudo = source_and_target + len(icmp).to_bytes(4, "big") + socket.IPPROTO_ICMPV6.to_bytes(4, "big")
-    assert _internet_checksum(pseudo + icmp) == 0
+    assert internet_checksum(pseudo + icmp) == 0
 
 
 def test_restore_fails_when_announcement_cannot_be_sent() -> None:

@@ -1,0 +1,170 @@
+"""Lists and resets the TCP connections of local IP addresses, through the kernel's socket diagnostics.
+
+Source: sock_diag(7) and include/uapi/linux/inet_diag.h.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator, Sequence
+from ipaddress import IPv4Address, IPv6Address
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Meta
+
+from agent.system.blocking import BlockingRunner
+from recovery_kits.linux.netlink import DUMP, attribute, responses, send_batch
+
+Address = IPv4Address | IPv6Address
+Port = Annotated[int, Meta(ge=0, le=65_535)]
+
+RESET_TIMEOUT_S = 0.5  # The longest time that a remove action spends on resetting connections.
+_RESET_BATCH = 128  # The kernel's error responses to one batch must fit in the socket's receive buffer.
+_SOCK_DIAG, _BY_FAMILY, _DESTROY = 4, 20, 21  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and SOCK_DESTROY
+# The TCP states in which the kernel can send a reset, and the peer may not have received a FIN: ESTABLISHED,
+# FIN_WAIT1, CLOSE_WAIT, LAST_ACK and CLOSING.
+_OPEN = sum(1 << state for state in (1, 4, 8, 9, 11))
+_SYN_RECEIVED = 1 << 3  # The client of such a socket already considers itself connected.
+_FILTER, _JUMP, _MATCH_SOURCE = 1, 1, 7  # INET_DIAG_REQ_BYTECODE, INET_DIAG_BC_JMP and INET_DIAG_BC_S_COND
+_REQUEST = struct.Struct("=BBxxI48s")  # struct inet_diag_req_v2: family, protocol, state mask, socket ID
+_SOCKET_ID = slice(4, 52)  # The position of struct inet_diag_sockid in a response.
+_ENDPOINTS = struct.Struct("!HH16s16s")  # The start of a socket ID: the ports, then the addresses.
+_OPERATION = struct.Struct("=BBH")  # struct inet_diag_bc_op: code, offset if true, offset if false
+_CONDITION = struct.Struct("=BBxxi")  # struct inet_diag_hostcond: family, prefix length, port or -1
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+
+class Connection(NamedTuple):
+    """The endpoints of a TCP connection, with packed addresses. Agents exchange the fields in this order."""
+
+    local: bytes
+    local_port: Port
+    remote: bytes
+    remote_port: Port
+
+
+class DynamicAddresses(ABC):
+    """A mixin for a kit whose clients connect to addresses that its parameters do not name.
+
+    The agent tracks the connections of these addresses, as it does for those of `Kit.answers_on`.
+    """
+
+    # True if the clients are on the internet, and NAT translates their destination to a local address that
+    # differs between nodes.
+    is_behind_nat: ClassVar[bool] = False
+
+    @abstractmethod
+    def current_addresses(self) -> Sequence[Address]:
+        """Return the local addresses that clients connect to. May block briefly, or raise OSError."""
+
+
+def list_connections(addresses: Collection[Address], limit: int) -> list[Connection]:
+    """Return up to `limit` connections whose local address is one of `addresses`.
+
+    The call blocks, and raises OSError on failure. An IPv4 connection of an IPv6 socket is returned as IPv4.
+    """
+    found = []
+    for family, socket_id in islice(_find_sockets(addresses, _OPEN | _SYN_RECEIVED), limit):
+        local_port, remote_port, local, remote = _ENDPOINTS.unpack_from(socket_id)
+        if family == socket.AF_INET:
+            local, remote = local[:4], remote[:4]
+        elif local.startswith(_IPV4_MAPPED):
+            local, remote = local[12:], remote[12:]
+        found.append(Connection(local, local_port, remote, remote_port))
+    return found
+
+
+def count_accepted_connections() -> int:
+    """Return the number of TCP connections that this host has accepted since it booted, over IPv4 and IPv6.
+
+    Unlike `list_connections`, this takes constant time and does not block. Raise OSError on failure.
+    """
+    with Path("/proc/thread-self/net/snmp").open("rb", buffering=0) as file:
+        table = file.read(16_384)
+    fields = table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)
+    return int(fields[6])  # PassiveOpens
+
+
+class ConnectionResetter:
+    """Resets the connections of addresses that are about to leave this node.
+
+    Invariants:
+    - `reset` raises no error and returns within `RESET_TIMEOUT_S`, so it cannot hold up a remove action.
+    """
+
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
+        self._kernel = BlockingRunner("the kernel", timeout_s=RESET_TIMEOUT_S)
+
+    async def reset(self, get_addresses: Callable[[], Collection[Address]]) -> None:
+        """Send a TCP reset on every connection of the addresses that the blocking `get_addresses` returns.
+
+        Call this while the addresses are still configured, because the kernel cannot send from them later.
+        """
+        deadline = time.monotonic() + RESET_TIMEOUT_S
+        try:
+            count = await self._kernel.run(lambda: _destroy_sockets(get_addresses(), deadline))
+        except OSError as error:
+            self._log(
+                f"cannot reset the open TCP connections: {error}. "
+                "Their clients notice the move when the next owner takes over."
+            )
+        else:
+            if count:
+                self._log(f"TCP connections that were reset: {count}")
+
+
+def _destroy_sockets(addresses: Collection[Address], deadline: float) -> int:
+    """Abort the connections of `addresses` until none is left or `deadline` passes, and return the count."""
+    count = 0
+    while time.monotonic() < deadline:
+        batch = [
+            _REQUEST.pack(family, socket.IPPROTO_TCP, 0, socket_id)
+            for family, socket_id in islice(_find_sockets(addresses, _OPEN), _RESET_BATCH)
+        ]
+        errors = send_batch(_SOCK_DIAG, _DESTROY, batch)
+        for code in errors:
+            if code == errno.EOPNOTSUPP:
+                raise OSError(code, "the kernel was built without CONFIG_INET_DIAG_DESTROY")
+            if code not in {errno.ENOENT, errno.ESTALE}:  # These mean that the socket has closed meanwhile.
+                raise OSError(code, os.strerror(code))
+        count += len(batch) - len(errors)
+        # Do not wait for an empty batch, because clients reconnect at once.
+        if len(batch) < _RESET_BATCH:
+            break
+    return count
+
+
+def _find_sockets(addresses: Collection[Address], states: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the family and ID of each TCP socket that is in one of `states` and on one of `addresses`."""
+    if not addresses:
+        return
+    only_local = attribute(_FILTER, _compile_filter(addresses))
+    has_ipv4 = any(address.version == 4 for address in addresses)
+    for family in (socket.AF_INET, socket.AF_INET6) if has_ipv4 else (socket.AF_INET6,):
+        body = _REQUEST.pack(family, socket.IPPROTO_TCP, states, b"") + only_local
+        for response in responses(_SOCK_DIAG, _BY_FAMILY, DUMP, body):
+            yield family, response.content[_SOCKET_ID]
+
+
+def _compile_filter(addresses: Collection[Address]) -> bytes:
+    """Return the inet_diag bytecode that accepts a socket whose local address is one of `addresses`.
+
+    The kernel accepts a socket if the program ends exactly at its last byte, and rejects it if the program
+    jumps four bytes further. A condition that fails skips the jump to the end that follows it.
+    """
+    program = b""
+    for address in addresses:
+        family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+        condition = _CONDITION.pack(family, address.max_prefixlen, -1) + address.packed
+        size = _OPERATION.size + len(condition)
+        accept = _OPERATION.pack(_JUMP, _OPERATION.size, _OPERATION.size + len(program)) if program else b""
+        program = _OPERATION.pack(_MATCH_SOURCE, size, size + _OPERATION.size) + condition + accept + program
+    return program

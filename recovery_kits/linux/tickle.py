@@ -1,0 +1,62 @@
+"""Tickle ACKs, which make a client notice that its TCP connection ended with the previous owner.
+
+A client accepts a reset only with the right sequence number, which this node does not know. It does, however,
+answer an unexpected segment with an ACK that contains that number (RFC 9293 §3.10.7.4, RFC 5961 §4). This
+node's kernel has no such connection, and answers that ACK with a valid reset.
+
+Invariants:
+- A tickle carries neither data nor a reset, so it cannot harm a connection that is alive.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+
+from recovery_kits.linux.checksum import internet_checksum
+from recovery_kits.linux.connections import Address, Connection
+
+_ACK, _SYN = 0x10, 0x02
+# Each tickle consists of two segments. Connection tracking on this node's side starts to track the flow with
+# the ACK. Linux connection tracking on the client's side, for example the NAT of a container, discards the
+# ACK because of its sequence number, but lets the SYN-ACK pass.
+_SEGMENTS = (_ACK, _SYN | _ACK)
+# Ports, sequence and acknowledgment numbers (both 0), data offset, flags, window, checksum, urgent pointer.
+_TCP_HEADER = struct.Struct("!HH8xBBHH2x")
+_DATA_OFFSET, _WINDOW = 5 << 4, 1_024
+# Segments for a neighbor that is down stay in the send buffer, where they must not crowd out the others.
+_SO_SNDBUFFORCE, _SEND_BUFFER_BYTES = 32, 8 << 20
+
+
+def send_tickles(source: Address, connections: Iterable[Connection]) -> None:
+    """Send a tickle from the local address `source` to the remote endpoint of each connection.
+
+    Requires CAP_NET_RAW. Raise OSError if `source` is not on this node, or if no tickle could be sent. A
+    client that is unreachable does not affect the others.
+    """
+    family = socket.AF_INET if source.version == 4 else socket.AF_INET6
+    failure, sent_any = None, False
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP) as raw:
+        raw.bind((str(source), 0))
+        with suppress(PermissionError):  # In a user namespace, the default size has to suffice.
+            raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_BYTES)
+        for connection in connections:
+            destination = (socket.inet_ntop(family, connection.remote), 0)
+            for flags in _SEGMENTS:
+                try:
+                    raw.sendto(_build_segment(source.packed, connection, flags), destination)
+                except OSError as error:
+                    failure = error
+                else:
+                    sent_any = True
+    if failure is not None and not sent_any:
+        raise failure
+
+
+def _build_segment(source: bytes, connection: Connection, flags: int) -> bytes:
+    fields = (connection.local_port, connection.remote_port, _DATA_OFFSET, flags, _WINDOW)
+    # The pseudo-headers of IPv4 and IPv6 differ in order and padding, which do not affect the sum.
+    pseudo_header = source + connection.remote + struct.pack("!HH", socket.IPPROTO_TCP, _TCP_HEADER.size)
+    return _TCP_HEADER.pack(*fields, internet_checksum(pseudo_header + _TCP_HEADER.pack(*fields, 0)))
