@@ -308,7 +308,9 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     await agent.running.wait()
     await _import_in_thread("agent.api.views.facade")
     await _import_in_thread("agent.api.server")
+    await _import_in_thread("agent.services.connections.tracker")
     from agent.api.server import serve, serve_console
+    from agent.services.connections.tracker import ConnectionTracker
 
     services = build_services(agent, reloader)
     backend, runtime = build_backend(agent, services), socket_path.parent
@@ -321,9 +323,11 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         restartable("cluster name check", services.collision_detector.run),
         restartable("pools", services.pools.run),
     ]
-    # A worker's instances are monitored by the pool coordinator instead.
+    # A worker's instances are monitored by the pool coordinator instead, and never move to another node.
     if not is_worker(agent.me, agent.config):
         jobs.append(restartable("health", services.health.run))
+        connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
+        jobs.append(restartable("connections", connections.run))
     async with asyncio.TaskGroup() as group:
         agent.supervisor.start(group, *jobs)
 

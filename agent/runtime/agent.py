@@ -155,6 +155,9 @@ class Agent:
         self._driver = CoreDriver(self._journal, self._after_step, self.stop)
         self._boot_id = boot_id()
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.report_changed = (
+            asyncio.Event()
+        )  # set when this node's visible state changes; one reader clears it
         self._state_writer = StateWriter(self._store, self._boot_id, boottime_ms, self.feed)
         self._pending_commands = PendingCommands(f"{me}-{self.comm.incarnation:x}", self.feed)
         self._executor: KitExecutor | None = None  # set by `run`
@@ -346,6 +349,11 @@ class Agent:
         """
         return await self._pending_commands.submit(command, user)
 
+    @property
+    def kits(self) -> Mapping[Tag, Kit[Any]]:
+        """Return the recovery kits of the active configuration."""
+        return self._kits.kits
+
     def build_kits(self, config: Config) -> Mapping[Tag, Kit[Any]]:
         """Instantiate the recovery kits of `config` without activating them. Raise KitCreationError
         on failure.
@@ -455,6 +463,7 @@ class Agent:
                 self._state_writer.enqueue(effect)
             case Publish(report):
                 self.comm.publish(report)
+                self.report_changed.set()
             case Send(to, message):
                 self.comm.send(to, message)
             case AskArbiter():

@@ -14,8 +14,8 @@ import msgspec
 
 from agent.comm.stats import PeerInfo
 from agent.core.context import NodeContext
-from agent.core.enums import PeerStanding, Phase, Reason
-from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.enums import REMOVALS, PeerStanding, Phase, Reason
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
@@ -23,6 +23,7 @@ from agent.core.policy import maintenance, preconditions
 from agent.core.policy.eligibility import best_successor
 from agent.core.policy.explanation import NodeExplanation, explain
 from agent.core.policy.reconcile import restart_rejection
+from agent.core.state import Activity
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +64,10 @@ class ClusterView:
     def peer_info(self) -> Mapping[NodeId, PeerInfo]:
         """Return the agent version and configuration digest of each peer that has sent a heartbeat."""
         return self._peer_info()
+
+    def incarnation_of(self, peer: NodeId) -> int:
+        """Return the number that identifies the last known run of the agent of `peer`, or 0 if none is."""
+        return self._node_context.state.peers[peer].incarnation
 
     def protocol_version(self, peer: NodeId) -> int:
         """Return the last known protocol version of `peer`, even if the peer is down."""
@@ -113,6 +118,17 @@ class ClusterView:
                 failure="" if (failure := machine.state.trouble) is None else f"{failure.tag}: {failure.why}",
             )
             for name, machine in self._node_context.machines.items()
+        }
+
+    def resources_in_service(self) -> dict[Tag, Hierarchy]:
+        """Return the resources that this node owns, runs and is not removing, each with its hierarchy."""
+        return {
+            tag: machine.spec
+            for name, machine in self._node_context.machines.items()
+            if self.owner_of(name) == self._node_context.state.me
+            for tag, record in machine.state.resources.items()
+            if record.activity is Activity.ACTIVE
+            and (record.running is None or record.running.action not in REMOVALS)
         }
 
     def node_maintenance(self, node: NodeId) -> Maintenance | None:
