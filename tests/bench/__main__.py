@@ -25,6 +25,7 @@ from tests.bench import (
     outages,
     route_flip,
     scaling,
+    stranded_clients,
     stress,
     web,
 )
@@ -77,6 +78,7 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
         "address-and-route": lambda: outages.address_and_route(times),
         "address-beside-route": lambda: outages.address_beside_route(times),
         "removal": lambda: outages.removal(times),
+        "connections": lambda: stranded_clients.figures(1 if quick else times),
         "crashes": lambda: cost.crashes(times),
         "idle": lambda: cost.idle(5 if quick else 30),
         "memory": cost.memory_without_aws,
