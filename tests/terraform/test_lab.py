@@ -128,6 +128,19 @@ def test_no_ingress_is_open_to_internet_and_imdsv2_is_required(made: TerraformLa
     assert set(instances.values()) == {"required"}
 
 
+def test_nodes_may_send_tickle_acks_to_exactly_the_client_ranges(made: TerraformLab) -> None:
+    state = json.loads((made.folder / "terraform.tfstate").read_text())
+    (group,) = (
+        resource["instances"][0]["attributes"]
+        for resource in state["resources"]
+        if (resource["type"], resource["name"]) == ("aws_security_group", "nodes")
+    )
+    (clients,) = (rule for rule in group["ingress"] if rule["cidr_blocks"])
+    (tickles,) = (rule for rule in group["egress"] if rule["to_port"] == 65_535)
+    assert (tickles["protocol"], tickles["from_port"]) == ("tcp", 32_768)
+    assert sorted(tickles["cidr_blocks"]) == sorted(clients["cidr_blocks"])
+
+
 def test_node_role_allows_only_required_operations(made: TerraformLab) -> None:
     about = {
         "own_table": made.world.route_tables[0],

@@ -61,6 +61,18 @@ resource "aws_security_group" "nodes" {
       self        = true
     }
   }
+  # A new owner has never tracked the connections of the previous one, so its tickle ACKs count as outbound connections.
+  dynamic "egress" {
+    for_each = var.client_source_ports == null || length(var.client_ranges) == 0 ? [] : [var.client_source_ports]
+
+    content {
+      description = "Tickle ACKs to the clients of the virtual IP"
+      protocol    = "tcp"
+      from_port   = egress.value.from
+      to_port     = egress.value.to
+      cidr_blocks = var.client_ranges
+    }
+  }
   dynamic "egress" {
     for_each = merge(local.outward, { for port in local.proxy_port : "the proxy" => port if !contains(values(local.outward), port) })
 

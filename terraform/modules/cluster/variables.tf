@@ -64,8 +64,14 @@ variable "client_ports" {
   type        = set(number)
 }
 
+variable "client_source_ports" {
+  description = "The clients' source ports, to which a new owner may send the tickle ACKs that make clients notice a failover. Start at 1024 for clients behind NAT. With null, the security group drops tickle ACKs."
+  type        = object({ from = number, to = number })
+  default     = { from = 32768, to = 65535 }
+}
+
 variable "security_group_ids" {
-  description = "The IDs of additional security groups for the nodes. The cluster's own group allows outbound traffic only to the other nodes, and on the HTTP, HTTPS and proxy ports. Add a group to reach your own DNS servers, monitoring or backup services."
+  description = "The IDs of additional security groups for the nodes. The cluster's own group allows outbound traffic only to the other nodes, to the clients' source ports, and on the HTTP, HTTPS and proxy ports. Add a group to reach your own DNS servers, monitoring or backup services."
   type        = list(string)
   default     = []
 }
