@@ -108,6 +108,7 @@ nav:
       - Concepts: docs/explanation/concepts.md
       - Safety guarantees: docs/explanation/safety.md
       - Failure handling: docs/explanation/failures.md
+      - How clients notice a move: docs/explanation/client-connections.md
       - Quorum and the arbiter: docs/explanation/quorum.md
       - Fencing: docs/explanation/fencing.md
       - Data replication: docs/explanation/replication.md
