@@ -46,6 +46,9 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         return [Finding(f"{device.path} is not a block device on this node", remedy)]
     if parameters.type == "auto":
         return []
+    if find_program("blkid") is None:  # The finding is uncertain, because mounting works without blkid.
+        problem = "required programs are not installed: blkid"
+        return [Finding(problem, "install util-linux", certain=False)]
     try:
         type_ = (await run("blkid", "-o", "value", "-s", "TYPE", "--", device.path)).strip()
     except CommandFailed:
