@@ -38,6 +38,15 @@ from recovery_kits.sdk.results import (
     Unanswered,
     WorksInPart,
 )
+from recovery_kits.sdk.takeover import (
+    DataPath,
+    NeededFile,
+    ProvidesStorage,
+    Same,
+    Storage,
+    TakeoverNeeds,
+    VerifiesTakeover,
+)
 from recovery_kits.sdk.tools import ALWAYS, Authority, Aws, Ec2, Group, Identity, PoolEvent, Run, Site, Tools
 
 __all__ = [  # Kit authors import all of these names from this module.
@@ -49,6 +58,7 @@ __all__ = [  # Kit authors import all of these names from this module.
     "Aws",
     "Check",
     "CommandFailed",
+    "DataPath",
     "Ec2",
     "Finding",
     "Group",
@@ -58,19 +68,24 @@ __all__ = [  # Kit authors import all of these names from this module.
     "Kit",
     "KitError",
     "Limits",
+    "NeededFile",
     "NotAgreed",
     "NotShownYet",
     "Part",
     "Permission",
     "PoolEvent",
+    "ProvidesStorage",
     "Replicas",
     "Run",
     "Same",
     "Service",
     "Site",
+    "Storage",
+    "TakeoverNeeds",
     "Thing",
     "Tools",
     "Unanswered",
+    "VerifiesTakeover",
     "WorksInPart",
     "address_in_vpc",
     "address_on_node",
@@ -83,18 +98,6 @@ P = TypeVar("P")
 Service = Literal[
     "ec2", "route53", "elbv2", "autoscaling", "dynamodb", "s3", "sts", "sns", "ses", "cloudwatch"
 ]
-
-
-@dataclass(frozen=True)
-class Same:
-    """A file, program, user or group that must be identical on every node that can run a resource.
-
-    `Kit.relies_on` returns these, and `kage ready` compares them between the owner and its standbys.
-    """
-
-    # A file is compared by its contents, a program by its package version, and a user or group by numeric ID.
-    kind: Literal["file", "program", "user", "group"]
-    name: str  # the path of the file or program, or the name of the user or group
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -345,7 +348,7 @@ class Kit(ABC, Generic[P]):
         """Return the files, programs, users and groups that must be identical on the owner and its standbys.
 
         The agent calls this method every few minutes on the node where the resource is in service. `kage
-        ready` reports the differences.
+        ready` reports the differences. `VerifiesTakeover` lets a kit state further needs.
         """
         return ()
 

@@ -188,6 +188,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         console=draft.console,
         health=draft.health,
         compare=hierarchies.files_to_compare(draft.hierarchies),
+        unverified_paths=hierarchies.unverified_paths(draft.hierarchies),
         after=start_order.order_of(draft.hierarchies),
         notes=(
             *comm_paths.notes(paths),

@@ -145,6 +145,8 @@ class Config:
     guests: Mapping[NodeId, Mapping[PathId, Address]] = field(default_factory=dict)
     # Additional files that `kage ready` compares between the nodes of each hierarchy.
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)
+    # For each hierarchy, the paths whose data need not be on storage that follows the service.
+    unverified_paths: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy, the hierarchies that start before it. See `agent.config.resolve.start_order`.
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.

@@ -289,6 +289,14 @@ class HierarchyTable:
             "such as an application's configuration. For a certificate, only the expiry date is compared.",
         ),
     ] = ()
+    unverified_paths: Annotated[
+        tuple[Path, ...],
+        Meta(
+            description="Directories or files whose database data `kage ready` and `kage check` accept "
+            "although it is not on a `filesystem` resource, for example because it is on a permanently "
+            "mounted network share.",
+        ),
+    ] = ()
     after: Annotated[
         tuple[str, ...],
         Meta(

@@ -47,6 +47,7 @@ EXTENDED_LEASE_VERSION = 2
 # The first version that checks the voter list in the arbiter's record (`authority.membership`).
 VOTER_LIST_VERSION = 2
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
+TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

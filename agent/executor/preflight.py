@@ -2,7 +2,7 @@
 
 Invariants:
 - The checks change nothing on the host.
-- A check that raises an exception or times out does not count against the resource.
+- A check that raises an exception or times out yields an uncertain finding, which blocks no change.
 """
 
 from __future__ import annotations
@@ -49,7 +49,20 @@ async def blocking_findings(
     *,
     probes: Mapping[Tag, Probe] = NO_PROBES,
 ) -> list[tuple[Tag, Finding]]:
-    """Validate the resources `tags` and their `probes`, and return the findings that block an action.
+    """Validate the resources `tags` and their `probes`, and return the findings that block an action."""
+    found = await validation_findings(cluster, kits, tags, active, probes=probes)
+    return [(tag, finding) for tag, finding in found if finding.certain]
+
+
+async def validation_findings(
+    cluster: Cluster,
+    kits: Mapping[Tag, Kit[Any]],
+    tags: Collection[Tag],
+    active: Collection[Tag],
+    *,
+    probes: Mapping[Tag, Probe] = NO_PROBES,
+) -> list[tuple[Tag, Finding]]:
+    """Validate the resources `tags` and their `probes`, and return the certain and the uncertain findings.
 
     Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
     is not mounted on this node.
@@ -139,12 +152,11 @@ async def _validate(tag: Tag, kit: Kit[Any], probe: Probe | None) -> list[Findin
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             findings = [*await kit.validate(), *(await probe.validate() if probe else ())]
+            return [finding for finding in findings if not finding.note]
     except (KitError, TimeoutError) as error:
-        _log.info(
-            "Cannot validate the resource %s on this host: %s", tag, str(error) or "the check timed out"
-        )
-        return []
+        reason = str(error) or "the check timed out"
+        _log.info("Cannot validate the resource %s on this host: %s", tag, reason)
     except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
-        _log.warning("Cannot validate the resource %s on this host: %s: %s", tag, type(error).__name__, error)
-        return []
-    return [finding for finding in findings if finding.certain and not finding.note]
+        reason = f"{type(error).__name__}: {error}"
+        _log.warning("Cannot validate the resource %s on this host: %s", tag, reason)
+    return [Finding(f"cannot validate the resource: {reason}", "run kage check on the node", certain=False)]

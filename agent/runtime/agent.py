@@ -233,6 +233,8 @@ class Agent:
             rpc=self.rpc,
             state_dir=self.state_dir,
             emit=self.notices.add,
+            unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
+            probes=lambda: build_probes(self.config, self._kits.kits),
         )
 
     async def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Fingerprints of the files, programs, users and groups that must be identical on every node.
+"""Fingerprints of the files, programs, users and other items that must be identical on every node.
 
 A fingerprint is a short text such as a package version, a content digest or a numeric id.
 
@@ -9,62 +9,78 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import grp
 import hashlib
 import pwd
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TypeVar
 
+from agent.executor.data_placement import is_on_system_disk
 from agent.system.blocking import BlockingRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Run, Same
 
 ABSENT = "absent"
-KINDS = ("file", "program", "user", "group")
+KINDS = ("file", "program", "user", "group", "link", "listing", "locale")
 MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
 _MAX_PEM_BYTES = 1024 * 1024
 _TIMEOUT_S = 3.0
+_MAX_DISK_CALLS = 4
+
+T = TypeVar("T")
 
 
 class HostFacts:
-    """Computes the fingerprints of files, programs, users and groups on this host."""
+    """Computes the fingerprints of items on this host."""
 
     def __init__(self, run: Run) -> None:
-        self._run, self._blocking = run, BlockingRunner("the disk", timeout_s=_TIMEOUT_S)
+        self._run, self._slots = run, asyncio.Semaphore(_MAX_DISK_CALLS)
+        self._blocking = BlockingRunner("the disk", timeout_s=_TIMEOUT_S, max_pending=2 * _MAX_DISK_CALLS)
 
     async def fingerprints(self, items: Iterable[Same]) -> Mapping[Same, str]:
         """Return the fingerprint of each item on this host, omitting items that cannot be read."""
         values = dict[Same, str]()
         for item in dict.fromkeys(items):
             try:
-                values[item] = await (
-                    self._program_fingerprint(item.name)
-                    if item.kind == "program"
-                    else self._fingerprint(item)
-                )
-            except OSError:
+                values[item] = await self._fingerprint(item)
+            except (CommandFailed, OSError):
                 continue
         return values
 
     async def is_host_local(self, item: Same) -> bool:
         """Return whether an item certainly belongs to this host, not to a disk that moves on failover."""
-        if item.kind in {"user", "group"}:
+        if item.kind in {"user", "group", "locale"}:
             return True
         try:
-            return await self._blocking.run(lambda: _on_system_disk(item.name))
+            return await self._in_thread(lambda: is_on_system_disk(Path(item.name)))
         except OSError:
             return False
 
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        async with self._slots:
+            return await self._blocking.run(work)
+
     async def _fingerprint(self, item: Same) -> str:
-        compute = {"file": _file_fingerprint, "user": _user_fingerprint, "group": _group_fingerprint}[
-            item.kind
-        ]
-        return await self._blocking.run(lambda: compute(item.name))
+        if item.kind == "program":
+            return await self._program_fingerprint(item.name)
+        if item.kind == "locale":
+            installed = map(_normalize_locale, (await self._run("locale", "--all-locales")).split())
+            return "it installed" if _normalize_locale(item.name) in installed else ABSENT
+        compute = {
+            "file": _file_fingerprint,
+            "user": _user_fingerprint,
+            "group": _group_fingerprint,
+            "link": _link_fingerprint,
+            "listing": _listing_fingerprint,
+        }[item.kind]
+        return await self._in_thread(lambda: compute(item.name))
 
     async def _program_fingerprint(self, path: str) -> str:
         """Return the package name and version of a program, or its file fingerprint if no package owns it."""
-        if (contents := await self._blocking.run(lambda: _file_fingerprint(path))) == ABSENT:
+        if (contents := await self._in_thread(lambda: _file_fingerprint(path))) == ABSENT:
             return ABSENT
         try:
             if find_program("dpkg-query"):
@@ -77,8 +93,21 @@ class HostFacts:
         return contents
 
 
-def _on_system_disk(path: str) -> bool:
-    return Path(path).stat().st_dev in {Path(directory).stat().st_dev for directory in ("/", "/usr", "/etc")}
+def _normalize_locale(name: str) -> str:
+    """Return one spelling for names such as en_US.UTF-8 and en_US.utf8, which denote the same locale."""
+    return name.lower().replace("-", "")
+
+
+def _link_fingerprint(path: str) -> str:
+    link = Path(path)
+    return f"a link to {link.readlink()}" if link.is_symlink() else "no link" if link.exists() else ABSENT
+
+
+def _listing_fingerprint(pattern: str) -> str:
+    directory, names = Path(pattern).parent, Path(pattern).name
+    if not directory.is_dir():
+        return ABSENT
+    return ", ".join(sorted(path.name for path in directory.glob(names))) or "an empty directory"
 
 
 def _file_fingerprint(path: str) -> str:

@@ -1,18 +1,17 @@
 """Periodic checks of whether this node, as a standby, could run a hierarchy as well as its owner.
 
-The standby fetches fingerprints of the files, programs, users and groups that the owner's kits rely on, and
-compares them with its own. Differences are reported before a failover would expose them.
+The standby fetches what the owner's kits rely on, such as fingerprints of files, programs and users, and
+compares it with what it has. Differences are reported before a failover would expose them.
 
 Invariants:
 - A check changes nothing, and no failover decision depends on its result.
 - A check costs the owner one request. It runs every `CHECK_INTERVAL_S`, and when an operator requests it.
-- Items that cannot be compared are never reported as equal.
+- A standby is never reported as ready if any part of the check was inconclusive.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -28,24 +27,25 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import reachability
+from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
 from agent.core.reporting import arbiter_errors
-from agent.executor.preflight import blocking_findings, unavailable_parts
+from agent.executor.preflight import unavailable_parts, validation_findings
+from agent.executor.probe import Probe
+from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.system.clock import boottime_ms
-from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
+from recovery_kits.contract import Finding, Kit, Run, Same, VerifiesTakeover
 
 CHECK_INTERVAL_S = 300.0
 INITIAL_DELAY_S = 60.0  # the delay between the agent's start and the first check
 CACHE_TTL_S = 5.0  # A request within this time of the last check gets the cached result.
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
-KIT_TIMEOUT_S = 2.0
+NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 2.0  # the time for the owner to return all that a standby needs
 PEER_CHECK_TIMEOUT_S = 9.0  # the time for a peer to run its checks at an operator's request
 MIN_FREE_FRACTION = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 SUFFICIENT_FREE_BYTES = 1 << 30
 COMPARE = "compare"  # the configuration key that lists additional files to compare
-
-_log = logging.getLogger(__name__)
 
 Kits = Callable[[], Mapping[Tag, Kit[Any]]]
 
@@ -63,6 +63,7 @@ NO_ARBITER = Shortfall(
     "this standby cannot use the arbiter, so it will not have quorum if the owner fails",
     "run kage check on the standby to find the cause",
 )
+DELAY = "lease"  # the topic of the shortfall for a takeover that would wait for an extended lease
 
 
 class StandbyCheck(msgspec.Struct, frozen=True):
@@ -71,12 +72,12 @@ class StandbyCheck(msgspec.Struct, frozen=True):
     hierarchy: str
     time: float
     shortfalls: list[Shortfall]
-    compared_with: str = ""  # the owner, or "" if no comparison was possible
-    why_not: str = ""  # the reason why no comparison was possible
+    compared_with: str = ""  # the owner, or "" if the check was inconclusive
+    why_not: str = ""  # the reason why the check was inconclusive
 
 
 class _Fingerprint(msgspec.Struct, frozen=True):
-    """The fingerprint of a file, program, user or group on the owner of a hierarchy."""
+    """The fingerprint of an item, such as a file or a user, on the owner of a hierarchy."""
 
     about: str  # the tag of the resource that relies on the item, or the configuration key that lists it
     kind: str
@@ -89,7 +90,16 @@ class _Fingerprint(msgspec.Struct, frozen=True):
         return msgspec.convert({"kind": self.kind, "name": self.name}, Same)
 
 
-# The request is the name of a hierarchy.
+class _OwnerNeeds(msgspec.Struct, frozen=True):
+    """Everything that the owner of a hierarchy expects of a standby."""
+
+    fingerprints: list[_Fingerprint]
+    expectations: dict[str, Expectations]  # by the resource's tag, or by `COMPARE`
+    extended_lease_ms: int  # the duration of the arbiter's extended lease, or 0 if there is none
+
+
+# The request is the name of a hierarchy. Only agents of earlier releases are sent `GET_FINGERPRINTS`.
+GET_NEEDS = Method("takeover-needs", json_of(str), json_of(_OwnerNeeds), NEEDS_TIMEOUT_S)
 GET_FINGERPRINTS = Method("relied-on", json_of(str), json_of(list[_Fingerprint]), OWNER_TIMEOUT_S)
 CHECK_READINESS = Method("readiness", EMPTY, json_of(list[StandbyCheck]), PEER_CHECK_TIMEOUT_S)
 
@@ -107,13 +117,16 @@ class Readiness:
         rpc: PeerRpc,
         state_dir: Path,
         emit: Callable[[Notice], None],
+        unverified_paths: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
+        probes: Callable[[], Mapping[Tag, Probe]] = dict,  # returns the resources' configured health checks
     ) -> None:
-        self._node, self._kits, self._files = node, kits, files
+        self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir = rpc, state_dir
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
-        self._emit = emit
+        self._emit, self._unverified_paths, self._verifier = emit, unverified_paths, TakeoverVerifier(run)
+        rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
         rpc.register(CHECK_READINESS, self._handle_check_request)
 
@@ -149,7 +162,27 @@ class Readiness:
 
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
-        return await self._rpc.call(node, CHECK_READINESS, None)
+        results = await self._rpc.call(node, CHECK_READINESS, None)
+        return [
+            msgspec.structs.replace(result, compared_with="", why_not=_describe_earlier_release(node))
+            if result.compared_with and self._lacks_verification(node, result.hierarchy)
+            else result
+            for result in results
+        ]
+
+    def _lacks_verification(self, peer: NodeId, name: str) -> bool:
+        """Return whether the hierarchy may have needs that the peer's release does not know about."""
+        kits = self._kits()
+        return self._is_earlier_release(peer) and any(
+            tag not in kits or isinstance(kits[tag], VerifiesTakeover) for tag in self._tags(name)
+        )
+
+    def _is_earlier_release(self, peer: NodeId) -> bool:
+        return self._node.state.peers[peer].vocabulary < TAKEOVER_NEEDS_VERSION
+
+    def _tags(self, name: str) -> list[Tag]:
+        hierarchies = self._node.state.cluster.hierarchies
+        return [resource.tag for spec in hierarchies if spec.name == name for resource in spec.resources]
 
     async def _check_hierarchy(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyCheck:
         """Check this node's readiness for one hierarchy, and compare its dependencies with those on `owner`.
@@ -159,73 +192,102 @@ class Readiness:
         cluster, kits, files = node.state.cluster, self._kits(), self._files(spec.name)
         tags = [resource.tag for resource in spec.resources if resource.tag in kits]
         active = {tag for tag in kits if node.context.resource_is_active(tag)}
-        found = await blocking_findings(cluster, kits, tags, active)
-        shortfalls = [Shortfall(tag, finding.problem, finding.remedy) for tag, finding in found]
-        shortfalls += await asyncio.to_thread(
-            lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
-        )
-        if cluster.needs_arbiter and spec.name in arbiter_errors(node.state):
-            shortfalls.append(NO_ARBITER)
-        if owner is None:
-            reason = "the hierarchy has no owner to compare this standby with"
-            return StandbyCheck(spec.name, time.time(), shortfalls, why_not=reason)
-        if reachability.lead(node.context, spec.name, owner) > 0:
-            difference = reachability.describe_difference(node.context, spec.name, owner)
-            shortfalls.append(
-                Shortfall(
-                    "network", difference, "repair the connection from the standby to the unreachable targets"
-                )
-            )
 
         def elsewhere(about: str) -> bool:
             """Return whether a resource's files may be missing because their disk is mounted on the owner."""
             return about in tags and "files" in unavailable_parts(cluster, kits, Tag(about), active)
 
-        try:
-            shortfalls += await self._compare(owner, spec.name, elsewhere)
-        except PeerUnavailableError as error:
-            reason = f"cannot compare this standby with {owner}: {error}"
-            return StandbyCheck(spec.name, time.time(), shortfalls, why_not=reason)
-        return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner)
+        validated, compared = await asyncio.gather(
+            validation_findings(cluster, kits, tags, active, probes=self._probes()),
+            self._compare(owner, spec.name, elsewhere),
+        )
+        found: list[tuple[str, Finding]] = [*validated, *compared]
+        shortfalls = [
+            Shortfall(about, finding.problem, finding.remedy) for about, finding in found if finding.certain
+        ]
+        shortfalls += await asyncio.to_thread(
+            lambda: [*_full_disks(Path("/var"), self._state_dir), *_expiring_certificates(files)]
+        )
+        if spec.name in node.context.machines:  # The configuration may have changed during the check.
+            shortfalls += _connectivity_shortfalls(node, spec.name, owner)
+        if doubts := [_describe_doubt(about, finding) for about, finding in found if not finding.certain]:
+            return StandbyCheck(spec.name, time.time(), shortfalls, why_not="; ".join(doubts))
+        return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner or "")
 
     async def _compare(
-        self, owner: NodeId, name: HierarchyId, is_on_owner_disk: Callable[[str], bool]
-    ) -> list[Shortfall]:
-        owner_facts = await self._fetch_fingerprints(owner, name)
-        local_values = await self._facts.fingerprints(fact.item() for fact in owner_facts)
-        return [
-            _mismatch(fact, value, owner)
-            for fact in owner_facts
-            if (value := local_values.get(fact.item(), fact.value)) != fact.value
-            and not (value == ABSENT and is_on_owner_disk(fact.about) and not fact.stays)
+        self, owner: NodeId | None, name: HierarchyId, is_on_owner_disk: Callable[[str], bool]
+    ) -> list[tuple[str, Finding]]:
+        """Return the ways in which this node differs from what the owner needs, each with its subject."""
+        if owner is None:
+            return [("", _doubt("the hierarchy has no owner to compare this standby with"))]
+        try:
+            needs = await self._fetch_needs(owner, name)
+        except PeerUnavailableError as error:
+            return [("", _doubt(f"cannot compare this standby with {owner}: {error}"))]
+        kits = self._kits()
+        verified = await asyncio.gather(
+            *(
+                self._verifier.verify(kits, Tag(tag), needed, owner)
+                for tag, needed in needs.expectations.items()
+            )
+        )
+        found = [
+            (tag, finding)
+            for tag, findings in zip(needs.expectations, verified, strict=True)
+            for finding in findings
         ]
+        needed_files = {file.path for needed in needs.expectations.values() for file in needed.files}
+        values = await self._facts.fingerprints(
+            fact.item() for fact in needs.fingerprints if fact.kind in KINDS
+        )
+        for fact in needs.fingerprints:
+            # A newer agent may send unknown kinds.
+            value = values.get(fact.item()) if fact.kind in KINDS else None
+            # The absence of a needed file has been reported above, together with its purpose.
+            may_be_absent = fact.name in needed_files or (is_on_owner_disk(fact.about) and not fact.stays)
+            if value is None:
+                found.append((fact.about, _doubt(f"cannot read the {fact.kind} {fact.name} on this standby")))
+            elif value != fact.value and not (value == ABSENT and may_be_absent):
+                found.append((fact.about, _mismatch(fact, value, owner)))
+        if self._lacks_verification(owner, name):
+            found.append(("", _doubt(_describe_earlier_release(owner))))
+        if needs.extended_lease_ms:
+            found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
+        return found
 
-    async def _fetch_fingerprints(self, owner: NodeId, name: HierarchyId) -> list[_Fingerprint]:
-        facts = await self._rpc.call(owner, GET_FINGERPRINTS, name)
-        return [fact for fact in facts if fact.kind in KINDS]  # A newer agent may send unknown kinds.
+    async def _fetch_needs(self, owner: NodeId, name: HierarchyId) -> _OwnerNeeds:
+        if not self._is_earlier_release(owner):
+            return await self._rpc.call(owner, GET_NEEDS, name)
+        fingerprints = await self._rpc.call(owner, GET_FINGERPRINTS, name)
+        return _OwnerNeeds(fingerprints, {}, _extended_lease_ms(self._node, name))
+
+    async def _handle_needs_request(self, name: str) -> _OwnerNeeds:
+        """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""
+        cluster, kits, hierarchy = self._node.state.cluster, self._kits(), HierarchyId(name)
+        tags, unverified = [tag for tag in self._tags(name) if tag in kits], self._unverified_paths(hierarchy)
+        results = await asyncio.gather(
+            *(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)
+        )
+        collected: dict[str, tuple[Expectations, list[Same]]] = dict(zip(tags, results, strict=True))
+        expectations = {about: expected for about, (expected, _) in collected.items()}
+        items = [(COMPARE, Same("file", str(path))) for path in self._files(hierarchy)]
+        items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
+        values, fingerprints = await self._facts.fingerprints(item for _, item in items), list[_Fingerprint]()
+        for about, item in items:
+            if item in values:
+                # The items of a kit that verifies its takeover are known not to move with the service.
+                stays = isinstance(kits.get(Tag(about)), VerifiesTakeover) or await self._facts.is_host_local(
+                    item
+                )
+                fingerprints.append(_Fingerprint(about, item.kind, item.name, values[item], stays))
+            else:
+                doubt = _doubt(f"cannot read the {item.kind} {item.name} on {self._node.state.me}")
+                expectations.setdefault(about, Expectations()).findings.append(doubt)
+        return _OwnerNeeds(fingerprints, expectations, _extended_lease_ms(self._node, hierarchy))
 
     async def _handle_fingerprints_request(self, name: str) -> list[_Fingerprint]:
-        """Handle a standby's request for fingerprints of the items that the hierarchy `name` relies on."""
-        node, kits = self._node, self._kits()
-        hierarchies = node.state.cluster.hierarchies
-        tags = [
-            resource.tag
-            for spec in hierarchies
-            if spec.name == name
-            for resource in spec.resources
-            if resource.tag in kits
-        ]
-        items = [(COMPARE, Same("file", str(path))) for path in self._files(HierarchyId(name))]
-        for tag, kit_items in zip(
-            tags, await asyncio.gather(*(_kit_dependencies(kits[tag]) for tag in tags)), strict=True
-        ):
-            items += [(tag, item) for item in kit_items]
-        values = await self._facts.fingerprints(item for _, item in items)
-        return [
-            _Fingerprint(tag, item.kind, item.name, values[item], await self._facts.is_host_local(item))
-            for tag, item in items
-            if item in values
-        ]
+        """Handle the request of a standby of an earlier release, which can compare only fingerprints."""
+        return (await self._handle_needs_request(name)).fingerprints
 
     async def _handle_check_request(self, _request: None) -> list[StandbyCheck]:
         """Handle a peer's request to run the readiness checks, which it makes on behalf of an operator."""
@@ -236,8 +298,12 @@ class Readiness:
 
         A check that could not compare with the owner is no evidence that a problem has been fixed.
         """
-        # An unavailable arbiter has an alarm of its own.
-        shortfalls = [shortfall for shortfall in result.shortfalls if shortfall != NO_ARBITER]
+        # An unavailable arbiter has an alarm of its own, and an extended lease ends by itself.
+        shortfalls = [
+            shortfall
+            for shortfall in result.shortfalls
+            if shortfall != NO_ARBITER and shortfall.about != DELAY
+        ]
         previous, current = (
             self._reported.get(name, frozenset()),
             frozenset(shortfall.problem for shortfall in shortfalls),
@@ -258,40 +324,67 @@ class Readiness:
         return node.context.authority.register(spec.name).owner
 
 
-async def _kit_dependencies(kit: Kit[Any]) -> Iterable[Same]:
-    """Return the files, programs, users and groups that a kit relies on, or nothing if the kit fails."""
-    try:
-        async with asyncio.timeout(KIT_TIMEOUT_S):
-            return await kit.relies_on()
-    except (KitError, CommandFailed, TimeoutError) as error:
-        _log.info("Cannot list the host dependencies of %s: %s", kit.tools.tag, str(error) or "timed out")
-    except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
-        _log.warning(
-            "Cannot list the host dependencies of %s: %s: %s", kit.tools.tag, type(error).__name__, error
+def _connectivity_shortfalls(node: Node, name: HierarchyId, owner: NodeId | None) -> Iterator[Shortfall]:
+    """Yield a problem if this node cannot use the arbiter, or reaches fewer targets than the owner."""
+    if node.state.cluster.needs_arbiter and name in arbiter_errors(node.state):
+        yield NO_ARBITER
+    if owner is not None and reachability.lead(node.context, name, owner) > 0:
+        difference = reachability.describe_difference(node.context, name, owner)
+        yield Shortfall(
+            "network", difference, "repair the connection from the standby to the unreachable targets"
         )
-    return ()
 
 
-def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Shortfall:
+def _extended_lease_ms(node: Node, name: HierarchyId) -> int:
+    """Return how long a candidate would wait for the arbiter's extended lease, or 0 if there is none."""
+    election = node.state.quorum.seats.get(name)
+    record = election.arbiter.record if election is not None else None
+    return record.runs_ms if record is not None and record.long else 0
+
+
+def _delay(owner: NodeId, lease_ms: int) -> Finding:
+    return Finding(
+        f"a takeover would be delayed by up to {lease_ms / 1_000:.0f} s, because {owner} still holds the "
+        "arbiter's extended lease from the time when it could not reach enough peers",
+        "wait a few seconds; the lease is shortened once the owner has a majority without the arbiter",
+    )
+
+
+def _doubt(problem: str) -> Finding:
+    return Finding(problem, "", certain=False)
+
+
+def _describe_doubt(about: str, finding: Finding) -> str:
+    text = f"{about}: {finding.problem}" if about else finding.problem
+    return f"{text} ({finding.remedy})" if finding.remedy else text
+
+
+def _describe_earlier_release(node: NodeId) -> str:
+    return f"{node} runs an earlier release, which cannot verify databases and container images; upgrade it"
+
+
+def _mismatch(fact: _Fingerprint, local_value: str, owner: NodeId) -> Finding:
     if local_value == ABSENT:
         problem = f"the {fact.kind} {fact.name} is missing on this standby ({owner} has {fact.value})"
     else:
         problem = (
             f"the {fact.kind} {fact.name} differs: {local_value} on this standby, {fact.value} on {owner}"
         )
-    return Shortfall(fact.about, problem, _remedy(fact, local_value, owner))
+    return Finding(problem, _remedy(fact, local_value, owner))
 
 
 def _remedy(fact: _Fingerprint, local_value: str, owner: NodeId) -> str:
     number = fact.value.rpartition(" ")[2]
     match fact.kind:
-        case "file":
+        case "file" if fact.value != ABSENT:
             return f"copy the file from the owner: scp -p {owner}:{fact.name} {fact.name}"
         case "program":
             return f"install the same version on both nodes: {fact.value}"
         case "user" | "group":
             suffix, option = ("add", "--") if local_value == ABSENT else ("mod", "--")
             return f"{fact.kind}{suffix} {option}{fact.kind[0]}id {number} {fact.name}"
+        case "locale":
+            return "install or generate the locale on the standby (see locale-gen or localedef)"
         case _:
             return "change the standby or the owner so that the reported item is the same on both nodes"
 

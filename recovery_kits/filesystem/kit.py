@@ -23,12 +23,15 @@ from recovery_kits.contract import (
     Finding,
     Kit,
     KitError,
+    ProvidesStorage,
     Same,
+    Storage,
     Tools,
     device_itself,
     device_on_node,
 )
 from recovery_kits.filesystem.device import Device, FilesystemParameters
+from recovery_kits.filesystem.identity import describe_storage, source_identity
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, top_mount
 from recovery_kits.filesystem.unmount import MountBusyError, device_busy_reason, lazy_unmount, unmount
 from recovery_kits.filesystem.validation import findings
@@ -74,7 +77,7 @@ class MountState:
         return self.ours is not None and self.top is self.ours
 
 
-class FilesystemKit(Kit[FilesystemParameters]):
+class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage):
     """Recovery kit that mounts one filesystem, such as /dev/nvme1n1p1 on /mnt/DIR1, on the active node."""
 
     kind = "filesystem"
@@ -197,6 +200,18 @@ class FilesystemKit(Kit[FilesystemParameters]):
         output = await self.tools.run("sh", "-c", _LIST_OWNERS_SCRIPT, "sh", str(self.parameters.mount_point))
         owners = (line.partition(" ")[::2] for line in output.splitlines())
         return [Same("user" if kind == "u" else "group", name) for kind, name in owners if not name.isdigit()]
+
+    def storage(self) -> Storage:
+        """Return the directory tree below the mount point."""
+        return describe_storage(self.parameters)
+
+    async def storage_identity(self) -> str:
+        """Return the identity of the mount's source on this node, together with the mount point."""
+        try:
+            source = await source_identity(self.parameters, self.tools.run)
+        except (CommandFailed, OSError) as error:
+            raise self.error("identify", str(error)) from error
+        return f"{source} at {self.parameters.mount_point}"
 
     def _mount_problem(self, state: MountState) -> str:
         """Describe why the filesystem is not mounted as configured, or return "" if it is."""

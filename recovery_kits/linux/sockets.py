@@ -62,6 +62,18 @@ def port_holders(address: str, port: int) -> list[PortHolder]:
     return [_find_holder(inode, uid) for inode, uid in found.items()]
 
 
+def conflicting_listeners(address: str, port: int) -> list[PortHolder]:
+    """Return the owners of the listening TCP sockets that prevent listening on `address` and `port`."""
+    wanted = _in_hex(address)
+    found = list[PortHolder]()
+    for fields in _sockets("tcp"):
+        host, _, number = fields[1].partition(":")
+        overlaps = host == wanted or not int(host, 16) or not int(wanted, 16)  # 0 is the wildcard address.
+        if int(fields[3], 16) == _TCP_LISTEN and int(number, 16) == port and overlaps:
+            found.append(_find_holder(fields[9], int(fields[7])))
+    return found
+
+
 def foreign_port_holders(address: str, port: int, users: Collection[str] = ()) -> list[PortHolder]:
     """Return the owners of sockets bound to `port` on `address`, except root, the current user and
     `users`.

@@ -20,7 +20,7 @@ from agent.runtime import readiness as module
 from agent.runtime.agent import Agent
 from agent.runtime.fingerprint import ABSENT, HostFacts
 from agent.runtime.readiness import StandbyCheck
-from recovery_kits.contract import CommandFailed, Same, Tools
+from recovery_kits.contract import CommandFailed, Finding, Same, Tools
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.generic import GenericKit
@@ -171,19 +171,19 @@ async def test_check_completes_if_standby_becomes_owner_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with pair(tmp_path) as (_, standby):
-        findings = module.blocking_findings
+        findings = module.validation_findings
 
-        async def taking_over(*arguments: Any) -> Any:
+        async def taking_over(*arguments: Any, **options: Any) -> Any:
             monkeypatch.setattr(standby.readiness, "_owner", lambda _node, _spec: PEER)
-            return await findings(*arguments)
+            return await findings(*arguments, **options)
 
-        monkeypatch.setattr(module, "blocking_findings", taking_over)
+        monkeypatch.setattr(module, "validation_findings", taking_over)
         found = await check_now(standby)
         assert (found.compared_with, found.shortfalls) == (ME, [])
 
 
 @on_loop
-async def test_exception_in_kit_skips_only_its_own_comparison(
+async def test_exception_in_kit_leaves_readiness_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def breaks(_self: object) -> list[Same]:
@@ -192,7 +192,54 @@ async def test_exception_in_kit_skips_only_its_own_comparison(
     monkeypatch.setattr(GenericKit, "relies_on", breaks)
     async with pair(tmp_path) as (_, standby):
         found = await check_now(standby)
-        assert (found.compared_with, found.shortfalls) == (ME, [])
+        assert (found.compared_with, found.shortfalls) == ("", [])
+        assert "db: cannot determine what a standby needs: the kit has a defect: ZeroDiv" in found.why_not
+
+
+@on_loop
+async def test_inconclusive_validation_leaves_readiness_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def validate(_self: object) -> list[Finding]:
+        return [Finding("EC2 did not respond", "try again", certain=False)]
+
+    async with pair(tmp_path) as (_, standby):
+        monkeypatch.setattr(GenericKit, "validate", validate)
+        found = await check_now(standby)
+    assert (found.compared_with, found.why_not) == ("", "db: EC2 did not respond (try again)")
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["owner", "standby"])
+@on_loop
+async def test_unreadable_item_leaves_readiness_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: int
+) -> None:
+    async def unreadable(_items: Iterable[Same]) -> dict[Same, str]:
+        return {}
+
+    async with pair(tmp_path) as agents:
+        monkeypatch.setattr(agents[side].readiness._facts, "fingerprints", unreadable)
+        found = await check_now(agents[1])
+    assert not found.compared_with
+    assert found.why_not == f"db: cannot read the file /bin/true on {(ME, 'this standby')[side]}"
+
+
+@pytest.mark.parametrize("verifies", [False, True])
+@on_loop
+async def test_peer_of_earlier_release_is_compared_but_cannot_verify_a_takeover(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verifies: bool
+) -> None:
+    async with pair(tmp_path) as (owner, standby):
+        if verifies:
+            monkeypatch.setattr(module, "VerifiesTakeover", GenericKit)
+        monkeypatch.setattr(owner.readiness, "_is_earlier_release", lambda _peer: True)
+        (of_old_standby,) = await owner.readiness.check_peer(PEER)
+        monkeypatch.setattr(standby.readiness, "_is_earlier_release", lambda _peer: True)
+        del owner.rpc._handlers[module.GET_NEEDS.topic]
+        with_old_owner = await check_now(standby)
+    for found, old in ((of_old_standby, PEER), (with_old_owner, ME)):
+        assert found.compared_with == ("" if verifies else ME)
+        assert found.why_not.startswith(f"{old} runs an earlier release") is verifies
 
 
 def certificate(path: Path, days: int) -> None:

@@ -25,10 +25,11 @@ from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
-from agent.core.ids import NodeId, Tag
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.executor.factory import KitFactory
 from agent.executor.preflight import dependencies_of, find_alias_conflicts
 from agent.executor.probe import build_probes
+from agent.executor.takeover import TakeoverVerifier
 from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
 from agent.i18n import in_english
@@ -146,7 +147,7 @@ def _console_findings(config: Config, node: NodeId) -> Iterator[FindingView]:
 def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostCheck]:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-check-"))
     factory = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
-    kits = factory.make(config)
+    kits, verifier = factory.make(config), TakeoverVerifier(factory.run)
 
     async def find_duplicates() -> list[Finding]:
         return [
@@ -154,7 +155,17 @@ def _kit_checks(config: Config, node: NodeId, stack: ExitStack) -> list[HostChec
             for tag, finding in await find_alias_conflicts(kits, kits)
         ]
 
-    checks = [(tag, partial(_validate_resource, config, kits, tag)) for tag in kits]
+    async def check_data(name: HierarchyId, tag: Tag) -> list[Finding]:
+        unverified = config.unverified_paths.get(name, ())
+        return (await verifier.check_data(config.cluster, kits, tag, unverified)).findings
+
+    checks: list[HostCheck] = [(tag, partial(_validate_resource, config, kits, tag)) for tag in kits]
+    checks += [
+        (resource.tag, partial(check_data, spec.name, resource.tag))
+        for spec in config.cluster.hierarchies
+        for resource in spec.resources
+        if resource.tag in kits and len(spec.nodes) > 1  # Without a standby, there is no takeover.
+    ]
     return [*checks, ("resources", find_duplicates)]
 
 

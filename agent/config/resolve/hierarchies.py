@@ -116,6 +116,15 @@ def files_to_compare(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tupl
     }
 
 
+def unverified_paths(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
+    """Return the paths that are exempt from the check of data placement, for each hierarchy that has any."""
+    return {
+        HierarchyId(draft.name): draft.settings.unverified_paths
+        for draft in drafts
+        if draft.settings and draft.settings.unverified_paths
+    }
+
+
 def notes(drafts: Iterable[HierarchyDraft]) -> Iterator[str]:
     """Yield warnings about resource settings that are valid but risky or ineffective."""
     for draft in drafts:

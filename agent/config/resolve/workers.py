@@ -94,6 +94,7 @@ def config_for_node(me: NodeId, config: Config) -> Config:
         watchdog=None,
         isolation_check=(),
         compare={},
+        unverified_paths={},
         borne=(),
     )
 

@@ -1,0 +1,242 @@
+"""Collects what a resource needs for a takeover on its owner, and verifies those needs on a standby.
+
+Invariants:
+- Nothing on the host is modified.
+- Whatever cannot be determined is reported as an uncertain finding, and never omitted.
+- Only `kage ready` and `kage check` report these findings. They never block a configuration or a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import ssl
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from agent.core.ids import Tag
+from agent.core.model import Cluster
+from agent.executor.data_placement import Placement, StorageMap
+from agent.system.blocking import BlockingRunner
+from recovery_kits.contract import (
+    CommandFailed,
+    Finding,
+    Kit,
+    KitError,
+    NeededFile,
+    ProvidesStorage,
+    Run,
+    Same,
+    VerifiesTakeover,
+)
+from recovery_kits.linux.sockets import conflicting_listeners
+
+KIT_TIMEOUT_S = 6.0  # the time for one resource to list or verify its needs
+_MAX_DISK_CALLS = 4
+_MAX_KEY_BYTES = 1 << 16
+# The arguments are pairs of a test(1) operator and a path. The script prints one word for each pair.
+_ACCESS_SCRIPT = 'while [ $# -gt 0 ]; do if test "$1" "$2"; then echo yes; else echo no; fi; shift 2; done'
+
+T = TypeVar("T")
+
+
+@dataclass
+class Expectations:
+    """What the owner expects of a standby for one resource. This class is part of the peer protocol."""
+
+    findings: list[Finding] = field(default_factory=list)  # the problems that the owner has found itself
+    files: list[NeededFile] = field(default_factory=list)
+    listeners: list[tuple[str, int]] = field(default_factory=list)
+    identity: dict[str, str] = field(default_factory=dict)
+    storage: dict[str, str] = field(default_factory=dict)  # the identity of each shared storage resource
+
+
+@asynccontextmanager
+async def uncertain_on_error(findings: list[Finding], subject: str) -> AsyncIterator[None]:
+    """Limit the duration of a block that calls a kit, and add any failure to `findings` as uncertain."""
+    try:
+        async with asyncio.timeout(KIT_TIMEOUT_S):
+            yield
+    except KitError as error:
+        reason = error.reason
+    except (CommandFailed, OSError) as error:
+        reason = str(error) or f"there was no result within {KIT_TIMEOUT_S:g} s"
+    except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
+        reason = f"the kit has a defect: {type(error).__name__}: {error}"
+    else:
+        return
+    remedy = "fix this error, then run the check again"
+    findings.append(Finding(f"cannot determine {subject}: {reason}", remedy, certain=False))
+
+
+class TakeoverVerifier:
+    """Performs this node's part of verifying a takeover, for kits that implement `VerifiesTakeover`."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._slots = run, asyncio.Semaphore(_MAX_DISK_CALLS)
+        self._disk = BlockingRunner("the disk", timeout_s=KIT_TIMEOUT_S / 2, max_pending=2 * _MAX_DISK_CALLS)
+
+    async def check_data(
+        self, cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tag: Tag, unverified: Collection[Path]
+    ) -> Placement:
+        """Check that the data of a resource, as far as this node can see it, follows the service."""
+        kit, placement = kits[tag], Placement()
+        if isinstance(kit, VerifiesTakeover):
+            async with uncertain_on_error(placement.findings, "where the data is stored"):
+                paths = await kit.data_paths()
+                return await self._in_thread(lambda: StorageMap(cluster, kits, tag, unverified).check(paths))
+        return placement
+
+    async def collect(
+        self, cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tag: Tag, unverified: Collection[Path]
+    ) -> tuple[Expectations, list[Same]]:
+        """Return, on the owner, what a standby needs for a resource, and the items to compare with it.
+
+        The items of a kit that implements `VerifiesTakeover` exclude those that move with the service.
+        """
+        kit, expected, items = kits[tag], Expectations(), list[Same]()
+        async with uncertain_on_error(expected.findings, "what a standby needs"):
+            if not isinstance(kit, VerifiesTakeover):
+                return expected, list(await kit.relies_on())
+            placement = await self.check_data(cluster, kits, tag, unverified)
+            expected.findings += placement.findings
+            expected.storage = {other: await _storage_identity(kits[other]) for other in placement.shared}
+            needs = await kit.takeover_needs()
+            expected.identity, expected.listeners = dict(needs.identity), list(needs.listeners)
+            same = [*await kit.relies_on(), *needs.same]
+            storage = await self._in_thread(lambda: StorageMap(cluster, kits, tag, unverified))
+            items = await self._in_thread(lambda: _host_items(storage, same))
+            items += [Same("link", str(link)) for link in placement.host_links]
+            expected.files, moving = await self._in_thread(lambda: _split_files(storage, needs.files))
+            expected.findings += await self._check_files(moving, kit.tools.node)
+        return expected, list(dict.fromkeys(items))
+
+    async def verify(
+        self, kits: Mapping[Tag, Kit[Any]], tag: Tag, expected: Expectations, owner: str
+    ) -> list[Finding]:
+        """Return the ways in which this standby fails to meet the owner's expectations for a resource."""
+        findings = list(expected.findings)
+        async with uncertain_on_error(findings, f"whether this standby has what {owner} uses"):
+            findings += await self._check_files(expected.files, "this standby")
+            if expected.listeners:
+                findings += await self._in_thread(lambda: _occupied_ports(expected.listeners))
+            for other, theirs in expected.storage.items():
+                if (ours := await _storage_identity(kits.get(Tag(other)))) != theirs:
+                    problem = f"{other} is not the same storage on both nodes: {ours} on this standby"
+                    remedy = f"put {other} on a mirror, an EBS volume or storage that both nodes share"
+                    findings.append(Finding(f"{problem}, {theirs} on {owner}", remedy))
+            identity = await _standby_identity(kits.get(tag))
+            findings += [
+                Finding(
+                    f"{name} differs: {identity[name]} on this standby, {theirs} on {owner}",
+                    "make it the same on both nodes",
+                )
+                for name, theirs in expected.identity.items()
+                if identity.get(name, theirs) != theirs
+            ]
+        return findings
+
+    async def _check_files(self, files: Collection[NeededFile], where: str) -> list[Finding]:
+        """Return a finding for each file that its user could not use on this node, which `where` names."""
+        findings = list[Finding]()
+        for user in sorted({file.user for file in files}):
+            opened = [file for file in files if file.user == user]
+            findings += await self._check_files_of(user, opened, where)
+        return findings
+
+    async def _check_files_of(self, user: str, files: list[NeededFile], where: str) -> list[Finding]:
+        try:
+            account = await self._in_thread(lambda: pwd.getpwnam(user))
+        except KeyError:
+            return [Finding(f"the user {user} does not exist on {where}", "create it with the owner's UID")]
+        switch = ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", "--")
+        tests = [word for file in files for word in ("-w" if file.writable else "-r", file.path)]
+        output = await self._run(
+            *(() if account.pw_uid == os.geteuid() else switch), "sh", "-c", _ACCESS_SCRIPT, "sh", *tests
+        )
+        access = list(zip(files, output.split(), strict=True))
+        faults = await self._in_thread(lambda: [_file_fault(file, word == "yes") for file, word in access])
+        return [
+            Finding(f"{file.path}, which is needed for {file.why}, {fault[0]} on {where}", fault[1])
+            for file, fault in zip(files, faults, strict=True)
+            if fault
+        ]
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        async with self._slots:
+            return await self._disk.run(work)
+
+
+async def _standby_identity(kit: object) -> Mapping[str, str]:
+    return await kit.standby_identity() if isinstance(kit, VerifiesTakeover) else {}
+
+
+async def _storage_identity(kit: object) -> str:
+    return await kit.storage_identity() if isinstance(kit, ProvidesStorage) else "no storage"
+
+
+def _occupied_ports(listeners: Iterable[tuple[str, int]]) -> list[Finding]:
+    occupied = {
+        (port, str(holder)) for host, port in listeners for holder in conflicting_listeners(host, port)
+    }
+    return [
+        Finding(f"port {port} is in use by {holder} on this standby", "stop that program, or change its port")
+        for port, holder in sorted(occupied)
+    ]
+
+
+def _host_items(storage: StorageMap, items: Iterable[Same]) -> list[Same]:
+    """Return the items that do not move with the service, under the names that a standby can look up."""
+    found = list[Same]()
+    for item in items:
+        if item.kind not in {"file", "program", "listing"}:
+            found.append(item)
+        elif (path := storage.on_standby(Path(item.name))) is not None:
+            found.append(Same(item.kind, str(path)))
+    return found
+
+
+def _split_files(
+    storage: StorageMap, files: Iterable[NeededFile]
+) -> tuple[list[NeededFile], list[NeededFile]]:
+    """Return the files that each standby must have, and those that move with the service."""
+    on_host, moving = list[NeededFile](), list[NeededFile]()
+    for file in dict.fromkeys(files):
+        if (path := storage.on_standby(Path(file.path))) is None:
+            moving.append(file)
+        else:
+            certificate = file.certificate and storage.on_standby(Path(file.certificate))
+            on_host.append(replace(file, path=str(path), certificate=str(certificate or "")))
+    return on_host, moving
+
+
+def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[str, str] | None:
+    """Return what is wrong with a needed file and the remedy, or None if the application can use it."""
+    path = Path(file.path)
+    if not path.exists():
+        return "is missing", "install the package that provides it, or create it as on the other nodes"
+    if not is_accessible:
+        fault = f"cannot be {'written' if file.writable else 'read'} by the user {file.user}"
+        return fault, "correct the owner and mode of it and its directories, or the user's groups"
+    status = path.stat()
+    if file.private and status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
+        return "is accessible to other users", f"chmod {'640' if status.st_uid == 0 else '600'} {path}"
+    if file.certificate and Path(file.certificate).exists() and not _is_key_of(path, file.certificate):
+        return f"is not the key of {file.certificate}", "install a certificate together with its key"
+    return None
+
+
+def _is_key_of(key: Path, certificate: str) -> bool:
+    """Return whether a private key matches a certificate. A key with a passphrase is assumed to match."""
+    with key.open("rb") as opened:
+        if b"ENCRYPTED" in opened.read(_MAX_KEY_BYTES):
+            return True
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
+    except ssl.SSLError:
+        return False
+    return True

@@ -1,0 +1,36 @@
+"""Identifies the source of a mount, so that two nodes can tell whether they would mount the same data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from recovery_kits.contract import Run, Storage
+from recovery_kits.filesystem.device import Device, FilesystemParameters
+
+
+def describe_storage(parameters: FilesystemParameters) -> Storage:
+    """Return the directory tree that a filesystem resource provides."""
+    return Storage(
+        root=parameters.mount_point,
+        source=Path(parameters.device) if _has_local_path(parameters) else None,
+        volatile=parameters.type in {"tmpfs", "ramfs"},
+    )
+
+
+async def source_identity(parameters: FilesystemParameters, run: Run) -> str:
+    """Return a text that identifies the mount's source. May raise CommandFailed or OSError."""
+    if _has_local_path(parameters):
+        return (await run("stat", "-L", "--format=inode %i (created %.9W)", "--", parameters.device)).strip()
+    if not parameters.is_block_device:
+        return parameters.device  # The name of a network share is the same on every node.
+    device = await Device.find(parameters, run)
+    if not device.found:
+        return "no device"
+    uuid = (await run("blkid", "-o", "value", "-s", "UUID", "--", device.path)).strip()
+    # Disks that were created from one snapshot have the same UUID, but different serial numbers.
+    serials = await run("lsblk", "--inverse", "--noheadings", "--raw", "--output=SERIAL", "--", device.path)
+    return " on disk ".join([f"UUID {uuid}", *sorted(set(serials.split()))])
+
+
+def _has_local_path(parameters: FilesystemParameters) -> bool:
+    return parameters.is_bind or (parameters.is_image and not parameters.device.startswith("//"))
