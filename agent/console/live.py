@@ -91,11 +91,11 @@ class EventBroadcaster:
         seen = self._sequence
         if "status" in self._latest:
             yield _encode_event("status", self._latest["status"][1])
-        if asyncio.get_running_loop().time() - self._last_beat_at < MAX_BEAT_AGE_S:
+        if "beat" in self._latest and asyncio.get_running_loop().time() - self._last_beat_at < MAX_BEAT_AGE_S:
             yield _encode_event("beat", self._latest["beat"][1])
         while time.time() < until and not self._closed:
             updated, before, seen = self._updated, seen, self._sequence
-            for kind, (number, data) in self._latest.items():
+            for kind, (number, data) in tuple(self._latest.items()):
                 if number > before:
                     yield _encode_event(kind, data)
             for number, event in tuple(self._events):
