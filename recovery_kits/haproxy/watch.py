@@ -89,6 +89,8 @@ class PoolMonitor:
             for_reporting(self._reported, self._stats),
         )
         events = list(health_events(name, previous, self._reported))
+        if not emit_events:
+            self._reported = PoolStats()  # After a takeover, report the backends that are already down.
         if self._pool.classes:
             table_output = await self._proxy.execute(f"show table {counter_table_name(self._pool)}")
             now = time.monotonic()
