@@ -8,8 +8,10 @@ from agent.core.context import NodeContext
 from agent.core.enums import REASONS, Reason
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import shorten_reason
-from agent.core.policy import reachability, takeover
+from agent.core.policy import maintenance, reachability, takeover
 from agent.core.policy.eligibility import ineligibility_reason
+
+MAX_NAMED_FAILURES = 5  # This bounds the length of an explanation, which is sent to peers.
 
 
 class NodeExplanation(NamedTuple):
@@ -35,19 +37,27 @@ def explain(context: NodeContext, name: HierarchyId, at: Instant) -> NodeExplana
     # During maintenance, the node that is first in line does not take over either.
     if blocker.reason is Reason.NOT_FIRST and context.machines[name].state.hands_off:
         return NodeExplanation(owns=False, reason=Reason.MAINTENANCE, text=REASONS[Reason.MAINTENANCE])
-    ineligible = ineligibility_reason(context, name, at) if blocker.reason is Reason.NOT_FIT else ""
-    owner_is_alive = blocker.reason is Reason.OWNER_RUNS_IT
-    reach_note = (
-        reachability.describe_difference(context, name, owner) if owner is not None and owner_is_alive else ""
-    )
-    summary = f"{me} is a standby; {name} is active on {owner}" if owner_is_alive else REASONS[blocker.reason]
-    text = "; ".join(filter(None, (ineligible or summary, reach_note)))
+    ineligible = ineligibility_reason(context, name, at)
+    obstacle = ineligible and f"{me} cannot take over: {ineligible}"
+    if blocker.reason is Reason.NOT_FIT and ineligible:
+        clauses = [ineligible]
+    elif blocker.reason is Reason.OWNER_RUNS_IT and owner is not None:
+        clauses = [
+            f"{me} is a standby; {name} is active on {owner}",
+            obstacle,
+            reachability.describe_difference(context, name, owner),
+        ]
+    else:
+        clauses = [REASONS[blocker.reason], obstacle]
+    if context.machines[name].state.hands_off and blocker.reason is not Reason.MAINTENANCE:
+        clauses.append(REASONS[Reason.MAINTENANCE])
+    text = "; ".join(filter(None, clauses))
     return NodeExplanation(owns=False, reason=blocker.reason, text=text, until=blocker.until)
 
 
 def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanation:
     """Explain a hierarchy that this node owns, including anything that keeps its resources from running."""
-    hierarchy = context.machines[name].state
+    me, hierarchy = context.state.me, context.machines[name].state
     waits_for = hierarchy.candidacy.waits_for
     wait_note = f", but has not started it yet: {REASONS[waits_for]}" if waits_for is not None else ""
     failed = [
@@ -61,9 +71,10 @@ def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanatio
         else ""
     )
     clauses = (
-        f"{context.state.me} owns {name}{wait_note}",
-        *failed[:1],
+        f"{me} owns {name}{wait_note}",
+        *failed[:MAX_NAMED_FAILURES],
         maintenance_note,
+        f"{me} is in maintenance" if maintenance.node_record(context.state, me) is not None else "",
         reachability.describe_outlook(context, name),
     )
     return NodeExplanation(
