@@ -769,10 +769,7 @@ NAMES = {
     "agent.cli.ui.mirror": {"INSTEAD": "CONTENT_LABELS"},
     "agent.cli.ui.pool_warnings": {
         "NOBODY_PLANS": "NO_COORDINATOR",
-        "of_balancers": "balancer_warnings",
         "run_pools": "fetch_managed_pools",
-        "troubles": "pool_and_approval_warnings",
-        "whole": "fetch_full_status",
     },
     "agent.cli.ui.screen": {"Line": "Row", "drawing": "to_renderable", "plain": "render_plain"},
     "agent.cli.ui.status": {

@@ -31,6 +31,7 @@ from agent.api.reports import (
     DrillsReport,
     EventView,
     ExplanationView,
+    HealthReport,
     HistoryReport,
     PlanReport,
     PlanWanted,
@@ -83,6 +84,10 @@ class AgentClient:
     def status(self) -> StatusReport:
         """Return the cluster status as the local agent sees it, with a health verdict for each hierarchy."""
         return with_verdicts(self._get("/v1/status", StatusReport))
+
+    def health(self) -> HealthReport:
+        """Return the cluster's health state. Raise `NotOffered` if the agent is too old."""
+        return self._get("/v1/health", HealthReport)
 
     def events(self, limit: int, after: int = 0) -> list[EventView]:
         """Return the local node's newest `limit` events, oldest first.

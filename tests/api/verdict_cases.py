@@ -260,14 +260,26 @@ CASES = {
         ],
         ("kage events --limit 100", "kage maintenance off db-01"),
     ),
-    "something isn't watched": Case(
-        status(hierarchy(tree=with_batch_resource("ISU"))),
+    "a resource has no health check": Case(
+        status(
+            hierarchy(tree=[structs.replace(view, checked=view.tag != "fs-dir1") for view in resources()])
+        ),
+        "ok",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("unwatched", tags=["fs-dir1"]),
+            verdict_message("standby", nodes=["db-02"]),
+        ],
+    ),
+    "a health check is inconclusive": Case(
+        status(hierarchy(tree=with_batch_resource("ISU", why="too many connections"))),
         "warning",
         [
             verdict_message("in-service", node="db-01"),
-            verdict_message("unwatched", tags=["batch"]),
+            verdict_message("inconclusive", tags=["batch"]),
             verdict_message("standby", nodes=["db-02"]),
         ],
+        ("kage events --of groupware",),
     ),
     "a state isn't known": Case(
         status(hierarchy(tree=with_batch_resource("unknown"))),

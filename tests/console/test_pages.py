@@ -256,3 +256,22 @@ def test_page_reconnects_to_next_node_when_its_node_stops(tmp_path: Path, ports:
     finally:
         first.stop()
         second.stop()
+
+
+def test_overview_shows_outage_while_all_backends_are_down(node: Node, browser: Any) -> None:
+    node.agent.statuses = [with_balancer(status())]
+    node.agent.details["db-01"] = kit_details(**balancer_details())
+    window = ConsolePage(browser, node)
+    window.wait_for(english("page.nothing"))
+    node.agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "state": "down"}])
+    window.page.wait_for_selector("body.tone-down")
+    assert "shop is down" in window.page.inner_text("#headline")
+    assert "shop is down" in window.page.title()
+    assert "kage pools" in window.page.inner_text(".todo")
+    assert english("page.nothing") not in window.page.inner_text(".todo")
+    assert english("page.unbroken") not in window.page.inner_text(".ran")
+    assert list(page_problems(window, "all backends down", check_accessibility=True)) == []
+    node.agent.details["db-01"] = kit_details(**balancer_details())
+    window.wait_for(english("page.nothing"))
+    window.page.close()
+    assert window.errors == []

@@ -22,6 +22,7 @@ WITHOUT_SUCCESSOR = {
 REMOVED_INTERNALS = {
     "agent.api.contract": {"AgentFacade"},
     "agent.cli.mirror_snapshot": {"beyond"},
+    "agent.cli.troubles": {"of_balancers", "troubles", "whole"},
     "agent.runtime.applying": {"Difference"},
     "agent.runtime.judging": {"lines"},
     "agent.runtime.pools.wire": {"Done"},

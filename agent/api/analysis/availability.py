@@ -6,12 +6,13 @@ that time.
 
 Invariants:
 - Time that no agent observed counts as unknown, never as in service.
+- Time before a hierarchy was first in service counts as unknown, never as an outage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby, pairwise
+from itertools import dropwhile, groupby, pairwise
 from typing import NamedTuple
 
 from agent.api.reports import AvailabilityView, EventView, SpanView
@@ -20,6 +21,8 @@ UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
 OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
 # Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
 RUN_END_TOLERANCE_S = 60.0
+_START_EVENTS = {"adopted", "in-service"}
+_POOL_EVENTS = {"pool-down", "pool-up"}
 _STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
     "move-begun": PLANNED,
     "failover-begun": FAILURE,
@@ -57,18 +60,31 @@ class _Span(NamedTuple):
 
 
 def availability(
-    hierarchy: str, events: Events, unreachable: Collection[str], *, since: float, until: float
+    hierarchy: str,
+    events: Events,
+    unreachable: Collection[str],
+    *,
+    since: float,
+    until: float,
+    tags: Collection[str] = (),
 ) -> AvailabilityView:
     """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
 
-    `unreachable` lists the nodes whose latest events could not be fetched.
+    `unreachable` lists the nodes whose latest events could not be fetched. `tags` lists the hierarchy's
+    resources, because the events of a load balancer's pools name only the resource.
     """
     changes = [
         change
         for node in events
-        for change in _state_changes(hierarchy, node, list(_agent_runs(node, events, unreachable)))
+        for change in _state_changes(hierarchy, tags, node, list(_agent_runs(node, events, unreachable)))
     ]
-    spans = list(_span_views(_cluster_spans(changes), since, until))
+    pieces = _cluster_spans(changes)
+    if _includes_first_start(hierarchy, events):
+        pieces = dropwhile(lambda span: span.kind != UP, pieces)
+        before = "the hierarchy had not been in service yet"
+    else:
+        before = "no events are stored for this period"
+    spans = list(_span_views(pieces, before, since, until))
     total_s = {kind: sum(span.length_s for span in spans if span.kind == kind) for kind in _KINDS}
     known_s = sum(total_s[kind] for kind in (UP, FAILURE, PLANNED))
     return AvailabilityView(
@@ -83,6 +99,26 @@ def availability(
 
 
 _KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
+
+
+def _includes_first_start(hierarchy: str, events: Events) -> bool:
+    """Return whether the events reach back to a time when the hierarchy had never been in service."""
+    starts = (
+        event
+        for log in events.values()
+        for event in log
+        if event.hierarchy == hierarchy and (event.kind in _START_EVENTS or event.reason == "first-start")
+    )
+    earliest = min(starts, key=lambda event: event.time, default=None)
+    if earliest is not None and earliest.reason == "first-start":
+        return True
+    # An operator's command, such as the creation of a mirror, may also start a hierarchy for the first time.
+    first_events = [log[0] for log in events.values() if log]
+    return bool(first_events) and all(map(_is_first_agent_start, first_events))
+
+
+def _is_first_agent_start(event: EventView) -> bool:
+    return event.kind == "agent-started" and event.took_ms is None
 
 
 def _agent_runs(node: str, events: Events, unreachable: Collection[str]) -> Iterator[_AgentRun]:
@@ -133,23 +169,27 @@ def _peer_report_of_exit(
     return min(reports, key=_silence_start, default=None)
 
 
-def _state_changes(hierarchy: str, node: str, runs: Sequence[_AgentRun]) -> Iterator[_StateChange]:
+def _state_changes(
+    hierarchy: str, tags: Collection[str], node: str, runs: Sequence[_AgentRun]
+) -> Iterator[_StateChange]:
     """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
     kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
     for run, next_run in zip(runs, [*runs[1:], None], strict=False):
         start = run.events[0]
         # The host has rebooted since the previous run.
         booted = start.took_ms is not None and start.at_ms <= start.took_ms
-        first = start.kind == "agent-started" and start.took_ms is None
-        kind = OFF if booted or first else kind
+        kind = OFF if booted or _is_first_agent_start(start) else kind
         yield _StateChange(
             start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
         )
-        failed = set[str]()
-        for event in _hierarchy_events(hierarchy, run):
+        failed, pools_down = set[str](), dict[tuple[str | None, str], str]()
+        for event in _hierarchy_events(hierarchy, run, tags):
+            before = _as_served(kind, "", pools_down)[0]
+            _track_pools(event, pools_down)
             new_kind, reason = _state_after(event, kind, failed)
-            if new_kind != kind:
-                yield _StateChange(event.time, node, new_kind, reason)
+            served, reason = _as_served(new_kind, reason, pools_down)
+            if served != before:
+                yield _StateChange(event.time, node, served, reason)
             kind = OFF if event.kind in _STOP_EVENTS else new_kind
         if run.until is None:
             return
@@ -165,12 +205,30 @@ def _state_changes(hierarchy: str, node: str, runs: Sequence[_AgentRun]) -> Iter
         kind = OFF if ended else UNKNOWN
 
 
-def _hierarchy_events(hierarchy: str, run: _AgentRun) -> Iterator[EventView]:
+def _track_pools(event: EventView, pools_down: dict[tuple[str | None, str], str]) -> None:
+    """Update the alarm texts of the pools without a healthy backend, by resource tag and pool name."""
+    if event.kind in _STOP_EVENTS:
+        pools_down.clear()
+    elif event.kind in _POOL_EVENTS:
+        key = event.tag, event.text.partition(" ")[0].rstrip(":")  # The text starts with the pool's name.
+        if event.kind == "pool-down":
+            pools_down[key] = event.text
+        else:
+            pools_down.pop(key, None)
+
+
+def _as_served(kind: str, reason: str, pools_down: Mapping[tuple[str | None, str], str]) -> tuple[str, str]:
+    """Return a state and its reason as clients see it: a load balancer without backends has failed."""
+    return (FAILURE, next(iter(pools_down.values()))) if kind == UP and pools_down else (kind, reason)
+
+
+def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()) -> Iterator[EventView]:
     """Return an agent run's events about a hierarchy, up to the time at which the run counts as ended."""
     return (
         event
         for event in run.events
-        if event.hierarchy == hierarchy and event.time <= (run.until or event.time)
+        if (event.hierarchy == hierarchy or (event.kind in _POOL_EVENTS and event.tag in tags))
+        and event.time <= (run.until or event.time)
     )
 
 
@@ -179,7 +237,7 @@ def _state_after(event: EventView, kind: str, failed: set[str]) -> tuple[str, st
 
     The set of `failed` resource tags is updated in place.
     """
-    if event.kind in {"adopted", "in-service"}:
+    if event.kind in _START_EVENTS:
         failed.clear()
         return UP, ""
     if event.kind == "resource-failed" and event.tag is not None:
@@ -234,12 +292,12 @@ def _change_time(change: _StateChange) -> float:
     return change.time
 
 
-def _span_views(spans: Iterable[_Span], since: float, until: float) -> Iterator[SpanView]:
+def _span_views(spans: Iterable[_Span], before: str, since: float, until: float) -> Iterator[SpanView]:
     """Merge consecutive spans of the same kind and clip them to the period from `since` to `until`.
 
-    A merged span keeps the reason of its first part.
+    A merged span keeps the reason of its first part. `before` explains the time before the first span.
     """
-    pieces = [_Span(float("-inf"), UNKNOWN, "no events are stored for this period")]
+    pieces = [_Span(float("-inf"), UNKNOWN, before)]
     for span in spans:
         if span.kind != pieces[-1].kind:
             pieces.append(span)

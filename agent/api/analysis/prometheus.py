@@ -11,9 +11,10 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from agent.api.analysis.health import STATES
 from agent.api.analysis.lookup import is_in_service
 from agent.api.analysis.replicas import replica_set
-from agent.api.reports import HierarchyView, NodeView, StatusReport
+from agent.api.reports import HealthReport, HierarchyView, NodeView, StatusReport
 from agent.api.reports.balancers import MEMBER_STATES, PoolReport
 from agent.api.reports.mirrors import LEG_STATES, LegDetails, MirrorReport
 from agent.pools.model import InstanceState
@@ -35,6 +36,8 @@ class Metric(NamedTuple):
 
 METRICS = {
     "agent_info": Metric("gauge", "Always 1. The labels give the agent's version and configuration digest."),
+    "health_state": Metric("gauge", "1 for the cluster's health state: healthy, degraded, unknown or down."),
+    "service_health_state": Metric("gauge", "1 for the health state of the hierarchy or managed pool."),
     "warnings": Metric("gauge", "Number of warnings shown by kage status."),
     "peer_standing": Metric("gauge", "1 for the peer's current status: alive, lost, left or never-heard."),
     "peer_config_same": Metric("gauge", "1 if the peer has the same active configuration as this node."),
@@ -156,6 +159,8 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
     yield Sample(
         "agent_info", {**identity, "version": status.version, "config_digest": status.config_digest}, 1
     )
+    if status.health is not None:
+        yield from _health_samples(status.health)
     yield Sample("warnings", {}, len(status.warnings))
     yield Sample("heartbeats_sent_total", {}, status.counters.heartbeats_sent)
     yield Sample("heartbeats_heard_total", {}, status.counters.heartbeats_heard)
@@ -171,6 +176,13 @@ def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[S
         yield from _hierarchy_samples(hierarchy)
     for mirror in mirrors:
         yield from _mirror_samples(mirror, status.node)
+
+
+def _health_samples(health: HealthReport) -> Iterator[Sample]:
+    for state in STATES:
+        yield Sample("health_state", {"state": state}, state == health.state)
+        for service, current in health.services.items():
+            yield Sample("service_health_state", {"service": service, "state": state}, state == current)
 
 
 def _peer_samples(peer: NodeView, digest: str) -> Iterator[Sample]:

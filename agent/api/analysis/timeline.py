@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -16,6 +18,9 @@ _REASON_TEXTS = {reason.word: text for reason, text in REASONS.items()}
 _LOST, _SOUGHT, _TAKEN, _DENIED = "peer-lost", "ownership-sought", "ownership-taken", "ownership-denied"
 _CONFIRMATION = "confirmation"
 _FENCING, _FENCED, _NOT_FENCED = "fencing-peer", "peer-fenced", "fencing-failed"
+_FAILOVER_BEGUN, _RELEASED = "failover-begun", "ownership-released"
+RELEASE_KINDS = {_FAILOVER_BEGUN, "move-begun", "in-service", _RELEASED}  # The events that `Releases` reads.
+MAX_CLOCK_SKEW_S = 60.0
 
 
 class TimedStep(NamedTuple):
@@ -27,13 +32,64 @@ class TimedStep(NamedTuple):
     outcome: str = "ok"
 
 
-def timelines(events: Sequence[EventView], limit: int) -> list[TimelineReport]:
+class _Release(NamedTuple):
+    time: float
+    node: str
+    failure: str  # The text of the failover alarm that led to the release, or "" for a planned move.
+
+
+class Releases:
+    """The times at which nodes released hierarchies, and the reasons.
+
+    A node that takes over a released hierarchy does not record whether a failure or an operator caused the
+    move. Only the previous owner's events show that.
+    """
+
+    def __init__(self, events: Iterable[EventView] = ()) -> None:
+        """Index the given events, which must be in chronological order for each node."""
+        self._by_hierarchy = defaultdict[str | None, list[_Release]](list)
+        failures = dict[tuple[str, str | None], str]()
+        for event in events:
+            key = event.node, event.hierarchy
+            if event.kind == _RELEASED:
+                release = _Release(event.time, event.node, failures.pop(key, ""))
+                self._by_hierarchy[event.hierarchy].append(release)
+            elif event.kind in RELEASE_KINDS:
+                failures[key] = event.text if event.kind == _FAILOVER_BEGUN else ""
+        for releases in self._by_hierarchy.values():
+            releases.sort()
+
+    def failure_before(self, sought: EventView) -> str:
+        """Return the failure that made the previous owner release a hierarchy, or "" if none is known.
+
+        `sought` is the `ownership-sought` event of the new owner. The nearest release by another node counts,
+        because clock skew may date it after that event.
+        """
+        if sought.reason not in {"handed-over", "released"}:
+            return ""
+        releases = self._by_hierarchy.get(sought.hierarchy, [])
+        index = bisect_right(releases, sought.time, key=lambda release: release.time)
+        nearby = (
+            release
+            for release in releases[max(0, index - 2) : index + 2]
+            if release.node != sought.node and release.time <= sought.time + MAX_CLOCK_SKEW_S
+        )
+        nearest = min(nearby, key=lambda release: abs(release.time - sought.time), default=None)
+        return nearest.failure if nearest is not None else ""
+
+
+_NO_RELEASES = Releases()
+
+
+def timelines(
+    events: Sequence[EventView], limit: int, releases: Releases = _NO_RELEASES
+) -> list[TimelineReport]:
     """Return the newest `limit` timelines, newest first, from one node's events in chronological order."""
-    return list(islice(_newest_first(events), limit))
+    return list(islice(_newest_first(events, releases), limit))
 
 
 def build_all_timelines(
-    event_logs: Iterable[Sequence[EventView]],
+    event_logs: Iterable[Sequence[EventView]], releases: Releases = _NO_RELEASES
 ) -> Generator[None, None, list[TimelineReport]]:
     """Build all timelines from the event logs of several nodes, and return them newest first.
 
@@ -42,16 +98,16 @@ def build_all_timelines(
     """
     result = list[TimelineReport]()
     for events in event_logs:
-        for timeline in _newest_first(events):
+        for timeline in _newest_first(events, releases):
             result.append(timeline)
             yield
     return sorted(result, key=lambda timeline: timeline.start_time, reverse=True)
 
 
-def _newest_first(events: Sequence[EventView]) -> Iterator[TimelineReport]:
+def _newest_first(events: Sequence[EventView], releases: Releases) -> Iterator[TimelineReport]:
     """Return the timelines in one node's events, newest first, omitting starts that have no steps."""
     starts = [index for index, event in enumerate(events) if event.kind == _SOUGHT]
-    candidates = (_timeline(events, index) for index in reversed(starts))
+    candidates = (_timeline(events, index, releases) for index in reversed(starts))
     return (timeline for timeline in candidates if timeline.steps or timeline.cause != "start")
 
 
@@ -118,8 +174,9 @@ def _takeover_events(
     return before, [events[sought], *_events_until_done(later, events[sought])]
 
 
-def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
+def _timeline(events: Sequence[EventView], sought: int, releases: Releases) -> TimelineReport:
     first = events[sought]
+    failure = releases.failure_before(first)
     before, after = _takeover_events(events, sought)
     steps = [*_steps_until_owned(before, after), *action_steps(after)]
     steps.sort(key=lambda step: step.start_ms)
@@ -127,8 +184,8 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
     return TimelineReport(
         hierarchy=first.hierarchy or "",
         node=first.node,
-        cause=_CAUSES.get(first.reason or "", "start"),
-        why=_REASON_TEXTS.get(first.reason or "", first.text),
+        cause="failover" if failure else _CAUSES.get(first.reason or "", "start"),
+        why=failure or _REASON_TEXTS.get(first.reason or "", first.text),
         reason=first.reason,
         start_time=first.time - (first.at_ms - start_ms) / 1_000,
         total_ms=end_ms - start_ms,

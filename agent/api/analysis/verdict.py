@@ -216,8 +216,8 @@ def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
 def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
     """Return the verdict for a hierarchy that is running on its owner.
 
-    The verdict is a warning if no standby can take over, if a resource is not confirmed to be healthy, or if
-    a node reaches fewer network targets than another.
+    The verdict is a warning if no standby can take over, if a resource has failed or its state is in doubt,
+    or if a node reaches fewer network targets than another.
     """
     on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
     if _is_adding_resources([resource for resource in on_owner.values() if resource is not None]):
@@ -235,23 +235,39 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
     repairing = [tag for tag, state in states.items() if state == "OSF"]
     # The dependents of a failed resource are stopped while it is being recovered.
     fine = {*RUNNING_STATES, "OSF", "OSU"} if repairing else RUNNING_STATES
+    with_reason = {tag for tag, resource in on_owner.items() if resource is not None and resource.why}
     problems = {
         "stopped": stopped,
         "repairing": repairing,
-        "unwatched": [tag for tag, state in states.items() if state == "ISU"],
-        "unsure": [tag for tag, state in states.items() if state not in fine],
+        "inconclusive": [tag for tag, state in states.items() if state == "ISU" and tag in with_reason],
+        "unsure": [
+            tag
+            for tag, state in states.items()
+            if state not in fine or (state == "ISU" and tag not in with_reason)
+        ],
+        "unwatched": [
+            resource.tag
+            for resource in hierarchy.resources
+            if not resource.checked and states.get(resource.tag) == "ISP"
+        ],
     }
     reasons = [Saying(id=id_, values={"tags": tags}) for id_, tags in problems.items() if tags]
     start = Advice(id="start-alone", values={"tags": stopped}, command=f"kage start {' '.join(stopped[:1])}")
     resource_advice = [
-        {"stopped": start, "unwatched": Advice(id="unwatched", values=saying.values)}.get(
-            saying.id, CHECK_SERVICE
-        )
+        {
+            "stopped": start,
+            "inconclusive": Advice(
+                id="inconclusive", values=saying.values, command=f"kage events --of {hierarchy.name}"
+            ),
+            "unwatched": Advice(id="unwatched", values=saying.values),
+        }.get(saying.id, CHECK_SERVICE)
         for saying in reasons
     ]
+    # A resource without a check is a choice in the configuration. The verdict names it, but it is no fault.
+    impaired = any(saying.id != "unwatched" for saying in reasons)
     # This is a pool instance on a worker. Only the coordinating node knows what could replace it.
     if hierarchy.name in status.pools:
-        tone = "warning" if reasons else "ok"
+        tone = "warning" if impaired else "ok"
         return Verdict(
             id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
         )
@@ -272,7 +288,7 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
     )
     return Verdict(
         id="in-service",
-        tone="warning" if reasons or cut_off or not eligible else "ok",
+        tone="warning" if impaired or cut_off or not eligible else "ok",
         values={"node": owner},
         why=[*reasons, takeover, *(obstacle.reason for obstacle in (*obstacles, *cut_off))],
         advice=[*resource_advice, *(obstacle.remedy for obstacle in (*obstacles, *cut_off))],

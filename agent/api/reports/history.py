@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from agent.api.reports.status import HealthReport
+
 
 class EventView(msgspec.Struct, frozen=True, kw_only=True):
     """One entry of a node's event log, as listed by `kage events`."""
@@ -110,3 +112,4 @@ class AvailabilityReport(msgspec.Struct, frozen=True, kw_only=True):
     until_time: float
     hierarchies: list[AvailabilityView]
     nodes: list[SourceView]
+    health: HealthReport | None = None  # The current health state. None if the period has ended.

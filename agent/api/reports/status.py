@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.api.reports.commands import TaskView
-from agent.pools.reports import PoolShown
+from agent.pools.reports import PolicyStatus, PoolShown
 
 Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
 
@@ -70,6 +70,8 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, ResourceOnNode]
     # Each node has a replica of the resource's data; see `agent.api.reports.mirrors`.
     replicated: bool = False
+    checked: bool = True  # A periodic check monitors the resource.
+    failover: bool = True  # A failure that local recovery does not fix causes a failover.
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,6 +141,22 @@ class Verdict(Saying, frozen=True, kw_only=True):
     tone: str  # "ok" | "warning" | "moving" | "asks" | "down" | "unknown" | "off"
     why: list[Saying] = msgspec.field(default_factory=list)
     advice: list[Advice] = msgspec.field(default_factory=list)  # Empty if no action is needed.
+
+
+class Problem(Saying, frozen=True, kw_only=True):
+    """A current condition that lowers the health state, and that no hierarchy's verdict covers."""
+
+    state: str  # The health state that the problem causes.
+    service: str = ""  # The affected hierarchy or managed pool. Empty if it concerns a node or the cluster.
+    command: str = ""  # The command that shows the details.
+
+
+class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The health state of the cluster as seen by one node, computed by `agent.api.analysis.health`."""
+
+    state: str  # "healthy" | "degraded" | "unknown" | "down"
+    services: dict[str, str]  # The state of each hierarchy and managed pool.
+    problems: list[Problem]  # Worst first.
 
 
 class VoteView(msgspec.Struct, frozen=True, kw_only=True):
@@ -220,6 +238,10 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     keys_refused: RefusedView | None = None  # None unless the key file is known to be rejected.
     pools: list[str] = []  # Managed pools. On a worker, their instances are listed as its hierarchies.
     workers: list[str] = []  # Names of the workers (non-voting nodes). Only voting nodes report them.
+    notes: list[str] = []  # Those of `warnings` that comment on the configuration rather than on a fault.
+    breaches: list[PolicyStatus] = []  # Current violations of the health policies that this node supervises.
+    closing_rules: list[str] = []  # Load balancer rules that, while enabled, reject every request.
+    health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 
 class WholeStatus(StatusReport, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from agent.api.reports import (
     ConsoleReport,
     EventView,
     ExplanationView,
+    HealthReport,
     HierarchyView,
     ReadyView,
     StatusReport,
@@ -32,6 +33,7 @@ from agent.api.reports import (
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import answer_report
+from agent.api.routes.evidence import current_health
 from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
 from agent.api.routes.stream import stream
@@ -107,7 +109,7 @@ class ClusterEndpoints:
     """
 
     def __init__(self, backend: Backend, *, privileged: bool = True) -> None:
-        self._reports, self._core = backend.reports, backend.core
+        self._backend, self._reports, self._core = backend, backend.reports, backend.core
         self._pools, self._explainer = backend.services.pools, backend.services.explainer
         self.privileged = privileged  # The callers are root, so they may confirm that a host is powered off.
         self._timeouts: set[asyncio.Timeout] = set()
@@ -119,6 +121,7 @@ class ClusterEndpoints:
         hierarchy, resource = "/v1/hierarchies/{name:path}", "/v1/resources/{tag:path}"
         return (
             get("/v1/status", self.status, "Get the cluster status as this node sees it", StatusReport),
+            get("/v1/health", with_timeout(self.health), "Get the cluster's health state", HealthReport),
             get(
                 "/v1/stream",
                 self.stream,
@@ -180,8 +183,11 @@ class ClusterEndpoints:
     async def status(self, _request: Request) -> Response:
         return to_json(with_verdicts(self._reports.status()))
 
+    async def health(self, _request: Request) -> Response:
+        return to_json(await current_health(self._backend, self._reports.status()))
+
     async def stream(self, request: Request) -> Response:
-        return stream(self._reports, request, self._stopping)
+        return stream(self._backend, request, self._stopping)
 
     async def events(self, request: Request) -> Response:
         limit = read_number(request, "limit", default=100, minimum=1, maximum=MAX_LIMIT)
@@ -285,9 +291,11 @@ class ClusterEndpoints:
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()
-        own_pools = await query_pools(self._core, status, status.node)
+        own_pools, health = await asyncio.gather(
+            query_pools(self._core, status, status.node), current_health(self._backend, status)
+        )
         mirrors = await local_mirrors(self._reports, self._core, status)
-        text = render_metrics(status, mirrors, own_pools, self._reports.watched())
+        text = render_metrics(replace(status, health=health), mirrors, own_pools, self._reports.watched())
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def with_timeout(self, endpoint: Endpoint) -> Endpoint:

@@ -20,17 +20,18 @@ from agent.api.reports import (
     StatusReport,
     TimelinesReport,
 )
+from agent.api.routes.backend import Backend
+from agent.api.routes.evidence import current_health
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
 from agent.api.transport.responses import HttpError, to_json
-from agent.api.views.facade import Facade
 from agent.system.timeslice import run_in_slices
 
 
 class HistoryEndpoints:
     """Request handlers for the cluster-wide history (`/v1/history`)."""
 
-    def __init__(self, reports: Facade) -> None:
-        self._reports = reports
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._reports = backend, backend.reports
 
     def operations(self, with_timeout: TimeoutWrapper) -> tuple[Operation, ...]:
         """Return the API operations for the cluster-wide history."""
@@ -96,8 +97,11 @@ class HistoryEndpoints:
         def compute_views() -> Generator[None, None, list[AvailabilityView]]:
             results = list[AvailabilityView]()
             for hierarchy in status.hierarchies:
+                tags = set(_resource_tags(status, hierarchy.name))
                 results.append(
-                    availability(hierarchy.name, history.events, unreachable, since=query.since, until=until)
+                    availability(
+                        hierarchy.name, history.events, unreachable, since=query.since, until=until, tags=tags
+                    )
                 )
                 yield
             return results
@@ -109,6 +113,7 @@ class HistoryEndpoints:
             until_time=until,
             hierarchies=views,
             nodes=history.nodes,
+            health=await current_health(self._backend, status) if until == status.time else None,
         )
         return to_json(report)
 

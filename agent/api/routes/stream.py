@@ -1,8 +1,8 @@
 """Streams status changes and new events to clients as server-sent events (`GET /v1/stream`).
 
 There are three types of server-sent event:
-- `status` carries a `StatusReport`. It is sent after every significant change, and periodically to refresh
-  metrics.
+- `status` carries a `StatusReport` with the health state. It is sent after every significant change, and
+  periodically to refresh metrics.
 - `event` carries an `EventView` and its ID, so that a client that reconnects with `Last-Event-ID` misses no
   event.
 - `beat` is a keepalive that is sent every second.
@@ -10,6 +10,7 @@ There are three types of server-sent event:
 Invariants:
 - Nothing is queued for a client. Each client receives whatever is new when it is ready to read.
 - A client that reads nothing for `SEND_TIMEOUT_S` is disconnected.
+- A slow source of evidence for the health state delays a keepalive by at most `EVIDENCE_WAIT_S`.
 """
 
 from __future__ import annotations
@@ -24,27 +25,30 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import Message, Send
 
-from agent.api.analysis.verdict import with_verdicts
+from agent.api.analysis.health import Evidence, active_balancers, with_health
 from agent.api.reports import StatusReport
+from agent.api.routes.backend import Backend
+from agent.api.routes.evidence import collect_evidence
 from agent.api.transport.responses import MAX_EVENT_ID, HttpError
-from agent.api.views.facade import Facade
 
 POLL_INTERVAL_S = 0.25
 BEAT_INTERVAL_S = 1.0
 REFRESH_INTERVAL_S = 5.0  # Interval for resending the status to refresh metrics such as round-trip times.
+EVIDENCE_INTERVAL_S = 2.0  # Backends and pools change without a change of the status.
+EVIDENCE_WAIT_S = 0.25
 SEND_TIMEOUT_S = 10.0
 EVENT_BATCH_SIZE = 100
 
 _log = logging.getLogger(__name__)
 
 
-def stream(reports: Facade, request: Request, stopping: asyncio.Event) -> StreamingResponse:
+def stream(backend: Backend, request: Request, stopping: asyncio.Event) -> StreamingResponse:
     """Return the server-sent event stream for one client.
 
     The stream runs until the client disconnects or `stopping` is set.
     """
     return _Stream(
-        _generate_events(reports, _last_event_id(request), stopping), headers={"Cache-Control": "no-store"}
+        _generate_events(backend, _last_event_id(request), stopping), headers={"Cache-Control": "no-store"}
     )
 
 
@@ -64,25 +68,57 @@ class _Stream(StreamingResponse):
             _log.warning("disconnected a client of /v1/stream that read no data for %g s", SEND_TIMEOUT_S)
 
 
+class _EvidencePoller:
+    """The latest evidence for the health state of one stream, which is refreshed in the background.
+
+    A collection ends within its own timeout, so it needs no cancellation when the stream ends.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._latest = backend, Evidence()
+        self._collection: asyncio.Task[Evidence] | None = None
+        self._due_at, self._balancers = 0.0, list[object]()
+
+    async def poll(self, status: StatusReport) -> Evidence:
+        """Return the latest evidence, and collect it again if it is old or a load balancer has moved."""
+        now = time.monotonic()
+        balancers: list[object] = [(view.owner, balancer.tag) for view, balancer in active_balancers(status)]
+        if self._collection is None and (now >= self._due_at or balancers != self._balancers):
+            self._due_at, self._balancers = now + EVIDENCE_INTERVAL_S, balancers
+            self._collection = asyncio.create_task(collect_evidence(self._backend, status))
+            # The responses usually arrive at once, and waiting for them avoids a brief unknown state.
+            await asyncio.wait([self._collection], timeout=EVIDENCE_WAIT_S)
+        if self._collection is not None and self._collection.done():
+            self._latest, self._collection = self._collection.result(), None
+        return self._latest
+
+
 async def _generate_events(
-    reports: Facade, after: int | None, stopping: asyncio.Event
+    backend: Backend, after: int | None, stopping: asyncio.Event
 ) -> AsyncIterator[bytes]:
     """Poll the agent and yield the encoded server-sent events for one client until `stopping` is set.
 
     `after` is the ID of the last event that the client has received, or None to send only future events.
     """
-    clock = asyncio.get_running_loop().time
-    last_changes = last_summary = object()
+    reports, clock = backend.reports, asyncio.get_running_loop().time
+    poller, status = _EvidencePoller(backend), reports.status()
+    last_changes, last_summary = reports.changes(), object()
+    evidence: Evidence | None = None
     beat_at = refresh_at = clock()
     if after is None:
         after = max((newest.id for newest in await reports.events(1, 0)), default=0)
     while not stopping.is_set():
         now = clock()
-        if (changes := reports.changes()) != last_changes or now >= refresh_at:
-            last_changes, status = changes, with_verdicts(reports.status())
-            if (summary := _significant_fields(status)) != last_summary or now >= refresh_at:
+        changes = reports.changes()
+        outdated = changes != last_changes or (evidence is not None and now >= refresh_at)
+        if outdated:
+            last_changes, status = changes, reports.status()
+        previous, evidence = evidence, await poller.poll(status)
+        if outdated or evidence is not previous:
+            report = with_health(status, evidence)
+            if (summary := _significant_fields(report)) != last_summary or now >= refresh_at:
                 last_summary, refresh_at = summary, now + REFRESH_INTERVAL_S
-                yield encode_sse("status", status)
+                yield encode_sse("status", report)
         for event in await reports.events(EVENT_BATCH_SIZE, after):
             if event.id > after:
                 after = event.id
@@ -116,7 +152,7 @@ def _significant_fields(status: StatusReport) -> object:
         (view.name, view.owner, view.term, view.in_sync, view.resources, view.verdict)
         for view in status.hierarchies
     ]
-    return nodes, hierarchies, status.warnings, status.config_refused, status.keys_refused
+    return nodes, hierarchies, status.warnings, status.config_refused, status.keys_refused, status.health
 
 
 def _last_event_id(request: Request) -> int | None:

@@ -28,7 +28,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *api.operations(),
         *admin_auth.operations(with_timeout),
         *TaskEndpoints(services.tasks).operations(with_timeout),
-        *HistoryEndpoints(reports).operations(with_timeout),
+        *HistoryEndpoints(backend).operations(with_timeout),
         *MaintenanceEndpoints(reports, core).operations(with_timeout),
         *PlanEndpoints(reports, services.drills).operations(with_timeout, guard),
         *MirrorEndpoints(reports, core, privileged=api.privileged).operations(with_timeout, guard),

@@ -123,6 +123,8 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                     for name, by_tag in resource_reports.items()
                 },
                 replicated=resource.replicated,
+                checked=resource.check_interval_ms > 0,
+                failover=resource.failover,
             )
             for resource in reversed(spec.resources)
         ],

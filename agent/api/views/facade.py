@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.api.analysis.timeline import build_all_timelines, timelines
+from agent.api.analysis.timeline import RELEASE_KINDS, Releases, build_all_timelines, timelines
 from agent.api.reports import (
     ConfigReport,
     ConsoleReport,
@@ -23,6 +23,7 @@ from agent.api.reports import (
     TimelineReport,
     TimelinesReport,
 )
+from agent.api.reports.balancers import BALANCERS
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
@@ -34,7 +35,9 @@ from agent.api.views.source import ReportSource
 from agent.api.views.upgrade_plan import plan_upgrade
 from agent.api.views.warnings import status_warnings
 from agent.comm.rpc import PeerUnavailableError
+from agent.config.model import Config
 from agent.config.resolve.workers import is_worker
+from agent.config.schema.rules import RuleTable
 from agent.core.ids import NodeId
 from agent.i18n import in_english
 from agent.pools.reports import MonitoringStatus
@@ -89,6 +92,9 @@ class Facade:
             keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.rejection),
             pools=[str(pool.name) for pool in agent.config.pools],
             workers=[] if is_worker(agent.me, agent.config) else [*agent.config.guests],
+            notes=list(agent.config.notes),
+            breaches=[policy for policy in self.watched().policies if policy.breached],
+            closing_rules=_closing_rules(agent.config),
         )
 
     def changes(self) -> object:
@@ -106,7 +112,9 @@ class Facade:
 
     async def timelines(self, limit: int) -> list[TimelineReport]:
         """Return this node's newest `limit` failover, switchover and start timelines, newest first."""
-        return timelines([event_view(notice) for notice in self._agent.notices.all()], limit)
+        return timelines(
+            [event_view(notice) for notice in self._agent.notices.all()], limit, self._releases()
+        )
 
     async def history(self, after: Mapping[str, int], *, here: bool) -> ClusterHistory:
         """Return the events of all nodes, or only those of this node if `here` is set.
@@ -127,8 +135,12 @@ class Facade:
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
         """Return the takeover timelines of all nodes, or only of this node if `here` is set, newest first."""
         history = await self.history({}, here=here)
-        reports = await run_in_slices(build_all_timelines(history.events.values()))
+        reports = await run_in_slices(build_all_timelines(history.events.values(), self._releases()))
         return TimelinesReport(timelines=reports, nodes=history.nodes)
+
+    def _releases(self) -> Releases:
+        logs = self._agent.history.notices_by_node().values()
+        return Releases(event_view(notice) for log in logs for notice in log if notice.kind in RELEASE_KINDS)
 
     async def ready(self) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""
@@ -195,6 +207,23 @@ class Facade:
         """Return the status of the managed pools and the health policies that this node supervises."""
         pools = self._services.pools.monitoring_report()
         return MonitoringStatus(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
+
+
+def _closing_rules(config: Config) -> list[str]:
+    """Return the names of the load balancer rules that match every request and respond with an error."""
+    rules = (
+        rule
+        for setup in config.resources.values()
+        if setup.kit in BALANCERS
+        for parameters in setup.parameters.values()
+        for rule in parameters.pool.rules
+    )
+    return list({rule.name: None for rule in rules if _rejects_everything(rule.settings)})
+
+
+def _rejects_everything(rule: RuleTable) -> bool:
+    conditions = (rule.paths and "/*" not in rule.paths, rule.hosts, rule.methods, rule.clients)
+    return not any(conditions) and rule.busy_above is None and rule.answer.startswith(("sorry", "status"))
 
 
 def _refused_view(source: Path, refused: FileRejection | None) -> RefusedView | None:

@@ -20,7 +20,14 @@ def _status(commands: CommandGroup) -> None:
         help="show this hierarchy, or the one that contains this resource, in detail (default: all "
         "hierarchies)",
     )
-    parser.add_argument("--watch", action="store_true", help="keep refreshing the display until Ctrl-C")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--watch", action="store_true", help="keep refreshing the display until Ctrl-C")
+    mode.add_argument(
+        "--check",
+        action="store_true",
+        help="print a summary for a monitoring system, and exit with 0 (healthy), 1 (degraded), 2 (down) or "
+        "3 (unknown, or the agent is unreachable)",
+    )
 
 
 def _nodes(commands: CommandGroup) -> None:

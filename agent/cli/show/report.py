@@ -10,6 +10,7 @@ from agent.api.client import AgentClient
 from agent.api.reports import AvailabilityReport, AvailabilityView, SpanView
 from agent.cli import exits
 from agent.cli.common.history_options import warn_about_gaps
+from agent.cli.ui.health import health_rows, state_name, state_style
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
 
@@ -37,10 +38,12 @@ def report_page(report: AvailabilityReport) -> Page:
     title = f"{report.cluster}  {_format_time(report.since_time)} to {_format_time(report.until_time)}"
     page: list[Grid | Row] = [Row((Cell(title, "bold"),))]
     for view in report.hierarchies:
-        page += [Row(), Row(_summary(view))]
+        state = report.health.services.get(view.hierarchy) if report.health is not None else None
+        now = (Cell("; now "), Cell(state_name(state), state_style(state))) if state else ()
+        page += [Row(), Row((*_summary(view), *now))]
         if view.spans:
             page.append(Grid([_row(span) for span in view.spans], indent=2))
-    return page
+    return page if report.health is None else [*page, Row(), *health_rows(report.health)]
 
 
 def _summary(view: AvailabilityView) -> tuple[Cell, ...]:

@@ -4,25 +4,34 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.analysis.health import (
+    DEGRADED,
+    DOWN,
+    HEALTHY,
+    STATES,
+    UNKNOWN,
+    Evidence,
+    compute_health,
+    problem_sentence,
+    with_health,
+)
 from agent.api.analysis.lookup import require_hierarchy
+from agent.api.analysis.verdict import verdict_sentence
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
-from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport
+from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page
-from agent.cli.ui.pool_warnings import (
-    balancer_warnings,
-    fetch_full_status,
-    fetch_managed_pools,
-    pool_and_approval_warnings,
-)
+from agent.cli.ui.health import state_name
+from agent.cli.ui.language import language
+from agent.cli.ui.pool_warnings import fetch_evidence, fetch_managed_pools
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen, to_renderable
 from agent.cli.ui.status import has_stale_replica, nodes_page, status_page
 from agent.cli.ui.terminal import print_error, print_json, print_line
@@ -30,6 +39,9 @@ from agent.core.enums import Reason
 from agent.system.text import sanitize
 
 REFRESH_INTERVAL_S = 0.25
+EVIDENCE_INTERVAL_S = 1.0  # Fetching the backends, pools and approvals involves the other nodes.
+# The label and exit code of `--check` for each health state, by the convention of Nagios plugins.
+CHECK_RESULTS = {HEALTHY: ("OK", 0), DEGRADED: ("WARNING", 1), DOWN: ("CRITICAL", 2), UNKNOWN: ("UNKNOWN", 3)}
 RECENT_EVENT_COUNT = 10  # The number of events that `kage status NAME` shows.
 # Reasons to wait that stem from a vote's lease, which the owner keeps renewing for as long as it is alive.
 RENEWABLE_REASONS = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}
@@ -38,28 +50,74 @@ RENEWABLE_REASONS = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}
 def show_status(options: Namespace) -> int:
     """Run `kage status`: show the cluster as this node sees it, or one hierarchy in detail.
 
-    With `--watch`, the screen is refreshed until Ctrl-C.
+    With `--watch`, the screen is refreshed until Ctrl-C. With `--check`, the exit code is the health state.
     """
     client, screen = AgentClient(options.socket), Screen.for_stdout()
+    if options.check:
+        return _check(client, options.name, json=options.json)
     if options.watch:
         return _watch(client, screen, options.name, json=options.json)
-    report = fetch_full_status(client, _filter_hierarchy(client.status(), options.name))
+    report = _fetch_full_status(client, options.name)
     if options.json:
         print_json(report)
         return exits.OK
-    warnings = (
-        [] if options.name else [*balancer_warnings(client, report), *pool_and_approval_warnings(report)]
-    )
-    page = status_page(
-        report,
-        terminal=screen.terminal,
-        mirrors=_fetch_mirrors_if_stale(client, report),
-        extra_warnings=warnings,
-    )
+    page = status_page(report, terminal=screen.terminal, mirrors=_fetch_mirrors_if_stale(client, report))
     screen.show(
         [*page, *_fetch_details_page(client, screen, report.hierarchies[0])] if options.name else page
     )
     return exits.OK
+
+
+def _check(client: AgentClient, name: str | None, *, json: bool) -> int:
+    """Print the health state as a Nagios plugin does, with the worst finding first, and return its code."""
+    try:
+        report = _fetch_full_status(client, name)
+    except ApiError as error:
+        label, code = CHECK_RESULTS[UNKNOWN]
+        if json:
+            print_error(error.text, error.hint)
+        else:
+            print_line(sanitize(f"{label}: {error.text}"))
+        return code
+    assert report.health is not None
+    health, (label, code) = report.health, CHECK_RESULTS[report.health.state]
+    if json:
+        print_json(report)
+        return code
+    findings = [(problem.state, problem_sentence(problem, language())) for problem in health.problems]
+    findings += [
+        (health.services[view.name], verdict_sentence(view, language())) for view in report.hierarchies
+    ]
+    lines = [text for _, text in sorted(findings, key=lambda finding: -STATES.index(finding[0]))]
+    first, *others = lines or [state_name(health.state)]
+    for line in (f"{label}: {first}", *others):
+        print_line(sanitize(line).replace("|", "/"))  # Nagios reads the text after a bar as performance data.
+    return code
+
+
+def _fetch_full_status(client: AgentClient, name: str | None) -> WholeStatus:
+    """Fetch the status with its health state, the managed pools and the pending approvals."""
+    report = _filter_hierarchy(client.status(), name)
+    evidence = fetch_evidence(client, report)
+    return WholeStatus(
+        **asdict(_with_health_of(report, evidence, name)),
+        instances=list(evidence.pools),
+        tasks=list(evidence.tasks),
+    )
+
+
+def _with_health_of(report: StatusReport, evidence: Evidence, name: str | None) -> StatusReport:
+    """Add the health state. For a single hierarchy, it leaves out other services and the approvals."""
+    if name is None:
+        return with_health(report, evidence)
+    service = report.hierarchies[0].name
+    scope = replace(
+        report,
+        pools=[pool for pool in report.pools if pool == service],
+        breaches=[breach for breach in report.breaches if breach.name == service],
+    )
+    pools = [pool for pool in evidence.pools if pool.name == service]
+    return replace(report, health=compute_health(scope, Evidence(evidence.balancers, pools)))
 
 
 def explain(options: Namespace) -> int:
@@ -129,19 +187,26 @@ def _watch(client: AgentClient, screen: Screen, name: str | None, *, json: bool)
     _filter_hierarchy(client.status(), name)
     try:
         with Live(console=screen.console(), screen=True, auto_refresh=False) as live:
+            pages = _status_pages(client, name)
             while True:
-                live.update(to_renderable(_poll_status_page(client, name)), refresh=True)
+                live.update(to_renderable(next(pages)), refresh=True)
                 time.sleep(REFRESH_INTERVAL_S)
     except KeyboardInterrupt:
         return exits.OK
 
 
-def _poll_status_page(client: AgentClient, name: str | None) -> Page:
-    try:
-        report = _filter_hierarchy(client.status(), name)
-        return status_page(report, terminal=True, mirrors=_fetch_mirrors_if_stale(client, report))
-    except ApiError as exc:
-        return [Row((Cell(exc.text, "bold red"),)), Row((Cell(f"hint: {exc.hint}"),))]
+def _status_pages(client: AgentClient, name: str | None) -> Iterator[Page]:
+    """Yield the current status page, or an error page, each time the caller asks for one."""
+    evidence, due_at = Evidence(), 0.0
+    while True:
+        try:
+            report = _filter_hierarchy(client.status(), name)
+            if time.monotonic() >= due_at:
+                evidence, due_at = fetch_evidence(client, report), time.monotonic() + EVIDENCE_INTERVAL_S
+            mirrors = _fetch_mirrors_if_stale(client, report)
+            yield status_page(_with_health_of(report, evidence, name), terminal=True, mirrors=mirrors)
+        except ApiError as exc:
+            yield [Row((Cell(exc.text, "bold red"),)), Row((Cell(f"hint: {exc.hint}"),))]
 
 
 def hierarchy_page(

@@ -68,6 +68,8 @@ def _heading(timeline: TimelineReport) -> list[Row]:
         )
     ]
     reason = catalogue.render_event(message(f"reason-{timeline.reason}"), timeline.why)
+    if timeline.cause == "failover" and timeline.reason != "owner-lost":
+        reason = timeline.why  # The text names the failed resource, which the reason's translation does not.
     return [*lines, Row((Cell(reason),), indent=2)] if timeline.why else lines
 
 

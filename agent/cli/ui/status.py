@@ -16,6 +16,7 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.mirrors import MirrorReport
+from agent.cli.ui.health import health_rows, state_style
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row
 from agent.cli.ui.units import format_resync_progress
@@ -26,6 +27,8 @@ STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"
 # Styles by the tone of a hierarchy's verdict; other tones are yellow.
 TONE_STYLES = {"ok": "green", "down": "bold red"}
 UNKNOWN_STYLE = "magenta"
+# Problems that the summary omits, because they have their own place on the page.
+SHOWN_ELSEWHERE = {"warning", "rejected", "node-absent", "standby-failed"}
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
 ACTION_LABELS = {
     "restore": "restoring…",
@@ -40,19 +43,16 @@ def status_page(
     *,
     terminal: bool,
     mirrors: Sequence[MirrorReport] = (),
-    extra_warnings: Sequence[Row] = (),
 ) -> Page:
-    """Render the output of `kage status`.
-
-    `extra_warnings` are lines about pools and pending approvals, which are shown below the hierarchy
-    summaries.
-    """
+    """Render the output of `kage status`."""
     page: list[Grid | Row] = [*_rejection_rows(report)]
-    if summary := [*map(_verdict, report.hierarchies), *extra_warnings]:
+    summary = [_verdict(report, hierarchy) for hierarchy in report.hierarchies]
+    summary += health_rows(report.health, omit=SHOWN_ELSEWHERE) if report.health is not None else []
+    if summary:
         page += [*summary, Row()]
     page += [_header(report), *_warnings(report), Row(), _comm_table(report, terminal=terminal)]
     for hierarchy in report.hierarchies:
-        page += [Row(), _headline(hierarchy), _tree(hierarchy, terminal=terminal)]
+        page += [Row(), _headline(report, hierarchy), _tree(hierarchy, terminal=terminal)]
         page += [Row((cell,), indent=2) for cell in resource_remarks(hierarchy, mirrors)]
         page += [
             Row((Cell(step, "yellow"),), indent=2)
@@ -202,17 +202,19 @@ def _with_icon(text: str, state: str, *, terminal: bool) -> Cell:
     return Cell(f"{icon} {text}" if terminal else text, style if terminal else "")
 
 
-def _verdict(hierarchy: HierarchyView) -> Row:
-    return Row((Cell(verdict_sentence(hierarchy, language()), _style(hierarchy)),))
+def _verdict(report: StatusReport, hierarchy: HierarchyView) -> Row:
+    return Row((Cell(verdict_sentence(hierarchy, language()), _style(report, hierarchy)),))
 
 
-def _headline(hierarchy: HierarchyView) -> Row:
-    location = Cell(f"  {verdict_headline(hierarchy, language())}", _style(hierarchy))
+def _headline(report: StatusReport, hierarchy: HierarchyView) -> Row:
+    location = Cell(f"  {verdict_headline(hierarchy, language())}", _style(report, hierarchy))
     details = f"  switchback {hierarchy.switchback}, term {hierarchy.term}"
     return Row((Cell(hierarchy.name, "bold"), location, Cell(details, "dim")))
 
 
-def _style(hierarchy: HierarchyView) -> str:
+def _style(report: StatusReport, hierarchy: HierarchyView) -> str:
+    if report.health is not None:
+        return state_style(report.health.services[hierarchy.name])
     return TONE_STYLES.get(hierarchy.verdict.tone if hierarchy.verdict else "", "yellow")
 
 

@@ -1,8 +1,9 @@
 // Entry point of the web console: signs in, subscribes to an agent and renders its reports.
 // All cluster decisions are made by the agents.
 import { html, render } from "./vendor/htm-preact-3.1.1.js";
+import { summary, worstSummary } from "./health.js";
 import { Live } from "./live.js";
-import { Overview, title } from "./overview.js";
+import { Overview } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
 import { updateTab, shape } from "./shapes.js";
@@ -66,12 +67,11 @@ function draw() {
   if (model.status && model.done?.(model.status)) Object.assign(model, { result: "", done: null });
   if (model.status && !model.signedOut) {
     const { hierarchies } = model.status;
-    const rank = ["down", "asks", "unknown", "moving", "warning", "off", "ok"];
-    const worst = [...hierarchies].sort((a, b) => rank.indexOf(a.verdict.tone) - rank.indexOf(b.verdict.tone))[0];
+    const worst = worstSummary(model.status);
     const shown = hierarchies.find((hierarchy) => hierarchy.name === model.service) ?? hierarchies[0];
-    const tone = model.stale || !worst ? "unknown" : worst.verdict.tone;
-    const text = model.stale ? t("silent") : worst ? title(worst) : model.status.cluster;
-    document.body.className = `tone-${model.stale || !shown ? "unknown" : shown.verdict.tone}${model.stale ? " stale" : ""}`;
+    const tone = model.stale || !worst ? "unknown" : worst.tone;
+    const text = model.stale ? t("silent") : worst ? worst.title : model.status.cluster;
+    document.body.className = `tone-${model.stale || !shown ? "unknown" : summary(model.status, shown).tone}${model.stale ? " stale" : ""}`;
     updateTab(tone, text);
     if (announced !== text) document.getElementById("say").textContent = announced = text;
   }

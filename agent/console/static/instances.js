@@ -1,7 +1,8 @@
 // Managed pools: the state and placement of their instances, and the commands that operators can run on them.
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
-import { shape } from "./shapes.js";
+import { poolTone } from "./health.js";
+import { TONE_SHAPES, shape } from "./shapes.js";
 import { Scrollable, tableHead } from "./table.js";
 import { t } from "./words.js";
 
@@ -9,12 +10,6 @@ const STATES = { up: "isp", starting: "busy", stopping: "busy", down: "osu", fai
 const MODES = ["automatic", "supervised", "manual"];
 const percent = (fraction) => (fraction === null ? "–" : `${Math.round(fraction * 100)} %`);
 const up = (pool) => pool.instances.filter(({ state }) => state === "up");
-
-export function tone(pool) {
-  if (pool.stopped) return "off";
-  if (up(pool).length >= pool.least) return pool.halted ? "warning" : "ok";
-  return up(pool).length ? "warning" : "down";
-}
 
 function sentence(pool) {
   const nodes = up(pool).map(({ node }) => node);
@@ -54,7 +49,7 @@ function PoolActions({ model, pool }) {
     ${model.isAdmin && html`<${Button} key="stop" ...${poolProps} textId="stop-pool" command=${`stop ${name}`} body=${{ do: "stop" }} disabled=${pool.stopped} />`}</div>`;
 }
 
-export const ManagedPool = ({ model, pool }) => html`<section><h2>${pool.name}</h2><p>${shape({ ok: "isp", warning: "isu", down: "osf", off: "osu" }[tone(pool)])} ${sentence(pool)}</p>
+export const ManagedPool = ({ model, pool }) => html`<section><h2>${pool.name}</h2><p>${shape(TONE_SHAPES[poolTone(model.status, pool)])} ${sentence(pool)}</p>
   <p class="soft">${t(`is-${pool.mode}`)} ${pool.planned_by ? t("planned-by", { node: pool.planned_by }) : t("planned-by-nobody")} ${pool.load !== null && t("pool-load", { load: percent(pool.load) })}</p>
   ${pool.rolling && html`<p>${shape(pool.halted ? "isu" : "busy")} ${t(pool.halted ? "roll-halted" : "rolls")}${t("colon")}<span lang="en">${pool.rolling}</span></p>`}
   <${Scrollable} label=${pool.name}><table class="facts">${tableHead(["node", "instance", "cpu", "memory-free", ...(model.canOperate ? ["start-stop"] : [])])}<tbody>

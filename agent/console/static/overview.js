@@ -2,7 +2,7 @@
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Timeline } from "./bars.js";
 import { Command, noBreak } from "./dialog.js";
-import { tone as poolTone } from "./instances.js";
+import { poolTone, problemItems, summary } from "./health.js";
 import { Switchover, Stop } from "./plan.js";
 import { SEVERITY_SHAPES, STATE_SHAPES, TONE_SHAPES, shape } from "./shapes.js";
 import { outages, serviceSpans } from "./story.js";
@@ -12,7 +12,6 @@ import { clock, day, eventText, eventSummary, verdictText, duration, t } from ".
 const DAY_S = 86400;
 const STARTING = new Set(["restore", "recover"]);
 
-export const title = (hierarchy) => t("is", { name: hierarchy.name, what: verdictText("headline", hierarchy.verdict) });
 export function reasons({ verdict }) {
   const text = verdict.why.map((reason) => verdictText("why", reason)).join(t("semicolon")).replace(/\.$/, ""); // An embedded error may end in a full stop.
   const startsWithName = Object.values(verdict.why[0]?.values ?? {}).flat().some((name) => text.startsWith(name)); // A leading name must not be capitalized.
@@ -32,12 +31,14 @@ function adviceActions(model, hierarchy, advice) {
 }
 
 function Advice({ model, hierarchy, tasks }) {
-  const { advice, tone } = hierarchy.verdict;
-  if (!advice.length) return tasks.length ? null : html`<p class="no-action">${t("nothing")}</p>`;
-  if (advice.length === 1 && !advice[0].command) return html`<p class="no-action">${verdictText("advice", advice[0])}</p>`;
+  const { tone } = hierarchy.verdict;
+  const problems = problemItems(model.status, hierarchy, tasks);
+  const advice = hierarchy.verdict.advice.filter(({ id }) => id !== "wait" || !problems.length);
+  if (!problems.length && !advice.length) return tasks.length ? null : html`<p class="no-action">${t("nothing")}</p>`;
+  if (!problems.length && advice.length === 1 && !advice[0].command) return html`<p class="no-action">${verdictText("advice", advice[0])}</p>`;
   return html`<ol>${advice.map((step) => html`<li key=${step.id + JSON.stringify(step.values)}>${verdictText("advice", step)}
     ${step.command && html`<${Command} text=${step.command} node=${step.node} />`}
-    ${model.canOperate && adviceActions(model, hierarchy, step).map(([textId, target, body], index) => html`<button type="button" key=${textId} class="btn ${index || tone === "ok" ? "" : "main"}" onClick=${() => model.sendCommand(target, body)}>${t(textId)}</button> `)}</li>`)}</ol>`;
+    ${model.canOperate && adviceActions(model, hierarchy, step).map(([textId, target, body], index) => html`<button type="button" key=${textId} class="btn ${index || tone === "ok" ? "" : "main"}" onClick=${() => model.sendCommand(target, body)}>${t(textId)}</button> `)}</li>`)}${problems}</ol>`;
 }
 
 /** Show the response to the last command. */
@@ -45,16 +46,16 @@ export const CommandResult = ({ model }) => model.result && html`<p class="said"
 
 function Verdict({ model, hierarchy }) {
   const { stale } = model;
-  const tone = stale ? "unknown" : hierarchy.verdict.tone;
+  const { tone, title } = summary(model.status, hierarchy);
   const tasks = pendingTasks(model, hierarchy);
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
-  const summary = () => navigator.clipboard?.writeText(`${title(hierarchy)}${t("stop")}${reasons(hierarchy)} (${model.status.cluster}, ${clock(model.status.time)})`);
+  const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${reasons(hierarchy)} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
-    <h1 id="headline">${shape(TONE_SHAPES[tone])}${stale ? t("silent") : noBreak(title(hierarchy))}</h1>
-    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title: title(hierarchy) }) : reasons(hierarchy)}</p>
+    <h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
+    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : reasons(hierarchy)}</p>
     <div class="actions">${targets.map(([node]) => html`<button type="button" class="btn" key=${node} onClick=${() => model.set({ dialog: { Box: Switchover, name: hierarchy.name, node } })}>${t("move", { node })}</button>`)}
       ${model.isAdmin && !stale && !hierarchy.held && html`<button type="button" class="btn" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}
-      <button type="button" class="plain" onClick=${summary}>${t("summary")}</button></div>
+      <button type="button" class="plain" onClick=${copySummary}>${t("summary")}</button></div>
     <${CommandResult} model=${model} /></section>
   <section class="todo" aria-labelledby="todo-h"><h2 id="todo-h">${t("todo")}</h2>
     ${stale ? html`<ol><li>${verdictText("advice", { id: "look" })}</li><li>${t("start-agent")}<${Command} text="systemctl status kagemusha" /></li></ol>` : html`<${Advice} model=${model} hierarchy=${hierarchy} tasks=${tasks} />${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}`}</section>`;
@@ -67,9 +68,11 @@ function ServiceHistory({ model, hierarchy }) {
   const spans = serviceSpans(model.events, hierarchy, begin, end);
   const downtimes = outages(spans, hierarchy, end);
   const downtimeMs = downtimes.reduce((sum, outage) => sum + (outage.to - outage.from) * 1000, 0);
+  // The lanes show where the resources ran, and a load balancer keeps running without backends.
+  const hadNoBackends = summary(model.status, hierarchy).tone === "down" || model.events.some(({ kind, time, tag }) => kind === "pool-down" && time > begin && hierarchy.resources.some((resource) => resource.tag === tag));
   const hours = [0, 6, 12, 18, 24].map((h) => html`<span key=${h} style=${{ left: `${(h / 24) * 100}%` }}>${h === 24 ? t("now") : clock(begin + h * 3600, false)}</span>`);
   return html`<section class="ran" aria-labelledby="ran-h">
-    <div class="head"><h2 id="ran-h">${t("ran")}</h2><p class="soft">${downtimeMs ? t("without", { length: duration(downtimeMs) }) : spans.length < 2 && t("unbroken")}</p></div>
+    <div class="head"><h2 id="ran-h">${t("ran")}</h2><p class="soft">${downtimeMs ? t("without", { length: duration(downtimeMs) }) : spans.length < 2 && !hadNoBackends && t("unbroken")}</p></div>
     <p class="vh">${spans.map((span) => t("ran-on", { node: span.node, from: clock(span.from), to: clock(span.to) })).join(" ")}</p>
     ${Object.keys(hierarchy.nodes).map((node) => html`<span class="soft name" key=${`name ${node}`}>${node}</span><div class="lane" aria-hidden="true" key=${node}>
       ${spans.filter((span) => span.node === node).map((span) => html`<i class="on" style=${{ left: `min(${x(span.from)}%, 100% - 3px)`, width: `${x(span.to) - x(span.from)}%` }}></i>`)}
@@ -137,11 +140,11 @@ export function Events({ model, events, limit }) {
 export function Overview({ model }) {
   const { hierarchies } = model.status;
   const hierarchy = hierarchies.find((candidate) => candidate.name === model.service) ?? hierarchies[0];
-  if (!hierarchy) return html`<h1>${t("no-hierarchies")}</h1>`;
+  if (!hierarchy) return html`<h1>${t("no-hierarchies")}</h1><section class="todo"><ol>${problemItems(model.status, null, [])}</ol></section>`;
   const last = model.timelines.find((timeline) => timeline.hierarchy === hierarchy.name);
   const pools = model.instances ?? [];
-  return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.set({ service: item.name })}>${shape(model.stale ? "unknown" : TONE_SHAPES[item.verdict.tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
-    ${pools.map((pool) => html`<a key=${`pool ${pool.name}`} href="#/pools">${shape(model.stale ? "unknown" : TONE_SHAPES[poolTone(pool)])}<b>${pool.name}</b><span class="soft">${pool.instances.filter(({ state }) => state === "up").length}</span></a>`)}</div>`}
+  return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.set({ service: item.name })}>${shape(model.stale ? "unknown" : TONE_SHAPES[summary(model.status, item).tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
+    ${pools.map((pool) => html`<a key=${`pool ${pool.name}`} href="#/pools">${shape(model.stale ? "unknown" : TONE_SHAPES[poolTone(model.status, pool)])}<b>${pool.name}</b><span class="soft">${pool.instances.filter(({ state }) => state === "up").length}</span></a>`)}</div>`}
     <div class="pair"><${Verdict} model=${model} hierarchy=${hierarchy} /></div>
     <${ServiceHistory} model=${model} hierarchy=${hierarchy} />
     <div class="pair body"><div><${ResourceMatrix} model=${model} hierarchy=${hierarchy} /></div>

@@ -35,7 +35,7 @@ def agent_started(node: str, at: float, silent_s: float | None = None, *, booted
 
 def compute_availability(*events: EventView, silent: str = "", since: float = 0.0) -> AvailabilityView:
     by_node = {node: [each for each in events if each.node == node] for node in (A, B)}
-    return availability("app", by_node, {silent}, since=since, until=DAY_S)
+    return availability("app", by_node, {silent}, since=since, until=DAY_S, tags=["lb"])
 
 
 def spans(view: AvailabilityView) -> list[tuple[float, float, str]]:
@@ -196,3 +196,47 @@ def test_outage_is_clipped_to_requested_period() -> None:
     view = compute_availability(*events, since=150)
     assert spans(view) == [(150, 50, "planned")]
     assert view.in_service_s == DAY_S - 200
+
+
+def test_time_before_first_start_is_not_outage() -> None:
+    view = compute_availability(agent_started(A, 0), agent_started(B, 0), make_event(A, 40, "in-service"))
+    assert (spans(view), view.percent) == ([(0, 40, "unknown")], 100.0)
+
+
+def test_time_before_hierarchy_was_added_to_running_cluster_is_not_outage() -> None:
+    view = compute_availability(
+        agent_started(A, 0, 30, booted=True),
+        agent_started(B, 0, 30, booted=True),
+        make_event(A, 900, "ownership-sought", reason="first-start"),
+        make_event(A, 905, "in-service"),
+    )
+    assert (spans(view), view.percent) == ([(0, 905, "unknown")], 100.0)
+
+
+def pool_event(at: float, kind: str, pool: str, tag: str = "lb") -> EventView:
+    return make_event(A, at, kind, f"{pool} is {kind.removeprefix('pool-')}", hierarchy=None, tag=tag)
+
+
+def test_outage_lasts_while_any_pool_of_the_load_balancer_has_no_backend() -> None:
+    view = compute_availability(
+        *RUNNING,
+        pool_event(50, "pool-down", "other", tag="another-lb"),
+        pool_event(100, "pool-down", "shop"),
+        pool_event(110, "pool-down", "images"),
+        pool_event(120, "pool-up", "images"),
+        pool_event(160, "pool-up", "shop"),
+    )
+    assert spans(view) == [(100, 60, "failure")]
+    assert view.spans[0].why == "shop is down"
+
+
+def test_backend_outage_ends_with_move_unless_new_owner_reports_it() -> None:
+    view = compute_availability(
+        *RUNNING,
+        pool_event(100, "pool-down", "shop"),
+        make_event(A, 130, "failover-begun"),
+        make_event(B, 135, "in-service"),
+        make_event(B, 500, "move-begun"),
+        make_event(A, 501, "in-service"),
+    )
+    assert spans(view) == [(100, 35, "failure"), (500, 1, "planned")]

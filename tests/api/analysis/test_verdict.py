@@ -38,7 +38,8 @@ def test_verdict_has_expected_headline_reasons_tone_and_commands(name: str) -> N
 def test_verdict_has_advice_unless_tone_is_ok() -> None:
     for name, case in CASES.items():
         verdict = compute_verdict(case.report, case.report.hierarchies[0])
-        assert bool(verdict.advice) != (verdict.tone == "ok"), name
+        remedies = [advice for advice in verdict.advice if advice.id != "unwatched"]
+        assert bool(remedies) != (verdict.tone == "ok"), name
 
 
 def test_unknown_verdict_from_newer_agent_is_recomputed_locally() -> None:
@@ -86,6 +87,7 @@ SUPPLEMENTARY_REASONS = {
     "no-standby",
     "last-resort",
     "unwatched",
+    "inconclusive",
     "stopped",
     "told",
     "answer-yes",

@@ -8,17 +8,20 @@ import json
 import socket
 import time
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from agent.api.analysis.verdict import with_verdicts
+from agent.api.analysis.health import Evidence, with_health
 from agent.api.reports import StatusReport
 from agent.api.routes import stream
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent, served
+from tests.api.mirror_reports import kit_details
+from tests.api.pool_reports import FIRST, balancer_details, with_balancer
 from tests.support.waiting import wait_until
 
 StreamEvent = tuple[str, int | None, Any]  # The event type, ID and data.
@@ -53,11 +56,11 @@ def read_events(reader: socket.socket) -> Iterator[StreamEvent]:
 
 def test_stream_sends_status_and_then_every_change(agent: FakeAgent, socket_path: Path) -> None:
     story = read_events(open_stream(socket_path))
-    assert next(story) == ("status", None, msgspec.to_builtins(with_verdicts(status())))
+    assert next(story) == ("status", None, msgspec.to_builtins(with_health(status(), Evidence())))
     agent.stored_events.append(event(7))
     agent.statuses = [ON_DB_02]
     changes = [next(story) for _ in range(4)]
-    assert ("status", None, msgspec.to_builtins(with_verdicts(ON_DB_02))) in changes
+    assert ("status", None, msgspec.to_builtins(with_health(ON_DB_02, Evidence()))) in changes
     assert ("event", 7, msgspec.to_builtins(event(7))) in changes
 
 
@@ -111,3 +114,25 @@ def test_stream_ends_when_agent_stops(socket_path: Path) -> None:
         story = read_events(open_stream(socket_path))
         next(story)
     assert all(kind == "beat" for kind, _, _ in story)
+
+
+def test_stream_reports_backend_outage_without_any_status_change(
+    agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "EVIDENCE_INTERVAL_S", 0.05)
+    agent.statuses, agent.details["db-01"] = [with_balancer(status())], kit_details(**balancer_details())
+    states = (
+        data["health"]["state"] for kind, _, data in read_events(open_stream(socket_path)) if kind == "status"
+    )
+    assert "healthy" in islice(states, 3)
+    agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "state": "down"}])
+    assert "down" in islice(states, 3)
+
+
+def test_stream_reports_unknown_health_and_beats_while_load_balancer_hangs(
+    agent: FakeAgent, socket_path: Path
+) -> None:
+    agent.statuses, agent.details["db-01"] = [with_balancer(status())], None
+    story = read_events(open_stream(socket_path))
+    assert next(story)[2]["health"]["state"] == "unknown"
+    assert next(story)[0] == "beat"

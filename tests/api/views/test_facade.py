@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
+from agent.cli.main import main
 from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
 from agent.daemon import build_backend
@@ -312,3 +314,46 @@ async def test_facade_reflects_agent_config_events_and_state(tmp_path: Path) -> 
         newest = agent.node.state.ownership.serial
         agent.feed(PersistFailed(boottime_ms(), newest, "disk full"))
         assert "a cannot write its state to disk: disk full" in facade.status().warnings
+
+
+def test_move_after_resource_failure_is_failover_and_health_recovers_by_itself(cluster: Loopback) -> None:
+    def health(agent: AgentProcess) -> str:
+        return agent.api.health().state
+
+    cluster.configure(LONG_DEAD_AFTER)
+    a, b = cluster.start_both()
+    wait_until(lambda: health(a) == health(b) == "healthy")
+    assert status(a).warnings, "the note about quorum is a warning, but no alarm"
+    (cluster.home / "a.web.quick-check.fails").touch()
+    wait_until(partial(b.reports_states, "b", "ISP", "ISP"))
+    (failover, _start) = b.api.all_timelines(HistoryQuery()).timelines
+    assert (failover.cause, failover.reason, failover.node) == ("failover", "handed-over", "b")
+    assert "web" in failover.why
+    assert b.api.timelines(1) == [failover]
+    assert health(a) == health(b) == "degraded"
+    assert any(
+        "web failed" in explanation.why for explanation in b.api.explain("app") if explanation.node == "a"
+    )
+
+    (cluster.home / "a.web.quick-check.fails").unlink()
+    assert b.api.recover("web").accepted
+    wait_until(lambda: health(a) == health(b) == "healthy")
+    assert b.api.bring_in_service("app", "a").accepted
+    wait_until(partial(a.reports_states, "a", "ISP", "ISP"))
+    assert a.api.all_timelines(HistoryQuery()).timelines[0].cause == "switchover"
+
+
+def test_explanations_name_maintenance_and_every_failed_resource(cluster: Loopback) -> None:
+    def explained(node: str) -> str:
+        return next(explanation.why for explanation in a.api.explain("app") if explanation.node == node)
+
+    cluster.configure(LONG_DEAD_AFTER)
+    a, _ = cluster.start_both()
+    for name in ("app", "a", "b"):
+        assert main(["maintenance", "on", name, "--socket", str(a.runtime / "agent.sock")]) == 0
+    for tag in ("db", "web"):
+        (cluster.home / f"a.{tag}.quick-check.fails").touch()
+    wait_until(lambda: "db failed" in explained("a") and "web failed" in explained("a"))
+    assert "a is in maintenance" in explained("a")
+    assert "the hierarchy is in maintenance" in explained("b")
+    assert "b cannot take over: the node is in maintenance" in explained("b")

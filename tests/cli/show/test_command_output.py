@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.verdict import with_verdicts
+from agent.api.analysis.health import Evidence, with_health
 from agent.api.reports import AnswerReport, AuthorityView, TimelineStep
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page
@@ -101,7 +101,11 @@ def test_json_output_equals_api_report(
 ) -> None:
     agent.stored_events = [event(1), event(2), event(3)]
     reports = {
-        "status": {**msgspec.to_builtins(with_verdicts(agent.status())), "instances": [], "tasks": []},
+        "status": {
+            **msgspec.to_builtins(with_health(agent.status(), Evidence())),
+            "instances": [],
+            "tasks": [],
+        },
         "nodes": agent.status().nodes,
         "events": agent.stored_events[1:],
         "config": agent.config(),

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
+from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.reports.balancers import PoolMemberView
 from tests.cluster.cluster import LONG_DEAD_AFTER, TIMEOUT_S, Cluster, now_ms
 from tests.machines.client import now_s
@@ -148,3 +149,26 @@ def test_requests_succeed_after_balancer_failover_and_during_node_return(
     cluster.wait_eligible("db-01")
     wait_backend_responds(cluster, visitors, FIRST)
     assert_all_served(visitors, taken_over_s)
+
+
+def test_health_is_down_on_every_node_while_no_backend_serves(cluster: Cluster, members: Backends) -> None:
+    def is_down() -> list[bool]:
+        return [cluster.api(node).health().state == "down" for node in NODES]
+
+    cluster.wait_until(lambda: not any(is_down()), TIMEOUT_S, "the service is up")
+    members.kill_all()
+    cluster.wait_until(lambda: all(is_down()), TIMEOUT_S, "the health state is down")
+    assert 'kagemusha_health_state{state="down"} 1' in cluster.api("db-02").metrics()
+
+    def outage() -> str:
+        return cluster.api("db-02").availability(HistoryQuery()).hierarchies[0].spans[-1].why
+
+    cluster.wait_until(lambda: "backends are healthy" in outage(), TIMEOUT_S, "the report lists the outage")
+    mark = now_ms()
+    standby = next(node for node in NODES if node != cluster.api("db-01").status().hierarchies[0].owner)
+    cluster.kage("db-01", "in-service", HIERARCHY, "--node", standby)
+    cluster.wait_until(
+        lambda: cluster.events_since(mark, standby, "pool-down"), TIMEOUT_S, "the new owner raises the alarm"
+    )
+    members.start(FIRST)
+    cluster.wait_until(lambda: not any(is_down()), TIMEOUT_S, "the health state is no longer down")

@@ -1,0 +1,228 @@
+"""Computes the one health state that `kage status`, the web console, `kage report` and the metrics show.
+
+The state combines each hierarchy's verdict with the problems that a verdict does not cover. An alarm is
+active for as long as the condition that raised it appears in the current reports. The event log is not
+consulted, so an alarm needs neither an acknowledgement nor a closing event. A new kind of alarm counts as
+soon as it adds a status warning or leaves a resource in an abnormal state on any node.
+
+Invariants:
+- Missing evidence about a load balancer or a pool makes its state unknown, never healthy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agent.api.analysis.lookup import RUNNING_STATES
+from agent.api.analysis.verdict import REACHABLE, with_verdicts
+from agent.api.reports import (
+    HealthReport,
+    HierarchyView,
+    Problem,
+    ResourceView,
+    StatusReport,
+    TaskView,
+    Values,
+)
+from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
+from agent.i18n import texts
+from agent.pools.reports import PoolShown
+
+HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
+_STATE_BY_TONE = {"ok": HEALTHY, "warning": DEGRADED, "off": DEGRADED, "unknown": UNKNOWN}  # Otherwise down.
+_STATE_BY_VERDICT = {"no-instance": HEALTHY, "probing": UNKNOWN, "left-running": UNKNOWN}
+_SHOW_POOLS = "kage pools"
+
+
+class Evidence(NamedTuple):
+    """The reports that the health state needs besides the status, and that other nodes must be asked for."""
+
+    balancers: Sequence[PoolReport] = ()
+    pools: Sequence[PoolShown] = ()
+    tasks: Sequence[TaskView] = ()
+
+
+def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
+    """Return a copy of the status report with the verdicts and the health state."""
+    status = with_verdicts(status)
+    return replace(status, health=compute_health(status, evidence))
+
+
+def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
+    """Return the health of the cluster and of each service. The hierarchies must already have verdicts."""
+    problems = [
+        *_balancer_problems(status, evidence.balancers),
+        *_pool_problems(status, evidence.pools),
+        *(problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)),
+        *_policy_problems(status),
+        *_node_problems(status),
+        *_approval_problems(evidence.tasks),
+    ]
+    services = {hierarchy.name: _hierarchy_state(hierarchy) for hierarchy in status.hierarchies}
+    services |= {name: HEALTHY for name in status.pools if name not in services}
+    for problem in problems:
+        if problem.service in services:
+            services[problem.service] = worst([services[problem.service], problem.state])
+    return HealthReport(
+        state=worst([*services.values(), *(problem.state for problem in problems)]),
+        services=services,
+        problems=sorted(problems, key=lambda problem: -STATES.index(problem.state)),
+    )
+
+
+def worst(states: Iterable[str]) -> str:
+    """Return the worst of the given health states, or "healthy" if there are none."""
+    return max(states, key=STATES.index, default=HEALTHY)
+
+
+def problem_sentence(problem: Problem, language: str = "en") -> str:
+    """Return the text of a problem, followed by the command that shows its details, if there is one."""
+    catalogue = texts(language)
+    text = catalogue.fill(catalogue.problem.get(problem.id, problem.id), problem.values)
+    if not problem.command:
+        return text
+    return catalogue.fill(catalogue.page["see"], {"text": text, "command": problem.command})
+
+
+def active_balancers(status: StatusReport) -> Iterator[tuple[HierarchyView, ResourceView]]:
+    """Yield each load balancer that is running on its hierarchy's owner, together with that hierarchy."""
+    for hierarchy in status.hierarchies:
+        for resource in hierarchy.resources:
+            on_owner = resource.nodes.get(hierarchy.owner or "")
+            if resource.kit in BALANCERS and on_owner is not None and on_owner.state in RUNNING_STATES:
+                yield hierarchy, resource
+
+
+def _hierarchy_state(hierarchy: HierarchyView) -> str:
+    verdict, owner = hierarchy.verdict, hierarchy.owner or ""
+    assert verdict is not None
+    # Clients depend on a resource that is worth a failover, even if no other resource does.
+    if any(
+        resource.failover and owner in resource.nodes and resource.nodes[owner].state == "OSF"
+        for resource in hierarchy.resources
+    ):
+        return DOWN
+    if verdict.id == "starting" and hierarchy.nodes[owner].phase == "running":
+        return DEGRADED  # A resource is being added to a hierarchy that keeps serving.
+    if verdict.id in _STATE_BY_VERDICT:
+        return _STATE_BY_VERDICT[verdict.id]
+    # Maintenance changes the tone of a hierarchy that is starting or stopping to a warning.
+    if verdict.tone == "warning" and verdict.id not in {"in-service", "damaged"}:
+        return DOWN
+    return _STATE_BY_TONE.get(verdict.tone, DOWN)
+
+
+def _balancer_problems(status: StatusReport, reports: Sequence[PoolReport]) -> Iterator[Problem]:
+    """Yield the problems of the backend pools, as seen by the load balancers that receive client traffic."""
+    for hierarchy, resource in active_balancers(status):
+        owner = hierarchy.owner or ""
+        pools = [
+            report.nodes[owner] for report in reports if report.tag == resource.tag and owner in report.nodes
+        ]
+        if not pools:
+            values: Values = {"tag": resource.tag, "node": owner}
+            yield _pool_problem("backends-unknown", UNKNOWN, hierarchy.name, values)
+        for pool in pools:
+            yield from _backend_problems(hierarchy.name, pool)
+            for rule in status.closing_rules:
+                if pool.rules.get(rule):
+                    values = {"rule": rule, "tag": resource.tag}
+                    yield Problem(id="closed", values=values, state=DEGRADED, service=hierarchy.name)
+
+
+def _backend_problems(hierarchy: str, pool: PoolDetails) -> Iterator[Problem]:
+    down = [backend.name for backend in pool.members if backend.state == "down"]
+    if all(backend.state != "up" for backend in pool.members):
+        yield _pool_problem(
+            "no-backends", DOWN, hierarchy, {"pool": pool.pool, "all": str(len(pool.members))}
+        )
+    elif down:
+        id_ = "backend-down" if len(down) == 1 else "backends-down"
+        yield _pool_problem(id_, DEGRADED, hierarchy, {"pool": pool.pool, "backends": down})
+
+
+def _pool_problems(status: StatusReport, pools: Sequence[PoolShown]) -> Iterator[Problem]:
+    """Yield the problems of the managed pools and their workers."""
+    by_name = {pool.name: pool for pool in pools}
+    for name in status.pools:
+        if name in by_name:
+            yield from _instance_problems(by_name[name])
+        else:
+            yield _pool_problem("pool-unknown", UNKNOWN, name, {"pool": name})
+    lost = (instance.node for pool in pools for instance in pool.instances if instance.state == "lost")
+    for node in dict.fromkeys(lost):
+        yield Problem(id="worker-lost", values={"node": node}, state=DEGRADED)
+
+
+def _instance_problems(pool: PoolShown) -> Iterator[Problem]:
+    def problem(id_: str, state: str, **values: str | list[str]) -> Problem:
+        return Problem(id=id_, values={"pool": pool.name, **values}, state=state, service=pool.name)
+
+    states = [instance.state for instance in pool.instances]
+    up = states.count("up")
+    if pool.stopped:
+        yield problem("pool-stopped", DEGRADED)
+    elif up < pool.least:
+        state = DEGRADED if up else UNKNOWN if "unknown" in states else DOWN
+        yield problem("pool-short", state, up=str(up), least=str(pool.least))
+    if failed := [instance.node for instance in pool.instances if instance.state == "failed"]:
+        yield replace(problem("instances-failed", DEGRADED, nodes=failed), command=_SHOW_POOLS)
+    if pool.halted:
+        yield problem("roll-halted", DEGRADED, why=pool.rolling)
+    if not pool.planned_by:
+        yield problem("no-coordinator", DEGRADED)
+
+
+def _pool_problem(id_: str, state: str, service: str, values: Values) -> Problem:
+    return Problem(id=id_, values=values, state=state, service=service, command=_SHOW_POOLS)
+
+
+def _standby_problems(hierarchy: HierarchyView) -> Iterator[Problem]:
+    """Yield a problem for each resource that a standby does not report as cleanly stopped."""
+    for resource in hierarchy.resources:
+        for node, report in resource.nodes.items():
+            standby = hierarchy.nodes.get(node)
+            if node == hierarchy.owner or standby is None or standby.phase in {"unknown", "probing"}:
+                continue
+            if report.state in {"OSF", *RUNNING_STATES} or (report.state != "OSU" and report.why):
+                id_ = {"OSF": "standby-failed", "unknown": "standby-unknown"}.get(report.state)
+                yield Problem(
+                    id=id_ or "standby-running",
+                    values={"tag": resource.tag, "node": node},
+                    state=DEGRADED,
+                    service=hierarchy.name,
+                    command=f"kage status {hierarchy.name}",
+                )
+
+
+def _policy_problems(status: StatusReport) -> Iterator[Problem]:
+    for breach in status.breaches:
+        values: Values = {"name": breach.name, "node": breach.node, "policy": breach.policy}
+        yield Problem(id="policy", values=values, state=DEGRADED, service=breach.name, command="kage events")
+
+
+def _node_problems(status: StatusReport) -> Iterator[Problem]:
+    """Yield the problems of the voting nodes and their comm paths, and the reporting node's warnings."""
+    for node in status.nodes:
+        values: Values = {"node": node.name}
+        if node.standing not in REACHABLE:
+            yield Problem(id="node-absent", values=values, state=DEGRADED, command="kage nodes")
+        elif down := [path.name for path in node.paths if path.state != "up"]:
+            values["paths"] = down
+            yield Problem(id="path-down", values=values, state=DEGRADED, command="kage nodes")
+    for rejection in filter(None, (status.config_refused, status.keys_refused)):
+        values = {"file": rejection.source, "node": status.node}
+        yield Problem(id="rejected", values=values, state=DEGRADED, command="kage status")
+    for warning in status.warnings:
+        if warning not in status.notes:  # A note describes a choice in the configuration, and never clears.
+            yield Problem(id="warning", values={"text": warning}, state=DEGRADED)
+
+
+def _approval_problems(tasks: Sequence[TaskView]) -> Iterator[Problem]:
+    for task in tasks:
+        if task.confirms is None:  # A failover confirmation is part of its hierarchy's verdict.
+            values: Values = {"question": task.question, "number": str(task.number)}
+            yield Problem(id="approval", values=values, state=DEGRADED)
