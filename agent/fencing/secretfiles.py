@@ -36,9 +36,9 @@ def find_exposed_secrets(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]
 
 
 def all_exposed_secrets(levels: Sequence[FencingLevel]) -> list[str]:
-    """Return a "problem: remedy" message for each secret file in `levels` that other users can read.
+    """Return "problem: remedy" messages for the fence agents' secret files that others own or can access.
 
-    Duplicates are omitted. This function performs blocking disk I/O.
+    All fencing `levels` are checked. Duplicates are omitted. This function performs blocking disk I/O.
     """
     targets = [
         target for level in levels if isinstance(level, AgentLevel) for target in level.targets.values()

@@ -113,7 +113,7 @@ class Outbox:
             saved, self._unknown_before = None, self._start_id + 1
         except OSError as error:
             _log.warning(
-                "cannot read the position of the destination %s from %s: %s",
+                "cannot read which notice was last sent to the notification destination %s from %s: %s",
                 self._name,
                 self._position.path,
                 error.strerror,

@@ -24,7 +24,10 @@ from agent.core.phrases import Phrase, message
 
 
 def advance(election: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Maintain the owner's lease: renew it, move above competing terms, or lose ownership on expiry."""
+    """Maintain the owner's lease: renew it, and advance past competing terms.
+
+    The node loses ownership if the lease stays expired for the grace period.
+    """
     lease, effects = election.lease(claim), _renew_arbiter_vote(election, claim, at)
     if lease.is_valid(at):
         claim.expired_since, claim.patience_ms = None, election.shared.cluster.takeover_margin_ms // 2

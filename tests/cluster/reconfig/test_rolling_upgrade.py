@@ -131,6 +131,10 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
         for node, failure_timeout in (("db-01", "21min"), ("db-02", "22min")):
             check_peer_rpc(dark, node)
             apply_change(dark, node, failure_timeout)
+        respelled = dark.api("db-02").config().text.replace("limits", "timeouts")
+        rejection = dark.api("db-02").apply_config(respelled, dry_run=True)
+        assert not rejection.accepted
+        assert "requires a newer agent than db-01" in rejection.text
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)
