@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from agent.config.aliases import ALIASES, kit_aliases
 from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import KeyPath
@@ -41,17 +42,24 @@ def node_overrides(text: str, node: str) -> dict[str, object]:
 def with_node_overrides(text: str, node: str, settings: Mapping[str, str]) -> str:
     """Set parameter overrides for `node`. The keys of `settings` have the form TAG.KEY."""
     editor = TomlEditor(text)
-    paths = [path for path, _ in _tables_with_overrides(editor.values)]
+    tables = dict(_tables_with_overrides(editor.values))
     for setting, value in settings.items():
         tag, _, key = setting.rpartition(".")
-        if len(matches := [path for path in paths if path[-1] == tag]) != 1:
-            tags = ", ".join(str(path[-1]) for path in paths)
+        if len(matches := [path for path in tables if path[-1] == tag]) != 1:
+            tags = ", ".join(str(path[-1]) for path in tables)
             raise ConfigEditError(
                 f"invalid setting {setting}: the part before the last dot must name exactly one resource or "
                 f"fencing level. Choose from: {tags}"
             )
-        editor.set((*matches[0], "node", node, key), value)
+        editor.set((*matches[0], "node", node, _existing_spelling(tables[matches[0]], node, key)), value)
     return editor.text()
+
+
+def _existing_spelling(table: Mapping[str, Any], node: str, key: str) -> str:
+    """Return `key` as the overrides of `node` already spell it, so that it is not added a second time."""
+    aliases = kit_aliases(table["kit"]) if "kit" in table else ALIASES["fencing level"]
+    spellings = next((pair for pair in aliases.items() if key in pair), ())
+    return next((spelling for spelling in spellings if spelling in table.get("node", {}).get(node, {})), key)
 
 
 def with_replacement_host(text: str, node: str, addresses: Mapping[str, str]) -> str:

@@ -79,7 +79,6 @@ class RecordSnapshot:
         if self.owner_record is not None:
             owner, text = self.owner, ", ".join(self.owner_record.values)
             if owner is None or not owner.same_resource(claimant):
-                # Every problem must start with "it ", which `describe_mismatch` removes.
                 problem = (
                     "the DNS record belongs to another owner: the TXT record "
                     f"{self.owner_record.name} contains {text}"
@@ -125,7 +124,7 @@ class RecordSnapshot:
         if self.record is None:
             return "does not exist"
         if found := self.claim_blocker(claimant, adopt=False):
-            return found[0].replace("it ", "", 1)
+            return f"is not under this resource's control: {found[0]}"
         if self.owner is None or self.owner.node != claimant.node:
             return f"is owned by {self.owner.node if self.owner else 'no node'}"
         if _normalized_values(self.record) != _normalized_values(wanted):

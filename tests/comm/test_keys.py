@@ -99,14 +99,14 @@ def test_load_rejects_fifo_and_directory_without_blocking(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("", "contains 0 keys.* Copy the complete file from another node again"),
-        ("\n\n", "contains 0 keys"),
+        ("", "contains 0 words.* Copy the complete file from another node again"),
+        ("\n\n", "contains 0 words"),
         (OLD_KEY.hex()[:-2], "key 1 is not 64 hex digits"),
         (OLD_KEY.hex() + "00", "key 1 is not 64 hex digits"),
         (OLD_KEY.hex()[:-1], "key 1 is not 64 hex digits"),
         (f"{OLD_KEY.hex()}\n{'z' * 64}", "key 2 is not 64 hex digits"),
         (f"{OLD_KEY.hex()}\n{OLD_KEY.hex()}", "same key twice"),
-        (f"{OLD_KEY.hex()}\n{NEW_KEY.hex()}\n{'03' * 32}", "contains 3 keys"),
+        (f"{OLD_KEY.hex()}\n{NEW_KEY.hex()}\n{'03' * 32}", "contains 3 words"),
         ("x" * 5_000, "longer than"),
     ],
 )

@@ -105,6 +105,13 @@ def test_per_node_settings_are_updated_in_place_or_appended() -> None:
         with_node_overrides(OWN, "b", {"dta.disk": "/dev/new"})
 
 
+@pytest.mark.parametrize("existing", ["limit", "timeout"])
+@pytest.mark.parametrize("typed", ["limit", "timeout"])
+def test_per_node_setting_replaces_value_under_either_spelling(existing: str, typed: str) -> None:
+    text = f'{OWN}{existing} = "10s"\n'
+    assert with_node_overrides(text, "b", {f"stop.{typed}": "20s"}) == text.replace("10s", "20s")
+
+
 def test_removing_node_deletes_its_per_node_settings() -> None:
     assert node_overrides(with_nodes(OWN, "app", ["a"]), "b") == {"stop.instance": "i-2"}
     left = without_node(OWN, "b")

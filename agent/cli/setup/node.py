@@ -70,8 +70,9 @@ def _change_membership(options: Namespace, change: ConfigEdit, *, is_new: bool =
         _warn_about_missing_standbys(text, node)
         return code
     previous = {name: path[node] for name, path in paths.items() if node in path} | node_overrides(text, node)
+    current = node_overrides(new_text, node)
     for setting, value in previous.items():
-        if setting not in addresses | settings:
+        if setting not in addresses | settings and current.get(setting, value) == value:
             print_line(f"Keeping the setting of the previous host: {setting}={value}")
     if not options.dry_run:
         print_line(f"Next, run `kage node invite {node}` on this node, and `kage join` on the new host.")

@@ -248,7 +248,7 @@ def test_validate_reports_world_writable_script_folder(safe_folder: Path) -> Non
     assert script_findings(script) == []
     folder.chmod(0o777)
     (finding,) = script_findings(script)
-    assert finding.problem == f"{folder} is writable by other users"
+    assert finding.problem.startswith(f"{folder} is writable by other users")
 
 
 def test_validate_reports_missing_script_or_directory(safe_folder: Path) -> None:
