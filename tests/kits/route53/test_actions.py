@@ -94,7 +94,7 @@ def test_recover_does_not_reclaim_record_from_other_node(db_01: Node, db_02: Nod
     db_02.restore()
     check = db_01.check()
     assert (check.health, check.why) == (Health.FAILED, f"{NAME} is owned by db-02")
-    with pytest.raises(KitError, match="dns: recover: db-02 has claimed") as caught:
+    with pytest.raises(KitError, match="dns: recover: db-02 has taken over") as caught:
         db_01.recover()
     assert not isinstance(caught.value, Unanswered)
     assert zone.record() == ["10.0.6.4"]
