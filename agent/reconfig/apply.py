@@ -422,7 +422,7 @@ class ConfigCoordinator:
             text = (await self._call(peer, _ConfigRequest("text"), QUERY_TIMEOUT_S)).text
         except PeerUnavailableError:
             return
-        result = await self._reloader.preview(text)
+        result = await self._reloader.preview(text, committed=True)
         if result.accepted:
             result = await self._commit(_ConfigRequest("apply", peer, response.number, text), late=True)
         if result.accepted:

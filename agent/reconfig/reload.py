@@ -213,24 +213,26 @@ class Reloader:
             return task.result()
         return Result(Status.PENDING, message("reload-in-progress"))
 
-    async def preview(self, text: str | None = None, name: str = "") -> Result:
+    async def preview(self, text: str | None = None, name: str = "", *, committed: bool = False) -> Result:
         """Validate a configuration without activating it, and return its effects or its rejection.
 
         Without `text`, this is a dry run of `reload`. With `text`, it is a dry run of `apply`, and `name` is
-        the file name for error messages. The call can take up to `PREVIEW_TIMEOUT_S`.
+        the file name for error messages. `committed` means that the cluster has already applied the text, so
+        the other nodes can read it. The call can take up to `PREVIEW_TIMEOUT_S`.
         """
         try:
             async with asyncio.timeout(PREVIEW_TIMEOUT_S):
-                return await self._preview(text, name)
+                return await self._preview(text, name, committed=committed)
         except TimeoutError:
             return Result.rejected(message("preview-timed-out", seconds=f"{PREVIEW_TIMEOUT_S:g}"))
 
-    async def _preview(self, text: str | None, name: str) -> Result:
+    async def _preview(self, text: str | None, name: str, *, committed: bool) -> Result:
         async with self._lock:
             await self._wait_until_settled(SETTLE_TIMEOUT_S)
             try:
                 config = await self.validator.read(text, name)
-                await self.validator.check_readable_everywhere(config)
+                if not committed:
+                    await self.validator.check_readable_everywhere(config)
                 if config.digest == self._context.config.digest:
                     summary = message("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
@@ -304,7 +306,7 @@ class Reloader:
             # ceased to hold since, the rolling restart waits for it.
             result = await self._reload(
                 explicit=True,
-                previewed=True,
+                committed=True,
                 may_restart=lambda needs: not (needs.changed_resources or needs.disruptions),
             )
             if not result.accepted:
@@ -319,20 +321,20 @@ class Reloader:
         self,
         *,
         explicit: bool,
-        previewed: bool = False,
+        committed: bool = False,
         may_restart: Callable[[RestartRequiredError], bool] = lambda _: False,
     ) -> Result:
         """Read the configuration file, and activate it, schedule a rolling restart for it, or reject it.
 
         `explicit` means that an operator requested the change. `may_restart` decides whether a change that
-        requires a restart is scheduled or rejected. `previewed` means that the cluster has already accepted
+        requires a restart is scheduled or rejected. `committed` means that the cluster has already accepted
         the text, so the other nodes can read it.
         """
         digest, before = "", self._context.config
         try:
             config = await self.validator.read()
             digest = config.digest
-            if not previewed:
+            if not committed:
                 await self.validator.check_readable_everywhere(config)
             try:
                 status, summary = Status.DONE, await self._activate(config, explicit=explicit)

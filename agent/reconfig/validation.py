@@ -16,7 +16,7 @@ from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
 from agent.executor.factory import KitCreationError
 from agent.executor.preflight import preflight_errors
 from agent.executor.probe import build_probes
@@ -122,18 +122,24 @@ class ChangeValidator:
         """Raise ConfigRejectedError if `config` introduces a key or kit that another node may not read.
 
         A voting node is judged by its last known protocol version. Workers send no heartbeats, so they are
-        queried, and a worker that does not respond counts as too old.
+        queried. A node whose version is unknown counts as too old, unless the active configuration already
+        requires the same version. Otherwise a node that is down would block every later change.
         """
         context = self._context
         required = max(config.new_syntax.values(), default=0)
-        in_use = max(context.config.new_syntax.values(), default=0)
-        if required <= in_use or is_worker(context.me, context.config):
+        if not required or is_worker(context.me, context.config):
             return
         workers = [node for node in context.config.guests if node in config.guests]
         voters = [node for node in context.peers if node in config.cluster.nodes]
         replies, _ = await context.rpc.call_all(workers, PROTOCOL_VERSION, None)
-        versions = {**replies, **{node: context.cluster.protocol_version(node) for node in voters}}
-        if too_old := [node for node in (*voters, *workers) if versions.get(node, 0) < required]:
+        in_use = max(context.config.new_syntax.values(), default=0)
+        versions = {**dict.fromkeys((*voters, *workers), in_use), **replies}
+        for node in voters:
+            # A voter that was never seen is recorded with the first version, like one that really runs it.
+            version = context.cluster.protocol_version(node)
+            if version > FIRST_VERSION or node in context.cluster.peer_info():
+                versions[node] = version
+        if too_old := [node for node, version in versions.items() if version < required]:
             keys = [key for key, since in config.new_syntax.items() if since == required]
             raise ConfigRejectedError(message("config-syntax-unsupported", keys=keys, nodes=too_old))
 

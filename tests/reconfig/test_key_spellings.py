@@ -8,8 +8,8 @@ import pytest
 
 from agent.comm import comm
 from agent.core.protocol_version import KEY_ALIASES
-from tests.support.in_process_agent import PEER
-from tests.support.in_process_pair import WEB, running_pair, text
+from tests.support.in_process_agent import ME, PEER
+from tests.support.in_process_pair import WEB, running_node, running_pair, text
 from tests.support.messages import fields
 from tests.support.waiting import on_loop, until, wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WORKERS, WorkerCluster
@@ -48,6 +48,20 @@ async def test_preferred_spelling_is_rejected_while_older_peer_is_down(
         )
         a.file.write_text(text + ORIGINAL)
         assert (await a.reloader.reload()).accepted
+
+
+@on_loop
+async def test_spelling_that_was_active_at_startup_is_rejected_only_for_peer_known_to_be_older(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(comm, "CURRENT_VERSION", KEY_ALIASES - 1)
+    changed = text + PREFERRED.replace("3min", "4min")
+    async with running_node(tmp_path / "a", ME, text + PREFERRED) as a:
+        assert (await a.coordinator.apply(changed, dry_run=True)).accepted
+        async with running_node(tmp_path / "b", PEER, text + ORIGINAL):
+            await until(lambda: not a.agent.rpc.unavailable_reason(PEER))
+        assert not (await a.reloader.preview(changed)).accepted
+        assert (await a.reloader.preview(changed, committed=True)).accepted
 
 
 @pytest.mark.slow
