@@ -142,7 +142,7 @@ def start_move(
     """
     machine = context.machines[name]
     machine.state.leaving = PendingRelease(successor=to, held=held)
-    is_stopped = held or (to is None and machine.state.hands_off)
+    is_stopped = held or (to is None and (machine.state.hands_off or _waits_for_reboot(context, machine)))
     text = (
         message("move-out", why=reason)
         if is_stopped
@@ -357,7 +357,7 @@ def _continue_move(
     machine.state.leaving = None
     name, successor = machine.spec.name, leaving.successor
     eligible = {candidate.node for candidate in candidates(context, name, at) if candidate.can_take_over}
-    stays = context.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
+    stays = _waits_for_reboot(context, machine)
     if successor == context.state.me and successor in eligible:
         return effects + _bring_in_service(context, machine, at)  # This is a restart in place.
     if successor not in eligible:
@@ -377,7 +377,7 @@ def _continue_move(
 
 def _apply_on_shutdown(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Apply `on_shutdown` during a host shutdown: hand the hierarchy over, or stop it until the next boot."""
-    name, stays = machine.spec.name, machine.spec.on_shutdown is OnShutdown.STOP
+    name, stays = machine.spec.name, _waits_for_reboot(context, machine)
     if not machine.is_down:
         to = None if stays else _automatic_successor(context, machine, at)
         return start_move(
@@ -388,6 +388,11 @@ def _apply_on_shutdown(context: NodeContext, machine: HierarchyMachine, at: Inst
     return context.authority.release(
         name, at, successor=_automatic_successor(context, machine, at), held=False
     )
+
+
+def _waits_for_reboot(context: NodeContext, machine: HierarchyMachine) -> bool:
+    """Return whether the host is shutting down, and the hierarchy stays stopped until the host returns."""
+    return context.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
 
 
 def _automatic_successor(context: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:

@@ -7,6 +7,8 @@ import pytest
 from agent.core.effects import Kind
 from agent.core.enums import Action, OnShutdown
 from agent.core.ids import NodeId
+from agent.core.phrases import message
+from tests.core.queries import notices_of_kind
 from tests.core.reference import (
     CHAIN,
     CYDE,
@@ -47,6 +49,13 @@ def test_shutdown_switches_over_before_host_is_off() -> None:
     world.boot(A)
     world.run(10_000)
     assert world.in_service(GROUPWARE) == [B]
+
+
+def test_shutdown_with_stop_policy_announces_a_stop_and_no_move() -> None:
+    world = running_with_stop_policy()
+    world.depart(A)
+    (notice,) = notices_of_kind(world, Kind.MOVE_BEGUN)
+    assert notice.phrase == message("move-out", why=message("machine-stops-and-returns"))
 
 
 def test_shutdown_without_peer_stops_in_order_and_restarts_after_boot() -> None:
