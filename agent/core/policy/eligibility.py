@@ -127,7 +127,8 @@ def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     if not context.state.addressed:
         return "the host has none of the node's comm path addresses. Check whether it is a clone of the node"
     reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.
-    missing = context.authority.awaited_voters()
+    # An operator can confirm that a node is off, but not the arbiter.
+    missing = [voter for voter in context.authority.awaited_voters() if voter in context.state.peers]
     unreachable = next((voter for voter in missing if context.peer_status(voter) not in reachable), None)
     if unreachable is None:
         return context.authority.ineligibility_reason()

@@ -179,3 +179,12 @@ def test_clone_of_owner_starts_nothing() -> None:
     copy.advance_time(30_000)
     assert owner.runs
     assert not copy.runs
+
+
+def test_node_that_awaits_only_the_arbiter_does_not_advise_confirming_it_off() -> None:
+    world = World(cluster(quorum=Quorum.MAJORITY, arbiter=True))
+    world.machines[B].id = "i-2"
+    world.arbiter.away = True
+    world.start()
+    world.run(5_000)
+    assert ineligibility(world, B).endswith("so it must first hear from the arbiter")
