@@ -163,6 +163,15 @@ class Kit(ABC, Generic[P]):
         return True
 
     @classmethod
+    def can_probe_standby(cls, parameters: P) -> bool:
+        """Return whether `quick_check` may run on standbys, to find an instance that was started by hand.
+
+        Return False if the check can pass on a standby, or is costly. The default excludes kits that call
+        AWS, because every standby would repeat the owner's API calls, and kits that implement `stand_by`.
+        """
+        return cls.can_check(parameters) and not cls.aws_services and cls.stand_by is Kit.stand_by
+
+    @classmethod
     def can_recover(cls, parameters: P) -> bool:  # noqa: ARG003 (used by overrides)
         """Return whether a resource with these parameters can be repaired in place.
 

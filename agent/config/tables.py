@@ -282,6 +282,13 @@ class HierarchyTable:
             "a lost node."
         ),
     ] = None
+    probe_exclude: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="The tags of resources that standbys do not probe for instances that were started by "
+            "hand. List a resource whose check can pass on a standby, or is too costly to run there.",
+        ),
+    ] = ()
     compare: Annotated[
         tuple[Path, ...],
         Meta(

@@ -32,6 +32,8 @@ class NodeContext:
 
     def __init__(self, state: NodeState) -> None:
         self.state, self.deadlines = state, Deadlines()
+        # Each peer's latest report, and its parts by hierarchy.
+        self._indexed_reports: dict[NodeId, tuple[Report, dict[HierarchyId, HierarchyReport]]] = {}
         self.adopt_cluster(state.cluster)
 
     # Configuration
@@ -118,6 +120,12 @@ class NodeContext:
             )
             for spec in cluster.hierarchies
         }
+        # The number of resources that this node probes if it is a standby for all of its hierarchies.
+        self.probed_resources = sum(
+            len(machine.standby_entries)
+            for machine in self.machines.values()
+            if state.me in machine.spec.nodes
+        )
 
     def _create_authority(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> AuthorityMode:
         """Create the authority for the cluster's quorum mode.
@@ -273,9 +281,13 @@ class NodeContext:
 
     def peer_report(self, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
         """Return the latest report of peer `node` on hierarchy `name`, or None if there is none."""
-        peer = self.state.peers[node]
-        reports = peer.report.hierarchies if peer.report else ()
-        return next((report for report in reports if report.register.hierarchy == name), None)
+        if (report := self.state.peers[node].report) is None:
+            return None
+        indexed = self._indexed_reports.get(node)
+        if indexed is None or indexed[0] is not report:
+            indexed = report, {part.register.hierarchy: part for part in report.hierarchies}
+            self._indexed_reports[node] = indexed
+        return indexed[1].get(name)
 
     def grace_until(self, name: HierarchyId) -> Instant | None:
         """Return the end of the startup grace period for a hierarchy, or None if the wait is over.
@@ -377,6 +389,6 @@ class NodeContext:
         """Return whether the resource runs or may run on this node, or has an action in progress."""
         records = (hierarchy.resources.get(tag) for hierarchy in self.state.hierarchies.values())
         return any(
-            record is not None and (record.activity is not Activity.INACTIVE or record.running is not None)
+            record is not None and (record.activity is not Activity.INACTIVE or record.is_busy)
             for record in records
         )

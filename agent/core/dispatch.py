@@ -46,6 +46,7 @@ from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
 from agent.core.phrases import message
 from agent.core.policy import in_sync_set, maintenance, preconditions, reachability, shutdown, tracking
 from agent.core.policy.reconcile import recheck_changed_resources, restart_in_place
+from agent.core.resources import standby_probes
 from agent.core.resources.action_results import apply_result
 from agent.core.state import Goal
 
@@ -192,6 +193,7 @@ def _handle_config_loaded(context: NodeContext, event: ConfigLoaded) -> list[Eff
     ]
     for machine in context.machines.values():
         machine.restore_again(event.grown, at)
+        standby_probes.apply_reload(machine, event.altered, at)
         effects += recheck_changed_resources(machine, event.altered, at)
     return effects
 

@@ -202,6 +202,8 @@ class Kind(Enum):
     RESOURCE_RECOVERED = "resource-recovered"
     RESOURCE_UNKNOWN = "resource-unknown"
     STOP_FORCED = "stop-forced"
+    STRAY_RESOURCE = "stray-resource"
+    START_DELAYED = "start-delayed"
     IN_SERVICE = "in-service"
     OUT_OF_SERVICE = "out-of-service"
     NOWHERE_TO_GO = "nowhere-to-go"

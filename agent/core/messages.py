@@ -149,6 +149,9 @@ class HierarchyReport:
     failed: Tag | None = None  # the failed resource, if a failure makes the node ineligible
     reach: ReachabilityReport | None = None  # None if unknown, or if the hierarchy has no targets
     yielded: bool = False  # whether the node recently gave the hierarchy away; its reach is then ignored
+    strays: tuple[Tag, ...] = ()  # resources that run on this standby; see `agent.core.policy.strays`
+    unswept: bool = False  # whether this standby has yet to rule out strays from the hierarchy's maintenance
+    awaits_standbys: bool = False  # whether this owner delays a start because of a standby
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -45,6 +45,8 @@ class Resource:
     depends_on: tuple[Tag, ...] = ()
     limits: Limits = Limits()
     check_interval_ms: int = 10_000  # 0 if the resource cannot be checked (a script without quickCheck)
+    # The minimum interval between checks on a standby; 0 if there are none. See `resources.standby_probes`.
+    probe_interval_ms: int = 0
     check_failures: int = 2  # this many consecutive check timeouts count as a failure
     local_recovery: bool = True  # whether to try `recover` before a failover; False if the kit has none
     max_recoveries: int = 3  # more local recoveries than this within the window cause a failover

@@ -43,11 +43,13 @@ from agent.core.policy import (
     preconditions,
     reachability,
     stop_failure,
+    strays,
 )
 from agent.core.policy.reconcile import clear_failures, reconcile, reconcile_stopping
 from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_report
+from agent.core.resources.standby_probes import is_routine_probe
 from agent.core.state import NodeState
 
 # A gap between steps of more than this many heartbeat intervals means that this node was paused.
@@ -130,7 +132,7 @@ class Node:
         return max(due, later(stepped_at, 1))
 
     def _is_routine(self, event: Event) -> bool:
-        """Return whether the event is a tick, a heartbeat of a known peer run, or a passed routine check."""
+        """Return whether the event is a tick, a known peer run's heartbeat, or a check without news."""
         match event:
             case Tick():
                 return True
@@ -138,6 +140,10 @@ class Node:
                 return self.state.peers[event.peer].incarnation == event.incarnation
             case ActionFinished(action=action, outcome=Outcome.OK, fault=Fault.HERE):
                 return any(machine.is_routine_check(action) for machine in self._context.machines.values())
+            case ActionFinished(action=action, outcome=Outcome.FAILED):
+                return any(
+                    is_routine_probe(machine, action, event.at) for machine in self._context.machines.values()
+                )
             case _:
                 return False
 
@@ -169,7 +175,9 @@ class Node:
             else:
                 self._update_startup_grace(name, at)
                 manual_fence.expire(self._context, name)
+                was_delayed = strays.prepare(self._context, name, at)
                 effects += reconcile(self._context, name, at)
+                effects += strays.advance(self._context, name, at, was_delayed=was_delayed)
         return effects
 
     def _update_startup_grace(self, name: HierarchyId, at: Instant) -> None:

@@ -77,6 +77,10 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "failed"): FIRST_VERSION,
     (HierarchyReport, "reach"): FIRST_VERSION,
     (HierarchyReport, "yielded"): FIRST_VERSION,
+    # An older standby reports no strays, and an older owner does not wait for them to stop.
+    (HierarchyReport, "strays"): FIRST_VERSION,
+    (HierarchyReport, "unswept"): FIRST_VERSION,
+    (HierarchyReport, "awaits_standbys"): FIRST_VERSION,
     (TrustReplica, "lose_writes_of"): FIRST_VERSION,
     (Forward, "user"): FIRST_VERSION,
     # Maintenance starts only if all nodes support it, but any node that supports it may end it.

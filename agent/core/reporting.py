@@ -8,7 +8,7 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, shorten_reason
 from agent.core.model import VoterList
-from agent.core.policy import reachability
+from agent.core.policy import reachability, strays
 from agent.core.policy.eligibility import active_failure, ineligibility_reason
 from agent.core.protocol_version import VOTER_LIST_VERSION
 from agent.core.state import NodeState
@@ -71,4 +71,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         failed=failed.tag if ineligible_reason and failed is not None else None,
         reach=machine.state.reach,
         yielded=reachability.has_yielded(context, name, context.state.me),
+        strays=machine.strays,
+        unswept=strays.is_unswept(machine),
+        awaits_standbys=machine.state.strays.delays_start,
     )

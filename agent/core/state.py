@@ -71,6 +71,21 @@ class RunningAction:
     cancelled: bool = False
     started_before: bool | None = None  # the value of `ResourceRecord.started` before this action
     outdated: bool = False  # whether a reload has since changed the resource's parameters or timeouts
+    # Whether it probes or stops a stray, during which the hierarchy still counts as stopped.
+    on_standby: bool = False
+
+
+class ProbeFinding(Enum):
+    """The conclusion from probing a resource while its hierarchy is stopped on this node."""
+
+    ABSENT = "absent"
+    STRAY = "stray"  # it runs, although the cluster did not start it
+    STRAY_REMOVED = "stray-removed"  # it was a stray, and the next probe must confirm that it has stopped
+    UNTESTED = "untested"  # it was just stopped or changed, and the next probe tests whether its check fails
+    ALWAYS_PASSES = "always-passes"  # its check passes although it is stopped, so probes prove nothing
+
+
+STRAY_FINDINGS = (ProbeFinding.STRAY, ProbeFinding.STRAY_REMOVED)
 
 
 @dataclass(slots=True)
@@ -100,6 +115,13 @@ class ResourceRecord:
     retiring: bool = False  # being stopped because a pending configuration changes or removes it
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
     track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
+    finding: ProbeFinding = ProbeFinding.ABSENT
+    probe_at: Instant | None = None  # when the next probe on a standby is due; None if none is scheduled
+
+    @property
+    def is_busy(self) -> bool:
+        """Return whether an action is in progress, other than one that probes or stops a stray."""
+        return self.running is not None and not self.running.on_standby
 
     @property
     def is_excluded(self) -> bool:
@@ -188,6 +210,24 @@ class RunHistory:
 
 
 @dataclass
+class StrayState:
+    """The state of one node's search for, and response to, the strays of a hierarchy. See `policy.strays`."""
+
+    to_check: list[Tag] = field(default_factory=list)  # the resources that the current sweep must still probe
+    to_stop: list[Tag] = field(default_factory=list)  # the resources that the current sweep must still stop
+    swept_at: Instant | None = None  # when the latest sweep started
+    swept_term: int = 0  # the latest term in which this node swept before its own start
+    # The strays for which a notice has been emitted, and whether that notice was an alarm.
+    announced: dict[Tag, bool] = field(default_factory=dict)
+    in_maintenance: tuple[bool, bool] = (False, False)  # of the hierarchy and of this node, in the last step
+    maintenance_ended_at: Instant | None = None
+    # When the owner from which this node takes over was lost; None if the hierarchy was released instead.
+    owner_lost_at: Instant | None = None
+    awaited: tuple[NodeId, ...] = ()  # the standbys for which this owner would delay a start
+    delays_start: bool = False  # whether a restore or recovery is waiting for them
+
+
+@dataclass
 class HierarchyState:
     """The runtime state of one hierarchy on this node."""
 
@@ -219,6 +259,7 @@ class HierarchyState:
     awaited: dict[NodeId, Instant] = field(default_factory=dict)
     # This node's replicas, as last reported by the local kits.
     copies: dict[Tag, ReplicaReport] = field(default_factory=dict)
+    strays: StrayState = field(default_factory=StrayState)
 
     @property
     def settled(self) -> bool:

@@ -31,6 +31,11 @@ class MarkerKit(Kit[P]):
         return False
 
     @classmethod
+    def can_probe_standby(cls, parameters: P) -> bool:  # noqa: ARG003
+        """Return False, because only the agent creates the marker file."""
+        return False
+
+    @classmethod
     def touches(cls, parameters: P) -> tuple[Thing, ...]:  # noqa: ARG003
         """Return no managed objects, because any number of resources may observe the same thing."""
         return ()

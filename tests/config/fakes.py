@@ -28,6 +28,10 @@ class _PlainKit:
     is_application: ClassVar[bool] = True
 
     @classmethod
+    def can_probe_standby(cls, _parameters: Any) -> bool:
+        return True
+
+    @classmethod
     def may_lose(cls, parameters: Any) -> str:
         return ""
 

@@ -114,6 +114,7 @@ def test_resource_policy_and_timeouts_are_parsed() -> None:
         depends_on=(Tag("server"),),
         limits=Limits(restore_ms=1_000, check_ms=500),
         check_interval_ms=2_000,
+        probe_interval_ms=6_000,
         check_failures=4,
         local_recovery=False,
         max_recoveries=0,

@@ -85,9 +85,15 @@ class Kits:
         start = agent.actions.pop(action, None)
         if start is None:
             return
-        if outcome is None and start.action is Action.CHECK and start.tag not in machine.working:
+        if (
+            outcome is None
+            and start.action is Action.CHECK
+            and start.tag not in machine.working | machine.strays
+        ):
             outcome, detail = Outcome.FAILED, detail or "not running"
         outcome = outcome or Outcome.OK
+        if outcome is Outcome.OK and start.action is not Action.CHECK:
+            machine.strays.discard(start.tag)
         if outcome is Outcome.OK and start.action in STOP_ACTIONS:
             machine.occupied.discard(start.tag)
         elif outcome is Outcome.OK and start.action is not Action.CHECK:

@@ -119,6 +119,8 @@ class Machine:
     has_started_resources: bool = False  # A kit has started a resource since the last boot.
     occupied: set[Tag] = field(default_factory=set)
     working: set[Tag] = field(default_factory=set)
+    # The resources that were started behind the cluster's back, and that it has neither adopted nor stopped.
+    strays: set[Tag] = field(default_factory=set)
     # The simulation time at which the self-fence timer expires, or None if the timer is disarmed.
     self_fence_at: int | None = None
     # The unattended hierarchies that an agent has saved for its successor.

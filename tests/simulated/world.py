@@ -216,6 +216,7 @@ class World(Machines):
         machine.has_started_resources, machine.left_running = False, ()
         machine.occupied.clear()
         machine.working.clear()
+        machine.strays.clear()
 
     def boot(self, name: NodeId) -> None:
         """Power the host on, restart its clock and start its agent. Do nothing if it is on or
@@ -252,6 +253,15 @@ class World(Machines):
         machine.working.discard(tag)
         if killed and agent is not None:
             Delivery(self, machine, agent, ScheduledCall(self._suspect, (machine, agent, tag))).fire()
+
+    def start_by_hand(self, name: NodeId, *tags: Tag) -> None:
+        """Start resources on the named host behind the cluster's back."""
+        self.machines[name].strays.update(tags)
+
+    def stop_by_hand(self, name: NodeId, *tags: Tag) -> None:
+        """Stop resources on the named host behind the cluster's back, whoever started them."""
+        self.machines[name].strays.difference_update(tags)
+        self.machines[name].working.difference_update(tags)
 
     def _suspect(self, machine: Machine, agent: Agent, tag: Tag) -> None:
         self.step(machine, agent, Suspected(machine.clock(self.now), tag))

@@ -18,11 +18,13 @@ from tests.simulation import (
     directed,
     directed_reach,
     directed_self_fencing,
+    directed_strays,
     directed_voters,
     faults,
     mutations_operator,
     mutations_reach,
     mutations_self_fencing,
+    mutations_strays,
     mutations_voters,
     options,
     run,
@@ -31,9 +33,15 @@ from tests.simulation.mutations import MUTANTS
 
 SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
-SCHEDULES |= directed_self_fencing.SCHEDULES
+SCHEDULES |= directed_self_fencing.SCHEDULES | directed_strays.SCHEDULES
 # Importing these modules registers their mutants in MUTANTS.
-MUTANT_MODULES = (mutations_operator, mutations_voters, mutations_reach, mutations_self_fencing)
+MUTANT_MODULES = (
+    mutations_operator,
+    mutations_voters,
+    mutations_reach,
+    mutations_self_fencing,
+    mutations_strays,
+)
 NEED_OPERATOR_FAULTS = (
     "identity_conflict_ignored",
     "new_hierarchy_does_not_wait_for_peers",

@@ -161,6 +161,7 @@ def _hierarchy(
         resources.append(
             Resource(tag=high, kit="generic", limits=limits, check_interval_ms=interval_ms, depends_on=(low,))
         )
+    resources = [replace(resource, probe_interval_ms=3 * interval_ms) for resource in resources]
     return Hierarchy(
         name=HierarchyId(name),
         resources=tuple(resources),

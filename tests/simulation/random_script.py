@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Outcome
 from agent.core.protocol_version import CURRENT_VERSION
 from tests.simulated.kits import STOP_ACTIONS
-from tests.simulated.machine import Machine
+from tests.simulated.machine import Agent, Machine
 from tests.simulated.script import FenceResult, Script, ScriptedResult
 
 RANDOM_DETAIL = "as drawn"
@@ -19,6 +21,8 @@ class RandomScript(Script):
         """Create the script. Successive agent starts cycle through the protocol versions in `versions`."""
         super().__init__(seed)
         self._grant_ms, self._versions, self._agent_starts = grant_ms, versions, 0
+        # A separate generator keeps the number of probes from changing the faults of a recorded seed.
+        self._probe_random = Random(seed)
         # The share of actions that fail, hang or have an unknown result. Half as many again are accepted
         # without a visible effect.
         self.failure_rate = 0.0
@@ -27,7 +31,9 @@ class RandomScript(Script):
         """Return a random action result. `failure_rate` is split equally among failures, hangs and unknown
         results.
         """
-        roll, takes_ms = self.random.random(), max(1, start.limit_ms // 400) * machine.slow
+        is_probe = machine.agent is not None and _is_probe(machine.agent, start)
+        random = self._probe_random if is_probe else self.random
+        roll, takes_ms = random.random(), max(1, start.limit_ms // 400) * machine.slow
         if roll < self.failure_rate / 3:
             return ScriptedResult(Outcome.FAILED, takes_ms, RANDOM_DETAIL)
         if roll < self.failure_rate * 2 / 3:
@@ -52,3 +58,8 @@ class RandomScript(Script):
     def off_for_ms(self) -> int | None:
         """Return a random downtime after a reset, from 2 to 29 times `dead_after`."""
         return self.random.randrange(2, 30) * self._grant_ms
+
+
+def _is_probe(agent: Agent, start: StartAction) -> bool:
+    """Return whether an action probes or stops a stray on a standby."""
+    return not agent.node.state.hierarchies[start.hierarchy].resources[start.tag].is_busy

@@ -7,6 +7,7 @@ AWS resource therefore costs the whole cluster two calls per minute, regardless 
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -19,6 +20,11 @@ DURATION_MS = 600_000
 @pytest.mark.parametrize("seed", [2, 5])  # Two nodes, and three nodes.
 def test_only_owner_checks_resources_once_per_interval(seed: int) -> None:
     world = healthy_world(seed, CONSERVATIVE)
+    unprobed = [  # Standbys do not probe AWS resources.
+        replace(spec, resources=tuple(replace(resource, probe_interval_ms=0) for resource in spec.resources))
+        for spec in world.cluster.hierarchies
+    ]
+    world.reload(replace(world.cluster, hierarchies=tuple(unprobed)))
     began = len(world.actions)
     world.arbiter.versions = 0
     world.run(DURATION_MS)

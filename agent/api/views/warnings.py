@@ -12,6 +12,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import message
+from agent.core.policy import strays
 from agent.i18n import in_english
 from agent.reconfig.reload import Reloader
 
@@ -33,6 +34,7 @@ def status_warnings(
         messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
     if votes := quorum_warning(node, arbiter):
         messages.append(votes)
+    messages += [in_english(text) for text in strays.describe_all(node.context)]
     if node.state.ownership.store_failed:
         messages.append(f"{agent.me} cannot write its state to disk: {node.state.ownership.store_failed}")
     if reloader.save_error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import graphlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from agent.config.model import ResourceSetup
@@ -17,6 +17,8 @@ from agent.config.toml.reader import Table, parameters_of, read_key, read_known,
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Resource
+
+CHECKS_PER_PROBE = 3  # A standby probes a resource once for this many checks on the owner.
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,7 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
     assert draft.settings is not None, draft.name
     return Hierarchy(
         name=HierarchyId(draft.name),
-        resources=sorted_resources(draft),
+        resources=tuple(_with_probe_interval(draft, resource) for resource in sorted_resources(draft)),
         nodes=tuple(NodeId(node) for node in draft.settings.nodes),
         switchback=draft.settings.switchback,
         switchback_after_ms=draft.settings.switchback_after_ms,
@@ -100,6 +102,14 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
         on_shutdown=draft.settings.on_shutdown,
         confirm=confirm.confirmation() if (confirm := draft.settings.confirm_failover) else None,
     )
+
+
+def _with_probe_interval(draft: HierarchyDraft, resource: Resource) -> Resource:
+    """Return the resource with the interval at which standbys probe it, unless they must not."""
+    assert draft.settings is not None, draft.name
+    if not draft.resources[resource.tag].can_probe_standby or resource.tag in draft.settings.probe_exclude:
+        return resource
+    return replace(resource, probe_interval_ms=CHECKS_PER_PROBE * resource.check_interval_ms)
 
 
 def finish_setups(drafts: Iterable[HierarchyDraft]) -> dict[Tag, ResourceSetup]:
@@ -160,6 +170,12 @@ def _read_hierarchy(
             where,
             f"the hierarchy has no resources. Add a [hierarchy.{name}.resource.TAG] table for each resource.",
         )
+    for position, tag in enumerate(settings.probe_exclude if settings is not None else ()):
+        if tag not in resources:
+            problems.add(
+                (*where, "probe_exclude", position),
+                f"the hierarchy has no resource {show(tag)}. Its resources are: {', '.join(resources)}.",
+            )
     runners = [node for node in nodes if node in own_nodes]
     return HierarchyDraft(
         name=name,

@@ -41,6 +41,10 @@ class ConfigurableKit(Protocol):
         """Return whether the kit can check that a resource with these parameters is in service."""
 
     @classmethod
+    def can_probe_standby(cls, parameters: Any) -> bool:
+        """Return whether the kit's check may run on standbys to find an instance started by hand."""
+
+    @classmethod
     def can_recover(cls, parameters: Any) -> bool:
         """Return whether the kit can repair a resource with these parameters on the same node."""
 
@@ -80,6 +84,7 @@ class ResourceDraft:
     parameters: Mapping[NodeId, Any]
     default_check_interval_ms: int  # The default of its kit.
     can_check: bool
+    can_probe_standby: bool
     can_recover: bool
     reasserts: bool
     replicated: bool
@@ -190,6 +195,7 @@ def read_resource(
         parameters=parameters,
         default_check_interval_ms=kit.default_check_interval_ms if kit else 0,
         can_check=kit is not None and all(map(kit.can_check, parameters.values())),
+        can_probe_standby=kit is not None and all(map(kit.can_probe_standby, parameters.values())),
         can_recover=kit is not None and all(map(kit.can_recover, parameters.values())),
         reasserts=kit is not None and kit.reasserts,
         replicated=kit is not None and kit.replicated,

@@ -8,7 +8,7 @@ from agent.core.context import NodeContext
 from agent.core.enums import REASONS, Reason
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import shorten_reason
-from agent.core.policy import maintenance, reachability, takeover
+from agent.core.policy import maintenance, reachability, strays, takeover
 from agent.core.policy.eligibility import ineligibility_reason
 
 MAX_NAMED_FAILURES = 5  # This bounds the length of an explanation, which is sent to peers.
@@ -75,6 +75,7 @@ def _explain_as_owner(context: NodeContext, name: HierarchyId) -> NodeExplanatio
         *failed[:MAX_NAMED_FAILURES],
         maintenance_note,
         f"{me} is in maintenance" if maintenance.node_record(context.state, me) is not None else "",
+        strays.describe_delay(context.machines[name]),
         reachability.describe_outlook(context, name),
     )
     return NodeExplanation(

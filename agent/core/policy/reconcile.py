@@ -32,6 +32,7 @@ from agent.core.policy import (
     reachability,
     shutdown,
     stop_failure,
+    strays,
     switchback,
     takeover,
     tracking,
@@ -334,6 +335,8 @@ def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Insta
     # A tracked check may likewise have stopped passing since this node became the owner.
     if machine.is_down and (out_of_sync_reason(context, name) or tracking.ineligibility_reason(machine)):
         return context.authority.release(name, at, successor=best_successor(context, name, at), held=False)
+    if strays.delays_own_start(context, machine, at):
+        return []
     if machine.all_active:
         effects.append(notify(at, Kind.ADOPTED, Severity.INFO, message("adopted"), hierarchy=name))
     elif machine.state.goal is Goal.PROBE and machine.state.hands_off:

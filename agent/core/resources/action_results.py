@@ -21,8 +21,17 @@ from agent.core.events import ActionFinished
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import message
+from agent.core.resources import standby_probes
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
-from agent.core.state import Activity, Goal, RemoveFailure, ResourceRecord, RunningAction, UnrecoveredFailure
+from agent.core.state import (
+    Activity,
+    Goal,
+    ProbeFinding,
+    RemoveFailure,
+    ResourceRecord,
+    RunningAction,
+    UnrecoveredFailure,
+)
 
 # Backoff between retries of an action with an unknown result. A service may be waiting only for an API, so
 # the retry must come within five seconds of the API's return. An attempt makes only a few calls, which even a
@@ -44,29 +53,11 @@ def apply_result(machine: HierarchyMachine, tag: Tag, result: ActionFinished) ->
         # This attempt started nothing, but a previous agent may have started the resource.
         record.started = finished.started_before
     effects = _result_notices(machine, tag, finished, result)
+    if finished.on_standby:
+        return effects + standby_probes.apply_result(machine, spec, finished, result)
     if machine.state.goal is Goal.DOWN:
         return effects + _apply_while_stopping(machine, spec, finished.action, result)
-    if _is_obsolete(record, finished, result):
-        record.activity = Activity.UNKNOWN if finished.action is Action.RESTORE else record.activity
-        machine.recheck(tag, result.at)
-        return effects
-    match finished.action:
-        case Action.CHECK if not record.probed or machine.state.goal is Goal.PROBE:
-            _apply_probe(record, result)
-            return effects
-        case Action.CHECK | Action.REASSERT:
-            has_result = result.outcome is not Outcome.TIMED_OUT
-            if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
-                record.doubted_at = None
-            return effects + _apply_check(machine, spec, record, result)
-        case Action.RESTORE:
-            return effects + _apply_restore(machine, spec, record, result)
-        case Action.RECOVER:
-            return effects + _apply_recover(machine, spec, record, result)
-        # The goal changed to UP in the meantime, or only this resource is being stopped.
-        case Action.REMOVE | Action.FORCE_REMOVE:
-            _apply_single_remove(machine, record, result)
-            return effects
+    return effects + _apply_while_not_stopping(machine, spec, finished, result)
 
 
 def no_failover_reason(machine: HierarchyMachine, failure: UnrecoveredFailure) -> str:
@@ -109,6 +100,34 @@ def _result_notices(
             outcome=result.outcome,
         )
     ]
+
+
+def _apply_while_not_stopping(
+    machine: HierarchyMachine, spec: Resource, finished: RunningAction, result: ActionFinished
+) -> list[Effect]:
+    """Apply an action's result while the hierarchy is being probed, is starting or is in service."""
+    record = machine.state.resources[spec.tag]
+    if _is_obsolete(record, finished, result):
+        record.activity = Activity.UNKNOWN if finished.action is Action.RESTORE else record.activity
+        machine.recheck(spec.tag, result.at)
+        return []
+    match finished.action:
+        case Action.CHECK if not record.probed or machine.state.goal is Goal.PROBE:
+            _apply_probe(record, result)
+            return []
+        case Action.CHECK | Action.REASSERT:
+            has_result = result.outcome is not Outcome.TIMED_OUT
+            if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
+                record.doubted_at = None
+            return _apply_check(machine, spec, record, result)
+        case Action.RESTORE:
+            return _apply_restore(machine, spec, record, result)
+        case Action.RECOVER:
+            return _apply_recover(machine, spec, record, result)
+        # The goal changed to UP in the meantime, or only this resource is being stopped.
+        case Action.REMOVE | Action.FORCE_REMOVE:
+            _apply_single_remove(machine, record, result)
+            return []
 
 
 def _apply_probe(record: ResourceRecord, result: ActionFinished) -> None:
@@ -363,5 +382,6 @@ def _apply_remove(record: ResourceRecord, result: ActionFinished) -> None:
             "",
             False,
         )
+        record.finding, record.probe_at = ProbeFinding.UNTESTED, result.at
     else:
         record.activity = Activity.UNKNOWN

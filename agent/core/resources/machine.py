@@ -26,7 +26,15 @@ from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
 from agent.core.phrases import Text, message
 from agent.core.resources.reports import ResourceReports
-from agent.core.state import Activity, Goal, HierarchyState, ResourceRecord, RunningAction
+from agent.core.state import (
+    STRAY_FINDINGS,
+    Activity,
+    Goal,
+    HierarchyState,
+    ProbeFinding,
+    ResourceRecord,
+    RunningAction,
+)
 
 CHECK_SLOTS = 32  # the number of slots in a check interval; each resource is checked in one of them
 REASSERT_AFTER_MS = (1_000, 5_000, 30_000)  # a former owner's last API call may take effect this late
@@ -50,6 +58,8 @@ class HierarchyMachine:
         self._entries = tuple((resource, state.resources[resource.tag]) for resource in spec.resources)
         self.tracked = tuple(resource.tag for resource in spec.resources if resource.tracked)
         self._probed = False
+        # The resources that are probed while this node is a standby.
+        self.standby_entries = tuple(entry for entry in self._entries if entry[0].probe_interval_ms)
         # Maps the id of each action in progress to the tag of its resource.
         self.running_actions = {
             record.running.id: resource.tag
@@ -124,9 +134,21 @@ class HierarchyMachine:
         """Return whether every resource is known to be stopped and no action is in progress."""
         # A plain loop is faster than `all`, and this runs several times per step.
         for record in self.state.resources.values():
-            if record.activity is not Activity.INACTIVE or record.running is not None:
+            if record.activity is not Activity.INACTIVE or (record.running is not None and record.is_busy):
                 return False
         return True
+
+    @property
+    def is_standing_by(self) -> bool:
+        """Return whether the hierarchy is meant to be stopped on this node, and has stopped."""
+        return self.state.goal is Goal.DOWN and self.is_down
+
+    @property
+    def strays(self) -> tuple[Tag, ...]:
+        """Return the resources that run on this standby, although the cluster did not start them."""
+        if self.state.goal is not Goal.DOWN:
+            return ()
+        return tuple([spec.tag for spec, record in self.standby_entries if record.finding in STRAY_FINDINGS])
 
     @property
     def phase(self) -> Phase:
@@ -173,6 +195,13 @@ class HierarchyMachine:
             self.state.past.was_up = self.state.past.was_up or goal is Goal.UP
             for spec, record in self._entries:
                 record.check_at = self.next_check(spec, at)
+                if record.finding in STRAY_FINDINGS:
+                    # The cluster is now responsible for it, and must remove it even if it is never restored.
+                    record.finding, record.activity, record.started = (
+                        ProbeFinding.ABSENT,
+                        Activity.UNKNOWN,
+                        True,
+                    )
             if goal is Goal.DOWN:
                 self._reset_recovery_state()
                 self.state.arrived = self.is_down  # A hierarchy that is already stopped needs no notice.
@@ -218,11 +247,14 @@ class HierarchyMachine:
             record.check_at = record.doubted_at = at
 
     def next_check(self, spec: Resource, at: Instant) -> Instant:
-        """Return when a healthy resource is checked next, in the slot of the interval that its tag selects.
+        """Return when a healthy resource is checked next."""
+        return self.next_slot(spec, spec.check_interval_ms, at)
+
+    def next_slot(self, spec: Resource, interval_ms: int, at: Instant) -> Instant:
+        """Return the next time for a periodic check, in the slot of the interval that the tag selects.
 
         The check is at least half an interval away, so that slow checks do not run back to back.
         """
-        interval_ms = spec.check_interval_ms
         latest = later(at, interval_ms)
         if interval_ms == 0 or latest >= FOREVER:
             return latest
@@ -274,13 +306,20 @@ class HierarchyMachine:
                     effects.append(self.start_action(spec, Action.REMOVE, at))
             elif record.needs_recovery:
                 if not any(self._may_be_broken(tag) for tag in self.dependencies(spec.tag)):
-                    effects.append(self.start_action(spec, Action.RECOVER, at))
+                    effects += self._start_unless_delayed(spec, Action.RECOVER, at)
             elif not record.probed:
                 # A reload added the resource, and it may already be running.
                 effects.append(self.start_action(spec, Action.CHECK, at))
             elif not record.failed_why and record.activity is not Activity.ACTIVE and self._children_up(spec):
-                effects.append(self.start_action(spec, Action.RESTORE, at))
+                effects += self._start_unless_delayed(spec, Action.RESTORE, at)
         return effects
+
+    def _start_unless_delayed(self, spec: Resource, action: Action, at: Instant) -> list[Effect]:
+        """Start a restore or recovery, unless the resource may be running on a standby (`policy.strays`)."""
+        if self.state.strays.awaited:
+            self.state.strays.delays_start = True
+            return []
+        return [self.start_action(spec, action, at)]
 
     def _check_due(self, due: list[_ResourceEntry], at: Instant) -> list[Effect]:
         return [
@@ -317,7 +356,11 @@ class HierarchyMachine:
             needs_probe = not record.probed and record.started is False and self.state.harmless_by is None
             if record.running is not None:
                 needed_actions = (*REMOVALS, Action.CHECK) if needs_probe else REMOVALS
-                if record.running.action not in needed_actions and not record.running.cancelled:
+                if (
+                    record.is_busy
+                    and record.running.action not in needed_actions
+                    and not record.running.cancelled
+                ):
                     record.running.cancelled = True
                     effects.append(CancelAction(record.running.id))
             elif record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
@@ -350,14 +393,18 @@ class HierarchyMachine:
         """Return the resources that depend on a resource, directly or indirectly."""
         return [resource.tag for resource in self.spec.resources if tag in self.dependencies(resource.tag)]
 
-    def start_action(self, spec: Resource, action: Action, at: Instant) -> StartAction:
+    def start_action(
+        self, spec: Resource, action: Action, at: Instant, *, on_standby: bool = False
+    ) -> StartAction:
         """Record an action as running and return its effect. The resource must have no action in progress."""
         record = self.state.resources[spec.tag]
         assert record.running is None, (spec.tag, record.running)
-        record.running = RunningAction(self._new_action(), action, since=at, started_before=record.started)
+        record.running = RunningAction(
+            self._new_action(), action, since=at, started_before=record.started, on_standby=on_standby
+        )
         self.running_actions[record.running.id] = spec.tag
         record.started = record.started if action in {Action.CHECK, *REMOVALS} else True
-        if action in REMOVALS:
+        if action in REMOVALS and not on_standby:
             # No resource may rely on it from now on, even if the goal changes.
             record.activity = Activity.UNKNOWN
         timeout, max_total = action_timeout_ms(spec.limits, action), max_total_ms(spec.limits, action)
@@ -413,7 +460,7 @@ class HierarchyMachine:
 
     def _parents_down(self, tag: Tag) -> bool:
         parents = [self.state.resources[parent] for parent in self._parents[tag]]
-        return all(record.activity is Activity.INACTIVE and record.running is None for record in parents)
+        return all(record.activity is Activity.INACTIVE and not record.is_busy for record in parents)
 
     def _reset_recovery_state(self) -> None:
         self.state.trouble = None

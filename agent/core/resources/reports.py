@@ -8,9 +8,10 @@ from agent.core.enums import REMOVALS, Action, ResourceState
 from agent.core.ids import Tag
 from agent.core.messages import ResourceReport, shorten_reason
 from agent.core.model import Resource
-from agent.core.state import Activity, Goal, ResourceRecord, RunningAction
+from agent.core.state import STRAY_FINDINGS, Activity, Goal, ResourceRecord, RunningAction
 
 STOPPED_BY_OPERATOR = "stopped individually by an operator"
+STRAY = "running on a standby, where the cluster did not start it"
 
 
 class ResourceReports:
@@ -35,6 +36,7 @@ class ResourceReports:
                 record.failed_why,
                 record.unknown_why,
                 record.stopped,
+                record.finding,
                 _displayed_action(record.running),
             )
             for _, record in self._resources
@@ -52,12 +54,14 @@ class ResourceReports:
 
 
 def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceReport:
-    if record.failed_why:
+    if record.finding in STRAY_FINDINGS:
+        state, reason = ResourceState.ISU, STRAY
+    elif record.failed_why:
         state, reason = ResourceState.OSF, record.failed_why
     elif record.activity is Activity.ACTIVE:
         is_monitored = goal is Goal.UP and not record.unknown_why
         state, reason = ResourceState.ISP if is_monitored else ResourceState.ISU, record.unknown_why
-    elif record.running is not None and record.running.action in REMOVALS:
+    elif record.running is not None and record.running.action in REMOVALS and record.is_busy:
         state, reason = ResourceState.ISU, record.unknown_why
     elif record.activity is Activity.INACTIVE:
         state, reason = ResourceState.OSU, STOPPED_BY_OPERATOR if record.stopped else ""

@@ -1,0 +1,160 @@
+"""Probes of a stopped hierarchy's resources, which find *strays*: resources that run on a standby.
+
+A probe is the resource's ordinary check. A *sweep* probes every resource at once, and then stops those that
+may be running. `policy.strays` decides when to sweep.
+
+Invariants:
+- No action of this module makes the hierarchy count as running, failed or stuck on this node. The node
+  therefore stays eligible, needs no lease and never self-fences because of a stray.
+- Only a check that passes makes a resource a stray, and only if it does not pass directly after the cluster
+  has stopped the resource.
+- A sweep stops no resource before the resources that depend on it, and tries each resource once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from agent.core.deadlines import Deadlines
+from agent.core.effects import CancelAction, Effect, Kind, Severity
+from agent.core.enums import Action, Outcome
+from agent.core.events import ActionFinished
+from agent.core.ids import FOREVER, ActionId, Instant, Tag
+from agent.core.model import Resource
+from agent.core.phrases import message
+from agent.core.resources.machine import HierarchyMachine
+from agent.core.state import STRAY_FINDINGS, Goal, ProbeFinding, RunningAction
+
+
+def start_due_probes(
+    machine: HierarchyMachine, deadlines: Deadlines, at: Instant, *, min_interval_ms: int
+) -> list[Effect]:
+    """Start the probes that are due, and schedule the next ones. The hierarchy must be standing by."""
+    effects, next_at = list[Effect](), FOREVER
+    for spec, record in machine.standby_entries:
+        if record.probe_at is not None and record.probe_at > at:
+            next_at = min(next_at, record.probe_at)
+        elif record.running is None and record.finding is not ProbeFinding.ALWAYS_PASSES:
+            if record.probe_at is not None:  # Otherwise the check at startup has just served as a probe.
+                effects.append(machine.start_action(spec, Action.CHECK, at, on_standby=True))
+            record.probe_at = machine.next_slot(spec, max(spec.probe_interval_ms, min_interval_ms), at)
+    deadlines.passed(next_at, at)
+    return effects
+
+
+def is_routine_probe(machine: HierarchyMachine, action: ActionId, at: Instant) -> bool:
+    """Return whether `action` is a periodic probe whose failure only confirms that the resource is absent."""
+    if (tag := machine.running_actions.get(action)) is None or machine.state.goal is not Goal.DOWN:
+        return False
+    record = machine.state.resources[tag]
+    return (
+        record.running is not None
+        and record.running.on_standby
+        and record.running.action is Action.CHECK
+        and not (record.running.outdated or record.running.cancelled)
+        and record.finding is ProbeFinding.ABSENT
+        and not (machine.state.strays.to_check or machine.state.strays.to_stop)
+        and record.probe_at is not None
+        and record.probe_at > at
+    )
+
+
+def start_sweep(machine: HierarchyMachine, at: Instant) -> None:
+    """Schedule an immediate probe of every resource. Results of probes in progress do not count."""
+    strays = machine.state.strays
+    strays.to_check, strays.to_stop, strays.swept_at = [], [], at
+    for spec, record in machine.standby_entries:
+        if record.finding is not ProbeFinding.ALWAYS_PASSES:
+            strays.to_check.append(spec.tag)
+            record.probe_at = at
+            if record.running is not None:
+                record.running.outdated = True
+
+
+def start_removals(machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Stop the resources that a sweep has found, in reverse dependency order, once all have been probed."""
+    strays = machine.state.strays
+    if strays.to_check:
+        return []
+    needed = set[Tag]().union(*[machine.dependencies(tag) for tag in strays.to_stop])
+    return [
+        machine.start_action(machine.spec_of(tag), Action.REMOVE, at, on_standby=True)
+        for tag in strays.to_stop
+        if tag not in needed and machine.state.resources[tag].running is None
+    ]
+
+
+def abandon(machine: HierarchyMachine) -> list[Effect]:
+    """End a sweep and cancel all probes and removals of strays, so that a start does not wait for them."""
+    machine.state.strays.to_check, machine.state.strays.to_stop = [], []
+    effects = list[Effect]()
+    for tag in machine.running_actions.values():
+        running = machine.state.resources[tag].running
+        if running is not None and running.on_standby and not running.cancelled:
+            running.cancelled = True
+            effects.append(CancelAction(running.id))
+    return effects
+
+
+def apply_reload(machine: HierarchyMachine, altered: Collection[Tag], at: Instant) -> None:
+    """Forget the findings for resources that are no longer probed, and review those whose check changed."""
+    for spec, record in machine.resources():
+        is_stray = record.finding in STRAY_FINDINGS
+        if is_stray and not spec.probe_interval_ms:
+            record.finding = ProbeFinding.ABSENT
+        elif spec.tag in altered:
+            record.finding, record.probe_at = record.finding if is_stray else ProbeFinding.UNTESTED, at
+    strays, probed = machine.state.strays, {spec.tag for spec, _ in machine.standby_entries}
+    strays.to_check = [tag for tag in strays.to_check if tag in probed]
+    strays.to_stop = [tag for tag in strays.to_stop if tag in probed]
+
+
+def apply_result(
+    machine: HierarchyMachine, spec: Resource, finished: RunningAction, result: ActionFinished
+) -> list[Effect]:
+    """Apply the result of a probe or of the removal of a stray, and return the resulting notices."""
+    record = machine.state.resources[spec.tag]
+    if (
+        finished.outdated
+        or finished.cancelled
+        or machine.state.goal is not Goal.DOWN
+        or not spec.probe_interval_ms
+    ):
+        record.probe_at = result.at
+        return []
+    if finished.action is Action.CHECK:
+        return _apply_probe(machine, spec, result)
+    _apply_removal(machine, spec, result)
+    return []
+
+
+def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
+    record, strays = machine.state.resources[spec.tag], machine.state.strays
+    before, effects = record.finding, list[Effect]()
+    if result.outcome is Outcome.OK and before is ProbeFinding.UNTESTED:
+        record.finding = ProbeFinding.ALWAYS_PASSES
+        text = message("check-always-passes")
+        effects.append(machine.notify(result.at, Kind.STRAY_RESOURCE, Severity.INFO, text, tag=spec.tag))
+    elif result.outcome is Outcome.OK:
+        record.finding = ProbeFinding.STRAY
+    elif result.outcome is Outcome.FAILED or before is not ProbeFinding.STRAY:
+        record.finding = ProbeFinding.ABSENT
+    if record.finding is ProbeFinding.STRAY:  # Watch it more closely, so that its alarm clears promptly.
+        record.probe_at = machine.next_check(spec, result.at)
+    if spec.tag in strays.to_check:
+        strays.to_check.remove(spec.tag)
+        # As at startup, a resource in an unknown state is removed too, so that it is certainly stopped.
+        if result.outcome is not Outcome.FAILED and record.finding is not ProbeFinding.ALWAYS_PASSES:
+            strays.to_stop.append(spec.tag)
+    return effects
+
+
+def _apply_removal(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> None:
+    record, strays = machine.state.resources[spec.tag], machine.state.strays
+    is_stray, has_stopped = record.finding in STRAY_FINDINGS, result.outcome is Outcome.OK
+    # A stray that keeps running still needs its dependencies.
+    spared = machine.dependencies(spec.tag) if is_stray and not has_stopped else frozenset[Tag]()
+    strays.to_stop = [tag for tag in strays.to_stop if tag != spec.tag and tag not in spared]
+    record.probe_at = result.at
+    if is_stray and has_stopped:
+        record.finding = ProbeFinding.STRAY_REMOVED

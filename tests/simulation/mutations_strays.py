@@ -1,0 +1,34 @@
+"""Mutants that disable the protections against resources that were started on a standby by hand."""
+
+from __future__ import annotations
+
+from agent.core.policy import strays
+from agent.core.resources import standby_probes
+from tests.simulation.mutations import Patch, mutant
+
+
+@mutant
+def owner_does_not_await_sweep() -> list[Patch]:
+    """Let the owner start resources after maintenance before the standbys have probed theirs."""
+    return [(strays, "is_unswept", lambda machine: False)]
+
+
+@mutant
+def owner_ignores_strays() -> list[Patch]:
+    """Let the owner start resources although a standby reports a stray."""
+    must_wait_for = strays._must_wait_for
+    return [
+        (
+            strays,
+            "_must_wait_for",
+            lambda context, machine, report, at: (
+                bool(report and report.unswept) and must_wait_for(context, machine, report, at)
+            ),
+        )
+    ]
+
+
+@mutant
+def strays_are_never_stopped() -> list[Patch]:
+    """Make a standby keep its strays running after maintenance."""
+    return [(standby_probes, "start_removals", lambda machine, at: [])]
