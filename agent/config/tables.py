@@ -136,6 +136,7 @@ class ClusterTable:
         Meta(
             description="What a node does if it loses quorum while it runs resources. `reboot` and "
             "`poweroff` self-fence the node immediately; `stop` stops all resources within `stop_timeout`. "
+            '`stop` requires that key and `quorum = "majority"`. '
             "With `poweroff`, the node also powers off instead of rebooting if a resource cannot be stopped."
         ),
     ] = Cluster.on_authority_lost

@@ -257,7 +257,9 @@ def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | 
     # The request id is empty because no caller waits for the reply.
     relayed = Forward(request=RequestId(""), command=replace(command, here_only=True))
     effects += [Send(peer, relayed) for peer in others]
-    text = f"cleared the failures of {name}" + (f" locally and on {', '.join(others)}" if others else "")
+    text = f"cleared the failures of {name}" + (
+        f" on {', '.join([context.state.me, *others])}" if others else ""
+    )
     remove_failure = machine.state.unremoved
     if remove_failure is not None and stop_failure.retry_removal(machine):
         return _accept(f"trying again to stop the resource {remove_failure.tag}", effects)

@@ -124,7 +124,10 @@ def _node_ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
     if context.state.stopping:
         return "the node's agent is stopping"
     if context.state.departing:
-        return "the host is shutting down. If it stays up, run on that host: systemctl restart kagemusha"
+        return (
+            "the host is shutting down or has left (`kage leave`). If it stays up, run on that host: "
+            "systemctl restart kagemusha"
+        )
     if not context.state.addressed:
         return "the host has none of the node's comm path addresses. Check whether it is a clone of the node"
     reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.

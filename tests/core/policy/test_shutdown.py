@@ -106,7 +106,8 @@ def test_node_shutting_down_accepts_no_switchover_or_failover() -> None:
     world.run(500)
     assert not world.answers[request].accepted
     assert world.answers[request].text == (
-        "db-02 cannot take over groupware: the host is shutting down. If it stays "
+        "db-02 cannot take over groupware: the host is shutting down or has left (`kage leave`). "
+        "If it stays "
         "up, run on that host: systemctl restart kagemusha"
     )
     world.power_off(A)
