@@ -84,8 +84,8 @@ class Probe:
             return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
         except (BadResponseError, CommandFailed, ssl.SSLError) as error:
             return Check.failed(str(error))
-        except ValueError as error:  # TLS does not accept every host name, such as one with an empty label.
-            return Check.unknown(f"invalid host name: {error}")
+        except (MemoryError, RuntimeError) as error:  # The host has run out of memory or threads.
+            return Check.unknown(f"cannot run it on this host: {error!r}")
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error) or "the connection was closed"
             if settings.command or is_resource_exhaustion(error):

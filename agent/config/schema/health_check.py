@@ -16,7 +16,6 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.config.schema.balancer_pools import Line
-from agent.config.schema.rules import HostName
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.values import show
 
@@ -24,6 +23,15 @@ from agent.config.toml.values import show
 KEY = "health-check"
 TRACK_KIT = "track"  # The kit whose health check runs on every node and determines the node's eligibility.
 
+_LABEL = "[A-Za-z0-9_-]{1,63}"  # TLS cannot send a name that has an empty or a longer label.
+_HostName = Annotated[
+    str,
+    Meta(
+        title="a host name",
+        pattern=rf"^(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\Z",
+        examples=["shop.example.com"],
+    ),
+]
 _LOOPBACK = IPv4Address("127.0.0.1")
 _HTTP_PORTS = {"http": 80, "https": 443}
 
@@ -56,7 +64,7 @@ class HealthCheckTable:
         Meta(description="The path that an HTTP check requests. Defaults to `/`.", examples=["/health"]),
     ] = None
     host: Annotated[
-        HostName | None,
+        _HostName | None,
         Meta(description="The `Host` header of an HTTP check. Defaults to the address and port."),
     ] = None
     body: Annotated[
@@ -81,7 +89,7 @@ class HealthCheckTable:
         ),
     ] = None
     tls_name: Annotated[
-        HostName | None,
+        _HostName | None,
         Meta(
             description="The host name that the server's certificate must contain. If this is not set, any "
             "name is accepted."

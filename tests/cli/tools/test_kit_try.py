@@ -76,3 +76,11 @@ def test_ctrl_c_cancels_action_and_kills_its_children(file: Path, capsys: pytest
     told = capsys.readouterr()
     assert told.out.startswith("restore: cancelled")
     assert f"kage kit try {file} web remove" in told.err
+
+
+def test_kit_try_includes_health_check(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    text = file.read_text()
+    for program, code in (("/bin/true", exits.OK), ("/bin/false", exits.REFUSED)):
+        file.write_text(text.replace('id = "web"', f'id = "web"\nhealth-check.command = ["{program}"]'))
+        assert main(["kit", "try", str(file), "web", "quick-check"]) == code
+    assert "the health check of /bin/false failed" in capsys.readouterr().out

@@ -101,4 +101,4 @@ def test_entry_point_adds_kit_but_cannot_replace_built_in(
 
 def test_mount_address_and_probe_kits_are_not_applications() -> None:
     others = [kind for kind in registry.BUILT_IN if not kits()[kind].is_application]
-    assert others == ["filesystem", "ip", "lb-health", "link", "lvm"]
+    assert others == ["filesystem", "ip", "lb-health", "link", "lvm", "track"]

@@ -19,6 +19,7 @@ from recovery_kits.registry import BUILT_IN, kits
 from tests.support.small_cluster import cluster_tables
 
 ROOT = Path(__file__).parents[3]
+MANAGE_NOTHING = ("link", "track")
 CLUSTER = cluster_tables(name="c")
 
 
@@ -36,7 +37,7 @@ def example(kind: str) -> str:
     return (ROOT / "recovery_kits" / kind.replace("-", "_") / "example.toml").read_text()
 
 
-@pytest.mark.parametrize("kind", [each for each in BUILT_IN if each != "link"])  # link manages nothing.
+@pytest.mark.parametrize("kind", [each for each in BUILT_IN if each not in MANAGE_NOTHING])
 def test_renamed_duplicate_resource_is_rejected(kind: str) -> None:
     text = example(kind)
     (name,) = tomllib.loads(text)["hierarchy"]

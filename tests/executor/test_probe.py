@@ -1,0 +1,170 @@
+"""Tests of single health checks, of the parser for their HTTP responses, and of `fall` and `rise`."""
+
+from __future__ import annotations
+
+import random
+import ssl
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from agent.config.schema.health_check import HealthCheckTable
+from agent.core.enums import Health
+from agent.executor.health_checks import Verdict
+from agent.executor.http_response import (
+    MAX_BODY_BYTES,
+    MAX_RESPONSE_BYTES,
+    BadResponseError,
+    Response,
+    parse_response,
+)
+from agent.executor.probe import Probe
+from agent.process.runner import Runner
+from recovery_kits.contract import Aws, Check, Run, Tools
+from tests.support.health_server import health_server, response
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop
+
+OK, FAILED, UNKNOWN = Health.OK, Health.FAILED, Health.UNKNOWN
+
+
+async def probe(run: Run | None = None, **settings: Any) -> Check:
+    """Run a check once. Without `run`, any attempt to start a process fails the test."""
+    tools = Tools(tag="web", node="a", run=cast(Run, run), aws=cast(Aws, None))
+    return await Probe(HealthCheckTable(**{"timeout_ms": 30_000, **settings}), tools).run()
+
+
+@pytest.mark.parametrize(
+    ("reply", "settings", "health", "reason"),
+    [
+        (response(302), {}, OK, ""),
+        (
+            response(500),
+            {"path": "/h?key=secret"},
+            FAILED,
+            "/h failed: the status is 500 instead of 200 to 399",
+        ),
+        (response(200), {"status": (204, 401)}, FAILED, "the status is 200 instead of 204 or 401"),
+        (response(200, "state: up"), {"expect": "up$"}, OK, ""),
+        (response(200, "state: down"), {"expect": "up$"}, FAILED, "does not match up$"),
+        (response(200, "x" * MAX_BODY_BYTES + "up"), {"expect": "up"}, FAILED, "does not match up"),
+        (response()[:-1], {}, FAILED, "in the middle of its response"),
+        (b"", {}, FAILED, "without a response"),
+        (b"SSH-2.0-OpenSSH\r\n", {}, FAILED, "not HTTP/1"),
+        (None, {"timeout_ms": 50}, FAILED, "timed out after 50ms"),
+        (None, {"check": "tcp"}, OK, ""),
+        (response(), {"check": "https"}, FAILED, "SSL"),
+    ],
+    ids=lambda value: "reply" if isinstance(value, bytes) else None,
+)
+@on_loop
+async def test_network_check_result(
+    reply: bytes | None, settings: dict[str, Any], health: Health, reason: str
+) -> None:
+    async with health_server() as server:
+        server.reply = reply
+        check = await probe(port=server.port, **settings)
+    assert check.health is health
+    assert reason in check.why
+
+
+@pytest.mark.parametrize("kind", ["http", "tcp"])
+@on_loop
+async def test_closed_port_fails(kind: str) -> None:
+    check = await probe(check=kind, port=free_port())
+    assert (check.health, check.why.rpartition(": ")[2]) == (FAILED, "Connection refused")
+
+
+@on_loop
+async def test_request_has_configured_path_host_and_body() -> None:
+    async with health_server() as server:
+        await probe(port=server.port, path="/h?x=1", host="shop.example.com", body="pïng")
+    (request,) = server.requests
+    assert request.startswith(b"POST /h?x=1 HTTP/1.1\r\nHost: shop.example.com\r\n")
+    assert request.endswith("Content-Length: 5\r\n\r\npïng".encode())
+
+
+@on_loop
+async def test_https_verifies_certificate_only_with_authority(tmp_path: Path) -> None:
+    certificate, key = tmp_path / "server.pem", tmp_path / "server.key"
+    request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=shop -addext subjectAltName=DNS:shop"
+    argv = [*request.split(), "-out", str(certificate), "-keyout", str(key)]
+    subprocess.run(argv, check=True, capture_output=True, timeout=60)  # noqa: ASYNC221 (no other task runs)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    cases: list[tuple[dict[str, Any], Health]] = [
+        ({"check": "https"}, OK),
+        ({"tls_authority": certificate}, OK),
+        ({"tls_authority": certificate, "tls_name": "shop"}, OK),
+        ({"tls_authority": certificate, "tls_name": "other"}, UNKNOWN),
+        ({"tls_authority": key}, UNKNOWN),
+        ({"tls_authority": tmp_path / "missing.pem"}, UNKNOWN),
+    ]
+    async with health_server(tls=context) as server:
+        assert [
+            (settings, (await probe(port=server.port, **settings)).health) for settings, _ in cases
+        ] == cases
+
+
+@pytest.mark.parametrize(
+    ("settings", "health", "reason"),
+    [
+        ({"command": ("/bin/sh", "-c", 'test "$KAGE_TAG@$KAGE_NODE" = web@a')}, OK, ""),
+        ({"command": ("/bin/sh", "-c", "echo no quorum; exit 3")}, FAILED, "code 3: no quorum"),
+        ({"command": ("/bin/sleep", "600"), "timeout_ms": 200}, FAILED, "timed out"),
+        ({"command": ("/no/such",)}, UNKNOWN, "No such file"),
+    ],
+)
+@on_loop
+async def test_command_check_result(
+    tmp_path: Path, settings: dict[str, Any], health: Health, reason: str
+) -> None:
+    check = await probe(Runner(tmp_path), **settings)
+    assert check.health is health
+    assert reason in check.why
+
+
+@pytest.mark.parametrize(
+    ("results", "verdicts"),
+    [("+--+---", "++++++-"), ("--+", "??+"), ("---+-++", "??----+"), ("+?+", "+?+"), ("---?++", "??---+")],
+)
+def test_verdict_applies_fall_and_rise(results: str, verdicts: str) -> None:
+    healths, verdict = {"+": OK, "-": FAILED, "?": UNKNOWN}, Verdict(fall=3, rise=2)
+    for result, expected in zip(results, verdicts, strict=True):
+        verdict.record(Check(healths[result]))
+        assert verdict.check.health is healths[expected]
+
+
+def encode(rng: random.Random, body: bytes) -> tuple[bytes, bool]:
+    """Return a response with random framing, and whether only the end of the connection delimits it."""
+    head = rng.choice([b"", b"HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\n"]) + b"HTTP/1.1 200 OK\r\nA: b\r\n"
+    framing = rng.choice(["length", "chunks", "close"])
+    if framing == "length":
+        return head + b"content-LENGTH: %d\r\n\r\n" % len(body) + body, False
+    if framing == "close":
+        return head + b"\r\n" + body, True
+    size = rng.randint(20, 9_000)
+    chunks = [*(body[start : start + size] for start in range(0, len(body), size)), b""]
+    framed = b"".join(b"%x;a=b\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks)
+    return head + b"Transfer-Encoding: chunked\r\n\r\n" + framed, False
+
+
+def test_parser_returns_whole_response_or_waits_and_survives_corruption() -> None:
+    rng = random.Random(1)
+    for _ in range(500):
+        body = rng.randbytes(rng.choice([0, 1, 100, MAX_BODY_BYTES, 40_000]))
+        (data, needs_close), expected = encode(rng, body), Response(200, body[:MAX_BODY_BYTES])
+        assert parse_response(data, closed=needs_close) == expected
+        assert parse_response(data[: rng.randrange(len(data))], closed=False) in (None, expected)
+        corrupted = bytearray(data)
+        corrupted[rng.randrange(min(len(data), 120))] = rng.randrange(256)
+        with suppress(BadResponseError):
+            assert parse_response(bytes(corrupted), closed=True) is not None
+
+
+def test_parser_rejects_endless_headers() -> None:
+    with pytest.raises(BadResponseError, match="incomplete after"):
+        parse_response(b"HTTP/1.1 200 OK\r\n" + b"A: b\r\n" * (MAX_RESPONSE_BYTES // 6), closed=False)
