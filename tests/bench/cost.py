@@ -33,13 +33,13 @@ def idle(seconds: float) -> Iterator[Figure]:
     """Measure the CPU and memory use of the agents of an idle cluster, at the default check intervals."""
     with ClusterLab(DEFAULT_CHECKS) as lab:
         _settle(lab)
-        before = {node: _cpu_s(lab, node) for node in NODES}
+        before = {node: cpu_s(lab, node) for node in NODES}
         started_at = time.monotonic()
         time.sleep(seconds)
         elapsed_s = time.monotonic() - started_at
         agent_only, with_scripts = [], []
         for node in NODES:
-            agent, scripts = (now - then for now, then in zip(_cpu_s(lab, node), before[node], strict=True))
+            agent, scripts = (now - then for now, then in zip(cpu_s(lab, node), before[node], strict=True))
             agent_only.append(100 * agent / elapsed_s)
             with_scripts.append(100 * (agent + scripts) / elapsed_s)
         yield Figure("idle agent, both nodes: CPU", "% of a core", tuple(agent_only), 1.0)
@@ -110,7 +110,7 @@ def _settle(lab: ClusterLab, *, start: bool = True) -> None:
     time.sleep(2)  # Let the agents finish their one-time startup work.
 
 
-def _cpu_s(lab: ClusterLab, node: str) -> tuple[float, float]:
+def cpu_s(lab: ClusterLab, node: str) -> tuple[float, float]:
     """Return the CPU seconds used by the agent itself and by the child processes that it has reaped."""
     pid = lab.agents[node].pid()
     fields = lab.machines[node].path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
