@@ -1,8 +1,8 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-lab test test-slow test-lab test-long test-fresh lab providers terraform lint bench soak simulate search \
-	mutants docs reference packages audit release setup lock clean
+.PHONY: help demo demo-lab test test-slow test-lab test-mysql test-long test-fresh lab providers mysql terraform lint bench soak \
+	simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
@@ -63,7 +63,10 @@ else
 	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS)
 endif
 
-test-long: lab setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
+test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
+	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
+
+test-long: lab mysql setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all KAGE_BALANCER=all KAGE_REQUESTS_S=150 KAGE_PAGES=all \
@@ -80,6 +83,12 @@ providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \
 		test -d build/providers/$$major/plugins || micromamba create --yes --quiet --prefix build/providers/$$major \
 			--override-channels --channel conda-forge --no-deps terraform-provider-aws=$$major || exit 1; \
+	done
+
+mysql: ## Fetch MySQL 8.0 and 8.4 from conda-forge (600 MB)
+	for version in 8.0 8.4; do \
+		test -x build/mysql/$$version/bin/mysqld || micromamba create --yes --quiet --prefix build/mysql/$$version \
+			--override-channels --channel conda-forge mysql-server=$$version mysql-client=$$version || exit 1; \
 	done
 
 terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov

@@ -1815,6 +1815,7 @@ NAMES = {
         "KILL_LIMIT_S": "KILL_TIMEOUT_S",
         "LOOKING_SHARE": "MAX_SCAN_CPU_SHARE",
         "POLL_S": "POLL_INTERVAL_S",
+        "has_socket": "recovery_kits.databases.listeners:has_socket",
         "make_folder": "make_directory",
     },
     "recovery_kits.ebs.kit": {"LET_GO_LIMIT_S": "DETACH_TIMEOUT_S"},

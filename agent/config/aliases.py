@@ -43,6 +43,7 @@ ALIASES: Mapping[str, Aliases] = {
     "kit ebs": {"wait": "attach_timeout"},
     "kit eni": {"wait": "attach_timeout"},
     "kit mariadb": {"fast_within": "fast_shutdown_timeout"},
+    "kit mysql": {"fast_within": "fast_shutdown_timeout"},
     "kit postgresql": {"fast_within": "fast_shutdown_timeout"},
     "kit mirror": {"lag_most_bytes": "max_lag_bytes", "lag_within": "max_lag_time"},
     "kit route53": {"in_sync_within": "sync_timeout"},

@@ -1,1 +1,1 @@
-"""Code that the `postgresql` and `mariadb` recovery kits share to run a database server on protected data."""
+"""Code that the `postgresql`, `mariadb` and `mysql` recovery kits share to run a database server."""

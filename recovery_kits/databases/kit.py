@@ -2,7 +2,11 @@
 
 Invariants:
 - Progress in a server's crash recovery extends the timeout of the restore, up to `timeouts.max_restore`.
-- A server that rejects the check query or is in crash recovery is reported as UNKNOWN and causes no failover.
+- A check is UNKNOWN only if the server's health cannot be determined, or if a restart or a move would not
+  help: crash recovery, overload, a full disk, authentication, or a query that does not suit the schema. Any
+  other error, and a missing main process, is FAILED at once.
+- What a check has learned about a server is cached only for the lifetime of the server's main process.
+- A remove always begins with a clean shutdown, and reports a forced stop to operators if it has to escalate.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import pwd
 import signal
 import time
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Generic, TypeVar
@@ -20,17 +24,22 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 from msgspec import Meta
 
 from agent.core.model import Thing
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same, Tools, WorksInPart
-from recovery_kits.databases.server import DatabaseServer, as_user
+from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Same, Tools, WorksInPart
+from recovery_kits.databases.listeners import Address, tcp_listeners
+from recovery_kits.databases.server import DatabaseServer, as_user, waits_for_disk, work_done
+from recovery_kits.linux.processes import Process
 
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
+PROGRESS_INTERVAL_S = 1.0  # The interval between measurements of a server's progress.
+MIN_PROGRESS = 4  # The CPU milliseconds plus I/O bytes that count as progress. An idle server does less.
+SHUTDOWN_SHARE = 0.75  # The share of `timeouts.remove` for a clean shutdown. A forced stop needs the rest.
 UNITS = Path("/etc/systemd/system")  # The directory in which `systemctl enable` creates its links.
 
 
 @dataclass(frozen=True, kw_only=True)
 class DatabaseParameters:
-    """The parameters of the `postgresql` and `mariadb` kits."""
+    """The parameters of the `postgresql`, `mariadb` and `mysql` kits."""
 
     data: Annotated[
         Path,
@@ -67,8 +76,9 @@ class DatabaseParameters:
     fast_within_ms: Annotated[
         int,
         Meta(
-            description="How long a clean shutdown may take; at most half of `timeouts.remove` is used. "
-            "After that, the server is stopped immediately and runs crash recovery at its next start.",
+            description="How long a clean shutdown may make no progress; at most half of `timeouts.remove` "
+            "is used. After that, or after three quarters of `timeouts.remove` in total, the server is "
+            "stopped by force and runs crash recovery at its next start.",
             ge=0,
             le=3_600_000,
         ),
@@ -112,6 +122,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     program: ClassVar[str]  # The product name, such as "PostgreSQL".
     names: ClassVar[tuple[str, ...]]  # The possible names of the server's processes.
     title: ClassVar[str] = ""  # The title prefix of child processes, or "" for a single-process server.
+    shutdown_signal: ClassVar[signal.Signals]  # Requests a clean shutdown that disconnects the clients.
     logs: ClassVar[Path]  # The distribution's log directory. If it is missing, the log is in `data`.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
@@ -120,6 +131,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         self.server = DatabaseServer(
             self.names, parameters.data, logs / f"kagemusha-{tools.tag}.log", parameters.user, self.title
         )
+        self._verified_listener: Process | None = None  # The main process that listens as configured.
 
     @abstractmethod
     def _find_installation(self) -> Installed:
@@ -133,22 +145,15 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         """Start the database server in the background. Raise CommandFailed or OSError on failure."""
 
     @abstractmethod
-    async def _run_query(self, installed: Installed, query: str) -> str | None:
-        """Run `query` on the server, and return the error message, or "" if the query succeeds.
+    async def _run_query(self, installed: Installed) -> Check | None:
+        """Run the check query, and return the server's health, or None if it is not accepting connections.
 
-        Return None if the server is not accepting connections at all.
+        May raise CommandFailed or OSError.
         """
 
     @abstractmethod
     async def _recovery_progress(self) -> str:
         """Describe the server's crash recovery, or return "" if it has not advanced since the last call."""
-
-    @abstractmethod
-    async def _stop_signals(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Return the signals that stop the server, in order, each with a timeout in seconds.
-
-        The server is killed if it is still running after the last timeout.
-        """
 
     @abstractmethod
     async def _config_findings(self, installed: Installed) -> list[Finding]:
@@ -170,29 +175,37 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         return (Thing(f"{cls.program} data {parameters.data}", local=True),)
 
     async def restore(self) -> None:
-        """Start the server unless it is running, and wait until it answers the check query."""
+        """Start the server, and wait until it answers the check query.
+
+        A server that is already running is restarted only if it fails the check.
+        """
         try:
             installed = await asyncio.to_thread(self._find_installation)
-            if not await self.server.is_running():
+            check = await self._wait_until_ready(installed) if await self.server.is_running() else None
+            if check is not None and check.health is Health.FAILED:
+                self.tools.log(f"restarting {self.program}: {check.why}")
+                await self.remove()
+            if check is None or check.health is Health.FAILED:
                 await self._start(installed)
-            await self._wait_until_ready(installed)
+                check = await self._wait_until_ready(installed)
         except MissingPrerequisiteError as missing:
             raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
         except (CommandFailed, OSError) as error:
             raise self.error("restore", str(error)) from error
+        if check.health is Health.FAILED:
+            raise self.error("restore", check.why)
+        if check.health is Health.UNKNOWN:
+            raise WorksInPart(self.tools.tag, "restore", check.why)
 
     async def remove(self) -> None:
-        """Shut the database server down cleanly, and kill it if the shutdown times out."""
-        if not await self.server.processes():
-            return
-        for stop_signal, timeout_s in await self._stop_signals():
-            if not await self.server.is_running():
-                break
-            await self.server.send_signal(stop_signal)
-            if await self.server.wait_for_exit(timeout_s):
-                return
-            self.tools.log(f"{self.program} did not exit within {timeout_s:g} s of {stop_signal.name}")
-        await self._kill("remove")
+        """Shut the database server down cleanly, and stop it by force if the shutdown stalls or times out."""
+        if await self.server.is_running() and (problem := await self._shut_down()):
+            self.tools.report_forced_stop(
+                f"{self.program} is being stopped by force and may need crash recovery, because {problem}"
+            )
+            await self._abort()
+        if self.server.last_scan:
+            await self._kill("remove")
 
     async def force_remove(self) -> None:
         """Kill all server processes. Committed transactions are recovered from the log at the next start."""
@@ -204,19 +217,21 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         While the server runs but neither accepts connections nor makes recovery progress, retry until the
         agent's check timeout cancels this method.
         """
-        while await self.server.processes():
+        while await self.server.is_running():
             try:
-                query_error = await self._run_query(
-                    await asyncio.to_thread(self._find_installation), self.parameters.query
-                )
+                check = await self._probe(await asyncio.to_thread(self._find_installation))
             except (MissingPrerequisiteError, CommandFailed, OSError) as error:
                 return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
-            if query_error is not None:
-                return Check.unknown(_describe_rejection(query_error)) if query_error else Check.ok()
+            if check is not None:
+                return check
             if progress := await self._recovery_progress():
                 return Check.unknown(f"{self.program} is not ready yet: {progress}")
             await asyncio.sleep(RETRY_INTERVAL_S)
         return Check.failed(f"{self.program} is not running")
+
+    def processes(self) -> Collection[int]:
+        """Return the processes in the control group, and the main process, which may be outside it."""
+        return {*super().processes(), *(process.pid for process in self.server.main_processes())}
 
     async def validate(self) -> list[Finding]:
         """Check that this node can start the server, that systemd does not, and that commits are durable."""
@@ -260,16 +275,76 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
                 )
             ]
 
-    def _shutdown_timeout_s(self) -> float:
-        return min(self.parameters.fast_within_ms, self.tools.limits.remove_ms // 2) / 1_000
+    async def _probe(self, installed: Installed) -> Check | None:
+        """Run the check query, and verify once for each run of the server that it listens as configured.
+
+        Return None if the server is not accepting connections. May raise CommandFailed or OSError.
+        """
+        check = await self._run_query(installed)
+        if check != Check.ok() or self._verified_listener in self.server.last_scan:
+            return check
+        main = min(self.server.main_processes(), key=lambda process: (process.since, process.pid))
+        listeners = await asyncio.to_thread(tcp_listeners, main)
+        port, ports = self.parameters.port, sorted({port for _, port in listeners})
+        if port and ports and port not in ports:
+            return Check.failed(f"{self.program} listens on port {ports[0]}, but `port` is {port}")
+        check = await self._check_addresses(installed, {address for address, _ in listeners})
+        if check == Check.ok():
+            self._verified_listener = main
+        return check
+
+    async def _check_addresses(self, installed: Installed, bound: Collection[Address]) -> Check | None:  # noqa: ARG002
+        """Check that the server has bound all of its configured addresses. The result is like `_run_query`'s.
+
+        The default suits a server that does not start if it cannot bind an address.
+        """
+        return Check.ok()
 
     async def _run_client(self, installed: Installed, *client: str) -> str:
-        """Run a client command as the server's user, and return its error output, or "" if it succeeds."""
-        try:
-            await self.tools.run(*as_user(installed.user), *client, env=installed.environment)
-        except CommandFailed as error:
-            return error.output.strip() or f"{client[0]} exited with {error.code}"
+        """Run a client as the server's user, and return its output. May raise CommandFailed or OSError."""
+        return await self.tools.run(*as_user(installed.user), *client, env=installed.environment)
+
+    async def _shut_down(self) -> str:
+        """Request a clean shutdown, and wait while it makes progress. Return why it failed, or "" on success.
+
+        Progress does not count after the node has lost its authority, because it must then stop promptly.
+        """
+        remove_s = self.tools.limits.remove_ms / 1_000
+        stall_s, total_s = (
+            min(self.parameters.fast_within_ms / 1_000, remove_s / 2),
+            remove_s * SHUTDOWN_SHARE,
+        )
+        started_s = progressed_s = time.monotonic()
+        work = work_done(self._shutdown_workers(), unit_ms=1)
+        await self.server.send_signal(self.shutdown_signal)
+        while not await self.server.wait_for_exit(min(PROGRESS_INTERVAL_S, stall_s)):
+            if not self.server.main_processes():
+                break  # Only orphaned children are left.
+            workers, now_s = self._shutdown_workers(), time.monotonic()
+            # The counter falls when a process exits, which is also progress.
+            before, work = work, work_done(workers, unit_ms=1)
+            is_working = abs(work - before) >= MIN_PROGRESS or await asyncio.to_thread(
+                waits_for_disk, workers
+            )
+            if is_working and self.tools.authority.ms_left() > 0:
+                progressed_s = now_s
+                self.tools.progress("shutting down")
+            elif now_s - progressed_s >= stall_s:
+                return f"its shutdown made no progress for {stall_s:g} s (see `fast_shutdown_timeout`)"
+            if now_s - started_s >= total_s:
+                return f"its shutdown did not finish within {total_s:g} s (see `timeouts.remove`)"
+            await self._disconnect_clients()
         return ""
+
+    def _shutdown_workers(self) -> list[Process]:
+        """Return the processes of the last scan whose work advances a shutdown. The default is all."""
+        return self.server.last_scan
+
+    async def _disconnect_clients(self) -> None:
+        """Disconnect the clients that delay a shutdown. The default suits a server that does so by itself."""
+
+    async def _abort(self) -> None:
+        """Give the server a last chance to exit before it is killed. The default does nothing."""
 
     async def _kill(self, action: str) -> None:
         try:
@@ -277,22 +352,19 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
         except OSError as error:
             raise self.error(action, str(error)) from error
 
-    async def _wait_until_ready(self, installed: Installed) -> None:
-        """Wait until the server answers the check query, and report crash recovery progress in the meantime.
+    async def _wait_until_ready(self, installed: Installed) -> Check:
+        """Wait until the server accepts connections or exits, and return its health.
 
-        Raise KitError if the server exits, and `WorksInPart` if it accepts connections but rejects the query.
+        Report the progress of crash recovery in the meantime.
         """
         last_seen_s = time.monotonic()
         while True:
-            if await self.server.processes():
+            if await self.server.is_running():
                 last_seen_s = time.monotonic()
+                if (check := await self._probe(installed)) is not None:
+                    return check
             elif time.monotonic() - last_seen_s > START_GRACE_S:
-                raise self.error("restore", await self.server.log_tail())
-            query_error = await self._run_query(installed, self.parameters.query)
-            if query_error == "":
-                return
-            if query_error:
-                raise WorksInPart(self.tools.tag, "restore", _describe_rejection(query_error))
+                return Check.failed(await self.server.log_tail())
             if progress := await self._recovery_progress():
                 self.tools.progress(progress)
             await self.server.pause()
@@ -312,5 +384,6 @@ def server_user(data: Path, user: str | None) -> pwd.struct_passwd:
         ) from error
 
 
-def _describe_rejection(query_error: str) -> str:
+def describe_rejection(query_error: str) -> str:
+    """Return the reason for an UNKNOWN check that the server has rejected with `query_error`."""
     return f"the database server accepts connections but rejected the health check: {query_error}"

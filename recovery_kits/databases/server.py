@@ -24,7 +24,7 @@ from pathlib import Path
 
 from recovery_kits.contract import Run
 from recovery_kits.linux import processes
-from recovery_kits.linux.processes import Process
+from recovery_kits.linux.processes import Process, ProcessFilter
 
 KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_INTERVAL_S = 0.1
@@ -35,7 +35,7 @@ _LAUNCHER = "setsid"
 _IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'
 _LAST_BYTES, _LAST_LINES = 4_096, 3  # How much of the log's tail is included in an error message.
 _PREFIX = re.compile(  # The timestamp and other fields that precede the severity in a log line.
-    r"^.*?(?=\b(?:LOG|WARNING|ERROR|FATAL|PANIC|HINT|DETAIL): |\[(?:Note|Warning|ERROR)\] )"
+    r"^.*?(?=\b(?:LOG|WARNING|ERROR|FATAL|PANIC|HINT|DETAIL): |\[(?:Note|System|Warning|ERROR)\] )"
 )
 
 
@@ -49,17 +49,21 @@ class DatabaseServer:
     user: str | None = None  # The user that runs the server, or None for the owner of `data`.
     title: str = ""  # The prefix of the child processes' titles, which the main process does not have.
     last_scan: list[Process] = field(default_factory=list)  # The result of the last process scan.
-    log_offset: int = 0  # The size of the log file when this object last started the server.
+    # The size of each log file when this object last started the server.
+    log_offsets: dict[Path, int] = field(default_factory=dict)
     _scan_cpu_s = (
         0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
     )
 
-    async def start(self, run: Run, user: str, argv: Sequence[str], env: Mapping[str, str]) -> None:
+    async def start(
+        self, run: Run, user: str, argv: Sequence[str], env: Mapping[str, str], *, own_log: Path | None = None
+    ) -> None:
         """Start the server in the background, with its output in `log`.
 
-        May raise CommandFailed or OSError.
+        `own_log` is a file to which the server redirects its output. May raise CommandFailed or OSError.
         """
-        self.log_offset = await asyncio.to_thread(_size, self.log)
+        logs = (own_log, self.log) if own_log else (self.log,)
+        self.log_offsets = await asyncio.to_thread(lambda: {log: _size(log) for log in logs})
         await run(*as_user(user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env)
 
     async def processes(self) -> list[Process]:
@@ -73,11 +77,16 @@ class DatabaseServer:
 
     async def is_running(self) -> bool:
         """Return whether the server's main process is running. Orphaned child processes do not count."""
-        return any(map(self._is_main, await self.processes()))
+        await self.processes()
+        return bool(self.main_processes())
 
-    async def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the server's main process, which is responsible for stopping its children."""
-        await asyncio.to_thread(self._send, number)
+    def main_processes(self) -> list[Process]:
+        """Return the main process from the last scan, with any launcher or child that has no title yet."""
+        return [process for process in self.last_scan if self._is_main(process)]
+
+    async def send_signal(self, number: signal.Signals, matches: ProcessFilter | None = None) -> None:
+        """Send a signal to the processes that `matches` selects, or by default to the main process."""
+        await asyncio.to_thread(self._send, number, matches or self._is_main)
 
     async def wait_for_exit(self, timeout_s: float) -> bool:
         """Wait until all server processes have exited. Return False if any remains after the timeout."""
@@ -97,10 +106,11 @@ class DatabaseServer:
 
     async def log_tail(self) -> str:
         """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
-        return (
-            await asyncio.to_thread(last_lines, self.log, self.log_offset)
-            or f"the database server exited without output; see {self.log}"
-        )
+        offsets = self.log_offsets or {self.log: 0}
+        for log, offset in offsets.items():
+            if tail := await asyncio.to_thread(last_lines, log, offset):
+                return tail
+        return f"the database server exited without output; see {next(iter(offsets))}"
 
     def _timed_scan(self) -> tuple[list[Process], float]:
         started_s = time.thread_time()
@@ -117,9 +127,9 @@ class DatabaseServer:
             users += [pwd.getpwnam(self.user).pw_uid] if self.user else []
         return users
 
-    def _send(self, number: signal.Signals) -> None:
+    def _send(self, number: signal.Signals, matches: ProcessFilter) -> None:
         for name, process in self._scan():
-            if self._is_main(process):
+            if matches(process):
                 processes.send_signal(process, name, number)
 
     def _kill(self) -> None:
@@ -165,20 +175,13 @@ def work_done(server_processes: Collection[Process], unit_ms: int) -> int:
     return done
 
 
-def has_socket(process: Process, path: str) -> bool:
-    """Return whether a process has a Unix socket that is bound to `path`, according to proc(5)."""
-    proc_dir = _PROC / str(process.pid)
-    try:
-        rows = [
-            line.split(None, 7) for line in (proc_dir / "net/unix").read_text(errors="replace").splitlines()
-        ]
-        sockets = {f"socket:[{row[6]}]" for row in rows if row[7:] == [path]}
-        for descriptor in (proc_dir / "fd").iterdir() if sockets else ():
-            with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
-                if str(descriptor.readlink()) in sockets:
+def waits_for_disk(server_processes: Collection[Process]) -> bool:
+    """Return whether a thread of the given processes is in uninterruptible sleep, as during an fsync."""
+    for process in server_processes:
+        with suppress(OSError):  # The process or one of its threads has exited.
+            for thread in (_PROC / str(process.pid) / "task").iterdir():
+                if (thread / "stat").read_bytes().rpartition(b")")[2].split()[:1] == [b"D"]:
                     return True
-    except (FileNotFoundError, ProcessLookupError):
-        pass  # The process has exited.
     return False
 
 
@@ -201,18 +204,23 @@ def make_directory(path: Path, user: str) -> None:
 
 
 def last_lines(log: Path, offset: int = 0) -> str:
-    """Return the last three lines of a log after the byte `offset`, without timestamps and joined by "; ".
-
-    Return "" if the log is empty or cannot be read.
-    """
+    """Return a summary of the end of a log after the byte `offset`, or "" if it is empty or unreadable."""
     try:
         with log.open("rb") as file:
             file.seek(max(offset, _size(log) - _LAST_BYTES))
-            lines = file.read().decode(errors="replace").splitlines()
+            return summarize_output(file.read().decode(errors="replace"))
     except OSError:
         return ""
-    messages = [_PREFIX.sub("", line).strip() for line in lines if line.strip()]
-    return "; ".join(messages[-_LAST_LINES:])
+
+
+def summarize_output(output: str) -> str:
+    """Return the last three lines of a server's or client's output, without timestamps and joined by "; ".
+
+    If some lines are marked `[ERROR]`, only those count, because MySQL logs its shutdown after them.
+    """
+    lines = [line for line in output.splitlines() if line.strip()]
+    lines = [line for line in lines if "[ERROR] " in line] or lines
+    return "; ".join(_PREFIX.sub("", line).strip() for line in lines[-_LAST_LINES:])
 
 
 def _size(path: Path) -> int:

@@ -1,9 +1,11 @@
-"""Locates MariaDB's executables and configuration on this node."""
+"""Locates the executables and configuration of MariaDB or MySQL on this node."""
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping, Sequence
+import socket
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,13 +19,30 @@ from recovery_kits.databases.kit import (
 from recovery_kits.databases.server import as_user
 
 PROGRAM_DIRS = (Path("/usr/sbin"), Path("/usr/libexec"), Path("/usr/bin"))
-SERVERS, CLIENTS = ("mariadbd", "mysqld"), ("mariadb", "mysql")
 SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # Relative to /etc.
+_LOG_ERROR = re.compile(r"--log[-_]error(?:=(.*?))?(?= --|\s*$)")
+
+
+@dataclass(frozen=True)
+class Product:
+    """The names that differ between MariaDB and MySQL."""
+
+    name: str
+    servers: tuple[str, ...]  # The names of the server executable, in order of preference.
+    clients: tuple[str, ...]
+    initializer: str  # The command that creates a data directory.
+    marker: str  # A file that only this product creates in its data directory.
+
+
+MARIADB = Product(
+    "MariaDB", ("mariadbd", "mysqld"), ("mariadb", "mysql"), "mariadb-install-db", "aria_log_control"
+)
+MYSQL = Product("MySQL", ("mysqld",), ("mysql",), "mysqld --initialize", "mysql.ibd")
 
 
 @dataclass(frozen=True)
 class MariadbInstallation(Installation):
-    """The command line that starts one MariaDB server, with its client executable and configuration file."""
+    """The command line that starts one MariaDB or MySQL server, with its client and configuration file."""
 
     command: tuple[str, ...]
     client: str
@@ -44,31 +63,85 @@ class MariadbInstallation(Installation):
         pairs = (line.split(None, 1) for line in output.splitlines())
         return {pair[0]: pair[1].strip() for pair in pairs if len(pair) == 2}
 
+    async def error_log(self, run: Run) -> str:
+        """Return the file that `log-error` names, which may be relative to the data directory, or "".
 
-def find_installation(parameters: DatabaseParameters) -> MariadbInstallation:
-    """Locate the MariaDB server, client and configuration file for a resource. Blocks for a few milliseconds.
+        MySQL omits this value from its settings. May raise CommandFailed or OSError.
+        """
+        defaults = [f"--defaults-file={self.config}"] if self.config else []
+        output = await run(*as_user(self.user), self.command[0], *defaults, "--print-defaults")
+        if not (names := _LOG_ERROR.findall(output)):
+            return ""
+        name = names[-1] or socket.gethostname().partition(".")[0]
+        return name if Path(name).suffix else f"{name}.err"
+
+
+def find_installation(parameters: DatabaseParameters, product: Product = MARIADB) -> MariadbInstallation:
+    """Locate the server, client and configuration file for a resource. Blocks for a few milliseconds.
 
     Raise `MissingPrerequisiteError` if the data, user or executables are missing, or OSError on an I/O error.
     """
     data = parameters.data
     if not (data / "mysql").is_dir():
         raise MissingPrerequisiteError(
-            f"{data} is not a MariaDB data directory",
-            "correct `data`, or initialize the data directory with mariadb-install-db",
+            f"{data} is not a {product.name} data directory",
+            f"correct `data`, or initialize the data directory with {product.initializer}",
         )
     account = server_user(data, parameters.user)
     directories = (parameters.programs,) if parameters.programs else PROGRAM_DIRS
-    server, client = _find_executable(SERVERS, directories), _find_executable(CLIENTS, directories)
+    server, client = (
+        _find_executable(product.servers, directories),
+        _find_executable(product.clients, directories),
+    )
     if not server or not client:
         raise MissingPrerequisiteError(
-            f"cannot find the MariaDB server and client in {' or '.join(map(str, directories))}",
-            "install mariadb-server, or set `programs`",
+            f"cannot find the {product.name} server and client in {' or '.join(map(str, directories))}",
+            f"install {product.name.lower()}-server, or set `programs`",
         )
     data_config = data / "my.cnf"
     file = parameters.config or (data_config if data_config.exists() else None)
     command = [server, *([f"--defaults-file={file}"] if file else []), f"--datadir={data}"]
     command += [f"--port={parameters.port}"] if parameters.port else []
     return MariadbInstallation(account.pw_name, account.pw_dir, tuple(command), client, file)
+
+
+def require_same_product(data: Path, settings: Mapping[str, str]) -> None:
+    """Raise `MissingPrerequisiteError` if MySQL would open the data of MariaDB, or the reverse.
+
+    The server would try to upgrade the data, and could damage it. Performs blocking disk I/O.
+    """
+    server, other = (MARIADB, MYSQL) if "MariaDB" in settings.get("version", "") else (MYSQL, MARIADB)
+    if (data / other.marker).exists() and not (data / server.marker).exists():
+        raise MissingPrerequisiteError(
+            f"{data} contains {other.name} data, but this node's server is {server.name}",
+            f'install {other.name} and set kit = "{other.name.lower()}", or set `programs`',
+        )
+
+
+def persisted_settings(data: Path) -> dict[str, str]:
+    """Return the settings of MySQL's `SET PERSIST`, which override its files, with hyphenated names.
+
+    Performs blocking disk I/O. Raise `MissingPrerequisiteError` if the file is damaged.
+    """
+    path = data / "mysqld-auto.cnf"
+    try:
+        sections = json.loads(path.read_bytes() or b"{}")
+    except FileNotFoundError:
+        return {}
+    except ValueError as error:
+        raise MissingPrerequisiteError(
+            f"{path} is not valid JSON: {error}", "repair or delete the file"
+        ) from error
+    return dict(_persisted_values(sections))
+
+
+def _persisted_values(section: object) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each setting. The nesting of the sections depends on MySQL's version."""
+    for name, entry in section.items() if isinstance(section, dict) else ():
+        if isinstance(entry, dict) and "Value" in entry:
+            yield name.replace("_", "-"), str(entry["Value"])
+        else:
+            yield from _persisted_values(entry)
 
 
 def series(version: str) -> tuple[int, ...]:

@@ -4,31 +4,39 @@ Invariants, in addition to those in recovery_kits/databases/kit.py:
 - PID files are not trusted. mysqld_safe is not used, because it restarts a server that was killed.
 - The check query is sent only to a socket that this server owns, because another server may use the same
   path.
-- A server that must be removed during crash recovery is killed, because it would handle SIGTERM only
-  afterwards.
+- The kit works with MySQL too, but never starts one product on the data of the other.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import ClassVar
 
-from recovery_kits.contract import CommandFailed, Finding, Tools
-from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, MissingPrerequisiteError
-from recovery_kits.databases.server import has_socket, make_directory, work_done
+from recovery_kits.contract import Check, CommandFailed, Finding, Tools
+from recovery_kits.databases.kit import MIN_PROGRESS, PROGRESS_INTERVAL_S, DatabaseKit, DatabaseParameters
+from recovery_kits.databases.listeners import has_socket, unix_listeners
+from recovery_kits.databases.server import make_directory, work_done
 from recovery_kits.linux.processes import Process
-from recovery_kits.mariadb.installation import MariadbInstallation, data_version, find_installation, series
-from recovery_kits.mariadb.validation import findings
+from recovery_kits.mariadb import errors
+from recovery_kits.mariadb.installation import (
+    MARIADB,
+    MariadbInstallation,
+    Product,
+    data_version,
+    find_installation,
+    persisted_settings,
+    require_same_product,
+    series,
+)
+from recovery_kits.mariadb.socket_files import file_identity, listener_pid, prepare_socket
+from recovery_kits.mariadb.validation import UNSET, findings
 
-PROGRESS_INTERVAL_S = 1.0  # The minimum interval between measurements of crash recovery progress.
-MIN_PROGRESS = 4  # The CPU milliseconds plus I/O bytes that count as progress. An idle server does less.
 CONNECT_TIMEOUT_S = 2  # How long the client waits for the server's greeting.
-# Error codes from the server. Codes in the 2000s and 5000s come from the client and mean no response.
-_SERVER_ERROR = re.compile(r"ERROR [134]\d{3}\b")
+_SYSTEMD_PID = 1  # With socket activation, systemd creates the server's sockets.
 
 
 class MariadbKit(DatabaseKit[MariadbInstallation]):
@@ -36,56 +44,98 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
 
     kind = "mariadb"
     summary = "a MariaDB server whose data is on a protected filesystem"
-    program, names = "MariaDB", ("mariadbd", "mysqld")
+    product: ClassVar[Product] = MARIADB
+    program, names = MARIADB.name, MARIADB.servers
+    shutdown_signal = signal.SIGTERM
     logs = Path("/var/log/mysql")  # Debian's log directory.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._work_done, self._measured_at_s = 0, 0.0  # The server's work counter, and when it was last read.
-        self._socket = ""
-        self._listener: Process | None = None  # The server process that was found to own the socket.
+        self._listener: Process | None = None  # The server process that listens on `_socket`.
+        self._socket = ""  # The path may be relative to `data`.
+        self._socket_file: tuple[int, int] | None = (
+            None  # The identity of the file that leads to that socket.
+        )
 
     def _find_installation(self) -> MariadbInstallation:
-        return find_installation(self.parameters)
+        return find_installation(self.parameters, self.product)
 
     def _unit_patterns(self) -> Sequence[str]:
         return "mariadb.service", "mariadb.socket", "mariadb@*.service", "mysql.service", "mysqld.service"
 
     async def _start(self, installed: MariadbInstallation) -> None:
-        socket_dir = (self.parameters.data / await self._socket_path(installed)).parent
-        await asyncio.to_thread(make_directory, socket_dir, installed.user)
-        await self.server.start(self.tools.start, installed.user, installed.command, installed.environment)
+        data, settings = self.parameters.data, await installed.settings(self.tools.run)
+        await asyncio.to_thread(require_same_product, data, settings)
+        await asyncio.to_thread(_prepare_runtime_files, data, settings, installed.user)
+        self._socket = settings.get("socket", "")
+        error_log = await installed.error_log(self.tools.run)
+        await self.server.start(
+            self.tools.start,
+            installed.user,
+            installed.command,
+            installed.environment,
+            own_log=data / error_log if error_log else None,
+        )
 
-    async def _stop_signals(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Return SIGTERM for a clean shutdown, or no signals if the server is not accepting connections.
-
-        A server that is in crash recovery or hung is therefore killed immediately.
-        """
-        try:
-            async with asyncio.timeout(2 * CONNECT_TIMEOUT_S):
-                query_error = await self._run_query(
-                    await asyncio.to_thread(self._find_installation), "SELECT 1"
-                )
-        except (MissingPrerequisiteError, CommandFailed, OSError):  # This includes TimeoutError.
-            query_error = ""  # The server's state is unknown, so try a clean shutdown.
-        return () if query_error is None else ((signal.SIGTERM, self._shutdown_timeout_s()),)
-
-    async def _run_query(self, installed: MariadbInstallation, query: str) -> str | None:
-        socket = await self._socket_path(installed)
-        if not await self._owns_socket(socket):
+    async def _run_query(self, installed: MariadbInstallation) -> Check | None:
+        if self._listener not in self.server.last_scan:
+            await self._find_socket(installed)
+        if self._listener is None:
             return None
-        connection = (f"--socket={self.parameters.data / socket}", f"--user={installed.user}")
-        options = ("--skip-ssl", f"--connect-timeout={CONNECT_TIMEOUT_S}", "--batch", "--execute", query)
-        error = await self._run_client(installed, installed.client, "--no-defaults", *connection, *options)
-        return error if not error or _SERVER_ERROR.search(error) else None
+        path = self.parameters.data / self._socket
+        try:
+            is_reachable = await asyncio.to_thread(self._leads_to_server, path)
+        except BlockingIOError:
+            return None
+        if not is_reachable:
+            if not await asyncio.to_thread(has_socket, self._listener, self._socket):
+                return None  # The server is shutting down.
+            return Check.failed(f"{self.program} is running, but its socket {path} was deleted or replaced")
+        connection = [
+            f"--socket={path}",
+            f"--user={installed.user}",
+            f"--connect-timeout={CONNECT_TIMEOUT_S}",
+        ]
+        # Only MariaDB's client uses TLS on a Unix socket, and MySQL's rejects this option.
+        connection += ["--skip-ssl"] if Path(installed.client).name == "mariadb" else []
+        query = ("--batch", "--execute", self.parameters.query)
+        try:
+            await self._run_client(installed, installed.client, "--no-defaults", *connection, *query)
+        except CommandFailed as error:
+            return errors.classify(self.program, installed.user, error.output.strip() or str(error))
+        return Check.ok()
 
-    async def _owns_socket(self, socket: str) -> bool:
-        """Return whether a process of this server owns the Unix socket. The result is cached per process."""
-        server_processes = self.server.last_scan
-        if self._listener not in server_processes:
-            owners = (process for process in server_processes if has_socket(process, socket))
-            self._listener = await asyncio.to_thread(next, owners, None)
-        return self._listener is not None
+    async def _find_socket(self, installed: MariadbInstallation) -> None:
+        """Find the socket of the running server, whose configuration may have been edited since its start."""
+        self._listener = self._socket_file = None
+        for process in self.server.last_scan:
+            paths = await asyncio.to_thread(unix_listeners, process)
+            if paths and self._socket not in paths:
+                settings = await installed.settings(self.tools.run)
+                # MySQL has a second socket, for the X Protocol, which it may open first.
+                others = (
+                    path
+                    for path in paths
+                    if not path.endswith(("mysqlx.sock", settings.get("mysqlx-socket", UNSET)))
+                )
+                configured = settings.get("socket", "")
+                self._socket = configured if configured in paths else next(others, configured)
+            if self._socket in paths:
+                self._listener = process
+                return
+
+    def _leads_to_server(self, path: Path) -> bool:
+        """Return whether the file at `path` is this server's socket. May raise OSError.
+
+        The result is cached for each file, because the server logs every connection that does not log in.
+        """
+        identity = file_identity(path)
+        if identity is None or identity != self._socket_file:
+            if listener_pid(path) not in {_SYSTEMD_PID, *(process.pid for process in self.server.last_scan)}:
+                return False
+            self._socket_file = identity
+        return True
 
     async def _recovery_progress(self) -> str:
         """Return the server's last log line if the server has done work since the last measurement.
@@ -101,19 +151,21 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
         return (await self.server.log_tail()).rpartition("; ")[2]
 
     async def _config_findings(self, installed: MariadbInstallation) -> list[Finding]:
-        settings = await installed.settings(self.tools.run)
+        persisted = await asyncio.to_thread(persisted_settings, self.parameters.data)
+        settings = {**await installed.settings(self.tools.run), **persisted}
+        await asyncio.to_thread(require_same_product, self.parameters.data, settings)
         unsafe = await asyncio.to_thread(lambda: list(findings(self.parameters.data, settings)))
         version_of_data = await asyncio.to_thread(data_version, self.parameters.data)
         return [*unsafe, *_version_findings(version_of_data, settings.get("version", ""))]
 
-    async def _socket_path(self, installed: MariadbInstallation) -> str:
-        """Return the server's socket path, which may be relative to `data`.
 
-        It is cached because the lookup is slow.
-        """
-        if not self._socket:
-            self._socket = (await installed.settings(self.tools.run)).get("socket", "")
-        return self._socket
+def _prepare_runtime_files(data: Path, settings: Mapping[str, str], user: str) -> None:
+    """Prepare the paths of the server's sockets and PID file, which are usually on a tmpfs."""
+    for name in ("socket", "mysqlx-socket"):
+        if settings.get(name, UNSET) != UNSET:
+            prepare_socket(data / settings[name], user)
+    if settings.get("pid-file", UNSET) != UNSET:
+        make_directory((data / settings["pid-file"]).parent, user)
 
 
 def _version_findings(version_of_data: str, version_of_server: str) -> list[Finding]:

@@ -1,4 +1,4 @@
-"""Finds MariaDB settings that could lose committed transactions or prevent a start on another node.
+"""Finds MariaDB and MySQL settings that could lose committed transactions or prevent a start on another node.
 
 Source: MariaDB's manual, "Binary Log Group Commit and InnoDB Flushing Performance".
 """
@@ -12,8 +12,9 @@ from pathlib import Path
 from recovery_kits.contract import Finding
 
 _FLUSH = "innodb-flush-log-at-trx-commit"
-_SAFE = {_FLUSH: ("1", "3"), "innodb-doublewrite": ("ON", "TRUE")}  # 10.x reports TRUE; 11.x reports ON.
-_UNSET = "(No default value)"
+# MariaDB 10 reports TRUE instead of ON, and DETECT_AND_RECOVER is MySQL's synonym.
+_SAFE = {_FLUSH: ("1", "3"), "innodb-doublewrite": ("ON", "TRUE", "DETECT_AND_RECOVER")}
+UNSET = "(No default value)"
 _LOSS = "a crash may lose committed transactions"
 _NO_FAILOVER = "another node may be unable to start the server after a crash"
 
@@ -26,7 +27,7 @@ def findings(data: Path, settings: Mapping[str, str]) -> Iterator[Finding]:
     for name, safe in _SAFE.items():
         if settings.get(name, safe[0]) not in safe:
             yield Finding(f"{name} is {settings[name]}, so {_LOSS}", f"set {name} to {safe[0]}")
-    if settings.get("log-bin", _UNSET) != _UNSET:
+    if settings.get("log-bin", UNSET) != UNSET:
         yield from _binary_log(data, settings)
 
 

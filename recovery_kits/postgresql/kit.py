@@ -4,28 +4,38 @@ Invariants, in addition to those in recovery_kits/databases/kit.py:
 - Before a start, postmaster.pid is deleted, but only once no process of this server is left. The file moves
   with the data, so its PID refers to the host on which it was written.
 - A stale lock file of the server's socket is deleted at the same time.
+- A shutdown does not wait for clients or replication streams, whose virtual IP address may already be gone.
+  A replica receives the remaining WAL after the next start.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
+import sys
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.contract import Finding, Tools
+from recovery_kits.contract import Check, CommandFailed, Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
-from recovery_kits.databases.server import as_user, make_directory, work_done
-from recovery_kits.linux.processes import Process
+from recovery_kits.databases.listeners import Address
+from recovery_kits.databases.server import as_user, make_directory, summarize_output, work_done
+from recovery_kits.linux.processes import PYTHON_FLAGS, Process
+from recovery_kits.postgresql import errors, login
+from recovery_kits.postgresql.addresses import check_addresses
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find_installation, unit_patterns
 from recovery_kits.postgresql.validation import findings
 
 IMMEDIATE_SHUTDOWN_TIMEOUT_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
 LOCK_WRITE_GRACE_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
 TITLE = "postgres: "
+_CLIENT_TITLE = re.compile(r" (\[local\]|\S+\(\d+\))( |$)")  # The client's address in a session's title.
+_LOGGER_TITLE = re.compile(r": logger *$")
+_CONNECTION_FAILED = 2  # The exit status of psql if it cannot connect or loses the connection.
 # The versions that need `stats_temp_directory`, which Debian places under /run. If the directory is missing,
 # the server starts but collects no statistics, so autovacuum does nothing.
 _VERSIONS_WITH_STATS_DIR = ("12", "13", "14")
@@ -47,6 +57,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
     summary = "a PostgreSQL server whose data is on a protected filesystem"
     program, title = "PostgreSQL", TITLE
     names = ("postgres", "postmaster")  # Up to version 15, the RPMs' units start it as postmaster.
+    shutdown_signal = signal.SIGINT  # PostgreSQL calls this a fast shutdown.
     logs = Path("/var/log/postgresql")  # Debian's log directory, whose files Debian also rotates.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
@@ -86,27 +97,64 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
             await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
 
-    async def _stop_signals(self) -> Sequence[tuple[signal.Signals, float]]:
-        """Return the signals for a fast shutdown and then an immediate shutdown, each with its timeout."""
-        immediate_s = min(IMMEDIATE_SHUTDOWN_TIMEOUT_S, self.tools.limits.remove_ms / 4_000)
-        return (signal.SIGINT, self._shutdown_timeout_s()), (signal.SIGQUIT, immediate_s)
+    def _shutdown_workers(self) -> list[Process]:
+        """Return the background processes. The others do work whenever a client tries to connect."""
+        return [
+            process
+            for process in self.server.last_scan
+            if (title := _title(process)) and not _serves_client(process) and not _LOGGER_TITLE.search(title)
+        ]
 
-    async def _run_query(self, installed: PostgresqlInstallation, query: str) -> str | None:
+    async def _disconnect_clients(self) -> None:
+        """Terminate the remaining sessions and WAL senders, which a fast shutdown would wait for.
+
+        A process that is blocked while sending its last message needs the signal twice.
+        """
+        await self.server.send_signal(signal.SIGTERM, _serves_client)
+
+    async def _abort(self) -> None:
+        """Request an immediate shutdown, which unlike SIGKILL releases the shared memory."""
+        await self.server.send_signal(signal.SIGQUIT)
+        await self.server.wait_for_exit(
+            min(IMMEDIATE_SHUTDOWN_TIMEOUT_S, self.tools.limits.remove_ms / 8_000)
+        )
+
+    async def _run_query(self, installed: PostgresqlInstallation) -> Check | None:
+        result = await self._psql(installed, self.parameters.query)
+        return Check.ok() if isinstance(result, str) else result
+
+    async def _check_addresses(
+        self, installed: PostgresqlInstallation, bound: Collection[Address]
+    ) -> Check | None:
+        """Check the running server's `listen_addresses`, because its file may have been edited since."""
+        result = await self._psql(
+            installed, "SELECT current_setting('port'), current_setting('listen_addresses')"
+        )
+        if not isinstance(result, str):
+            return result
+        port, _, setting = result.strip().partition("|")
+        nodes = [address for addresses in self.tools.site.nodes.values() for address in addresses]
+        return await asyncio.to_thread(check_addresses, setting, int(port), bound, nodes)
+
+    async def _psql(self, installed: PostgresqlInstallation, query: str) -> str | Check | None:
+        """Return the output of `query`, or the health that its failure implies (see `errors.classify`)."""
         postmaster = await asyncio.to_thread(_read_pid_file, self.parameters.data, self.server.last_scan)
         if postmaster is None or postmaster.status not in {"ready", "standby"}:
             return None
-        connection = ("-h", postmaster.host, "-p", postmaster.port)
-        login = ("-U", installed.user, "-d", "postgres")
-        error = await self._run_client(
-            installed, str(installed.programs / "psql"), *connection, *login, "-XwAtqc", query
-        )
-        # pg_isready distinguishes a rejected connection (too many clients, unknown role) from a server that
-        # accepts no connections at all.
-        if error and await self._run_client(
-            installed, str(installed.programs / "pg_isready"), "-q", *connection
-        ):
-            return None
-        return error
+        connection = ("-h", postmaster.host, "-p", postmaster.port, "-U", installed.user, "-d", "postgres")
+        psql = (str(installed.programs / "psql"), *connection, "-v", "VERBOSITY=verbose", "-XwAtqc", query)
+        try:
+            return await self._run_client(installed, *psql)
+        except CommandFailed as error:
+            message = summarize_output(errors.without_query_details(error.output))
+            if error.code == _CONNECTION_FAILED:
+                program = (sys.executable, *PYTHON_FLAGS, login.PROGRAM)
+                sqlstate = await self.tools.run(*program, postmaster.host, postmaster.port, installed.user)
+            elif not (sqlstate := errors.query_sqlstate(error.output)):
+                return Check.unknown(
+                    f"PostgreSQL is running, but psql exited with code {error.code}: {message}"
+                )
+            return errors.classify(sqlstate, message)
 
     async def _recovery_progress(self) -> str:
         """Return the title of PostgreSQL's recovery process if it has done work since the last call, or "".
@@ -143,9 +191,18 @@ def _is_recovery_process(process: Process) -> bool:
 
     Other processes must not count as progress, because the server forks one for each client that it rejects.
     """
-    title = process.argv[0] if process.argv else ""
     # "performing" is in the title of the checkpointer during the end-of-recovery checkpoint.
-    return title.startswith(TITLE) and ("startup" in title or "performing" in title)
+    return "startup" in _title(process) or "performing" in _title(process)
+
+
+def _serves_client(process: Process) -> bool:
+    """Return whether a PostgreSQL process is a client's session or a WAL sender."""
+    return _CLIENT_TITLE.search(_title(process)) is not None
+
+
+def _title(process: Process) -> str:
+    """Return the title of one of the postmaster's children, or "" for any other process."""
+    return process.argv[0] if process.argv and process.argv[0].startswith(TITLE) else ""
 
 
 def _read_pid_file(data: Path, server_processes: Collection[Process]) -> PostmasterInfo | None:

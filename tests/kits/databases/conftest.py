@@ -15,11 +15,13 @@ import pytest
 
 from agent.process.runner import Runner
 from recovery_kits.databases.server import as_user
-from tests.kits.databases.servers import Database, Mariadb, Postgresql
+from tests.kits.databases.servers import Database, Mariadb, Mysql, Mysql80, Mysql84, Postgresql
 
 # The data is kept on tmpfs if possible, because fsync can take seconds on the test host's disk.
 TMPFS_DIR = next((path for path in ("/dev/shm",) if os.access(path, os.W_OK)), None)
 DatabaseFactory = Callable[[type[Database]], Database]
+# Debian has no MySQL package, so these tests need `make mysql`. `make test-mysql` runs them.
+MYSQL = [pytest.param(kind, marks=pytest.mark.long) for kind in (Mysql80, Mysql84)]
 
 
 @pytest.fixture(scope="session")
@@ -34,6 +36,8 @@ def template() -> Iterator[Callable[[type[Database]], Path]]:
             folders[kind] = folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=TMPFS_DIR))
             if os.geteuid() == 0:
                 shutil.chown(folder, kind.user)
+            if issubclass(kind, Mysql):
+                kind.prepare(folder)
             install = [*as_user(kind.user), *kind.install(folder / "data")]
             subprocess.run(install, check=True, stdout=subprocess.DEVNULL, timeout=120, cwd="/")
         return folders[kind] / "data"
@@ -77,7 +81,17 @@ def mariadb(make_database: DatabaseFactory) -> Database:
     return make_database(Mariadb)
 
 
-@pytest.fixture(params=[Postgresql, Mariadb])
+@pytest.fixture(params=MYSQL)
+def mysql(request: pytest.FixtureRequest, make_database: DatabaseFactory) -> Database:
+    return make_database(request.param)
+
+
+@pytest.fixture(params=[Mariadb, *MYSQL])
+def mariadb_or_mysql(request: pytest.FixtureRequest, make_database: DatabaseFactory) -> Database:
+    return make_database(request.param)
+
+
+@pytest.fixture(params=[Postgresql, Mariadb, *MYSQL])
 def database(request: pytest.FixtureRequest, make_database: DatabaseFactory) -> Database:
-    """Return a PostgreSQL or a MariaDB server, so that the test runs once for each."""
+    """Return a server of each kind in turn."""
     return make_database(request.param)

@@ -7,23 +7,28 @@ from __future__ import annotations
 import asyncio
 import os
 import pwd
+import shutil
 import signal
+import socket
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar
 
 from agent.core.model import Limits
 from agent.process.runner import Runner
-from recovery_kits.contract import Check, Tools
+from recovery_kits.contract import ALWAYS, Authority, Check, Site, Tools
 from recovery_kits.databases.kit import DatabaseKit
 from recovery_kits.databases.server import as_user
 from recovery_kits.mariadb import MariadbKit
+from recovery_kits.mysql import MysqlKit
 from recovery_kits.postgresql import PostgresqlKit
 from recovery_kits.testing import NoAws
 from tests.support.waiting import wait_until
+
+MYSQL_DIR = Path(__file__).parents[3] / "build/mysql"  # `make mysql` installs each version here.
 
 
 def user(name: str) -> str:
@@ -45,10 +50,16 @@ class Database(ABC):
     clients: ClassVar[int]  # One more client than the server accepts.
     make_table: ClassVar[str]  # SQL that creates the table d.t.
     fill_table: ClassVar[str]  # SQL that adds 400,000 rows to d.t.
+    tcp_settings: ClassVar[str]  # Settings with which the server listens on {host} and {port}.
+    clean_shutdown: ClassVar[str]  # A line that the server logs only after a clean shutdown.
+    parameters: ClassVar[Mapping[str, object]] = {}  # The kit's parameters, in addition to `data`.
 
     def __init__(self, folder: Path, run: Runner) -> None:
         self.folder, self.data, self.run = folder, folder / "data", run
         self.progress, self.lines = list[str](), list[str]()
+        self.forced_stops = list[str]()
+        self.site = Site()
+        self.authority: Authority = ALWAYS
         self.on_progress: Callable[[str], None] = self.progress.append
         self.configure(self.settings.format(folder=folder))
 
@@ -80,8 +91,13 @@ class Database(ABC):
             limits=limits or Limits(),
             log=self.lines.append,
             progress=self.on_progress,
+            report_forced_stop=self.forced_stops.append,
+            site=self.site,
+            authority=self.authority,
         )
-        return self.kit_type(self.kit_type.Parameters(data=self.data, **parameters), tools)
+        return self.kit_type(
+            self.kit_type.Parameters(data=self.data, **{**self.parameters, **parameters}), tools
+        )
 
     def restore(self) -> None:
         asyncio.run(self.kit().restore())
@@ -89,9 +105,21 @@ class Database(ABC):
     def remove(self) -> None:
         asyncio.run(self.kit().remove())
 
-    def check(self) -> Check:
+    def check(self, **parameters: Any) -> Check:
         """Run the kit's quick check and return the result."""
-        return asyncio.run(self.kit().quick_check())
+        return asyncio.run(asyncio.wait_for(self.kit(**parameters).quick_check(), 60))
+
+    def listen(self, host: str) -> int:
+        """Configure the server to listen on `host` and a free TCP port, and return that port."""
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port: int = probe.getsockname()[1]
+        self.configure(self.tcp_settings.format(host=host, port=port))
+        return port
+
+    def has_stopped_cleanly(self) -> bool:
+        """Return whether the server has exited after a clean shutdown, without a warning from the kit."""
+        log = self.kit().server.log.read_text()
+        return not self.processes() and not self.forced_stops and self.clean_shutdown in log
 
     def processes(self) -> list[int]:
         """Return the PIDs of the server's processes."""
@@ -134,6 +162,8 @@ max_connections = 8
     sleep, clients = "SELECT pg_sleep(600)", 9
     make_table = "CREATE SCHEMA d; CREATE TABLE d.t (n int)"
     fill_table = "INSERT INTO d.t SELECT generate_series(1, 400000)"
+    tcp_settings = "listen_addresses = '{host}'\nport = {port}"
+    clean_shutdown = "checkpoint starting: shutdown"
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
     @classmethod
@@ -142,7 +172,9 @@ max_connections = 8
         return (*initdb, "-A", "trust", "--no-sync", "-U", cls.user, "--wal-segsize=1")
 
     def client_command(self, text: str) -> Sequence[str]:
-        where = ("-h", f"{self.folder}/run", "-U", self.user, "-d", "postgres")
+        sockets = (self.folder / "run").glob(".s.PGSQL.*[0-9]")
+        port = next((path.suffix[1:] for path in sockets), "5432")
+        where = ("-h", f"{self.folder}/run", "-p", port, "-U", self.user, "-d", "postgres")
         return (str(self.programs / "psql"), *where, "-XwAtqc", text)
 
     def recovery_pid(self) -> int:
@@ -155,7 +187,7 @@ max_connections = 8
 class Mariadb(Database):
     """A MariaDB server from Debian's packages."""
 
-    kit_type = MariadbKit
+    kit_type: ClassVar[type[MariadbKit]] = MariadbKit
     user = user("nobody")
     config = "my.cnf"
     settings = """[mariadbd]
@@ -169,6 +201,8 @@ max-connections = 10
     sleep, clients = "SELECT sleep(600)", 12
     make_table = "CREATE DATABASE d; CREATE TABLE d.t (n int)"
     fill_table = "USE d; INSERT INTO t SELECT seq FROM seq_1_to_400000"
+    tcp_settings = "skip-networking = 0\nbind-address = {host}\nport = {port}"
+    clean_shutdown = "Shutdown complete"
 
     @classmethod
     def install(cls, data: Path) -> Sequence[str]:
@@ -184,3 +218,59 @@ max-connections = 10
     def client_command(self, text: str) -> Sequence[str]:
         where = (f"--socket={self.folder}/run/db.sock", f"--user={self.user}")
         return ("mariadb", "--no-defaults", *where, "-NBe", text)
+
+
+class Mysql(Mariadb):
+    """A MySQL server from conda-forge, whose user can log in without a password."""
+
+    version: ClassVar[str]
+    programs: ClassVar[Path]
+    kit_type = MysqlKit
+    settings = """[mysqld]
+skip-networking
+socket = {folder}/run/db.sock
+mysqlx-socket = {folder}/run/a-second.sock
+innodb-buffer-pool-size = 32M
+performance-schema = OFF
+max-connections = 10
+plugin-load-add = auth_socket.so
+"""
+    fill_table = (
+        "SET cte_max_recursion_depth = 400000; INSERT INTO d.t "
+        "WITH RECURSIVE s (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 400000) SELECT n FROM s"
+    )
+    tcp_settings = Mariadb.tcp_settings + "\nmysqlx-bind-address = 127.0.0.3\nmysqlx-port = {port}"
+
+    @classmethod
+    def prepare(cls, folder: Path) -> None:
+        """Copy the installation if the server's user cannot read the checkout, and write the init file."""
+        prefix = MYSQL_DIR / cls.version
+        assert (prefix / "bin/mysqld").exists(), f"MySQL {cls.version} is not installed; run: make mysql"
+        if subprocess.run([*as_user(cls.user), "test", "-x", prefix / "bin/mysqld"], check=False).returncode:
+            prefix = shutil.copytree(prefix, folder / "mysql", symlinks=True)
+        cls.programs = prefix / "bin"
+        cls.parameters = {"programs": cls.programs}
+        account = f"'{cls.user}'@'localhost'"
+        (folder / "init.sql").write_text(
+            f"CREATE USER {account} IDENTIFIED BY '';\nGRANT ALL ON *.* TO {account} WITH GRANT OPTION;\n"
+        )
+
+    @classmethod
+    def install(cls, data: Path) -> Sequence[str]:
+        options = ("--no-defaults", "--initialize-insecure", f"--init-file={data.parent}/init.sql")
+        return (str(cls.programs / "mysqld"), *options, f"--datadir={data}")
+
+    def client_command(self, text: str) -> Sequence[str]:
+        return (str(self.programs / "mysql"), *super().client_command(text)[1:])
+
+
+class Mysql80(Mysql):
+    """MySQL 8.0."""
+
+    version = "8.0"
+
+
+class Mysql84(Mysql):
+    """MySQL 8.4."""
+
+    version = "8.4"

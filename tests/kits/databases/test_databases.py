@@ -1,4 +1,4 @@
-"""Tests that apply to both database kits, with servers that are killed, overloaded or misconfigured."""
+"""Tests that apply to all database kits, with servers that are killed, overloaded or misconfigured."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_restore_and_remove_are_idempotent(database: Database) -> None:
     for _ in range(2):
         database.remove()
         assert database.processes() == []
-    assert database.lines == [], "it ended when it was asked to"
+    assert database.has_stopped_cleanly(), "it ended when it was asked to"
 
 
 def test_remove_kills_launcher_of_starting_server(database: Database, tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_standby_without_data_validates_and_removes_but_cannot_restore(database:
     assert asyncio.run(database.kit().validate()) == []
     assert database.check().health is Health.FAILED
     database.remove()
-    with pytest.raises(KitError, match=r"is not a (PostgreSQL|MariaDB) data directory"):
+    with pytest.raises(KitError, match=r"is not a (PostgreSQL|MariaDB|MySQL) data directory"):
         database.restore()
 
 
@@ -101,8 +101,9 @@ def test_validate_on_standby_notes_unit_enabled_at_boot(database: Database) -> N
     database.data.rename(database.folder / "away")
     wanted = database.folder / "units/multi-user.target.wants"
     wanted.mkdir(parents=True)
-    for unit in ("mariadb.service", "postgresql-15.service", "cron.service"):
-        (wanted / unit).symlink_to("/dev/null")
+    unit = {"postgresql": "postgresql-15"}.get(database.kit_type.kind, database.kit_type.kind)
+    for name in (unit, "cron"):
+        (wanted / f"{name}.service").symlink_to("/dev/null")
     (found,) = asyncio.run(database.kit().validate())
     assert found.note
     assert f"systemctl disable --now {database.kit_type.kind}" in found.remedy

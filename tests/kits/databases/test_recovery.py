@@ -18,9 +18,9 @@ from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
 from agent.executor.actions import ActionRunner
+from recovery_kits.databases.kit import MIN_PROGRESS
 from recovery_kits.databases.server import work_done
 from recovery_kits.linux.processes import Process
-from recovery_kits.mariadb.kit import MIN_PROGRESS
 from tests.kits.databases.servers import Database
 from tests.support.waiting import until
 
