@@ -64,7 +64,7 @@ class HealthMonitor:
         self.probe = probe
         self.in_service = False
         self.task: asyncio.Task[None] | None = None
-        self.verdict = Verdict(probe.settings.fall, probe.settings.rise)
+        self.verdict = self._new_verdict()
         # Resolved when the running monitor has its first result, or is stopped.
         self.first_result: asyncio.Future[None] | None = None
 
@@ -76,16 +76,15 @@ class HealthMonitor:
 
     async def wait_until_passing(self, report_progress: Callable[[str], None]) -> Check:
         """Repeat the check until it no longer fails, and return that result. The caller sets the timeout."""
-        settings = self.probe.settings
-        report_progress(f"waiting for the health check of {settings.target}")
+        report_progress(f"waiting for the health check of {self.probe.settings.target}")
         result = _NO_RESULT
         try:
             while (result := await self.probe.run()).health is Health.FAILED:  # noqa: ASYNC110 (it polls)
-                await asyncio.sleep(min(settings.interval_ms / 1_000, START_POLL_INTERVAL_S))
+                await asyncio.sleep(min(self.probe.settings.interval_ms / 1_000, START_POLL_INTERVAL_S))
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(result.why)
             raise
-        self.verdict = Verdict(settings.fall, settings.rise, result)
+        self.verdict = self._new_verdict(result)
         return result
 
     async def check_once(self) -> None:
@@ -97,7 +96,10 @@ class HealthMonitor:
         if self.task is not None:
             self.task.cancel()
         self.release_waiters()
-        self.task, self.verdict = None, Verdict(self.verdict.fall, self.verdict.rise)
+        self.task, self.verdict = None, self._new_verdict()
+
+    def _new_verdict(self, check: Check = _NO_RESULT) -> Verdict:
+        return Verdict(self.probe.settings.fall, self.probe.settings.rise, check)
 
     def release_waiters(self) -> None:
         """Resume the actions that wait for the first result."""
@@ -123,8 +125,10 @@ class HealthChecks:
         """Replace the health checks. One whose settings are unchanged keeps running, with its results."""
         previous, self._monitors = self._monitors, {}
         for tag, probe in probes.items():
-            is_unchanged = tag in previous and previous[tag].probe.is_same_check(probe)
-            self._monitors[tag] = previous.pop(tag) if is_unchanged else HealthMonitor(probe)
+            monitor = self._monitors[tag] = previous.pop(tag) if tag in previous else HealthMonitor(probe)
+            if not monitor.probe.is_same_check(probe):
+                monitor.probe = probe  # A restore that is waiting continues with the new check.
+                monitor.stop()
         for tag, monitor in previous.items():
             monitor.stop()
             self._records.pop(tag, None)

@@ -138,6 +138,17 @@ async def test_health_check_changes_in_service_without_restart(tmp_path: Path) -
             assert (calls(tmp_path), state(a, WEB)) == (["restore"], ResourceState.ISP)
 
 
+@on_loop
+async def test_waiting_restore_continues_with_corrected_check(tmp_path: Path) -> None:
+    async with health_server(404) as wrong, health_server() as right:
+        text = web_config(tmp_path, settings='timeouts.restore = "1h"\n')
+        async with running_node(tmp_path / "a", ME, text + health_check(wrong)) as a:
+            await more_checks(wrong)
+            a.file.write_text(text + health_check(right))
+            await a.reloader.handle_file_change()
+            await until(lambda: phase(a) is Phase.RUNNING)
+
+
 def track(on_a: HealthServer, on_b: HealthServer) -> str:
     return (
         f'[hierarchy.app.resource.primary]\nkit = "track"\n{health_check(on_a)}'
@@ -158,6 +169,22 @@ async def test_hierarchy_follows_tracked_check_back_and_forth(tmp_path: Path) ->
                 new_server.reply = response(200)
                 await until(lambda new=new: phase(new) is Phase.RUNNING)
             assert a.node_context.state.failures == b.node_context.state.failures == []
+
+
+@on_loop
+async def test_restarted_agent_keeps_tracked_hierarchy_only_if_check_passes(tmp_path: Path) -> None:
+    async with health_server() as server:
+        text = web_config(tmp_path) + track(server, server)
+        for _ in range(2):
+            async with running_node(tmp_path / "a", ME, text) as a:
+                await until(lambda a=a: phase(a) is Phase.RUNNING)
+                await more_checks(server)
+        assert calls(tmp_path) == ["restore"]
+        server.reply = response(503)
+        async with running_node(tmp_path / "a", ME, text) as a:
+            await until(lambda: phase(a) is Phase.STOPPED)
+            await more_checks(server)
+        assert calls(tmp_path) == ["restore", "remove"]
 
 
 @on_loop
