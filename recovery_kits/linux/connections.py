@@ -14,7 +14,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from itertools import islice
-from pathlib import Path
 from typing import Annotated, ClassVar, NamedTuple
 
 from msgspec import Meta
@@ -81,15 +80,27 @@ def list_connections(addresses: Collection[Address], limit: int) -> list[Connect
     return found
 
 
-def count_accepted_connections() -> int:
-    """Return the number of TCP connections that this host has accepted since it booted, over IPv4 and IPv6.
+class AcceptCounter:
+    """Reads the number of TCP connections that this host has accepted since it booted, over IPv4 and IPv6.
 
-    Unlike `list_connections`, this takes constant time and does not block. Raise OSError on failure.
+    The kernel's file stays open between reads, because opening it costs more than reading it.
     """
-    with Path("/proc/thread-self/net/snmp").open("rb", buffering=0) as file:
-        table = file.read(16_384)
-    fields = table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)
-    return int(fields[6])  # PassiveOpens
+
+    def __init__(self) -> None:
+        self._file: int | None = None
+
+    def read(self) -> int:
+        """Return the count, without blocking. Raise OSError on failure."""
+        if self._file is None:
+            self._file = os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
+        table = os.pread(self._file, 16_384, 0)
+        return int(table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)[6])  # PassiveOpens
+
+    def close(self) -> None:
+        """Close the file. The next `read` opens it again."""
+        if self._file is not None:
+            os.close(self._file)
+            self._file = None
 
 
 class ConnectionResetter:

@@ -24,7 +24,7 @@ from agent.services.connections.tracker import ConnectionTracker
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Kit
 from recovery_kits.ip.kit import IpKit, IpParameters
-from recovery_kits.linux.connections import Address, Connection, DynamicAddresses
+from recovery_kits.linux.connections import AcceptCounter, Address, Connection, DynamicAddresses
 from recovery_kits.testing import tools
 from tests.kits.aws_harness import no_command
 from tests.support.services import FakeClock, Unavailable, make_config, make_context, reraise
@@ -156,7 +156,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(BlockingRunner, "run", run_inline)
     monkeypatch.setattr(tracker, "MAX_CPU_SHARE", 1e9)
     monkeypatch.setattr(tracker, "list_connections", world.list_connections)
-    monkeypatch.setattr(tracker, "count_accepted_connections", lambda: world.accepted)
+    monkeypatch.setattr(AcceptCounter, "read", lambda _counter: world.accepted)
     monkeypatch.setattr(tracker, "listening_ports", lambda: {5432})
     monkeypatch.setattr(tracker, "send_tickles", world.send_tickles)
 

@@ -17,6 +17,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
@@ -31,10 +32,10 @@ from agent.services.connections.replication import MAX_CONNECTIONS, ConnectionLi
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Kit
 from recovery_kits.linux.connections import (
+    AcceptCounter,
     Address,
     Connection,
     DynamicAddresses,
-    count_accepted_connections,
     list_connections,
 )
 from recovery_kits.linux.sockets import listening_ports
@@ -92,22 +93,24 @@ class ConnectionTracker:
         self._replicator = ListReplicator(context)
         self._kernel = BlockingRunner("the kernel", timeout_s=KERNEL_TIMEOUT_S, max_pending=1)
         self._resources: dict[Tag, _Resource] = {}
+        self._accept_counter = AcceptCounter()
         self._accepted: int | None = None  # The kernel's count at the last listing; None forces a listing.
         self._may_list_at = -math.inf
         self._logged: set[str] = set()
 
     async def run(self) -> None:
         """Track and tickle connections until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._replicator.run())
-            self._state_changed.set()
-            while True:
-                self._update_resources()
-                if self._resources:
-                    await self._poll()
-                    await asyncio.sleep(POLL_INTERVAL_S)
-                else:
-                    await self._state_changed.wait()
+        with closing(self._accept_counter):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._replicator.run())
+                self._state_changed.set()
+                while True:
+                    self._update_resources()
+                    if self._resources:
+                        await self._poll()
+                        await asyncio.sleep(POLL_INTERVAL_S)
+                    else:
+                        await self._state_changed.wait()
 
     def _update_resources(self) -> None:
         """Start to track the resources that have entered service, and note which ones have left it."""
@@ -140,7 +143,7 @@ class ConnectionTracker:
             else:
                 self._accepted = None
         try:
-            if now >= self._may_list_at and (accepted := count_accepted_connections()) != self._accepted:
+            if now >= self._may_list_at and (accepted := self._accept_counter.read()) != self._accepted:
                 self._accepted = accepted
                 await self._refresh_lists()
         except OSError as error:

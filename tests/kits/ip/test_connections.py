@@ -8,7 +8,7 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_address
 from pathlib import Path
@@ -19,7 +19,7 @@ import pytest
 from recovery_kits.eni import EniKit, EniParameters
 from recovery_kits.ip import IpKit
 from recovery_kits.linux import connections
-from recovery_kits.linux.connections import Address, Connection, count_accepted_connections, list_connections
+from recovery_kits.linux.connections import AcceptCounter, Address, Connection, list_connections
 from recovery_kits.linux.tickle import send_tickles
 from recovery_kits.testing import tools
 from tests.kits.attachment.fake_interface import DOWN, UP, make_link
@@ -183,7 +183,8 @@ def test_eni_remove_resets_connections_of_all_its_addresses(hosts: Hosts, tmp_pa
 
 
 def test_list_returns_connections_of_given_addresses_up_to_limit(hosts: Hosts) -> None:
-    accepted = hosts.on_node(count_accepted_connections)
+    counter = hosts.sockets.enter_context(closing(AcceptCounter()))
+    accepted = hosts.on_node(counter.read)
     expected = {}
     for address in (NODE, V4.ip, V6.ip):
         host, port = hosts.connect(address)[0].getsockname()[:2]
@@ -191,7 +192,7 @@ def test_list_returns_connections_of_given_addresses_up_to_limit(hosts: Hosts) -
     for addresses in ((), (V4.ip,), (V6.ip,), (V6.ip, NODE), (V4.ip, V6.ip, NODE)):
         assert sorted(hosts.list(*addresses)) == sorted(expected[address] for address in addresses)
     assert len(hosts.list(*expected, limit=2)) == 2
-    assert hosts.on_node(count_accepted_connections) == accepted + 3
+    assert counter.read() == accepted + 3
 
 
 @both_families
