@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Literal
@@ -25,8 +25,18 @@ from agent.config.errors import BadParameter
 from agent.core.model import Thing
 from agent.system.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
+from recovery_kits.container.images import running_image, stored_image
 from recovery_kits.container.main_process import MainProcess
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Tools
+from recovery_kits.contract import (
+    Check,
+    CommandFailed,
+    Finding,
+    Kit,
+    KitError,
+    TakeoverNeeds,
+    Tools,
+    VerifiesTakeover,
+)
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
 from recovery_kits.sdk.results import LAST_LINES, last_lines
@@ -103,7 +113,7 @@ class ContainerParameters:
                 )
 
 
-class ContainerKit(Kit[ContainerParameters]):
+class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
     """Creates, checks and deletes one Podman or Docker container."""
 
     kind = "container"
@@ -196,6 +206,15 @@ class ContainerKit(Kit[ContainerParameters]):
     def processes(self) -> Collection[int]:
         """Return the PID of the container's main process, if it was running at the last inspection."""
         return (self._main_pid,) if self._main_pid else ()
+
+    async def takeover_needs(self) -> TakeoverNeeds:
+        """Return the ID of the running container's image, which a standby must have under the same name."""
+        engine, name, image = self.parameters.engine, self.parameters.name, self.parameters.image
+        return TakeoverNeeds(identity=await running_image(self.tools.run, engine, name, image))
+
+    async def standby_identity(self) -> Mapping[str, str]:
+        """Return the ID of the image from which this node would create the container."""
+        return await stored_image(self.tools.run, self.parameters.engine, self.parameters.image)
 
     async def validate(self) -> list[Finding]:
         """Check that the container engine is installed and responds, and that the image is on this node."""

@@ -16,12 +16,27 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from recovery_kits.contract import Check, CommandFailed, Finding, Tools
-from recovery_kits.databases.kit import MIN_PROGRESS, PROGRESS_INTERVAL_S, DatabaseKit, DatabaseParameters
+from recovery_kits.contract import (
+    Check,
+    CommandFailed,
+    DataPath,
+    Finding,
+    TakeoverNeeds,
+    Tools,
+    VerifiesTakeover,
+)
+from recovery_kits.databases.kit import (
+    MIN_PROGRESS,
+    PROGRESS_INTERVAL_S,
+    DatabaseKit,
+    DatabaseParameters,
+    MissingPrerequisiteError,
+)
 from recovery_kits.databases.listeners import has_socket, unix_listeners
 from recovery_kits.databases.server import make_directory, work_done
+from recovery_kits.databases.takeover import identity
 from recovery_kits.linux.processes import Process
-from recovery_kits.mariadb import errors
+from recovery_kits.mariadb import errors, takeover
 from recovery_kits.mariadb.installation import (
     MARIADB,
     MariadbInstallation,
@@ -39,7 +54,7 @@ CONNECT_TIMEOUT_S = 2  # How long the client waits for the server's greeting.
 _SYSTEMD_PID = 1  # With socket activation, systemd creates the server's sockets.
 
 
-class MariadbKit(DatabaseKit[MariadbInstallation]):
+class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
     """Runs a MariaDB server on a data directory that moves between nodes, in place of mariadb.service."""
 
     kind = "mariadb"
@@ -57,6 +72,30 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
         self._socket_file: tuple[int, int] | None = (
             None  # The identity of the file that leads to that socket.
         )
+
+    async def data_paths(self) -> Sequence[DataPath]:
+        """Return every path that holds data, or only `data` if this node cannot inspect the database."""
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError:
+            return [DataPath(self.parameters.data, "the data directory")]
+        return await takeover.data_paths(self.tools.run, self.parameters.data, installed)
+
+    async def takeover_needs(self) -> TakeoverNeeds:
+        """Return what the running server loads from this host, and the identity of its database."""
+        if not await self.server.is_running():
+            raise self.error("takeover-needs", f"{self.program} is not running on the owner")
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError as missing:
+            raise self.error("takeover-needs", missing.problem) from missing
+        return await takeover.takeover_needs(
+            self.tools.run, self.parameters, installed, self.server.main_processes()
+        )
+
+    async def standby_identity(self) -> Mapping[str, str]:
+        """Return the identity of the database that this node would start."""
+        return await identity(self.parameters, takeover.database_id)
 
     def _find_installation(self) -> MariadbInstallation:
         return find_installation(self.parameters, self.product)

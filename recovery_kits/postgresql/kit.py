@@ -15,17 +15,26 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.contract import Check, CommandFailed, Finding, Tools
-from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
+from recovery_kits.contract import (
+    Check,
+    CommandFailed,
+    DataPath,
+    Finding,
+    TakeoverNeeds,
+    Tools,
+    VerifiesTakeover,
+)
+from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, MissingPrerequisiteError
 from recovery_kits.databases.listeners import Address
 from recovery_kits.databases.server import as_user, make_directory, summarize_output, work_done
+from recovery_kits.databases.takeover import identity
 from recovery_kits.linux.processes import PYTHON_FLAGS, Process
-from recovery_kits.postgresql import errors, login
+from recovery_kits.postgresql import errors, login, takeover
 from recovery_kits.postgresql.addresses import check_addresses
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find_installation, unit_patterns
 from recovery_kits.postgresql.validation import findings
@@ -50,7 +59,7 @@ class PostmasterInfo:
     status: str  # "starting" | "stopping" | "ready" | "standby"
 
 
-class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
+class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
     """Runs a PostgreSQL server on a data directory that moves between nodes, in place of its systemd unit."""
 
     kind = "postgresql"
@@ -63,6 +72,38 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._work_done = 0  # The work counter of the crash recovery processes at the last measurement.
+
+    async def data_paths(self) -> Sequence[DataPath]:
+        """Return every path that holds data, or only `data` if this node cannot inspect the database."""
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError:
+            return [DataPath(self.parameters.data, "the data directory")]
+        return await takeover.data_paths(self.tools.run, self.parameters.data, installed)
+
+    async def takeover_needs(self) -> TakeoverNeeds:
+        """Return what the running server loads from this host, and the identity of its database."""
+        postmaster = await asyncio.to_thread(
+            _read_pid_file, self.parameters.data, await self.server.processes()
+        )
+        if postmaster is None:
+            raise self.error("takeover-needs", "PostgreSQL is not running on the owner")
+        connection = ("-h", postmaster.host, "-p", postmaster.port)
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError as missing:
+            raise self.error("takeover-needs", missing.problem) from missing
+        return await takeover.takeover_needs(
+            self.tools.run,
+            self.parameters,
+            installed,
+            connection=connection,
+            main=self.server.main_processes(),
+        )
+
+    async def standby_identity(self) -> Mapping[str, str]:
+        """Return the identity of the database that this node would start."""
+        return await identity(self.parameters, takeover.system_identifier)
 
     def _find_installation(self) -> PostgresqlInstallation:
         parameters = self.parameters

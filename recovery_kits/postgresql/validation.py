@@ -27,7 +27,7 @@ async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> l
     )
     try:
         settings = {
-            name: await _setting(run, data, installed, name)
+            name: await read_setting(run, data, installed, name)
             for name in (*DURABILITY_SETTINGS, "archive_command")
         }
     except (CommandFailed, OSError) as error:
@@ -46,9 +46,10 @@ async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> l
     return results
 
 
-async def _setting(run: Run, data: Path, installed: PostgresqlInstallation, name: str) -> str:
+async def read_setting(run: Run, data: Path, installed: PostgresqlInstallation, name: str) -> str:
+    """Return the value that a setting would have if the server were started now."""
     command = (str(installed.programs / "postgres"), "-D", str(data), "-c", f"config_file={installed.config}")
-    return (await run(*as_user(installed.user), *command, "-C", name)).strip()
+    return (await run(*as_user(installed.user), *command, "-c", f"data_directory={data}", "-C", name)).strip()
 
 
 def _permission_findings(data: Path) -> Iterator[Finding]:

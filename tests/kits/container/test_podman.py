@@ -174,3 +174,17 @@ def test_container_that_ignores_its_stop_signal_is_killed_with_warning(podman: P
     asyncio.run(without_engine.force_remove())
     assert not is_process_running(pid)
     assert asyncio.run(without_engine.quick_check()).health is Health.FAILED
+
+
+def test_image_is_identified_by_its_id_and_not_by_its_tag(podman: Podman, tmp_path: Path) -> None:
+    image = "localhost/shop:7.1"
+    kit = ContainerKit(
+        ContainerParameters(name="shop", image=image, command=("sh", "-c", SERVES)), tools(podman)
+    )
+    asyncio.run(kit.restore())
+    running = asyncio.run(kit.takeover_needs()).identity
+    assert asyncio.run(kit.standby_identity()) == running
+    asyncio.run(podman("podman", "import", "--change=ENV=BUILD=2", str(tmp_path / "image.tar"), image))
+    assert asyncio.run(kit.takeover_needs()).identity == running
+    retagged = asyncio.run(kit.standby_identity())
+    assert [name for name in running if retagged[name] != running[name]] == [f"the ID of the image {image}"]
