@@ -116,9 +116,18 @@ class TakeoverVerifier:
         return expected, list(dict.fromkeys(items))
 
     async def verify(
-        self, kits: Mapping[Tag, Kit[Any]], tag: Tag, expected: Expectations, owner: str
+        self,
+        kits: Mapping[Tag, Kit[Any]],
+        tag: Tag,
+        expected: Expectations,
+        owner: str,
+        *,
+        gets_data: bool = False,
     ) -> list[Finding]:
-        """Return the ways in which this standby fails to meet the owner's expectations for a resource."""
+        """Return the ways in which this standby fails to meet the owner's expectations for a resource.
+
+        `gets_data` is true if a dependency would bring the resource's data to this node in a takeover.
+        """
         findings = list(expected.findings)
         async with uncertain_on_error(findings, f"whether this standby has what {owner} uses"):
             findings += await self._check_files(expected.files, "this standby")
@@ -130,14 +139,10 @@ class TakeoverVerifier:
                     remedy = f"put {other} on a mirror, an EBS volume or storage that both nodes share"
                     findings.append(Finding(f"{problem}, {theirs} on {owner}", remedy))
             identity = await _standby_identity(kits.get(tag))
-            findings += [
-                Finding(
-                    f"{name} differs: {identity[name]} on this standby, {theirs} on {owner}",
-                    "make it the same on both nodes",
-                )
-                for name, theirs in expected.identity.items()
-                if identity.get(name, theirs) != theirs
-            ]
+            for name, theirs in expected.identity.items():
+                if (ours := identity.get(name, theirs if gets_data else "none")) != theirs:
+                    problem = f"{name} differs: {ours} on this standby, {theirs} on {owner}"
+                    findings.append(Finding(problem, f"set up this standby to use the same as {owner}"))
         return findings
 
     async def _check_files(self, files: Collection[NeededFile], where: str) -> list[Finding]:

@@ -15,6 +15,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
 
@@ -34,11 +35,11 @@ from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
 from agent.system.clock import boottime_ms
-from recovery_kits.contract import Finding, Kit, Run, Same, VerifiesTakeover
+from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
 
 CHECK_INTERVAL_S = 300.0
 INITIAL_DELAY_S = 60.0  # the delay between the agent's start and the first check
-CACHE_TTL_S = 5.0  # A request within this time of the last check gets the cached result.
+CACHE_TTL_S = 1.0  # A request within this time of the last check gets the cached result.
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 2.0  # the time for the owner to return all that a standby needs
@@ -193,13 +194,10 @@ class Readiness:
         tags = [resource.tag for resource in spec.resources if resource.tag in kits]
         active = {tag for tag in kits if node.context.resource_is_active(tag)}
 
-        def elsewhere(about: str) -> bool:
-            """Return whether a resource's files may be missing because their disk is mounted on the owner."""
-            return about in tags and "files" in unavailable_parts(cluster, kits, Tag(about), active)
-
+        arriving = {str(tag): unavailable_parts(cluster, kits, tag, active) for tag in tags}
         validated, compared = await asyncio.gather(
             validation_findings(cluster, kits, tags, active, probes=self._probes()),
-            self._compare(owner, spec.name, elsewhere),
+            self._compare(owner, spec.name, arriving),
         )
         found: list[tuple[str, Finding]] = [*validated, *compared]
         shortfalls = [
@@ -215,9 +213,12 @@ class Readiness:
         return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner or "")
 
     async def _compare(
-        self, owner: NodeId | None, name: HierarchyId, is_on_owner_disk: Callable[[str], bool]
+        self, owner: NodeId | None, name: HierarchyId, arriving: Mapping[str, set[Part]]
     ) -> list[tuple[str, Finding]]:
-        """Return the ways in which this node differs from what the owner needs, each with its subject."""
+        """Return the ways in which this node differs from what the owner needs, each with its subject.
+
+        `arriving` has, for each resource, what its dependencies would bring to this node in a takeover.
+        """
         if owner is None:
             return [("", _doubt("the hierarchy has no owner to compare this standby with"))]
         try:
@@ -225,17 +226,13 @@ class Readiness:
         except PeerUnavailableError as error:
             return [("", _doubt(f"cannot compare this standby with {owner}: {error}"))]
         kits = self._kits()
-        verified = await asyncio.gather(
-            *(
-                self._verifier.verify(kits, Tag(tag), needed, owner)
-                for tag, needed in needs.expectations.items()
-            )
-        )
-        found = [
-            (tag, finding)
-            for tag, findings in zip(needs.expectations, verified, strict=True)
-            for finding in findings
-        ]
+
+        async def verify(tag: str, needed: Expectations) -> list[tuple[str, Finding]]:
+            gets_data = not {"files", "disks"}.isdisjoint(arriving.get(tag, ()))
+            findings = await self._verifier.verify(kits, Tag(tag), needed, owner, gets_data=gets_data)
+            return [(tag, finding) for finding in findings]
+
+        found = list(chain(*await asyncio.gather(*starmap(verify, needs.expectations.items()))))
         needed_files = {file.path for needed in needs.expectations.values() for file in needed.files}
         values = await self._facts.fingerprints(
             fact.item() for fact in needs.fingerprints if fact.kind in KINDS
@@ -243,8 +240,9 @@ class Readiness:
         for fact in needs.fingerprints:
             # A newer agent may send unknown kinds.
             value = values.get(fact.item()) if fact.kind in KINDS else None
+            may_move = "files" in arriving.get(fact.about, ()) and not fact.stays
             # The absence of a needed file has been reported above, together with its purpose.
-            may_be_absent = fact.name in needed_files or (is_on_owner_disk(fact.about) and not fact.stays)
+            may_be_absent = fact.name in needed_files or may_move
             if value is None:
                 found.append((fact.about, _doubt(f"cannot read the {fact.kind} {fact.name} on this standby")))
             elif value != fact.value and not (value == ABSENT and may_be_absent):

@@ -153,7 +153,9 @@ def _needs(
         [*roots, data / settings["hba_file"], data / settings["ident_file"]], parse_includes
     )
     loaded = dict(_loaded_files(data, settings, catalog))
-    loaded |= {data / settings[name]: name for name in _TLS_FILES if settings["ssl"] == "on" and settings[name]}
+    loaded |= {
+        data / settings[name]: name for name in _TLS_FILES if settings["ssl"] == "on" and settings[name]
+    }
     readable = dict.fromkeys(tree.existing(), "the configuration") | loaded
     readable[installed.programs / "psql"] = "the health check"
     files = [NeededFile(path=str(path), why=why, user=installed.user) for path, why in readable.items()]

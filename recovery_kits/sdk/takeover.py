@@ -81,7 +81,8 @@ class VerifiesTakeover(ABC):
     async def standby_identity(self) -> Mapping[str, str]:
         """Return the values for `TakeoverNeeds.identity` that would apply after a takeover by this node.
 
-        Omit a value that is stored with the data if this node does not have the data.
+        Omit a value that is stored with the data if this node does not have the data. That counts as a
+        difference, unless the resource has a dependency that brings files or disks.
         """
         return {}
 

@@ -142,6 +142,16 @@ def test_unverified_paths_is_registered_as_new_syntax(tmp_path: Path) -> None:
     assert parse(text, tmp_path / "cluster.toml", kits()).new_syntax == {"hierarchy.app.unverified_paths": 3}
 
 
+@pytest.mark.parametrize("gets_data", [False, True])
+def test_standby_may_lack_the_database_only_if_a_dependency_brings_it(
+    tmp_path: Path, gets_data: bool
+) -> None:
+    verifier, expected = TakeoverVerifier(Runner(tmp_path)), Expectations(identity={"the ID": "7"})
+    found = asyncio.run(verifier.verify({}, DB, expected, "db-01", gets_data=gets_data))
+    problems = [] if gets_data else ["the ID differs: none on this standby, 7 on db-01"]
+    assert [finding.problem for finding in found] == problems
+
+
 def test_private_key_must_be_private_and_match_its_certificate(tmp_path: Path) -> None:
     def problems(key: str) -> list[str]:
         needed = NeededFile(

@@ -68,8 +68,9 @@ async def check_now(agent: Agent) -> StandbyCheck:
 
 @on_loop
 async def test_matching_standby_is_ready_and_owner_skips_check(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(module, "CACHE_TTL_S", 60.0)
     async with pair(tmp_path) as (owner, standby):
         found = await check_now(standby)
         assert (found.compared_with, found.shortfalls, found.why_not) == (ME, [], "")
