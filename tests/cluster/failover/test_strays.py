@@ -37,6 +37,7 @@ def test_stray_shows_in_status_until_stopped_and_is_stopped_after_maintenance(cl
     mark = now_ms()
     cluster.kage("db-01", "maintenance", "off", HIERARCHY)
     cluster.wait_for_event(mark, "db-01", "resource-recovered", tag=TAG)
-    actions = [(event.node, event.action) for event in cluster.actions(mark)]
-    assert actions == [("db-02", "remove"), ("db-01", "recover")]
+    assert cluster.timed_calls("db-02", "remove")[-1][0] <= cluster.timed_calls("db-01", "recover")[-1][0]
+    actions = {(event.node, event.action) for event in cluster.actions(mark)}
+    assert actions == {("db-02", "remove"), ("db-01", "recover")}
     cluster.clear_faults()
