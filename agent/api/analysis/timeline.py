@@ -18,8 +18,11 @@ _REASON_TEXTS = {reason.word: text for reason, text in REASONS.items()}
 _LOST, _SOUGHT, _TAKEN, _DENIED = "peer-lost", "ownership-sought", "ownership-taken", "ownership-denied"
 _CONFIRMATION = "confirmation"
 _FENCING, _FENCED, _NOT_FENCED = "fencing-peer", "peer-fenced", "fencing-failed"
-_FAILOVER_BEGUN, _RELEASED = "failover-begun", "ownership-released"
-RELEASE_KINDS = {_FAILOVER_BEGUN, "move-begun", "in-service", _RELEASED}  # The events that `Releases` reads.
+_RELEASED = "ownership-released"
+# A tracked check stops a hierarchy even if it has nowhere to go yet.
+_FAILURE_KINDS = {"failover-begun", "nowhere-to-go"}
+# The events that `Releases` reads. Any but a failure or a release supersedes an earlier failure.
+RELEASE_KINDS = {*_FAILURE_KINDS, _RELEASED, "move-begun", "in-service", "resource-recovered"}
 MAX_CLOCK_SKEW_S = 60.0
 
 
@@ -35,7 +38,7 @@ class TimedStep(NamedTuple):
 class _Release(NamedTuple):
     time: float
     node: str
-    failure: str  # The text of the failover alarm that led to the release, or "" for a planned move.
+    failure: str  # The text of the alarm that led to the release, or "" for a planned move.
 
 
 class Releases:
@@ -55,7 +58,7 @@ class Releases:
                 release = _Release(event.time, event.node, failures.pop(key, ""))
                 self._by_hierarchy[event.hierarchy].append(release)
             elif event.kind in RELEASE_KINDS:
-                failures[key] = event.text if event.kind == _FAILOVER_BEGUN else ""
+                failures[key] = event.text if event.kind in _FAILURE_KINDS else ""
         for releases in self._by_hierarchy.values():
             releases.sort()
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
-from agent.api.analysis.timeline import build_all_timelines, timelines, with_stop_steps
+from agent.api.analysis.timeline import Releases, build_all_timelines, timelines, with_stop_steps
 from agent.api.reports import EventView, TimelineReport, TimelineStep
 from tests.api import example_reports
 
@@ -325,3 +326,35 @@ def test_long_history_is_processed_incrementally_in_linear_time() -> None:
     )
     assert len(list(build_all_timelines([events]))) == 300, "a turn after each"
     assert events.read < 5 * len(events)
+
+
+@pytest.mark.parametrize("skew_s", [-20.0, 0.0, 20.0])
+@pytest.mark.parametrize(
+    ("before_release", "reason", "cause"),
+    [
+        (["failover-begun"], "handed-over", "failover"),
+        (["nowhere-to-go"], "released", "failover"),
+        (["nowhere-to-go", "move-begun"], "handed-over", "switchover"),
+        (["nowhere-to-go", "resource-recovered"], "handed-over", "switchover"),
+    ],
+)
+def test_cause_of_handover_comes_from_previous_owner_despite_clock_skew(
+    before_release: list[str], reason: str, cause: str, skew_s: float
+) -> None:
+    def make(node: str, time: float, kind: str, reason: str | None = None) -> EventView:
+        return EventView(
+            id=1,
+            time=time,
+            at_ms=0,
+            node=node,
+            kind=kind,
+            severity="info",
+            text=kind,
+            hierarchy="app",
+            reason=reason,
+        )
+
+    earlier = [make("a", 100, "failover-begun"), make("a", 101, "ownership-released")]
+    latest = [make("a", 900 + skew_s, kind) for kind in (*before_release, "ownership-released")]
+    (report,) = timelines([make("b", 900, "ownership-sought", reason)], 1, Releases([*earlier, *latest]))
+    assert report.cause == cause
