@@ -107,7 +107,7 @@ class Cluster:
             self.network.plug_in(machine)
             self.boxes[name].boot()
             for command in setup if name == NODES[0] else ():
-                self.boxes[name].run("sh", "-ec", command)
+                self.boxes[name].run("sh", "-ec", f"cd /; {command}")
             self.boxes[name].run(*PROGRAM, "/etc/kagemusha/cluster.toml")
             self.boxes[name].run("systemctl", "enable", "report.timer")
             self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
