@@ -42,8 +42,8 @@ from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
 from recovery_kits.sdk.results import LAST_LINES, last_lines
 
 POLL_INTERVAL_S = 0.5
-# The share of `timeouts.quick_check` for which the engine may take to inspect the container. A hung engine would
-# otherwise time out the check, which counts as a failure of the container.
+# The share of `timeouts.quick_check` for which the engine may take to inspect the container. A hung engine
+# would otherwise time out the check, which counts as a failure of the container.
 INSPECT_TIMEOUT_SHARE = 0.75
 INSPECT_EXITED_TIMEOUT_S = 5.0  # A shorter limit applies once the main process is known to have exited.
 KILL_TIMEOUT_S = 5.0  # How long a killed container may take to exit.
