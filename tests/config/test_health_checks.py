@@ -81,6 +81,12 @@ def test_pool_instance_has_health_check_on_its_worker() -> None:
     assert config.new_syntax["pool.shop.resource.app.health-check"] == 3
 
 
+def test_standbys_do_not_probe_resource_that_has_only_health_check() -> None:
+    text = BASE.replace('quick_check = "/bin/true"', "health-check.port = 1")
+    (resource,) = load(text).cluster.hierarchies[0].resources
+    assert (resource.check_interval_ms > 0, resource.probe_interval_ms) == (True, 0)
+
+
 def test_changed_health_check_does_not_restart_resource() -> None:
     change = plan(load(BASE), load(BASE + "health-check.port = 1\n"), {NAME: InService(ME, [Tag("db")])})
     assert (change.retuned, change.retiring, change.refusals) == (("db",), (), ())

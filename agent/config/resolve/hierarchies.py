@@ -107,7 +107,8 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
 def _with_probe_interval(draft: HierarchyDraft, resource: Resource) -> Resource:
     """Return the resource with the interval at which standbys probe it, unless they must not."""
     assert draft.settings is not None, draft.name
-    if not draft.resources[resource.tag].can_probe_standby or resource.tag in draft.settings.probe_exclude:
+    can_probe = resource.is_detectable and draft.resources[resource.tag].can_probe_standby
+    if not can_probe or resource.tag in draft.settings.probe_exclude:
         return resource
     return replace(resource, probe_interval_ms=CHECKS_PER_PROBE * resource.check_interval_ms)
 
