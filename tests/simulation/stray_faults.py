@@ -116,6 +116,7 @@ class StrayScenario:
                 world.power_off(owner)
                 if not world.run_until(lambda: bool(world.in_service(self._spec.name)), 20 * world.grant_ms):
                     raise ViolationError(f"(s1) a stray on {standby} blocks the takeover from {owner}")
+                world.run(2 * world.grant_ms)  # Fencing that is still in progress would power it off again.
                 world.boot(owner)
         world.run(self._probe_ms)
         self._settle()
