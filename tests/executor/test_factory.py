@@ -14,6 +14,7 @@ import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.config.model import Config
+from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, Tag
 from agent.core.model import Heartbeat, Limits
@@ -47,6 +48,13 @@ def test_each_kit_sees_lease_time_of_own_hierarchy(config: Config, tmp_path: Pat
         assert {tag: kit.tools.authority.ms_left() for tag, kit in made.items()} == {"db": 700, "web": -3}
         left_ms[HierarchyId("app")] = 0
         assert made[Tag("db")].tools.authority.ms_left() == 0  # The value is not cached.
+
+
+def test_forced_stop_is_emitted_as_warning(config: Config, tmp_path: Path) -> None:
+    notices = list[tuple[object, ...]]()
+    with closing(KitFactory(ME, config, tmp_path, emit=lambda *notice: notices.append(notice))) as factory:
+        factory.make(config)[Tag("db")].tools.report_forced_stop("no progress")
+    assert notices == [(Kind.STOP_FORCED, Severity.WARNING, "no progress", "db")]
 
 
 def test_authority_never_expires_without_quorum(config: Config, tmp_path: Path) -> None:

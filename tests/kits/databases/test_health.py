@@ -7,13 +7,15 @@ import os
 import re
 import signal
 import socket
+from ipaddress import ip_address
 
 import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
+from recovery_kits.databases.listeners import tcp_listeners
 from tests.kits.databases.conftest import DatabaseFactory
-from tests.kits.databases.servers import Database, Mariadb, Postgresql
+from tests.kits.databases.servers import Database, Mariadb, Mysql, Postgresql
 from tests.support.commands import is_process_running
 from tests.support.waiting import wait_until
 
@@ -160,3 +162,16 @@ def test_restore_reports_error_from_configured_log(mariadb_or_mysql: Database) -
     with pytest.raises(KitError, match=re.escape("[ERROR]")):
         mariadb_or_mysql.restore()
     assert (mariadb_or_mysql.data / "errors.err").exists()
+
+
+def test_absent_bind_address_is_bound_or_fails_restore(mariadb_or_mysql: Database) -> None:
+    """These kits rely on this behavior of the servers, instead of checking the addresses."""
+    database = mariadb_or_mysql
+    port = database.listen(ABSENT_ADDRESS)
+    if isinstance(database, Mysql):
+        with pytest.raises(KitError, match="Cannot assign requested address"):
+            database.restore()
+    else:
+        database.restore()
+        (server,) = asyncio.run(database.kit().server.processes())
+        assert tcp_listeners(server) == {(ip_address(ABSENT_ADDRESS), port)}
