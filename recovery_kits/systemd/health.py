@@ -85,6 +85,20 @@ def check_without_process(unit: UnitStatus, daemon_seen_in: str) -> Check | Degr
     return Check.ok()
 
 
+def check_stopped_wrapper(
+    wrapper: UnitStatus, members: Sequence[tuple[UnitStatus, Check | Degraded]]
+) -> Check | Degraded:
+    """Return the verdict on a stopped wrapper, whose members may have been started without it."""
+    running = [
+        unit.name
+        for unit, verdict in members
+        if unit.type != "oneshot" and (isinstance(verdict, Degraded) or verdict.health is not Health.FAILED)
+    ]
+    if not running:
+        return check_state(wrapper)
+    return Degraded(f"{wrapper.name} is {wrapper}, but {', '.join(running)} has been started without it")
+
+
 def check_members(
     wrapper: UnitStatus, members: Sequence[tuple[UnitStatus, Check | Degraded]]
 ) -> Check | Degraded:

@@ -36,6 +36,7 @@ from recovery_kits.systemd.health import (
     RestartHistory,
     check_members,
     check_state,
+    check_stopped_wrapper,
     check_without_process,
 )
 from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
@@ -179,15 +180,17 @@ class SystemdKit(Kit[SystemdParameters]):
     async def _check(self, action: str) -> Check:
         """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate."""
         unit = await query_unit(self.tools.run, self.parameters.unit)
-        members = [await query_unit(self.tools.run, name) for name in unit.members if not unit.stopped]
+        members = [await query_unit(self.tools.run, name) for name in unit.members]
         self._pids = [service.main_pid for service in (unit, *members) if service.main_pid]
         verdict = self._evaluate(unit)
-        if not verdict.why and unit.is_wrapper:
-            verdict = check_members(unit, [(member, self._evaluate(member)) for member in members])
+        if unit.is_wrapper and (unit.stopped or not verdict.why):
+            judge = check_stopped_wrapper if unit.stopped else check_members
+            verdict = judge(unit, [(member, self._evaluate(member)) for member in members])
         if isinstance(verdict, Degraded):
             raise WorksInPart(self.tools.tag, action, verdict.why)
         if verdict.health is Health.FAILED and unit.active != "inactive":
-            return Check.failed(verdict.why + await describe_output(self.tools.run, (members or [unit])[0]))
+            source = members[0] if members and not unit.stopped else unit
+            return Check.failed(verdict.why + await describe_output(self.tools.run, source))
         return verdict
 
     def _evaluate(self, unit: UnitStatus) -> Check | Degraded:

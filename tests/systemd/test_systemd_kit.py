@@ -147,6 +147,15 @@ def test_wrapper_is_named_checked_and_stopped_through_its_member(host: Host) -> 
     assert host.forced == []
 
 
+def test_member_started_without_its_wrapper_is_detected_and_stopped(host: Host) -> None:
+    asyncio.run(host.kit("db.service").remove())
+    host.box.run("systemctl", "start", MEMBER)
+    with pytest.raises(WorksInPart, match="has been started without it"):
+        asyncio.run(host.kit("db.service").quick_check())
+    asyncio.run(host.kit("db.service").remove())
+    assert host.check("db.service").health is Health.FAILED
+
+
 def test_wrapper_without_members_is_degraded(host: Host) -> None:
     with pytest.raises(WorksInPart, match="runs no process and starts no service"):
         asyncio.run(host.kit("empty.service").restore())
