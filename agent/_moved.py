@@ -1816,6 +1816,7 @@ NAMES = {
         "LOOKING_SHARE": "MAX_SCAN_CPU_SHARE",
         "POLL_S": "POLL_INTERVAL_S",
         "has_socket": "recovery_kits.databases.listeners:has_socket",
+        "last_lines": "summarize_log",
         "make_folder": "make_directory",
     },
     "recovery_kits.ebs.kit": {"LET_GO_LIMIT_S": "DETACH_TIMEOUT_S"},

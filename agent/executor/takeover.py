@@ -9,8 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import os
-import pwd
 import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -34,6 +32,7 @@ from recovery_kits.contract import (
     VerifiesTakeover,
 )
 from recovery_kits.linux.sockets import conflicting_listeners
+from recovery_kits.linux.users import as_user
 
 KIT_TIMEOUT_S = 6.0  # the time for one resource to list or verify its needs
 _MAX_DISK_CALLS = 4
@@ -155,14 +154,11 @@ class TakeoverVerifier:
 
     async def _check_files_of(self, user: str, files: list[NeededFile], where: str) -> list[Finding]:
         try:
-            account = await self._in_thread(lambda: pwd.getpwnam(user))
+            switch = await self._in_thread(lambda: as_user(user))
         except KeyError:
             return [Finding(f"the user {user} does not exist on {where}", "create it with the owner's UID")]
-        switch = ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", "--")
         tests = [word for file in files for word in ("-w" if file.writable else "-r", file.path)]
-        output = await self._run(
-            *(() if account.pw_uid == os.geteuid() else switch), "sh", "-c", _ACCESS_SCRIPT, "sh", *tests
-        )
+        output = await self._run(*switch, "sh", "-c", _ACCESS_SCRIPT, "sh", *tests)
         access = list(zip(files, output.split(), strict=True))
         faults = await self._in_thread(lambda: [_file_fault(file, word == "yes") for file, word in access])
         return [

@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from agent.process.runner import Runner
-from recovery_kits.contract import KitError
+from recovery_kits.contract import ALWAYS, Authority, KitError
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.linux.shutdown import wait_for_shutdown
 
@@ -86,14 +86,16 @@ class ResourceGroup(ControlGroup):
         """Return whether the cgroup contains no processes."""
         return not self.processes()
 
-    async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
+    async def end(self, *, limit_s: float = 0.0, authority: Authority = ALWAYS) -> tuple[str, ...]:
         """Terminate all processes in the cgroup with SIGTERM and then SIGKILL, and return their descriptions.
 
-        SIGKILL is postponed for up to `limit_s` while the processes make progress. Raise KitError if a
-        process survives.
+        SIGKILL is postponed for up to `limit_s` while the processes make progress and `authority` lasts.
+        Raise KitError if a process survives.
         """
         signalled = self._signal(signal.SIGTERM)
-        await wait_for_shutdown(self.processes, stall_s=EXIT_TIMEOUT_S, limit_s=max(limit_s, EXIT_TIMEOUT_S))
+        await wait_for_shutdown(
+            self.processes, stall_s=EXIT_TIMEOUT_S, limit_s=max(limit_s, EXIT_TIMEOUT_S), authority=authority
+        )
         deadline = time.monotonic() + EXIT_TIMEOUT_S
         while not self.is_empty() and time.monotonic() < deadline:
             signalled |= self._signal(signal.SIGKILL)  # Repeat, because a process may have forked meanwhile.

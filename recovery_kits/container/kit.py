@@ -306,7 +306,9 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
         started = time.monotonic()
         stall_s = min(self.parameters.stop_within_ms, self.tools.limits.remove_ms // 2) / 1_000
         limit_s = max(stall_s, deadline - started)
-        if await wait_for_shutdown(main.family, stall_s=stall_s, limit_s=limit_s):
+        if await wait_for_shutdown(
+            main.family, stall_s=stall_s, limit_s=limit_s, authority=self.tools.authority
+        ):
             return True
         if stall_s:  # With a timeout of 0, the operator has asked for SIGKILL.
             waited_s = time.monotonic() - started
@@ -397,6 +399,10 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
         self._main_pid = main.pid if main is not None else 0
         if main is not None:
             self._record.write(msgspec.json.encode(main).decode())
+        elif (
+            state is None
+        ):  # The process of a deleted container says nothing about one that is created later.
+            self._record.write("")
         return state
 
     async def _try_engine(self, action: str, *arguments: str) -> bool:

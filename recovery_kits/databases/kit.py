@@ -26,8 +26,10 @@ from msgspec import Meta
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, Same, Tools, WorksInPart
 from recovery_kits.databases.listeners import Address, tcp_listeners
-from recovery_kits.databases.server import DatabaseServer, as_user, waits_for_disk, work_done
+from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
 from recovery_kits.linux.processes import Process
+from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
+from recovery_kits.linux.users import as_user
 
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
@@ -307,33 +309,39 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     async def _shut_down(self) -> str:
         """Request a clean shutdown, and wait while it makes progress. Return why it failed, or "" on success.
 
-        Progress does not count after the node has lost its authority, because it must then stop promptly.
+        A server counts as working on less activity than other applications, and while it waits for the disk.
         """
         remove_s = self.tools.limits.remove_ms / 1_000
         stall_s, total_s = (
             min(self.parameters.fast_within_ms / 1_000, remove_s / 2),
             remove_s * SHUTDOWN_SHARE,
         )
-        started_s = progressed_s = time.monotonic()
         work = work_done(self._shutdown_workers(), unit_ms=1)
-        await self.server.send_signal(self.shutdown_signal)
-        while not await self.server.wait_for_exit(min(PROGRESS_INTERVAL_S, stall_s)):
-            if not self.server.main_processes():
-                break  # Only orphaned children are left.
-            workers, now_s = self._shutdown_workers(), time.monotonic()
+
+        async def wait_for_exit(timeout_s: float) -> bool:
+            if await self.server.wait_for_exit(timeout_s) or not self.server.main_processes():
+                return True  # At most orphaned children are left.
+            await self._disconnect_clients()
+            return False
+
+        async def has_progressed() -> bool:
+            nonlocal work
+            workers = self._shutdown_workers()
             # The counter falls when a process exits, which is also progress.
             before, work = work, work_done(workers, unit_ms=1)
-            is_working = abs(work - before) >= MIN_PROGRESS or await asyncio.to_thread(
-                waits_for_disk, workers
-            )
-            if is_working and self.tools.authority.ms_left() > 0:
-                progressed_s = now_s
-                self.tools.progress("shutting down")
-            elif now_s - progressed_s >= stall_s:
-                return f"its shutdown made no progress for {stall_s:g} s (see `fast_shutdown_timeout`)"
-            if now_s - started_s >= total_s:
-                return f"its shutdown did not finish within {total_s:g} s (see `timeouts.remove`)"
-            await self._disconnect_clients()
+            if abs(work - before) < MIN_PROGRESS and not await asyncio.to_thread(waits_for_disk, workers):
+                return False
+            self.tools.progress("shutting down")
+            return True
+
+        await self.server.send_signal(self.shutdown_signal)
+        result = await follow_shutdown(
+            wait_for_exit, has_progressed, stall_s=stall_s, limit_s=total_s, authority=self.tools.authority
+        )
+        if result is ShutdownResult.STALLED:
+            return f"its shutdown made no progress for {stall_s:g} s (see `fast_shutdown_timeout`)"
+        if result is ShutdownResult.TIMED_OUT:
+            return f"its shutdown did not finish within {total_s:g} s (see `timeouts.remove`)"
         return ""
 
     def _shutdown_workers(self) -> list[Process]:

@@ -25,6 +25,8 @@ from pathlib import Path
 from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
+from recovery_kits.linux.users import as_user
+from recovery_kits.sdk import results
 
 KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_INTERVAL_S = 0.1
@@ -33,7 +35,7 @@ _PROC = Path("/proc")
 _LAUNCHER = "setsid"
 # A process started with `&` would ignore SIGINT, so the shell uses `setsid --fork` instead.
 _IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'
-_LAST_BYTES, _LAST_LINES = 4_096, 3  # How much of the log's tail is included in an error message.
+_LAST_BYTES = 4_096  # How much of the log's tail is read for an error message.
 _PREFIX = re.compile(  # The timestamp and other fields that precede the severity in a log line.
     r"^.*?(?=\b(?:LOG|WARNING|ERROR|FATAL|PANIC|HINT|DETAIL): |\[(?:Note|System|Warning|ERROR)\] )"
 )
@@ -108,7 +110,7 @@ class DatabaseServer:
         """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
         offsets = self.log_offsets or {self.log: 0}
         for log, offset in offsets.items():
-            if tail := await asyncio.to_thread(last_lines, log, offset):
+            if tail := await asyncio.to_thread(summarize_log, log, offset):
                 return tail
         return f"the database server exited without output; see {next(iter(offsets))}"
 
@@ -185,14 +187,6 @@ def waits_for_disk(server_processes: Collection[Process]) -> bool:
     return False
 
 
-def as_user(name: str) -> tuple[str, ...]:
-    """Return the `setpriv` prefix that runs a command as the named user, or () for the current user."""
-    account = pwd.getpwnam(name)
-    if account.pw_uid == os.geteuid():
-        return ()
-    return ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", "--")
-
-
 def make_directory(path: Path, user: str) -> None:
     """Create a directory owned by `user` if it is missing, for example on a tmpfs after a reboot."""
     if path.is_dir():
@@ -203,7 +197,7 @@ def make_directory(path: Path, user: str) -> None:
         os.chown(path, account.pw_uid, account.pw_gid)
 
 
-def last_lines(log: Path, offset: int = 0) -> str:
+def summarize_log(log: Path, offset: int = 0) -> str:
     """Return a summary of the end of a log after the byte `offset`, or "" if it is empty or unreadable."""
     try:
         with log.open("rb") as file:
@@ -214,13 +208,13 @@ def last_lines(log: Path, offset: int = 0) -> str:
 
 
 def summarize_output(output: str) -> str:
-    """Return the last three lines of a server's or client's output, without timestamps and joined by "; ".
+    """Return the last lines of a server's or client's output, without timestamps and joined by "; ".
 
     If some lines are marked `[ERROR]`, only those count, because MySQL logs its shutdown after them.
     """
-    lines = [line for line in output.splitlines() if line.strip()]
+    lines = output.splitlines()
     lines = [line for line in lines if "[ERROR] " in line] or lines
-    return "; ".join(_PREFIX.sub("", line).strip() for line in lines[-_LAST_LINES:])
+    return results.last_lines("\n".join(_PREFIX.sub("", line) for line in lines))
 
 
 def _size(path: Path) -> int:

@@ -3,6 +3,7 @@
 Invariants:
 - The background activity of an idle application is not progress, so it does not delay the escalation.
 - The wait is bounded, even for a process that spins.
+- Progress does not extend the wait once the node has lost its authority, because another node may start.
 """
 
 from __future__ import annotations
@@ -10,18 +11,30 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 
-from recovery_kits.contract import Tools
+from recovery_kits.contract import ALWAYS, Authority, Tools
 
 POLL_INTERVAL_S = 0.02
-LEFTOVER_STALL_S = 1.0  # How long idle processes that a stop command has left may delay a switchover.
+SAMPLE_INTERVAL_S = 1.0  # The interval between measurements of a shutdown's progress.
+# How long idle and busy processes that a stop command has left may delay a switchover. The limit is short,
+# because a process that was left on purpose cannot be told from one that is still shutting down.
+LEFTOVER_STALL_S, LEFTOVER_LIMIT_S = 1.0, 5.0
 # A shutdown makes progress if, within one stall timeout, a process exits or the processes use this share of a
 # CPU or transfer this many bytes per second.
 MIN_CPU_SHARE, MIN_BYTES_PER_S = 0.05, 100_000
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+
+
+class ShutdownResult(Enum):
+    """The reason why the wait for a shutdown has ended."""
+
+    EXITED = auto()
+    STALLED = auto()
+    TIMED_OUT = auto()
 
 
 def shutdown_deadline(tools: Tools) -> float:
@@ -34,29 +47,76 @@ def shutdown_deadline(tools: Tools) -> float:
 
 
 async def wait_for_leftovers(pids: Callable[[], Collection[int]], deadline: float, tools: Tools) -> None:
-    """Wait for the processes that are still shutting down after a stop command, and log any that remain."""
-    if not await wait_for_shutdown(pids, stall_s=LEFTOVER_STALL_S, limit_s=deadline - time.monotonic()):
-        tools.log(f"the stop command has left processes running (pid {', '.join(map(str, pids()))})")
+    """Wait briefly for the processes that a stop command has left, and warn operators of any that remain.
 
-
-async def wait_for_shutdown(pids: Callable[[], Collection[int]], *, stall_s: float, limit_s: float) -> bool:
-    """Wait until `pids` returns no process, and return whether that happened.
-
-    Give up after `stall_s` without progress, or after `limit_s` in total.
+    The wait ends as soon as the node loses its authority.
     """
-    deadline = time.monotonic() + limit_s
-    while before := pids():
-        work_before = await asyncio.to_thread(_work, before)
-        stalled_at = min(time.monotonic() + stall_s, deadline)
-        while (left_s := stalled_at - time.monotonic()) > 0:
+    await wait_for_shutdown(
+        lambda: pids() if tools.authority.ms_left() > 0 else (),
+        stall_s=LEFTOVER_STALL_S,
+        limit_s=min(LEFTOVER_LIMIT_S, deadline - time.monotonic()),
+    )
+    if left := sorted(pids()):
+        tools.report_forced_stop(
+            f"the stop command succeeded, but left {len(left)} of the resource's processes running, such as "
+            f"pid {left[0]}. If they belong to the application, make the command wait until they have exited"
+        )
+
+
+async def wait_for_shutdown(
+    pids: Callable[[], Collection[int]], *, stall_s: float, limit_s: float, authority: Authority = ALWAYS
+) -> bool:
+    """Wait until `pids` returns no process, and return whether that happened. See `follow_shutdown`."""
+    if not (first := pids()):
+        return True
+    count, work_s = len(first), await asyncio.to_thread(_work, first)
+
+    async def wait_for_exit(timeout_s: float) -> bool:
+        deadline = time.monotonic() + timeout_s
+        while pids():
+            if (left_s := deadline - time.monotonic()) <= 0:
+                return False
             await asyncio.sleep(min(POLL_INTERVAL_S, left_s))
-            if not pids():
-                return True
-        after = pids()
-        work_s = await asyncio.to_thread(_work, after) - work_before
-        if stalled_at >= deadline or (len(after) >= len(before) and work_s <= stall_s):
-            return not pids()
-    return True
+        return True
+
+    async def has_progressed() -> bool:
+        nonlocal count, work_s
+        current = pids()
+        total_s = await asyncio.to_thread(_work, current)
+        if len(current) >= count and total_s - work_s <= stall_s:
+            return False
+        count, work_s = len(current), total_s
+        return True
+
+    await follow_shutdown(
+        wait_for_exit, has_progressed, stall_s=stall_s, limit_s=limit_s, authority=authority
+    )
+    return not pids()
+
+
+async def follow_shutdown(
+    wait_for_exit: Callable[[float], Awaitable[bool]],
+    has_progressed: Callable[[], Awaitable[bool]],
+    *,
+    stall_s: float,
+    limit_s: float,
+    authority: Authority,
+) -> ShutdownResult:
+    """Wait for an application to exit. Give up after `stall_s` without progress, or `limit_s` in total.
+
+    `wait_for_exit` waits for at most the given seconds, and returns whether the application has exited.
+    """
+    now = time.monotonic()
+    stalled_at, deadline = now + stall_s, now + limit_s
+    while not await wait_for_exit(min(SAMPLE_INTERVAL_S, stalled_at - now, deadline - now)):
+        is_progressing, now = authority.ms_left() > 0 and await has_progressed(), time.monotonic()
+        if is_progressing and stall_s:
+            stalled_at = now + stall_s
+        if now >= stalled_at:
+            return ShutdownResult.STALLED
+        if now >= deadline:
+            return ShutdownResult.TIMED_OUT
+    return ShutdownResult.EXITED
 
 
 def _work(pids: Collection[int]) -> float:

@@ -16,7 +16,7 @@ from recovery_kits.databases.kit import (
     MissingPrerequisiteError,
     server_user,
 )
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 
 PROGRAM_DIRS = (Path("/usr/sbin"), Path("/usr/libexec"), Path("/usr/bin"))
 SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # Relative to /etc.

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
-from recovery_kits.databases.server import as_user
 from recovery_kits.databases.takeover import (
     Include,
     find_files,
@@ -24,6 +23,7 @@ from recovery_kits.databases.takeover import (
     with_links,
 )
 from recovery_kits.linux.processes import Process
+from recovery_kits.linux.users import as_user
 from recovery_kits.mariadb.installation import MariadbInstallation, persisted_settings
 from recovery_kits.mariadb.validation import UNSET
 

@@ -157,7 +157,9 @@ class OcfKit(Kit[OcfParameters]):
         """
         if self.tools.group is None:
             return
-        leftovers = await self.tools.group.end(limit_s=deadline - time.monotonic())
+        leftovers = await self.tools.group.end(
+            limit_s=deadline - time.monotonic(), authority=self.tools.authority
+        )
         for process in leftovers:
             self.tools.log(f"terminated a process that the OCF agent's stop action left running: {process}")
         if leftovers and action != "recover":  # Leftovers are expected after a crash.

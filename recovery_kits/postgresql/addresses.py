@@ -12,31 +12,66 @@ from ipaddress import IPv4Address, ip_address
 
 from recovery_kits.contract import Check
 from recovery_kits.databases.listeners import Address
-from recovery_kits.linux.sockets import port_holders
+from recovery_kits.linux.sockets import conflicting_listeners
 
 _REMEDY = "Set listen_addresses = '*', or make the database depend on the resource that adds the address."
+_NOT_HERE = f"this node does not have that address. {_REMEDY}"
+_NOT_RESOLVED = "the name cannot be resolved. Correct the setting."
+_ABSENT = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL})  # The host lacks the address.
+_MAX_STARTS = 2  # After this many consecutive starts without an available address, a restart is not a cure.
 
 
-def check_addresses(setting: str, port: int, bound: Collection[Address], nodes: Collection[str]) -> Check:
-    """Compare the value of `listen_addresses` with the addresses that the server has `bound`.
+class AddressChecker:
+    """Compares `listen_addresses` with a server's sockets, and remembers what restarts have not cured."""
 
-    A missing address is FAILED if this host has it, because a restart or a move binds it. Otherwise it is
-    UNKNOWN, unless it is one of the addresses of the cluster's `nodes`, which may share one configuration.
-    Blocks while a host name is resolved, and may raise OSError.
-    """
-    result = Check.ok()
-    for name in filter(None, (entry.strip().strip('"') for entry in setting.split(","))):
-        addresses = _resolve(name)
-        if any(_is_covered(address, bound) for address in addresses):
-            continue
-        problem = f"PostgreSQL does not listen on port {port} of {name}, which is in listen_addresses"
-        if local := next(filter(_is_local, addresses), None):
-            return Check.failed(f"{problem}: {_explain(local, port)}")
-        if not addresses:
-            result = Check.unknown(f"{problem}: the name cannot be resolved. Correct the setting.")
-        elif not any(_is_dispensable(address, nodes) for address in addresses):
-            result = Check.unknown(f"{problem}: this node does not have that address. {_REMEDY}")
-    return result
+    def __init__(self) -> None:
+        self._is_after_start = False
+        self._missed_starts = dict[Address, int]()  # The consecutive starts that did not bind each address.
+
+    def note_start(self) -> None:
+        """Record that the next check is the first one of a newly started server."""
+        self._is_after_start = True
+
+    def check(self, setting: str, port: int, bound: Collection[Address], nodes: Collection[str]) -> Check:
+        """Compare the value of `listen_addresses` with the addresses that the server has `bound`.
+
+        A missing address is FAILED only if a restart or a move may bind it. Otherwise it is UNKNOWN, unless
+        it is one of the addresses of the cluster's `nodes`, which may share one configuration. Blocks while a
+        host name is resolved, and may raise OSError.
+        """
+        is_after_start, self._is_after_start = self._is_after_start, False
+        missed_before = self._missed_starts
+        if is_after_start:
+            self._missed_starts = {}
+        result = Check.ok()
+        for name in filter(None, (entry.strip().strip('"') for entry in setting.split(","))):
+            addresses = _resolve(name)
+            if any(_is_covered(address, bound) for address in addresses):
+                continue
+            problem = f"PostgreSQL does not listen on port {port} of {name}, which is in listen_addresses"
+            local = next((address for address in addresses if _bind_error(address, 0) not in _ABSENT), None)
+            if local is None:
+                if not any(_is_dispensable(address, nodes) for address in addresses):
+                    result = Check.unknown(f"{problem}: {_NOT_HERE if addresses else _NOT_RESOLVED}")
+            elif local.is_unspecified and (
+                own := [other for other in bound if other.version == local.version]
+            ):
+                remedy = f"Remove the entries before {name} from the setting."
+                result = Check.unknown(f"{problem}: its own socket on {own[0]} blocks the wildcard. {remedy}")
+            elif _bind_error(local, port) == errno.EADDRINUSE:
+                holder = next(iter(conflicting_listeners(str(local), port)), "another process")
+                return Check.failed(f"{problem}: the port is in use by {holder}")
+            else:
+                if is_after_start:
+                    self._missed_starts[local] = missed_before.get(local, 0) + 1
+                why = (
+                    f"{problem}: the address or the port was not available when the server started. {_REMEDY}"
+                )
+                # A restore must not fail for this reason, because it may do so on every node.
+                if not is_after_start and self._missed_starts.get(local, 0) < _MAX_STARTS:
+                    return Check.failed(why)
+                result = Check.unknown(why)
+        return result
 
 
 def _resolve(name: str) -> list[Address]:
@@ -59,23 +94,21 @@ def _is_covered(address: Address, bound: Collection[Address]) -> bool:
     return address in bound or any(own.is_unspecified and own.version == address.version for own in bound)
 
 
-def _is_local(address: Address) -> bool:
+def _bind_error(address: Address, port: int) -> int | None:
+    """Bind a socket as PostgreSQL does, and return the errno if the address is absent or in use."""
     try:
         with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6) as probe:
-            probe.bind((str(address), 0))
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if address.version == 6:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind((str(address), port))
     except OSError as error:
-        if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL}:
+        if error.errno not in {*_ABSENT, errno.EADDRINUSE}:
             raise
-        return False
-    return True
+        return error.errno
+    return None
 
 
 def _is_dispensable(address: Address, nodes: Collection[str]) -> bool:
     """Return whether an address that this host lacks belongs to another node, or to a disabled IPv6 stack."""
     return address.is_loopback or address.is_unspecified or str(address) in nodes
-
-
-def _explain(address: Address, port: int) -> str:
-    if holders := port_holders(str(address), port):
-        return f"the port is in use by {holders[0]}"
-    return f"the address or the port was not available when the server started. {_REMEDY}"

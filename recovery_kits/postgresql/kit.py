@@ -31,11 +31,12 @@ from recovery_kits.contract import (
 )
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, MissingPrerequisiteError
 from recovery_kits.databases.listeners import Address
-from recovery_kits.databases.server import as_user, make_directory, summarize_output, work_done
+from recovery_kits.databases.server import make_directory, summarize_output, work_done
 from recovery_kits.databases.takeover import identity
 from recovery_kits.linux.processes import PYTHON_FLAGS, Process
+from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql import errors, login, takeover
-from recovery_kits.postgresql.addresses import check_addresses
+from recovery_kits.postgresql.addresses import AddressChecker
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find_installation, unit_patterns
 from recovery_kits.postgresql.validation import findings
 
@@ -71,6 +72,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
+        self._addresses = AddressChecker()
         self._work_done = 0  # The work counter of the crash recovery processes at the last measurement.
 
     async def data_paths(self) -> Sequence[DataPath]:
@@ -136,6 +138,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
         if installed.version in _VERSIONS_WITH_STATS_DIR:
             directory = await self.tools.run(*show_setting, "stats_temp_directory", env=installed.environment)
             await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
+        self._addresses.note_start()
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
 
     def _shutdown_workers(self) -> list[Process]:
@@ -175,7 +178,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
             return result
         port, _, setting = result.strip().partition("|")
         nodes = [address for addresses in self.tools.site.nodes.values() for address in addresses]
-        return await asyncio.to_thread(check_addresses, setting, int(port), bound, nodes)
+        return await asyncio.to_thread(self._addresses.check, setting, int(port), bound, nodes)
 
     async def _psql(self, installed: PostgresqlInstallation, query: str) -> str | Check | None:
         """Return the output of `query`, or the health that its failure implies (see `errors.classify`)."""

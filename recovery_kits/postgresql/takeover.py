@@ -17,9 +17,9 @@ import msgspec
 
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
-from recovery_kits.databases.server import as_user
 from recovery_kits.databases.takeover import Include, identity, listeners, read_config_tree, with_links
 from recovery_kits.linux.processes import Process
+from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation
 from recovery_kits.postgresql.validation import read_setting
 

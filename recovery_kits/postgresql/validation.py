@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Finding, Run
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
 
 _CORRUPTION = "corrupt the data"

@@ -39,6 +39,31 @@ class Run(Protocol):
         """
 
 
+class Authority(Protocol):
+    """This node's time-limited permission to act as the owner of one hierarchy.
+
+    Pass `tools.authority` to mutating AWS calls, so that they are not sent once another node may have taken
+    over.
+    """
+
+    def ms_left(self) -> int:
+        """Return the milliseconds for which this node may still act as the owner. 0 or less means that it may
+        not.
+
+        The AWS session calls this method from worker threads while the event loop runs, so it must be
+        thread-safe and must not block.
+        """
+
+
+class _Always:
+    def ms_left(self) -> int:
+        return FOREVER
+
+
+# An authority that never expires, for calls that belong to no hierarchy (such as fencing) and for tests.
+ALWAYS: Authority = _Always()
+
+
 class Group(Protocol):
     """A resource's control group (cgroup), which contains the application processes that its kit has started.
 
@@ -63,37 +88,13 @@ class Group(Protocol):
     def processes(self) -> Collection[int]:
         """Return the PIDs of the processes in the control group."""
 
-    async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
+    async def end(self, *, limit_s: float = 0.0, authority: Authority = ALWAYS) -> tuple[str, ...]:
         """Terminate all processes in the control group with SIGTERM, followed by SIGKILL after 2 s.
 
-        SIGKILL is postponed for up to `limit_s` while the processes make progress. Return a description of
-        each terminated process, such as "nginx (pid 4711)". Raise KitError if a process cannot be killed.
+        SIGKILL is postponed for up to `limit_s` while the processes make progress and `authority` lasts.
+        Return a description of each terminated process, such as "nginx (pid 4711)". Raise KitError if a
+        process cannot be killed.
         """
-
-
-class Authority(Protocol):
-    """This node's time-limited permission to act as the owner of one hierarchy.
-
-    Pass `tools.authority` to mutating AWS calls, so that they are not sent once another node may have taken
-    over.
-    """
-
-    def ms_left(self) -> int:
-        """Return the milliseconds for which this node may still act as the owner. 0 or less means that it may
-        not.
-
-        The AWS session calls this method from worker threads while the event loop runs, so it must be
-        thread-safe and must not block.
-        """
-
-
-class _Always:
-    def ms_left(self) -> int:
-        return FOREVER
-
-
-# An authority that never expires, for calls that belong to no hierarchy (such as fencing) and for tests.
-ALWAYS: Authority = _Always()
 
 
 class Ec2(Protocol):
@@ -226,7 +227,7 @@ class Tools:
     # its systemd unit, in which case the application's processes are not tracked.
     group: Group | None = None
     # Emits a `stop-forced` warning to operators. Use it when the application did not stop gracefully and the
-    # kit has to escalate, and say why.
+    # kit has to escalate or leaves a process running, and say why.
     report_forced_stop: Callable[[str], None] = field(default=lambda _text: None)
 
     @property

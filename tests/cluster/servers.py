@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from tests.machines.machine import PROJECT
 
 TREE = PROJECT / "build/servers"

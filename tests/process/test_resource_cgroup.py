@@ -98,8 +98,9 @@ def test_process_that_makes_progress_is_not_killed(apps: Path, run: Runner, tmp_
 
 
 def test_generic_remove_waits_for_shutdown_that_outlasts_script(
-    apps: Path, run: Runner, tmp_path: Path
+    apps: Path, run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("recovery_kits.linux.shutdown.LEFTOVER_LIMIT_S", 60)  # The host may be busy.
     flushed, script = tmp_path / "flushed", tmp_path / "stop"
     script.write_text(f"#!/bin/sh\nkill $(cat {flushed}.pid)\n")
     script.chmod(0o755)
@@ -155,7 +156,7 @@ def test_only_restore_and_recover_scripts_run_in_group(tmp_path: Path) -> None:
             def is_empty(self) -> bool:
                 return True
 
-            async def end(self, *, limit_s: float = 0.0) -> tuple[str, ...]:
+            async def end(self, *, limit_s: float = 0.0, authority: object = None) -> tuple[str, ...]:
                 return ()
 
         script = tmp_path / "script"

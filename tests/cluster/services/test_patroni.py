@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 import pytest
 
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from tests.cluster.servers import POSTGRESQL
 from tests.machines.lab import CLIENTS, VIRTUAL_ADDRESS, ClusterLab
 from tests.machines.machine import PROJECT, CommandFailedError, Machine

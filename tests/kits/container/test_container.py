@@ -301,6 +301,21 @@ def test_running_container_is_stopped_by_signal_without_engine(
     assert (engine.processes[0].poll(), len(kit.forced)) == (code, warnings)
 
 
+@pytest.mark.usefixtures("_own_pid_namespace")
+def test_record_of_deleted_container_does_not_vouch_for_one_started_by_hand(
+    engine: FakeEngine, kit: Host
+) -> None:
+    shop = kit(engine)
+    asyncio.run(shop.restore())
+    asyncio.run(shop.remove())
+    asyncio.run(engine("podman", "run", "--name=shop", SHOP.image))
+    engine.down = True
+    for observer in (shop, kit(engine)):
+        assert asyncio.run(observer.quick_check()).health is Health.UNKNOWN
+        with pytest.raises(KitError, match="podman is not responding"):
+            asyncio.run(observer.remove())
+
+
 def test_remove_without_engine_fails_if_other_processes_may_be_left(engine: FakeEngine, kit: Host) -> None:
     """The fake container has neither its own PID namespace nor its own control group."""
     asyncio.run(kit(engine).restore())

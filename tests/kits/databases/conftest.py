@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from agent.process.runner import Runner
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from tests.kits.databases.servers import Database, Mariadb, Mysql, Mysql80, Mysql84, Postgresql
 
 # The data is kept on tmpfs if possible, because fsync can take seconds on the test host's disk.

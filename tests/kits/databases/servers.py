@@ -21,7 +21,7 @@ from agent.core.model import Limits
 from agent.process.runner import Runner
 from recovery_kits.contract import ALWAYS, Authority, Check, Site, Tools
 from recovery_kits.databases.kit import DatabaseKit
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from recovery_kits.mariadb import MariadbKit
 from recovery_kits.mysql import MysqlKit
 from recovery_kits.postgresql import PostgresqlKit

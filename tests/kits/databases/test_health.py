@@ -14,6 +14,7 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.databases.listeners import tcp_listeners
+from recovery_kits.postgresql.addresses import AddressChecker
 from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database, Mariadb, Mysql, Postgresql
 from tests.support.commands import is_process_running
@@ -84,7 +85,7 @@ def test_broken_client_is_unknown_with_its_last_lines(database: Database) -> Non
     kit = database.kit(programs=programs)
     if not isinstance(database, Postgresql):
         (programs / "mysqld").write_text(f"#!/bin/sh\necho socket {database.folder}/run/db.sock\n")
-    with pytest.raises(WorksInPart, match=r": 99; 100; unknown option$"):
+    with pytest.raises(WorksInPart, match=r": 97; 98; 99; 100; unknown option$"):
         asyncio.run(kit.restore())
 
 
@@ -143,6 +144,28 @@ def test_address_that_became_available_after_start_is_failed_until_restart(postg
     assert (check.health, "not available when the server started" in check.why) == (Health.FAILED, True)
     asyncio.run(postgresql.kit().recover())
     socket.create_connection(("127.0.0.2", port), timeout=30).close()
+
+
+def test_wildcard_blocked_by_own_socket_is_unknown(postgresql: Postgresql) -> None:
+    postgresql.listen("localhost,0.0.0.0")
+    with pytest.raises(WorksInPart, match=r"its own socket on 127\.0\.0\.1 blocks the wildcard"):
+        postgresql.restore()
+    assert postgresql.check().health is Health.UNKNOWN
+
+
+def test_star_after_localhost_is_unknown() -> None:
+    bound = [ip_address("127.0.0.1"), ip_address("::")]
+    assert AddressChecker().check("localhost,*", 5432, bound, ()).health is Health.UNKNOWN
+
+
+def test_unbound_free_address_never_fails_a_start_and_causes_one_restart() -> None:
+    checker, results = AddressChecker(), list[Health]()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        arguments = ("127.0.0.1,127.0.0.2", server.getsockname()[1], [ip_address("127.0.0.1")], ())
+        for _ in range(2):
+            checker.note_start()
+            results += [checker.check(*arguments).health for _ in range(2)]
+    assert results == [Health.UNKNOWN, Health.FAILED, Health.UNKNOWN, Health.UNKNOWN]
 
 
 def test_socket_taken_over_by_other_server_is_failed(

@@ -16,7 +16,8 @@ import pytest
 
 from agent.core.model import Limits
 from recovery_kits.contract import KitError
-from recovery_kits.databases.server import as_user, make_directory
+from recovery_kits.databases.server import make_directory
+from recovery_kits.linux.users import as_user
 from tests.kits.databases.servers import Postgresql
 from tests.support.commands import is_process_running
 from tests.support.waiting import until, wait_until

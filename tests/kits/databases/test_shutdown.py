@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.model import Limits
-from recovery_kits.databases.server import as_user
+from recovery_kits.linux.users import as_user
 from tests.kits.databases.servers import Database, Postgresql
 from tests.support.waiting import wait_until
 
