@@ -39,6 +39,11 @@ MAX_DETAIL_CHARS, DETAIL_HEAD_CHARS = 2_000, 200
 # that the shortage causes no failover. A remove is excluded, because nothing would follow an unknown result.
 MAY_BE_UNKNOWN = frozenset({Action.CHECK, Action.RESTORE, Action.RECOVER, Action.REASSERT})
 
+# The kits whose `recover` leaves a server running if their own check passes, and the action that stops that
+# server. Both kits also restart it as a last resort, so the resources above it tolerate that. This is not
+# true of kits in general: removing a filesystem, for example, would kill the applications that use it.
+_STOP_FOR_RESTART = {"haproxy": Action.FORCE_REMOVE, "nfs": Action.REMOVE}
+
 _log = logging.getLogger(__name__)
 _OUTCOME_BY_HEALTH = {Health.OK: Outcome.OK, Health.FAILED: Outcome.FAILED, Health.UNKNOWN: Outcome.UNKNOWN}
 
@@ -278,7 +283,11 @@ async def _start_and_wait(
     An inconclusive health check does not keep the resource out of service. It raises an alarm instead.
     """
     try:
-        await _call(kit, action)
+        if action is Action.RECOVER and await _needs_restart(kit, monitor):
+            await _call(kit, _STOP_FOR_RESTART[kit.kind])
+            await _call(kit, Action.RESTORE)
+        else:
+            await _call(kit, action)
     except WorksInPart:
         await monitor.wait_until_passing(report_progress)
         raise
@@ -286,6 +295,17 @@ async def _start_and_wait(
     if health.health is Health.UNKNOWN:
         raise WorksInPart(kit.tools.tag, action.value, health.why)
     return health
+
+
+async def _needs_restart(kit: Kit[Any], monitor: HealthMonitor) -> bool:
+    """Return whether only the health check fails, and the kit's `recover` would therefore repair nothing."""
+    if kit.kind not in _STOP_FOR_RESTART or (await monitor.probe.run()).health is not Health.FAILED:
+        return False
+    try:
+        async with asyncio.timeout(kit.tools.limits.check_ms / 1_000):
+            return (await _call(kit, Action.CHECK)).health is Health.OK
+    except (TimeoutError, KitError):
+        return False
 
 
 async def _call(kit: Kit[Any], action: Action) -> Check:
