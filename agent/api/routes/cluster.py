@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.analysis.event_filter import MAX_LIMIT
+from agent.api.analysis.health import Evidence, with_health
 from agent.api.analysis.lookup import find_hierarchy, hierarchy_of_resource, unknown_name_message
 from agent.api.analysis.prometheus import render_metrics
 from agent.api.analysis.verdict import with_verdicts
@@ -33,7 +34,7 @@ from agent.api.reports import (
 from agent.api.routes.backend import Backend
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import answer_report
-from agent.api.routes.evidence import current_health
+from agent.api.routes.evidence import EvidenceCache, current_health
 from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
 from agent.api.routes.stream import stream
@@ -114,6 +115,7 @@ class ClusterEndpoints:
         self.privileged = privileged  # The callers are root, so they may confirm that a host is powered off.
         self._timeouts: set[asyncio.Timeout] = set()
         self._stopping = asyncio.Event()
+        self._evidence = EvidenceCache(backend)
 
     def operations(self) -> tuple[Operation, ...]:
         """Return the API operations for the cluster status, hierarchies and resources."""
@@ -291,11 +293,13 @@ class ClusterEndpoints:
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()
-        own_pools, health = await asyncio.gather(
-            query_pools(self._core, status, status.node), current_health(self._backend, status)
-        )
+        cached, watched = self._evidence.read_and_refresh(status), self._reports.watched()
+        own_pools = await query_pools(self._core, status, status.node)
         mirrors = await local_mirrors(self._reports, self._core, status)
-        text = render_metrics(replace(status, health=health), mirrors, own_pools, self._reports.watched())
+        # A scrape waits for no peer. It uses the cache only for what this node cannot know by itself.
+        remote_pools = [report for report in cached.balancers if status.node not in report.nodes]
+        evidence = Evidence([*own_pools, *remote_pools], watched.pools or cached.pools, cached.tasks)
+        text = render_metrics(with_health(status, evidence), mirrors, own_pools, watched)
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def with_timeout(self, endpoint: Endpoint) -> Endpoint:

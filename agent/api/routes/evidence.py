@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable
 from typing import TypeVar
 
@@ -25,6 +26,28 @@ from agent.pools.reports import PoolShown
 T = TypeVar("T")
 
 TIMEOUT_S = 3.0
+MAX_AGE_S = 330.0  # Cached evidence is discarded after this time, which exceeds the usual scrape intervals.
+
+
+class EvidenceCache:
+    """The most recently collected evidence, for callers that must not wait for other nodes.
+
+    A collection ends within `TIMEOUT_S`, so it needs no cancellation when the server stops.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend, self._latest, self._collected_at = backend, Evidence(), 0.0
+        self._collection: asyncio.Task[None] | None = None
+
+    def read_and_refresh(self, status: StatusReport) -> Evidence:
+        """Return the cached evidence at once, and collect it in the background for the next call."""
+        if self._collection is None or self._collection.done():
+            self._collection = asyncio.create_task(self._collect(status))
+        return self._latest if time.monotonic() - self._collected_at <= MAX_AGE_S else Evidence()
+
+    async def _collect(self, status: StatusReport) -> None:
+        self._latest = await collect_evidence(self._backend, status)
+        self._collected_at = time.monotonic()
 
 
 async def current_health(backend: Backend, status: StatusReport) -> HealthReport:

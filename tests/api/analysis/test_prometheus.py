@@ -14,8 +14,9 @@ from msgspec import structs
 from agent.api.analysis.prometheus import METRICS, PREFIX
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.reports import ArbiterView, Counters, StatusReport
+from agent.api.reports import ArbiterView, Counters, StatusReport, TaskView
 from agent.api.reports.mirrors import LEG_STATES
+from agent.api.routes import evidence
 from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
 from tests.api import pool_reports
 from tests.api.example_reports import path, peer
@@ -34,6 +35,7 @@ from tests.api.mirror_reports import (
 )
 from tests.api.mirror_reports import kit_details as response_from_kit
 from tests.api.pool_reports import with_balancer
+from tests.support.waiting import wait_until
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"
 MIRROR = {"hierarchy": "groupware", "resource": TAG}
@@ -170,6 +172,22 @@ def test_replica_on_blank_disk_is_not_reported_in_sync(agent: FakeAgent, client:
 def test_metrics_do_not_query_peers(agent: FakeAgent, client: AgentClient) -> None:
     agent.details["db-02"] = None  # A query to db-02 would hang.
     assert "mirror_leg_state" in families(client)
+
+
+def test_scrape_uses_earlier_evidence_instead_of_waiting_for_peers(
+    agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_degraded() -> bool:
+        return families(AgentClient(socket_path))["health_state"].value(state="degraded") == 1
+
+    assert not is_degraded()
+    agent.pending_tasks = [TaskView(number=1, node="db-02", question="Move?")]
+    wait_until(is_degraded)
+    monkeypatch.setattr(evidence, "TIMEOUT_S", 3_600.0)
+    agent.hangs = True
+    assert is_degraded()
+    monkeypatch.setattr(evidence, "MAX_AGE_S", 0.0)
+    assert not is_degraded()
 
 
 def test_metrics_omit_legs_on_target_and_unknown_peer_config(agent: FakeAgent, client: AgentClient) -> None:
