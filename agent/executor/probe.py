@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import replace
@@ -32,6 +31,7 @@ from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
 _DISK_TIMEOUT_S = 2.0
+_WRONG_STATUS, _WRONG_BODY = "the status is", "the body of the response does not contain the text"
 
 
 class Probe:
@@ -54,8 +54,7 @@ class Probe:
         result = await self._run()
         if result.health is Health.OK:
             return result
-        verb = "failed" if result.health is Health.FAILED else "is inconclusive"
-        return replace(result, why=f"the health check of {self.settings.target} {verb}: {result.why}")
+        return replace(result, why=_reason_prefix(self.settings, result.health) + result.why)
 
     async def validate(self) -> list[Finding]:
         """Return the problems with the check's program or CA certificate on this host, without running it."""
@@ -111,12 +110,12 @@ class Probe:
             writer.transport.abort()
 
     def _evaluate(self, response: Response) -> Check:
-        statuses, pattern = self.settings.status, self.settings.expect
+        statuses, text = self.settings.status, self.settings.expect
         if response.status not in (statuses or _HEALTHY_STATUSES):
             expected = " or ".join(map(str, statuses)) or "200 to 399"
-            return Check.failed(f"the status is {response.status} instead of {expected}")
-        if pattern is not None and not re.search(pattern, response.body.decode(errors="replace")):
-            return Check.failed(f"the body of the response does not match {pattern}")
+            return Check.failed(f"{_WRONG_STATUS} {response.status} instead of {expected}")
+        if text is not None and text.encode() not in response.body:
+            return Check.failed(f"{_WRONG_BODY} {text}")
         return Check.ok()
 
     async def _load_tls(self) -> str:
@@ -140,6 +139,18 @@ def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Prob
         for tag, kit in kits.items()
         if (checks := config.resources[tag].health_checks)
     }
+
+
+def is_negative_result(settings: HealthCheckTable, reason: str) -> bool:
+    """Return whether a reason from `Probe.run` is a failure. For HTTP, the server must have responded."""
+    prefix = _reason_prefix(settings, Health.FAILED)
+    is_http = settings.kind in {"http", "https"}
+    return reason.startswith((prefix + _WRONG_STATUS, prefix + _WRONG_BODY) if is_http else prefix)
+
+
+def _reason_prefix(settings: HealthCheckTable, health: Health) -> str:
+    verb = "failed" if health is Health.FAILED else "is inconclusive"
+    return f"the health check of {settings.target} {verb}: "
 
 
 def _http_request(settings: HealthCheckTable) -> bytes:

@@ -49,7 +49,6 @@ def test_key_cannot_be_name_of_kit_parameter() -> None:
         ('health-check = { command = ["/bin/true"], port = 1 }', "health-check.port: this setting requires"),
         ('health-check.command = ["true"]', "must be an absolute path"),
         ('health-check.path = "/a b"', "percent-encoded"),
-        ('health-check.expect = "("', "invalid regular expression"),
         ('health-check.tls_name = "shop"', "requires tls_authority"),
         ('health-check.host = "a..b"', "expected a host name"),
         ("health-check.fall = 0", "from 1 to 1000"),

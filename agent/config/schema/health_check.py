@@ -1,11 +1,11 @@
 """The `health-check` table of a resource, which tests the service in the way that its clients use it.
 
 The keys are those of a pool's health check (`balancer_pools.PoolTable`) without the prefix `check_`.
+`expect` is a literal text, because a regular expression could block the agent's event loop for minutes.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
@@ -79,7 +79,10 @@ class HealthCheckTable:
     ] = ()
     expect: Annotated[
         Line | None,
-        Meta(description="A regular expression that the first 16 KB of the HTTP response's body must match."),
+        Meta(
+            description="A text that the first 16 KB of the HTTP response's body must contain. Unlike a "
+            "pool's `check_expect`, it is not a regular expression."
+        ),
     ] = None
     tls_authority: Annotated[
         Path | None,
@@ -143,13 +146,6 @@ class HealthCheckTable:
                 f'the program must be an absolute path such as "/usr/bin/pg_isready", but got '
                 f"{show(self.command[0])}",
             )
-        try:
-            re.compile(self.expect or "")
-        except (re.error, OverflowError, RecursionError) as error:
-            raise BadParameter(
-                "expect",
-                f"invalid regular expression: {error}. Put \\ before a character that is meant literally.",
-            ) from error
 
     def _requirements(self) -> Iterator[tuple[str, bool, str]]:
         """Yield (key, is_met, requirement) for each key that is valid only with another setting."""
