@@ -7,13 +7,24 @@ agent/core/policy/tracking.py acts on the results. The kit itself only records w
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
 
 from recovery_kits.linux.marker_kit import MarkerKit
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrackParameters:
-    """The `track` kit has no parameters, because the resource's `health-check` table defines the check."""
+    """The parameters of a `track` resource, whose `health-check` table defines the check itself."""
+
+    exclusive: Annotated[
+        bool,
+        Meta(
+            description="Whether only one node at a time is expected to pass the check, as with a database's "
+            "primary. A standby that fails it then lowers neither the health state nor its readiness."
+        ),
+    ] = False
 
 
 class TrackKit(MarkerKit[TrackParameters]):

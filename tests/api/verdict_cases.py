@@ -81,6 +81,13 @@ def with_batch_resource(state: str, action: str | None = None, why: str = "") ->
     return [ResourceView(tag="batch", kit="generic", depends_on=["ip-vip"], nodes=nodes), *resources()]
 
 
+def with_standby(**fields: object) -> StatusReport:
+    """Return a status in which the given fields of the hierarchy's state on db-02 are changed."""
+    view = hierarchy()
+    standby = structs.replace(view.nodes["db-02"], **fields)
+    return status(structs.replace(view, nodes={**view.nodes, "db-02": standby}))
+
+
 def evacuating_status(view: HierarchyView) -> StatusReport:
     """Return a status in which db-01 is in maintenance and its hierarchies must move to other nodes."""
     report = status(view)
@@ -97,6 +104,11 @@ CASES = {
         status(),
         "ok",
         [verdict_message("in-service", node="db-01"), verdict_message("standby", nodes=["db-02"])],
+    ),
+    "the standby fails an exclusive tracked check": Case(
+        with_standby(eligible=False, awaits_check=True),
+        "ok",
+        [verdict_message("in-service", node="db-01"), verdict_message("awaits-check", nodes=["db-02"])],
     ),
     "an operator stopped a resource alone": Case(
         status(hierarchy(tree=resources(VIP_STOPPED))),

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.views.cluster import _awaits_check
 from agent.comm import comm
 from agent.core.enums import Phase, ResourceState
 from agent.core.ids import Tag
@@ -214,3 +215,24 @@ async def test_health_check_is_rejected_while_older_peer_is_in_cluster(
         a.file.write_text(text + f'[hierarchy.app.resource.primary]\nkit = "track"\n{health_check(server)}')
         rejection = fields(await a.reloader.reload(), "config-syntax-unsupported")
         assert sorted(rejection["keys"]) == ["hierarchy.app.resource.primary.health-check", 'kit = "track"']
+
+
+@pytest.mark.parametrize("exclusive", [True, False])
+@on_loop
+async def test_standby_awaits_exclusive_check_only_while_its_server_responds(
+    tmp_path: Path, exclusive: bool
+) -> None:
+    async with health_server() as on_a, health_server(503) as on_b:
+        text = web_config(tmp_path) + track(on_a, on_b) + f"exclusive = {str(exclusive).lower()}\n"
+        async with running_pair(tmp_path, text) as (a, _):
+
+            def reason() -> str:
+                report = a.node_context.peer_report(PEER, NAME)
+                return report.why_not if report else ""
+
+            spec = a.node_context.machines[NAME].spec
+            await until(lambda: "failed: the status is 503" in reason())
+            assert _awaits_check(a.agent.config, spec, PEER, reason()) is exclusive
+            on_b.reply = b"not HTTP\r\n\r\n"
+            await until(lambda: "failed: the status is" not in reason())
+            assert not _awaits_check(a.agent.config, spec, PEER, reason())

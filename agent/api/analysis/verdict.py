@@ -69,7 +69,7 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     return replace(
         verdict,
         tone="warning" if verdict.tone in {"ok", "moving"} else verdict.tone,
-        why=[*reasons, *(saying for saying in verdict.why if saying.id != "standby")],
+        why=[*reasons, *(saying for saying in verdict.why if saying.id not in {"standby", "awaits-check"})],
         advice=[*(advice for advice in verdict.advice if advice != WAIT), end],
     )
 
@@ -154,12 +154,14 @@ class _Obstacle(NamedTuple):
     remedy: Advice
 
 
-def _obstacles(status: StatusReport, hierarchy: HierarchyView) -> list[_Obstacle]:
-    """Return an obstacle for each standby node that is not eligible to run the hierarchy."""
+def _obstacles(
+    status: StatusReport, hierarchy: HierarchyView, excused: Sequence[str] = ()
+) -> list[_Obstacle]:
+    """Return an obstacle for each standby that is not eligible to run the hierarchy, and is not `excused`."""
     return [
         _obstacle(status, hierarchy, node)
         for node, node_status in hierarchy.nodes.items()
-        if node != hierarchy.owner and not node_status.eligible
+        if node != hierarchy.owner and not node_status.eligible and node not in excused
     ]
 
 
@@ -271,18 +273,21 @@ def _running_verdict(status: StatusReport, hierarchy: HierarchyView, owner: str)
         return Verdict(
             id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
         )
-    obstacles, cut_off = _obstacles(status, hierarchy), list(_reachability_obstacles(hierarchy))
     eligible = [
-        name for name, node_status in hierarchy.nodes.items() if name != owner and node_status.eligible
+        name
+        for name, view in hierarchy.nodes.items()
+        if name != owner and (view.eligible or view.awaits_check)
     ]
+    obstacles, cut_off = _obstacles(status, hierarchy, eligible), list(_reachability_obstacles(hierarchy))
     if status.arbiter is not None and status.arbiter.needed:
         without_arbiter = {node.name for node in status.nodes if node.lacks_arbiter}
         # An older agent reports only its own access to the arbiter.
         without_arbiter |= {status.node} if status.arbiter.trouble else set()
         obstacles += [_no_arbiter(name) for name in eligible if name in without_arbiter]
         eligible = [name for name in eligible if name not in without_arbiter]
+    passing = [name for name in eligible if hierarchy.nodes[name].eligible]
     takeover = (
-        Saying(id="standby", values={"nodes": eligible})
+        Saying(id="standby" if passing else "awaits-check", values={"nodes": passing or eligible})
         if eligible
         else _last_resort(status, owner, obstacles)
     )

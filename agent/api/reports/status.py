@@ -116,6 +116,8 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     # Replica states by resource tag, as far as the kits have reported them.
     copies: dict[str, CopyView] = msgspec.field(default_factory=dict)
     reach: ReachView | None = None  # None if unknown, or if no resource of the hierarchy has network targets.
+    # The node is ineligible only because it fails the check of an `exclusive` track resource, as expected.
+    awaits_check: bool = False
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):

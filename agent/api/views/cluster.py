@@ -17,6 +17,7 @@ from agent.api.reports import (
 )
 from agent.api.views.quorum import authority_view, wait_view
 from agent.api.views.source import ReportSource
+from agent.config.model import Config
 from agent.core import reporting
 from agent.core.enums import PathState, PeerStanding
 from agent.core.ids import NodeId, Tag
@@ -26,6 +27,7 @@ from agent.core.node import Node
 from agent.core.policy import maintenance
 from agent.core.policy.placement import UNREACHABLE_REASONS, UNREPORTED
 from agent.core.state import NodeState, PeerState
+from agent.executor.probe import is_negative_result
 from agent.system.clock import boottime_ms
 
 
@@ -110,6 +112,7 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 waits=wait_view(node, spec, name, report=report, at=at),
                 copies=copy_views(report),
                 reach=_reach_view(report),
+                awaits_check=report is not None and _awaits_check(agent.config, spec, name, report.why_not),
             )
             for name, report in reports.items()
         },
@@ -188,3 +191,18 @@ def maintenance_view(state: NodeState, record: Maintenance | None) -> Maintenanc
 
 def _is_same_record(first: Maintenance, second: Maintenance) -> bool:
     return (first.hierarchy, first.node, first.number) == (second.hierarchy, second.node, second.number)
+
+
+def _awaits_check(config: Config, spec: Hierarchy, node: NodeId, why_not: str) -> bool:
+    """Return whether the node's only reason to be ineligible is the check of an exclusive `track` resource.
+
+    A node reports its first reason, and the tracked checks come last, in the order of the resources.
+    """
+    for tag in (resource.tag for resource in reversed(spec.resources) if resource.tracked):
+        setup = config.resources[tag]
+        if not setup.parameters[node].exclusive:
+            return False  # An earlier reason would hide a failure of this check.
+        prefix = f"{tag}: "
+        if why_not.startswith(prefix):
+            return is_negative_result(setup.health_checks[node], why_not.removeprefix(prefix))
+    return False

@@ -27,7 +27,8 @@ def _standby_view(
     node: NodeId, node_status: HierarchyOnNode, name: str, results: Sequence[StandbyCheck] | str
 ) -> StandbyView:
     shortfalls = list[ShortfallView]()
-    if not node_status.eligible:  # The core's reason for ineligibility is listed first.
+    # The core's reason for ineligibility is listed first.
+    if not (node_status.eligible or node_status.awaits_check):
         problem = node_status.why_not or "the node is currently not eligible to take over the hierarchy"
         shortfalls.append(
             ShortfallView(

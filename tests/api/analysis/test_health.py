@@ -16,7 +16,7 @@ from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
 from tests.api.verdict_cases import CASES as VERDICT_CASES
-from tests.api.verdict_cases import LOST, MAINTENANCE, with_batch_resource
+from tests.api.verdict_cases import LOST, MAINTENANCE, with_batch_resource, with_standby
 
 BALANCED, POOLED = with_balancer(status()), replace(status(), pools=["shop"])
 
@@ -82,6 +82,8 @@ CASES = {
     "running on standby": Case(on_standby("ISU"), "degraded", ("standby-running",)),
     "failed on standby": Case(on_standby("OSF", "gone"), "degraded", ("standby-failed",)),
     "in doubt on standby": Case(on_standby("unknown", "timeout"), "degraded", ("standby-unknown",)),
+    "standby fails tracked check": Case(with_standby(eligible=False, why_not="503"), "degraded"),
+    "standby fails exclusive check": Case(with_standby(eligible=False, awaits_check=True), "healthy"),
     "policy violated": Case(replace(status(), breaches=[BREACH]), "degraded", ("policy",)),
     "approval": Case(
         status(),

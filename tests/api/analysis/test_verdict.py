@@ -84,6 +84,7 @@ def test_every_wait_reason_has_specific_verdict(reason: Reason) -> None:
 PAGE = Path(__file__).parents[3] / "docs/how-to/troubleshooting.md"
 SUPPLEMENTARY_REASONS = {
     "standby",
+    "awaits-check",
     "no-standby",
     "last-resort",
     "unwatched",

@@ -127,6 +127,11 @@ def test_route_and_address_follow_patroni_switchover_and_failover(
             TIMEOUT_S,
             "the replica is known",
         )
+        lab.wait_until(
+            lambda: "once the tracked check passes" in lab.kage_text("db-02", "status"),
+            TIMEOUT_S,
+            "the replica counts as a standby",
+        )
         with pytest.raises(CommandFailedError, match="the status is 503"):
             lab.kage_text("db-02", "in-service", HIERARCHY, "--node", "db-01")
 
