@@ -249,16 +249,24 @@ def _reconcile_as_owner(context: NodeContext, machine: HierarchyMachine, at: Ins
 
 
 def _next_owner_actions(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Return the owner's next actions: continue a move, start, fail over, switch back or monitor."""
-    hierarchy, name = machine.state, machine.spec.name
+    """Return the owner's next actions: continue a move, or start, stop or supervise the hierarchy."""
+    hierarchy = machine.state
     if hierarchy.leaving is not None:
         return _continue_move(context, machine, hierarchy.leaving, at)
     if context.state.departing:
         return _apply_on_shutdown(context, machine, at)
+    if hierarchy.goal is not Goal.UP and not context.state.addressed and not machine.some_active:
+        return []  # A clone of the owner's host has its register, but must not start or release anything.
     if effects := _apply_maintenance(context, machine, at) or _apply_tracking(context, machine, at):
         return effects
     if hierarchy.goal is not Goal.UP:
         return _start_when_ready(context, machine, at)
+    return _supervise(context, machine, at)
+
+
+def _supervise(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Return the next actions for a hierarchy whose goal is UP: fail over, switch back or monitor."""
+    hierarchy, name = machine.state, machine.spec.name
     if hierarchy.hands_off:
         return machine.advance(at)
     if hierarchy.trouble is not None:
@@ -298,12 +306,10 @@ def _apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant
 
 
 def _start_when_ready(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Start or adopt a hierarchy that this node owns, unless a restarted agent or a cloned host must wait."""
+    """Start or adopt a hierarchy that this node owns, unless a restarted agent must wait."""
     hierarchy = machine.state
     if hierarchy.goal is Goal.PROBE and not machine.all_active and not hierarchy.settled:
         return []  # A restarted agent waits for its peers' reports, because one of them may have taken over.
-    if not context.state.addressed and not machine.some_active:
-        return []  # A clone of the owner's host has the same register, but must not start the hierarchy.
     return _bring_in_service(context, machine, at)
 
 

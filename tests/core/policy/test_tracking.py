@@ -9,9 +9,10 @@ import pytest
 from agent.core.effects import Kind
 from agent.core.enums import Health
 from agent.core.events import Tracked
-from agent.core.ids import NodeId
+from agent.core.ids import Instant, NodeId
 from agent.core.messages import Maintain, Maintenance
-from agent.core.model import TrackResult
+from agent.core.model import Resource, TrackResult
+from tests.core.host import DB, DISK, ME, Host, with_resources
 from tests.core.reference import FS, GROUPWARE, A, B, C, cluster, groupware, with_resource
 from tests.simulated.world import World
 
@@ -100,3 +101,16 @@ def test_hierarchy_settles_on_passing_node_after_random_results(seed: int) -> No
         report(world, node, OK if node == winner else FAILED)
     world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [winner]
+
+
+def test_clone_of_owner_with_failing_check_releases_nothing() -> None:
+    owner = Host(with_resources(Resource(tag=DISK, kit="k", tracked=True)))
+    owner.handle_event(Tracked(Instant(owner.now), DISK, TrackResult(OK, "")))
+    owner.advance_time(LONG_MS)
+    assert owner.runs
+    clone = Host(owner.cluster, disk=owner.disk, starts=False)
+    clone.start_agent(same_boot=True, addressed=False)
+    clone.handle_event(Tracked(Instant(clone.now), DISK, TrackResult(FAILED, "the status is 503")))
+    clone.advance_time(LONG_MS)
+    assert clone.node.context.authority.register(DB).owner == ME
+    assert Kind.NOWHERE_TO_GO not in {notice.kind for notice in clone.notices}
