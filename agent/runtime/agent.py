@@ -290,6 +290,7 @@ class Agent:
             restartable("notify", self._notify),
             restartable("history", self.history.run),
             restartable("readiness", self.readiness.run),
+            restartable("shortfalls", self.readiness.known.run),
             restartable("aws", self._kits.keep_warm),
             restartable("arbiter", self.external.warm_up),
         )

@@ -34,6 +34,7 @@ from agent.executor.preflight import unavailable_parts, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
+from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Finding, Kit, Part, Run, Same, VerifiesTakeover
 
@@ -127,6 +128,7 @@ class Readiness:
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
         self._emit, self._unverified_paths, self._verifier = emit, unverified_paths, TakeoverVerifier(run)
+        self.known = KnownShortfalls(node, rpc)
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
         rpc.register(CHECK_READINESS, self._handle_check_request)
@@ -159,6 +161,7 @@ class Readiness:
                 self._checked_at = time.monotonic()
                 for name, result in self._results.items():
                     self._report_change(name, result)
+                self.known.publish({name: sorted(self._reported.get(name, ())) for name in self._results})
             return list(self._results.values())
 
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:

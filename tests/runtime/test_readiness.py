@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from agent.api.views.cluster import hierarchy_view
 from agent.core.policy import reachability as reach_of
 from agent.process.runner import Runner
 from agent.runtime import readiness as module
@@ -305,3 +307,26 @@ async def test_filesystem_kit_relies_on_owners_of_its_files(tmp_path: Path) -> N
     owner = (tmp_path / "data").owner(), (tmp_path / "data").group()
     relied_on = await FilesystemKit(parameters, tools).relies_on()
     assert set(relied_on) == {Same("user", owner[0]), Same("group", owner[1])}
+
+
+@on_loop
+async def test_status_of_every_node_has_last_shortfalls_of_standby(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def shortfalls(agent: Agent) -> list[str]:
+        source: Any = SimpleNamespace(
+            me=agent.node.state.me,
+            readiness=agent.readiness,
+            config=agent.config,
+            progress_of=lambda _tag: "",
+        )
+        view = hierarchy_view(source, agent.node, agent.node.state.cluster.hierarchies[0])
+        return view.nodes[PEER].shortfalls
+
+    async with pair(tmp_path) as (owner, standby):
+        for problems in (["/var is nearly full"], []):
+            found = [module.Shortfall("disk", problem, "") for problem in problems]
+            monkeypatch.setattr(module, "_full_disks", lambda *_paths, found=found: found)
+            await check_now(standby)
+            assert shortfalls(standby) == problems
+            await until(lambda problems=problems: shortfalls(owner) == problems)

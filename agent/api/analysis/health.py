@@ -57,6 +57,7 @@ def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
         *_balancer_problems(status, evidence.balancers),
         *_pool_problems(status, evidence.pools),
         *(problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)),
+        *_readiness_problems(status),
         *_policy_problems(status),
         *_node_problems(status),
         *_approval_problems(evidence.tasks),
@@ -195,6 +196,20 @@ def _standby_problems(hierarchy: HierarchyView) -> Iterator[Problem]:
                     state=DEGRADED,
                     service=hierarchy.name,
                     command=f"kage status {hierarchy.name}",
+                )
+
+
+def _readiness_problems(status: StatusReport) -> Iterator[Problem]:
+    """Yield a problem for each reachable standby whose last readiness check found a shortfall."""
+    for hierarchy in status.hierarchies:
+        for node, standby in hierarchy.nodes.items():
+            if standby.shortfalls and standby.phase != "unknown":
+                yield Problem(
+                    id="standby-not-ready",
+                    values={"node": node, "name": hierarchy.name, "why": "; ".join(standby.shortfalls)},
+                    state=DEGRADED,
+                    service=hierarchy.name,
+                    command=f"kage ready {hierarchy.name}",
                 )
 
 

@@ -118,6 +118,8 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     reach: ReachView | None = None  # None if unknown, or if no resource of the hierarchy has network targets.
     # The node is ineligible only because it fails the check of an `exclusive` track resource, as expected.
     awaits_check: bool = False
+    # The first few problems that the node's last readiness check found. It is empty on the owner.
+    shortfalls: list[str] = msgspec.field(default_factory=list)
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):

@@ -112,6 +112,9 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
                 waits=wait_view(node, spec, name, report=report, at=at),
                 copies=copy_views(report),
                 reach=_reach_view(report),
+                shortfalls=[]
+                if name == register.owner
+                else agent.readiness.known.problems_of(name, spec.name),
                 awaits_check=report is not None and _awaits_check(agent.config, spec, name, report.why_not),
             )
             for name, report in reports.items()

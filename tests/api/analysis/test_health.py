@@ -84,6 +84,9 @@ CASES = {
     "in doubt on standby": Case(on_standby("unknown", "timeout"), "degraded", ("standby-unknown",)),
     "standby fails tracked check": Case(with_standby(eligible=False, why_not="503"), "degraded"),
     "standby fails exclusive check": Case(with_standby(eligible=False, awaits_check=True), "healthy"),
+    "standby not ready": Case(
+        with_standby(shortfalls=["/etc/a differs"]), "degraded", ("standby-not-ready",)
+    ),
     "policy violated": Case(replace(status(), breaches=[BREACH]), "degraded", ("policy",)),
     "approval": Case(
         status(),
