@@ -80,12 +80,12 @@ class ProbeFinding(Enum):
 
     ABSENT = "absent"
     STRAY = "stray"  # it runs, although the cluster did not start it
-    STRAY_REMOVED = "stray-removed"  # it was a stray, and the next probe must confirm that it has stopped
+    SUSPECTED = "suspected"  # it is treated as a stray, but its check may be reaching the owner's instance
     UNTESTED = "untested"  # it was just stopped or changed, and the next probe tests whether its check fails
     ALWAYS_PASSES = "always-passes"  # its check passes although it is stopped, so probes prove nothing
 
 
-STRAY_FINDINGS = (ProbeFinding.STRAY, ProbeFinding.STRAY_REMOVED)
+STRAY_FINDINGS = (ProbeFinding.STRAY, ProbeFinding.SUSPECTED)
 
 
 @dataclass(slots=True)
@@ -116,6 +116,9 @@ class ResourceRecord:
     stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
     track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
     finding: ProbeFinding = ProbeFinding.ABSENT
+    # Whether its first conclusive probe beside a healthy owner failed, which shows that the check tests only
+    # the local instance. None until there has been such a probe.
+    check_is_local: bool | None = None
     probe_at: Instant | None = None  # when the next probe on a standby is due; None if none is scheduled
 
     @property
@@ -223,6 +226,7 @@ class StrayState:
     maintenance_ended_at: Instant | None = None
     # When the owner from which this node takes over was lost; None if the hierarchy was released instead.
     owner_lost_at: Instant | None = None
+    owner_healthy_since: Instant | None = None  # since when another node has run every resource, if it does
     awaited: tuple[NodeId, ...] = ()  # the standbys for which this owner would delay a start
     delays_start: bool = False  # whether a restore or recovery is waiting for them
 

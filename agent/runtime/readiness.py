@@ -211,6 +211,7 @@ class Readiness:
         )
         if spec.name in node.context.machines:  # The configuration may have changed during the check.
             shortfalls += _connectivity_shortfalls(node, spec.name, owner)
+            shortfalls += map(_stray_shortfall, node.context.machines[spec.name].confirmed_strays)
         if doubts := [_describe_doubt(about, finding) for about, finding in found if not finding.certain]:
             return StandbyCheck(spec.name, time.time(), shortfalls, why_not="; ".join(doubts))
         return StandbyCheck(spec.name, time.time(), shortfalls, compared_with=owner or "")
@@ -334,6 +335,14 @@ def _connectivity_shortfalls(node: Node, name: HierarchyId, owner: NodeId | None
         yield Shortfall(
             "network", difference, "repair the connection from the standby to the unreachable targets"
         )
+
+
+def _stray_shortfall(tag: Tag) -> Shortfall:
+    return Shortfall(
+        tag,
+        "the resource is running on this standby outside the cluster's control, which can block a switchover",
+        "stop it on the standby; if it is not running there, fix its check or add it to probe_exclude",
+    )
 
 
 def _extended_lease_ms(node: Node, name: HierarchyId) -> int:

@@ -17,6 +17,8 @@ from cryptography.x509.oid import NameOID
 
 from agent.api.views.cluster import hierarchy_view
 from agent.core.policy import reachability as reach_of
+from agent.core.resources import standby_probes
+from agent.core.state import ProbeFinding
 from agent.process.runner import Runner
 from agent.runtime import readiness as module
 from agent.runtime.agent import Agent
@@ -78,6 +80,22 @@ async def test_matching_standby_is_ready_and_owner_skips_check(
         assert (found.compared_with, found.shortfalls, found.why_not) == (ME, [], "")
         assert await owner.readiness.check() == []
         assert await owner.readiness.check_peer(PEER) == [found], "any node can ask"
+
+
+@pytest.mark.parametrize(("finding", "about"), [(ProbeFinding.STRAY, ["db"]), (ProbeFinding.SUSPECTED, [])])
+@on_loop
+async def test_only_confirmed_stray_makes_standby_not_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, finding: ProbeFinding, about: list[str]
+) -> None:
+    monkeypatch.setattr(standby_probes, "apply_result", lambda *_: [])  # Probes keep the finding set below.
+    async with pair(tmp_path) as (_, standby):
+        (machine,) = standby.node.context.machines.values()
+        await until(lambda: machine.is_standing_by)
+        ((_, record),) = machine.standby_entries
+        record.finding = finding
+        assert [shortfall.about for shortfall in (await check_now(standby)).shortfalls] == about
+        record.finding = ProbeFinding.ABSENT
+        assert (await check_now(standby)).shortfalls == []
 
 
 @on_loop

@@ -47,6 +47,7 @@ class Options:
     protocol_versions: tuple[int, ...]  # The protocol versions that successive agent starts cycle through.
     faults: int
     fault_interval_ms: int
+    always_passing: frozenset[Tag] = frozenset()  # The resources whose probes pass on every standby.
 
     @property
     def grant_ms(self) -> int:
@@ -105,6 +106,7 @@ def generate(seed: int, *, scale: int = 0, max_faults: int = 25) -> Options:
         else (CURRENT_VERSION,),
         faults=random.randint(1, max_faults),
         fault_interval_ms=int(grant_ms * random.choice((0.3, 1, 3))),
+        always_passing=frozenset(spec.resources[-1].tag for spec in cluster.hierarchies if seed % 5 == 2),
     )
     cluster = _replicated(cluster) if options.mirrored else cluster
     node_configs = dict.fromkeys(nodes[::2] if seed % 4 == 1 else (), _with_shorter_timeouts(cluster))

@@ -6,6 +6,7 @@ from random import Random
 
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Outcome
+from agent.core.ids import Tag
 from agent.core.protocol_version import CURRENT_VERSION
 from tests.simulated.kits import STOP_ACTIONS
 from tests.simulated.machine import Agent, Machine
@@ -23,6 +24,8 @@ class RandomScript(Script):
         self._grant_ms, self._versions, self._agent_starts = grant_ms, versions, 0
         # A separate generator keeps the number of probes from changing the faults of a recorded seed.
         self._probe_random = Random(seed)
+        # The resources whose check passes on standbys too, like one that connects to the virtual address.
+        self.always_passing = frozenset[Tag]()
         # The share of actions that fail, hang or have an unknown result. Half as many again are accepted
         # without a visible effect.
         self.failure_rate = 0.0
@@ -43,6 +46,8 @@ class RandomScript(Script):
         unseen = self.failure_rate <= roll < self.failure_rate * 1.5 and start.action not in STOP_ACTIONS
         unknown = unanswered or (unseen and start.action is Action.CHECK)
         fault = Fault.IN_PART if unseen else Fault.HERE
+        if is_probe and start.action is Action.CHECK and start.tag in self.always_passing and not unknown:
+            return ScriptedResult(Outcome.OK, takes_ms, RANDOM_DETAIL)
         return ScriptedResult(Outcome.UNKNOWN if unknown else None, takes_ms, RANDOM_DETAIL, fault=fault)
 
     def fence_result(self, *, reached: bool) -> FenceResult:

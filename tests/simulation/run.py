@@ -64,12 +64,9 @@ class Statistics:
 
 def create_world(options: Options, checkers: Sequence[Callable[[World], Checker]] = FAST_CHECKERS) -> World:
     """Create the simulated cluster, with each agent scheduled to start within the first `dead_after`."""
-    world = World(
-        options.cluster,
-        options.setting,
-        RandomScript(options.seed, options.grant_ms, options.protocol_versions),
-        checkers,
-    )
+    script = RandomScript(options.seed, options.grant_ms, options.protocol_versions)
+    script.always_passing = options.always_passing
+    world = World(options.cluster, options.setting, script, checkers)
     for name in world.machines:
         world.at(world.random.randrange(world.grant_ms), world.start, name)
     if options.mirrored:

@@ -105,7 +105,7 @@ def eligible_peers(context: NodeContext, name: HierarchyId, at: Instant) -> list
 def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
     if node == context.state.me:
         machine, reason = context.machines[name], ineligibility_reason(context, name, at)
-        runs_some = machine.some_active or bool(machine.strays)
+        runs_some = machine.some_active or bool(machine.confirmed_strays)
         return Candidate(
             node=node, peer_status=None, ineligibility_reason=reason, has_active_resources=runs_some
         )

@@ -2,14 +2,17 @@
 
 A standby probes its resources periodically (`resources.standby_probes`). It raises an alarm for a stray, and
 otherwise leaves it alone. It stops strays only when maintenance ends, or when the owner needs to start a
-resource. While the hierarchy is in maintenance, only a node that is told to start it stops any.
+resource. A stray that is only suspected is handled in the same way, but is a warning instead of an alarm.
 
 Invariants:
-- An owner restores and recovers nothing while a live standby reports a stray.
+- An owner restores and recovers nothing while a live standby reports a stray. That wait ends with
+  the stray's first successful remove, whatever its check reports afterwards.
+- A node tries to stop its own stray before it starts the hierarchy, unless all of the stray's dependencies
+  are known to run there too.
 - After maintenance, an owner restores and recovers nothing until every live standby has probed its resources
   and stopped those that may be running. The timeouts of those actions limit this wait.
-- A takeover from a lost owner waits for neither. The exception is an owner that was lost during maintenance:
-  that takeover waits for the sweeps of the other standbys, within the same limit.
+- A takeover from a lost owner waits for no other node. The exception is an owner that was lost during
+  maintenance: that takeover waits for the sweeps of the other standbys, within the same limit.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from __future__ import annotations
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
-from agent.core.enums import PeerStanding, Phase
+from agent.core.enums import RUNS, PeerStanding, Phase, ResourceState
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.messages import HierarchyReport
 from agent.core.phrases import Phrase, message
@@ -68,16 +71,19 @@ def advance(context: NodeContext, name: HierarchyId, at: Instant, *, was_delayed
     if (
         not machine.is_standing_by
         or context.state.departing
-        or (is_taking_over and (machine.state.strays.owner_lost_at is not None or not _is_sweeping(machine)))
+        or (is_taking_over and not _is_sweeping(machine))
     ):
+        machine.state.strays.owner_healthy_since = None
         return effects + standby_probes.abandon(machine)
     owner = context.authority.register(name).owner
     owner_report = _live_report(context, owner, name) if owner is not None else None
-    if machine.state.hands_off and owner != context.state.me:
+    standby_probes.track_owner(machine, at, is_healthy=_is_healthy(machine, owner_report))
+    is_awaited = owner_report is not None and owner_report.awaits_standbys
+    if machine.state.hands_off and owner != context.state.me and not is_awaited:
         machine.state.strays.to_check, machine.state.strays.to_stop = [], []
     elif owner_report is not None or owner == context.state.me:
         if owner_report is not None and _is_sweep_due(context, machine, owner_report, at):
-            standby_probes.start_sweep(machine, at)
+            standby_probes.start_sweep(machine, at, known=machine.strays)
         effects += standby_probes.start_removals(machine, at)
     min_interval_ms = context.probed_resources * PROBE_SPACING_MS
     return effects + standby_probes.start_due_probes(
@@ -92,18 +98,17 @@ def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instan
     such as the directory beneath a mount point, so one attempt is made to stop it first.
     """
     strays = machine.state.strays
-    if not machine.is_standing_by or strays.owner_lost_at is not None:
-        return False
-    if strays.to_check:
-        return True
-    found = set(machine.strays)
-    probed = {spec.tag for spec, _ in machine.standby_entries}
-    if all(machine.dependencies(tag) & probed <= found for tag in found):
+    if not machine.is_standing_by:
         return False
     term = context.authority.register(machine.spec.name).term
+    if strays.to_check and strays.owner_lost_at is None and strays.swept_term != term:
+        return True
+    running = set(machine.confirmed_strays)
+    if all(machine.dependencies(tag) <= running for tag in machine.strays):
+        return False
     if strays.swept_term != term:
         strays.swept_term = term
-        standby_probes.start_sweep(machine, at)
+        standby_probes.start_sweep(machine, at, known=machine.strays)
     return _is_sweeping(machine)
 
 
@@ -120,10 +125,11 @@ def describe_all(context: NodeContext) -> list[Phrase]:
     """Return a message for each stray on this node or on a live peer."""
     texts = list[Phrase]()
     for name, machine in context.machines.items():
-        texts += [_describe(context.state.me, name, tag) for tag in machine.strays]
+        texts += [_describe_own(context, machine, tag) for tag in machine.strays]
         for node in context.state.peers:
             if (report := _live_report(context, node, name)) is not None:
-                texts += [_describe(node, name, tag) for tag in report.strays]
+                running = {resource.tag for resource in report.resources if resource.state in RUNS}
+                texts += [_describe(node, name, tag, is_confirmed=tag in running) for tag in report.strays]
     return texts
 
 
@@ -180,8 +186,24 @@ def _is_sweep_due(
     return swept_at is None or context.deadlines.passed(later(swept_at, retry_ms), at)
 
 
-def _describe(node: NodeId, name: HierarchyId, tag: Tag) -> Phrase:
-    return message("stray-found", tag=tag, node=node, hierarchy=name)
+def _is_healthy(machine: HierarchyMachine, owner: HierarchyReport | None) -> bool:
+    """Return whether the owner monitors every resource, and reports all of them as in service."""
+    return (
+        owner is not None
+        and owner.phase is Phase.RUNNING
+        and not machine.state.hands_off
+        and all(resource.state is ResourceState.ISP for resource in owner.resources)
+    )
+
+
+def _describe(node: NodeId, name: HierarchyId, tag: Tag, *, is_confirmed: bool) -> Phrase:
+    if is_confirmed:
+        return message("stray-found", tag=tag, node=node, hierarchy=name)
+    return message("stray-suspected", tag=tag, node=node, hierarchy=name)
+
+
+def _describe_own(context: NodeContext, machine: HierarchyMachine, tag: Tag) -> Phrase:
+    return _describe(context.state.me, machine.spec.name, tag, is_confirmed=tag in machine.confirmed_strays)
 
 
 def _is_sweeping(machine: HierarchyMachine) -> bool:
@@ -194,22 +216,26 @@ def _live_report(context: NodeContext, node: NodeId, name: HierarchyId) -> Hiera
 
 
 def _announce_strays(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Emit a notice for each stray that has appeared or gone. Outside maintenance, a stray is an alarm."""
+    """Emit a notice for each stray that has appeared or gone. Only a confirmed stray can be an alarm."""
     strays, found = machine.state.strays, machine.strays
     if not found and not strays.announced:
         return []
-    me, name, effects = context.state.me, machine.spec.name, list[Effect]()
+    me, confirmed, effects = context.state.me, machine.confirmed_strays, list[Effect]()
     for tag in [tag for tag in strays.announced if tag not in found]:
         del strays.announced[tag]
         text = message("stray-gone", tag=tag, node=me)
         effects.append(machine.notify(at, Kind.STRAY_RESOURCE, Severity.INFO, text, tag=tag))
-    is_alarm = not any(strays.in_maintenance)
     for tag in found:
+        is_alarm = tag in confirmed and not any(strays.in_maintenance)
         # A finding from maintenance becomes an alarm only when the sweep has confirmed it.
-        if tag not in strays.announced or (is_alarm and not strays.announced[tag] and not strays.to_check):
+        if tag not in strays.announced or (
+            is_alarm and not strays.announced[tag] and tag not in strays.to_check
+        ):
             strays.announced[tag] = is_alarm
             severity = Severity.ALARM if is_alarm else Severity.WARNING
             effects.append(
-                machine.notify(at, Kind.STRAY_RESOURCE, severity, _describe(me, name, tag), tag=tag)
+                machine.notify(
+                    at, Kind.STRAY_RESOURCE, severity, _describe_own(context, machine, tag), tag=tag
+                )
             )
     return effects

@@ -151,6 +151,11 @@ class HierarchyMachine:
         return tuple([spec.tag for spec, record in self.standby_entries if record.finding in STRAY_FINDINGS])
 
     @property
+    def confirmed_strays(self) -> tuple[Tag, ...]:
+        """Return the strays whose check is known to test only the local instance."""
+        return tuple([tag for tag in self.strays if self.state.resources[tag].finding is ProbeFinding.STRAY])
+
+    @property
     def phase(self) -> Phase:
         """Return the hierarchy's lifecycle phase on this node."""
         if self.state.stuck:

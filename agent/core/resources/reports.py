@@ -8,7 +8,7 @@ from agent.core.enums import REMOVALS, Action, ResourceState
 from agent.core.ids import Tag
 from agent.core.messages import ResourceReport, shorten_reason
 from agent.core.model import Resource
-from agent.core.state import STRAY_FINDINGS, Activity, Goal, ResourceRecord, RunningAction
+from agent.core.state import Activity, Goal, ProbeFinding, ResourceRecord, RunningAction
 
 STOPPED_BY_OPERATOR = "stopped individually by an operator"
 STRAY = "running on a standby, where the cluster did not start it"
@@ -54,7 +54,7 @@ class ResourceReports:
 
 
 def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceReport:
-    if record.finding in STRAY_FINDINGS:
+    if record.finding is ProbeFinding.STRAY:
         state, reason = ResourceState.ISU, STRAY
     elif record.failed_why:
         state, reason = ResourceState.OSF, record.failed_why

@@ -7,7 +7,9 @@ Invariants:
 - No action of this module makes the hierarchy count as running, failed or stuck on this node. The node
   therefore stays eligible, needs no lease and never self-fences because of a stray.
 - Only a check that passes makes a resource a stray, and only if it does not pass directly after the cluster
-  has stopped the resource.
+  has stopped the resource. A successful remove therefore always ends a stray.
+- A stray is only *suspected* unless its check has failed on this node while the owner was healthy. Otherwise
+  the check may be reaching the owner's instance, for example through the virtual IP address.
 - A sweep stops no resource before the resources that depend on it, and tries each resource once.
 """
 
@@ -19,7 +21,7 @@ from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, Effect, Kind, Severity
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
-from agent.core.ids import FOREVER, ActionId, Instant, Tag
+from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
 from agent.core.model import Resource
 from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
@@ -53,18 +55,35 @@ def is_routine_probe(machine: HierarchyMachine, action: ActionId, at: Instant) -
         and record.running.action is Action.CHECK
         and not (record.running.outdated or record.running.cancelled)
         and record.finding is ProbeFinding.ABSENT
+        and record.check_is_local is not None
         and not (machine.state.strays.to_check or machine.state.strays.to_stop)
         and record.probe_at is not None
         and record.probe_at > at
     )
 
 
-def start_sweep(machine: HierarchyMachine, at: Instant) -> None:
-    """Schedule an immediate probe of every resource. Results of probes in progress do not count."""
+def track_owner(machine: HierarchyMachine, at: Instant, *, is_healthy: bool) -> None:
+    """Record whether the owner is healthy. When it becomes so, schedule the probes that test the checks."""
     strays = machine.state.strays
-    strays.to_check, strays.to_stop, strays.swept_at = [], [], at
+    if not is_healthy:
+        strays.owner_healthy_since = None
+    elif strays.owner_healthy_since is None:
+        strays.owner_healthy_since = at
+        for spec, record in machine.standby_entries:
+            is_idle = record.finding is ProbeFinding.ABSENT and spec.tag not in strays.to_check
+            if record.check_is_local is None and is_idle:
+                record.probe_at = _reachable_at(spec, at)
+
+
+def start_sweep(machine: HierarchyMachine, at: Instant, *, known: Collection[Tag] = ()) -> None:
+    """Schedule the removal of the `known` strays, and an immediate probe of every other resource.
+
+    Results of probes in progress do not count.
+    """
+    strays = machine.state.strays
+    strays.to_check, strays.to_stop, strays.swept_at = [], list(known), at
     for spec, record in machine.standby_entries:
-        if record.finding is not ProbeFinding.ALWAYS_PASSES:
+        if record.finding is not ProbeFinding.ALWAYS_PASSES and spec.tag not in known:
             strays.to_check.append(spec.tag)
             record.probe_at = at
             if record.running is not None:
@@ -72,16 +91,17 @@ def start_sweep(machine: HierarchyMachine, at: Instant) -> None:
 
 
 def start_removals(machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Stop the resources that a sweep has found, in reverse dependency order, once all have been probed."""
-    strays = machine.state.strays
-    if strays.to_check:
-        return []
-    needed = set[Tag]().union(*[machine.dependencies(tag) for tag in strays.to_stop])
-    return [
-        machine.start_action(machine.spec_of(tag), Action.REMOVE, at, on_standby=True)
-        for tag in strays.to_stop
-        if tag not in needed and machine.state.resources[tag].running is None
-    ]
+    """Stop each resource that a sweep has found, once its dependents have been probed and stopped."""
+    strays, effects = machine.state.strays, list[Effect]()
+    needed = set[Tag]().union(*[machine.dependencies(tag) for tag in (*strays.to_check, *strays.to_stop)])
+    for tag in [tag for tag in strays.to_stop if tag not in needed]:
+        running = machine.state.resources[tag].running
+        if running is None:
+            effects.append(machine.start_action(machine.spec_of(tag), Action.REMOVE, at, on_standby=True))
+        elif running.action is Action.CHECK and not running.cancelled:
+            running.cancelled = True
+            effects.append(CancelAction(running.id))
+    return effects
 
 
 def abandon(machine: HierarchyMachine) -> list[Effect]:
@@ -104,6 +124,7 @@ def apply_reload(machine: HierarchyMachine, altered: Collection[Tag], at: Instan
             record.finding = ProbeFinding.ABSENT
         elif spec.tag in altered:
             record.finding, record.probe_at = record.finding if is_stray else ProbeFinding.UNTESTED, at
+            record.check_is_local = record.check_is_local if is_stray else None
     strays, probed = machine.state.strays, {spec.tag for spec, _ in machine.standby_entries}
     strays.to_check = [tag for tag in strays.to_check if tag in probed]
     strays.to_stop = [tag for tag in strays.to_stop if tag in probed]
@@ -123,9 +144,23 @@ def apply_result(
         record.probe_at = result.at
         return []
     if finished.action is Action.CHECK:
+        _classify_check(machine, spec, finished.since, result.outcome)
         return _apply_probe(machine, spec, result)
     _apply_removal(machine, spec, result)
     return []
+
+
+def _reachable_at(spec: Resource, healthy_since: Instant) -> Instant:
+    """Return when a healthy owner is assumed to be reachable, because its address has had time to move."""
+    return later(healthy_since, spec.check_interval_ms // 2)
+
+
+def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Instant, outcome: Outcome) -> None:
+    """Let the first conclusive probe beside a healthy owner decide whether the check is local."""
+    record, since = machine.state.resources[spec.tag], machine.state.strays.owner_healthy_since
+    is_evidence = since is not None and started_at >= _reachable_at(spec, since)
+    if record.check_is_local is None and is_evidence and outcome in {Outcome.OK, Outcome.FAILED}:
+        record.check_is_local = outcome is Outcome.FAILED
 
 
 def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
@@ -136,10 +171,10 @@ def _apply_probe(machine: HierarchyMachine, spec: Resource, result: ActionFinish
         text = message("check-always-passes")
         effects.append(machine.notify(result.at, Kind.STRAY_RESOURCE, Severity.INFO, text, tag=spec.tag))
     elif result.outcome is Outcome.OK:
-        record.finding = ProbeFinding.STRAY
-    elif result.outcome is Outcome.FAILED or before is not ProbeFinding.STRAY:
+        record.finding = ProbeFinding.STRAY if record.check_is_local else ProbeFinding.SUSPECTED
+    elif result.outcome is Outcome.FAILED or before not in STRAY_FINDINGS:
         record.finding = ProbeFinding.ABSENT
-    if record.finding is ProbeFinding.STRAY:  # Watch it more closely, so that its alarm clears promptly.
+    if record.finding in STRAY_FINDINGS:  # Watch it more closely, so that its alarm clears promptly.
         record.probe_at = machine.next_check(spec, result.at)
     if spec.tag in strays.to_check:
         strays.to_check.remove(spec.tag)
@@ -155,6 +190,7 @@ def _apply_removal(machine: HierarchyMachine, spec: Resource, result: ActionFini
     # A stray that keeps running still needs its dependencies.
     spared = machine.dependencies(spec.tag) if is_stray and not has_stopped else frozenset[Tag]()
     strays.to_stop = [tag for tag in strays.to_stop if tag != spec.tag and tag not in spared]
+    strays.to_check = [tag for tag in strays.to_check if tag not in spared]
     record.probe_at = result.at
-    if is_stray and has_stopped:
-        record.finding = ProbeFinding.STRAY_REMOVED
+    if is_stray and has_stopped:  # Only a failed remove postpones the next sweep.
+        record.finding, strays.swept_at = ProbeFinding.UNTESTED, None

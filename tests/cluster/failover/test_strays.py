@@ -24,6 +24,7 @@ def has_warning(cluster: Cluster, node: str) -> bool:
 
 
 def test_stray_shows_in_status_until_stopped_and_is_stopped_after_maintenance(cluster: Cluster) -> None:
+    cluster.wait_checked("db-02", TAG, times=2)  # The standby must first see that the check is local.
     mark = now_ms()
     start_by_hand(cluster)
     assert cluster.wait_for_event(mark, "db-02", "stray-resource", tag=TAG).severity == "alarm"

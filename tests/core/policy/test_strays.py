@@ -37,10 +37,19 @@ PASSES = ScriptedResult(Outcome.OK)
 THREE: dict[str, Any] = {"nodes": (A, B, C), "quorum": Quorum.MAJORITY}
 
 
-def probed(*, nodes: tuple[NodeId, ...] = (A, B), interval_ms: int = PROBE_MS, **settings: Any) -> World:
-    """Return the running reference cluster, whose standbys probe every resource."""
+def probed(
+    *, nodes: tuple[NodeId, ...] = (A, B), interval_ms: int = PROBE_MS, passing: bool = False, **settings: Any
+) -> World:
+    """Return the running reference cluster, whose standbys probe every resource and have tested the checks.
+
+    With `passing`, the application's check passes on the standbys from the time that the owner serves.
+    """
     hierarchy = groupware(nodes=nodes, resources=chain(*CHAIN, probe_interval_ms=interval_ms))
-    return running(hierarchy, nodes=nodes, **settings)
+    world = running(hierarchy, nodes=nodes, **settings)
+    for node in nodes[1:] if passing else ():
+        world.script.always(node, CYDE, Action.CHECK, PASSES)
+    world.run(PROBE_MS)
+    return world
 
 
 def with_stray(*tags: Tag, node: NodeId = B, **settings: Any) -> World:
@@ -210,6 +219,57 @@ def test_check_that_passes_after_stop_is_not_a_stray_and_is_not_repeated() -> No
     assert world.in_service(GROUPWARE) == [B]
 
 
+def test_check_that_passes_beside_owner_is_only_a_warning_with_a_remedy() -> None:
+    world = probed(passing=True)
+    world.script.once(B, CYDE, Action.CHECK, FAILS)  # A lost request does not prove that the check is local.
+    world.run(5 * PROBE_MS)
+    assert severities(world) == [Severity.WARNING, Severity.INFO, Severity.WARNING]
+    warning = notices_of_kind(world, Kind.STRAY_RESOURCE, B)[-1]
+    assert "to silence this warning" in warning.text
+    assert [describe_all(world.node(node).context) for node in (A, B)] == [[warning.phrase]] * 2
+    assert (resource_state(world, B, CYDE), changes(world)) == (ResourceState.OSU, [])
+
+
+@pytest.mark.parametrize("check", [PASSES, HANGS, UNANSWERED])
+def test_false_stray_delays_recovery_only_by_one_remove(check: ScriptedResult) -> None:
+    world = probed(passing=True)
+    world.script.always(B, CYDE, Action.CHECK, check)
+    world.run(PROBE_MS)
+    world.script.always(B, CYDE, Action.REMOVE, ScriptedResult(takes_ms=2_000))
+    world.break_resource(A, FS, killed=True)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=3_000)
+    world.run(600_000)
+    assert changes(world) == [(B, Action.REMOVE, CYDE), (A, Action.RECOVER, FS)]
+    assert Severity.ALARM not in severities(world)
+
+
+@pytest.mark.parametrize("maintenance_ms", [0, 600_000])
+def test_false_stray_on_third_node_does_not_block_switchover(maintenance_ms: int) -> None:
+    world = probed(passing=True, **THREE)
+    maintain(world, lasts_ms=maintenance_ms)
+    world.command(A, bring_in_service(B))
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=2_000)
+    assert len(start_times(world, Action.REMOVE, C)) == 1
+
+
+@pytest.mark.parametrize(("node", "settings"), [(B, {}), (C, THREE)])
+@pytest.mark.parametrize("remove", [WORKS, FAILS])
+def test_failover_first_stops_stray_that_runs_without_its_storage(
+    node: NodeId, settings: dict[str, Any], remove: ScriptedResult
+) -> None:
+    world = with_stray(CYDE, node=node, **settings)
+    world.script.always(node, CYDE, Action.REMOVE, remove)
+    assert takeover_ms(world) < 3_000
+    assert changes(world) == [(node, Action.REMOVE, CYDE), *((node, Action.RESTORE, tag) for tag in CHAIN)]
+
+
+def test_failover_first_stops_stray_whose_storage_is_not_probed() -> None:
+    world = with_stray(CYDE)
+    world.reload(cluster(with_resource(world.cluster.hierarchies[0], FS, probe_interval_ms=0)))
+    assert takeover_ms(world) < 3_000
+    assert changes(world)[0] == (B, Action.REMOVE, CYDE)
+
+
 def test_excluding_resource_by_reload_clears_its_alarm() -> None:
     world = with_stray(CYDE)
     world.reload(cluster(with_resource(world.cluster.hierarchies[0], CYDE, probe_interval_ms=0)))
@@ -221,14 +281,16 @@ def test_excluding_resource_by_reload_clears_its_alarm() -> None:
 
 @pytest.mark.parametrize("settings", [{}, THREE])
 @pytest.mark.parametrize("check", [WORKS, HANGS])
-def test_strays_and_hung_probes_do_not_slow_takeover(settings: dict[str, Any], check: ScriptedResult) -> None:
+def test_adoptable_stray_and_hung_probe_keep_takeover_time(
+    settings: dict[str, Any], check: ScriptedResult
+) -> None:
     durations_ms = []
     for interval_ms in (0, 3_000):  # At this interval, a hung probe is always in progress.
         world = probed(interval_ms=interval_ms, **settings)
         for node in world.cluster.nodes[1:]:
-            world.start_by_hand(node, CYDE)
-            world.script.always(node, CYDE, Action.REMOVE, HANGS)
-            world.script.always(node, FS, Action.CHECK, check)
+            world.start_by_hand(node, FS)
+            world.script.always(node, FS, Action.REMOVE, HANGS)
+            world.script.always(node, CYDE, Action.CHECK, check)
         world.run(PROBE_MS + 1_000)
         durations_ms.append(takeover_ms(world))
     assert durations_ms[1] <= durations_ms[0] + 2 < 3_000  # Cancelling a probe takes 1 ms.
