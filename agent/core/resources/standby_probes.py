@@ -152,7 +152,7 @@ def apply_result(
 
 def _reachable_at(spec: Resource, healthy_since: Instant) -> Instant:
     """Return when a healthy owner is assumed to be reachable, because its address has had time to move."""
-    return later(healthy_since, spec.check_interval_ms // 2)
+    return later(healthy_since, min(spec.check_interval_ms, spec.probe_interval_ms) // 2)
 
 
 def _classify_check(machine: HierarchyMachine, spec: Resource, started_at: Instant, outcome: Outcome) -> None:

@@ -238,7 +238,7 @@ def test_false_stray_delays_recovery_only_by_one_remove(check: ScriptedResult) -
     world.script.always(B, CYDE, Action.REMOVE, ScriptedResult(takes_ms=2_000))
     world.break_resource(A, FS, killed=True)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=3_000)
-    world.run(600_000)
+    world.run(3 * PROBE_MS)
     assert changes(world) == [(B, Action.REMOVE, CYDE), (A, Action.RECOVER, FS)]
     assert Severity.ALARM not in severities(world)
 
