@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Literal, get_args
 
 from agent.core.enums import Health
@@ -15,8 +16,12 @@ LAST_LINES = 5  # The number of trailing output lines that an error message show
 
 
 def last_lines(output: str) -> str:
-    """Return the last non-blank lines of a command's output, which usually explain its error."""
+    """Return the last non-blank lines of a command's output, which usually explain its error.
+
+    A usage text that follows the error, as mkfs prints it, is left out.
+    """
     lines = [line.strip() for line in output.splitlines() if line.strip()]
+    lines = list(takewhile(lambda line: not line.lower().startswith("usage:"), lines)) or lines
     return "; ".join(lines[-LAST_LINES:])
 
 

@@ -305,7 +305,7 @@ def test_startup_uses_saved_keys_if_key_file_is_damaged(tmp_path: Path) -> None:
     config.key_file.write_text("")
     assert select_startup_keys(config, tmp_path / "state").ids == Keyring([KEY]).ids
     (tmp_path / "state" / SAVED_KEYS_FILE).unlink()
-    with pytest.raises(KeyFileError, match="contains 0 keys"):
+    with pytest.raises(KeyFileError, match="contains 0 words"):
         select_startup_keys(config, tmp_path / "state")
 
 

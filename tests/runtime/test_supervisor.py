@@ -29,6 +29,7 @@ from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, restartable
+from agent.services.connections.tracker import ConnectionTracker
 from agent.services.health_policies import HierarchyHealth
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.pools.coordinator import Coordinator
@@ -67,6 +68,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "cluster name check": (NameCollisionDetector, "run"),
     "pools": (Coordinator, "run"),
     "health": (HierarchyHealth, "run"),
+    "connections": (ConnectionTracker, "run"),
 }
 
 

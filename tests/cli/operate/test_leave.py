@@ -65,7 +65,7 @@ def test_leave_explains_how_to_start_hierarchy_in_maintenance(
     set_statuses(agent, *(structs.replace(each, maintenance=known) for each in (ON_DB_01, STOPPING, UNOWNED)))
     assert kage("leave") == 0
     assert (
-        "groupware is not in service: it is in maintenance, so no other node takes over. To "
+        "groupware is not in service: the hierarchy is in maintenance, so no other node takes over. To "
         "start it on another node, run: kage in-service groupware"
     ) in capsys.readouterr().out
 

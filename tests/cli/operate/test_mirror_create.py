@@ -124,7 +124,7 @@ def test_create_does_not_trust_replica_after_timeout(
     assert kage("mirror", "create", TAG, "db-01", "--timeout", "20ms") == 4
     assert capsys.readouterr().err == (
         "kage: timed out; the replica on db-01 is still being created\n "
-        " hint: run the same command again later\n"
+        " hint: run the same command again later to finish creating the mirror\n"
     )
     assert kage("mirror", "create", TAG, "db-01", "--timeout", "20ms", "--json") == 4
     assert json.loads(capsys.readouterr().out)["reached"] is False

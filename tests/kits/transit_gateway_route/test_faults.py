@@ -198,7 +198,7 @@ def test_long_pending_route_raises_not_shown_yet_and_later_passes_check(db_01: N
 def test_rejected_change_is_unanswered_while_route_is_pending(db_01: Node, gateway: Gateway) -> None:
     refused = Rule(operation="ec2:*Route", fault="error", status=400, code="IncorrectState")
     gateway.server.control.set_faults(refused)
-    with pytest.raises(Unanswered, match=r"is pending; .*IncorrectState"):
+    with pytest.raises(Unanswered, match=r"still applying an earlier change.*IncorrectState"):
         db_01.run_action(kit_with_pending_route(db_01, polls=1).restore())
     with pytest.raises(KitError, match="IncorrectState") as caught:
         db_01.restore()  # With no pending route, the rejection is a failure.

@@ -272,7 +272,7 @@ def test_invalid_request_ends_the_connection_without_touching_the_disk(
 ) -> None:
     client = connect()
     client.request(command, offset, length=length)
-    with pytest.raises(OSError, match="invalid request"):
+    with pytest.raises(OSError, match="invalid NBD request"):
         client.settle()
     assert client.disk.in_flight == []
 
