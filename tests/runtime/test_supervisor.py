@@ -25,6 +25,7 @@ from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import supervisor
 from agent.runtime.external import ExternalRequests
+from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
@@ -56,6 +57,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "notify": (Notifier, "run"),
     "history": (NoticeReplicator, "run"),
     "readiness": (Readiness, "run"),
+    "shortfalls": (KnownShortfalls, "run"),
     "aws": (KitFactory, "keep_warm"),
     "arbiter": (ExternalRequests, "warm_up"),
     "reload": (daemon, "_reload_on_change"),

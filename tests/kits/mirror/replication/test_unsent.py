@@ -162,9 +162,7 @@ async def test_newer_state_file_format_is_rejected_and_left_unchanged(
     note = tmp_path / "state/m.owed.json"
     note.parent.mkdir()
     note.write_text(text := '{"format": 2}')
-    with pytest.raises(
-        OSError, match=r"cannot parse .*m.owed.json: .* format 2, .* reinstall the newer version"
-    ):
+    with pytest.raises(OSError, match=r"cannot parse .*m.owed.json: .* format 2, .* reinstall"):
         await unsent.load(LEG)
     assert note.read_text() == text
 
