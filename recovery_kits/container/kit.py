@@ -275,7 +275,9 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover):
             elif main.is_alive():
                 self._report_kill("could not be stopped within timeouts.remove")
             main.send_signal(signal.SIGKILL)
-            await wait_for_shutdown(main.family, stall_s=KILL_TIMEOUT_S, limit_s=KILL_TIMEOUT_S)
+            await wait_for_shutdown(
+                main.family, stall_s=KILL_TIMEOUT_S, limit_s=KILL_TIMEOUT_S, authority=self.tools.authority
+            )
         if not await asyncio.to_thread(main.is_container_gone):
             raise cause
         self._main_pid = 0

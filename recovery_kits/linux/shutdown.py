@@ -16,7 +16,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 
-from recovery_kits.contract import ALWAYS, Authority, Tools
+from recovery_kits.contract import Authority, Tools
 
 POLL_INTERVAL_S = 0.02
 SAMPLE_INTERVAL_S = 1.0  # The interval between measurements of a shutdown's progress.
@@ -55,6 +55,7 @@ async def wait_for_leftovers(pids: Callable[[], Collection[int]], deadline: floa
         lambda: pids() if tools.authority.ms_left() > 0 else (),
         stall_s=LEFTOVER_STALL_S,
         limit_s=min(LEFTOVER_LIMIT_S, deadline - time.monotonic()),
+        authority=tools.authority,
     )
     if left := sorted(pids()):
         tools.report_forced_stop(
@@ -64,7 +65,7 @@ async def wait_for_leftovers(pids: Callable[[], Collection[int]], deadline: floa
 
 
 async def wait_for_shutdown(
-    pids: Callable[[], Collection[int]], *, stall_s: float, limit_s: float, authority: Authority = ALWAYS
+    pids: Callable[[], Collection[int]], *, stall_s: float, limit_s: float, authority: Authority
 ) -> bool:
     """Wait until `pids` returns no process, and return whether that happened. See `follow_shutdown`."""
     if not (first := pids()):
