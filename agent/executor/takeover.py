@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 @dataclass
 class Expectations:
-    """What the owner expects of a standby for one resource. This class is part of the peer protocol."""
+    """The owner's expectations of a standby for one resource. This class is part of the peer protocol."""
 
     findings: list[Finding] = field(default_factory=list)  # the problems that the owner has found itself
     files: list[NeededFile] = field(default_factory=list)

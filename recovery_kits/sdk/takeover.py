@@ -50,7 +50,7 @@ class NeededFile:
 
 @dataclass(frozen=True, kw_only=True)
 class TakeoverNeeds:
-    """What a standby must have in order to run the application as it runs on the owner."""
+    """The requirements that a standby must meet to run the application as it runs on the owner."""
 
     same: Sequence[Same] = ()
     files: Sequence[NeededFile] = ()
