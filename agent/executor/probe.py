@@ -12,12 +12,13 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from agent.comm.sockets import is_local
 from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.durations import format_duration
@@ -26,6 +27,7 @@ from agent.core.ids import NodeId, Tag
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
+from recovery_kits.linux.connections import DynamicAddresses
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.linux.script_checks import script_findings
 
@@ -139,6 +141,43 @@ def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Prob
         for tag, kit in kits.items()
         if (checks := config.resources[tag].health_checks)
     }
+
+
+def address_findings(
+    config: Config, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], owner: NodeId
+) -> list[tuple[Tag, Finding]]:
+    """Return a finding for each health check that tests `owner` there, but would not test this standby here.
+
+    `tags` lists the resources of one hierarchy. Only a loopback or comm path address is known to belong to
+    the owner. Any other address may be remote on purpose, or be added by a script.
+    """
+    members = {tag: kits[tag] for tag in tags if tag in kits and tag in config.resources}
+    if any(isinstance(kit, DynamicAddresses) for kit in members.values()):
+        return []  # The addresses that a takeover would add are not known in advance.
+    added = {address for kit in members.values() for address in kit.answers_on(kit.parameters)}
+    of_owner = {path.addresses.get(owner) for path in config.paths}
+    found = list[tuple[Tag, Finding]]()
+    for tag, kit in members.items():
+        checks, me = config.resources[tag].health_checks, NodeId(kit.tools.node)
+        if kit.kind == TRACK_KIT or me not in checks or owner not in checks or checks[owner].command:
+            continue
+        ours, theirs = checks[me].address, checks[owner].address
+        tests_owner = theirs is None or theirs.is_loopback or theirs in of_owner
+        if ours is None or ours in added or not tests_owner:
+            continue
+        try:
+            if is_local(ours):
+                continue
+        except OSError as error:
+            problem = f"cannot determine whether {ours} is an address of this standby: {error}"
+            found.append((tag, Finding(problem, "", certain=False)))
+        else:
+            problem = (
+                f"the health check connects to {ours}, which is not an address of this standby and which no "
+                "resource of the hierarchy adds"
+            )
+            found.append((tag, Finding(problem, f"set `node.{me}.{KEY}.address` to an address of {me}")))
+    return found
 
 
 def is_negative_result(settings: HealthCheckTable, reason: str) -> bool:

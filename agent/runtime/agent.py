@@ -50,7 +50,7 @@ from agent.core.phrases import Text, message
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
-from agent.executor.probe import build_probes
+from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
 from agent.executor.usage import UsageMeter
@@ -235,6 +235,7 @@ class Agent:
             emit=self.notices.add,
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
+            check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
         )
 
     async def run(self) -> None:

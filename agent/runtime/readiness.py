@@ -121,9 +121,11 @@ class Readiness:
         emit: Callable[[Notice], None],
         unverified_paths: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
         probes: Callable[[], Mapping[Tag, Probe]] = dict,  # returns the resources' configured health checks
+        # Given a hierarchy's tags and its owner, returns the problems with the health checks' addresses.
+        check_addresses: Callable[[list[Tag], NodeId], list[tuple[Tag, Finding]]] = lambda _tags, _owner: [],
     ) -> None:
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
-        self._rpc, self._state_dir = rpc, state_dir
+        self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._facts, self._lock = HostFacts(run), asyncio.Lock()
         self._results, self._checked_at = dict[HierarchyId, StandbyCheck](), float("-inf")
         self._reported = dict[HierarchyId, frozenset[str]]()
@@ -203,6 +205,8 @@ class Readiness:
             self._compare(owner, spec.name, arriving),
         )
         found: list[tuple[str, Finding]] = [*validated, *compared]
+        if owner is not None:
+            found += self._check_addresses(tags, owner)
         shortfalls = [
             Shortfall(about, finding.problem, finding.remedy) for about, finding in found if finding.certain
         ]
@@ -300,11 +304,13 @@ class Readiness:
 
         A check that could not compare with the owner is no evidence that a problem has been fixed.
         """
-        # An unavailable arbiter has an alarm of its own, and an extended lease ends by itself.
+        # An unavailable arbiter and a stray have alarms of their own, which clear without another check. An
+        # extended lease ends by itself.
         shortfalls = [
             shortfall
             for shortfall in result.shortfalls
-            if shortfall != NO_ARBITER and shortfall.about != DELAY
+            if shortfall not in {NO_ARBITER, _stray_shortfall(Tag(shortfall.about))}
+            and shortfall.about != DELAY
         ]
         previous, current = (
             self._reported.get(name, frozenset()),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from agent.api.views.cluster import hierarchy_view
+from agent.config.schema.health_check import HealthCheckTable
 from agent.core.policy import reachability as reach_of
 from agent.core.resources import standby_probes
 from agent.core.state import ProbeFinding
@@ -94,8 +96,34 @@ async def test_only_confirmed_stray_makes_standby_not_ready(
         ((_, record),) = machine.standby_entries
         record.finding = finding
         assert [shortfall.about for shortfall in (await check_now(standby)).shortfalls] == about
+        assert standby.readiness.known.problems_of(PEER, machine.spec.name) == [], "it is not remembered"
         record.finding = ProbeFinding.ABSENT
         assert (await check_now(standby)).shortfalls == []
+
+
+@pytest.mark.parametrize(
+    ("on_owner", "on_standby", "about"),
+    [
+        ("127.0.0.1", "192.0.2.22", ["db"]),
+        ("127.0.0.1", "127.0.0.2", []),
+        ("192.0.2.1", "192.0.2.22", []),  # The owner's check is not known to test the owner either.
+    ],
+)
+@on_loop
+async def test_health_check_of_address_that_standby_lacks_is_reported(
+    tmp_path: Path, on_owner: str, on_standby: str, about: list[str]
+) -> None:
+    async with pair(tmp_path) as (_, standby):
+        # Only the readiness check sees these health checks, so nothing connects to their addresses.
+        checks = {
+            ME: HealthCheckTable(address=ip_address(on_owner)),
+            PEER: HealthCheckTable(address=ip_address(on_standby)),
+        }
+        (setup,) = standby.config.resources.values()
+        object.__setattr__(setup, "health_checks", checks)
+        shortfalls = (await check_now(standby)).shortfalls
+        assert [shortfall.about for shortfall in shortfalls] == about
+        assert all(on_standby in shortfall.problem for shortfall in shortfalls)
 
 
 @on_loop

@@ -28,7 +28,8 @@ from agent.api.reports import (
     Values,
 )
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
-from agent.i18n import texts
+from agent.core.phrases import message
+from agent.i18n import in_english, texts
 from agent.pools.reports import PoolShown
 
 HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
@@ -53,13 +54,14 @@ def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     """Return the health of the cluster and of each service. The hierarchies must already have verdicts."""
+    on_standbys = [problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)]
     problems = [
         *_balancer_problems(status, evidence.balancers),
         *_pool_problems(status, evidence.pools),
-        *(problem for hierarchy in status.hierarchies for problem in _standby_problems(hierarchy)),
+        *on_standbys,
         *_readiness_problems(status),
         *_policy_problems(status),
-        *_node_problems(status),
+        *_node_problems(_without_repeated_strays(status, on_standbys)),
         *_approval_problems(evidence.tasks),
     ]
     services = {hierarchy.name: _hierarchy_state(hierarchy) for hierarchy in status.hierarchies}
@@ -197,6 +199,23 @@ def _standby_problems(hierarchy: HierarchyView) -> Iterator[Problem]:
                     service=hierarchy.name,
                     command=f"kage status {hierarchy.name}",
                 )
+
+
+def _without_repeated_strays(status: StatusReport, problems: Sequence[Problem]) -> StatusReport:
+    """Return a copy of the status report without the warnings about strays that are among `problems`."""
+    repeated = {
+        in_english(
+            message(
+                "stray-found",
+                tag=problem.values["tag"],
+                node=problem.values["node"],
+                hierarchy=problem.service,
+            )
+        )
+        for problem in problems
+        if problem.id == "standby-running"
+    }
+    return replace(status, warnings=[warning for warning in status.warnings if warning not in repeated])
 
 
 def _readiness_problems(status: StatusReport) -> Iterator[Problem]:

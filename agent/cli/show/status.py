@@ -61,11 +61,27 @@ def show_status(options: Namespace) -> int:
     if options.json:
         print_json(report)
         return exits.OK
-    page = status_page(report, terminal=screen.terminal, mirrors=_fetch_mirrors_if_stale(client, report))
+    page = status_page(
+        _without_self_reference(report, options.name),
+        terminal=screen.terminal,
+        mirrors=_fetch_mirrors_if_stale(client, report),
+    )
     screen.show(
         [*page, *_fetch_details_page(client, screen, report.hierarchies[0])] if options.name else page
     )
     return exits.OK
+
+
+def _without_self_reference(report: StatusReport, name: str | None) -> StatusReport:
+    """Return the report without the advice to run `kage status NAME`, for the output of that command."""
+    if name is None or report.health is None:
+        return report
+    command = f"kage status {report.hierarchies[0].name}"
+    problems = [
+        replace(problem, command="") if problem.command == command else problem
+        for problem in report.health.problems
+    ]
+    return replace(report, health=replace(report.health, problems=problems))
 
 
 def _check(client: AgentClient, name: str | None, *, json: bool) -> int:
@@ -204,7 +220,8 @@ def _status_pages(client: AgentClient, name: str | None) -> Iterator[Page]:
             if time.monotonic() >= due_at:
                 evidence, due_at = fetch_evidence(client, report), time.monotonic() + EVIDENCE_INTERVAL_S
             mirrors = _fetch_mirrors_if_stale(client, report)
-            yield status_page(_with_health_of(report, evidence, name), terminal=True, mirrors=mirrors)
+            report = _without_self_reference(_with_health_of(report, evidence, name), name)
+            yield status_page(report, terminal=True, mirrors=mirrors)
         except ApiError as exc:
             yield [Row((Cell(exc.text, "bold red"),)), Row((Cell(f"hint: {exc.hint}"),))]
 

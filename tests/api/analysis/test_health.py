@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from agent.api.analysis.health import Evidence, problem_sentence, with_health
 from agent.api.reports import HealthReport, RefusedView, ResourceOnNode, StatusReport, TaskView
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
-from agent.i18n import LANGUAGES, texts
+from agent.core.phrases import message
+from agent.i18n import LANGUAGES, in_english, texts
 from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
@@ -56,6 +57,7 @@ def failed_batch(*, failover: bool) -> StatusReport:
 STARTING = hierarchy(phases=("starting", "stopped"), tree=resources("OSU", "OSU"))
 CLOSABLE = replace(BALANCED, closing_rules=["closed"])
 BREACH = PolicyStatus(policy="leak", name="groupware", node="db-01", breached=True, restarts=0)
+STRAY = in_english(message("stray-found", tag="cyde_5_0", node="db-02", hierarchy="groupware"))
 CASES = {
     "all is well": Case(status(), "healthy"),
     "configuration note": Case(replace(status(warnings=["no quorum"]), notes=["no quorum"]), "healthy"),
@@ -80,6 +82,10 @@ CASES = {
     "top resource failed": Case(failed_batch(failover=True), "down"),
     "optional resource failed": Case(failed_batch(failover=False), "degraded"),
     "running on standby": Case(on_standby("ISU"), "degraded", ("standby-running",)),
+    "stray with its warning": Case(
+        replace(on_standby("ISU"), warnings=[STRAY]), "degraded", ("standby-running",)
+    ),
+    "stray warning alone": Case(status(warnings=[STRAY]), "degraded", ("warning",)),
     "failed on standby": Case(on_standby("OSF", "gone"), "degraded", ("standby-failed",)),
     "in doubt on standby": Case(on_standby("unknown", "timeout"), "degraded", ("standby-unknown",)),
     "standby fails tracked check": Case(with_standby(eligible=False, why_not="503"), "degraded"),

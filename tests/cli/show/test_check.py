@@ -10,7 +10,7 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.cli.show import status as status_command
-from tests.api.example_reports import status
+from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import kit_details
 from tests.api.pool_reports import with_balancer
@@ -68,3 +68,13 @@ def test_check_is_unknown_if_agent_is_unreachable(kage: Kage, capsys: pytest.Cap
 def test_check_of_misspelled_hierarchy_is_unknown(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     assert kage("status", "gruopware", "--check") == 3
     assert 'did you mean "groupware"' in capsys.readouterr().out
+
+
+def test_status_of_hierarchy_does_not_refer_to_itself(
+    kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.statuses = [status(hierarchy(tree=resources("ISP", "ISU")))]
+    assert kage("status") == 0
+    assert "which is not the owner. See `kage status groupware`." in capsys.readouterr().out
+    assert kage("status", "groupware") == 0
+    assert "which is not the owner.\n" in capsys.readouterr().out
