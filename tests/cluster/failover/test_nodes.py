@@ -58,7 +58,7 @@ def test_drills_are_reverted_and_recorded_in_cluster_wide_events(cluster: Cluste
 
     report = cluster.kage("db-01", "drill", "resource-failed", "cyde_5_0", "--yes", "--back")
     (failed,) = report["hierarchies"]
-    assert failed["timeline"]["cause"] == "switchover"
+    assert failed["timeline"]["cause"] == "failover"
     assert (failed["reached"], failed["returned"]) == (True, "")
 
     (left,) = cluster.kage("db-02", "drill", "leave", "db-01", "--yes", "--back")["hierarchies"]
