@@ -158,7 +158,11 @@ def test_health_is_down_on_every_node_while_no_backend_serves(cluster: Cluster, 
     cluster.wait_until(lambda: not any(is_down()), TIMEOUT_S, "the service is up")
     members.kill_all()
     cluster.wait_until(lambda: all(is_down()), TIMEOUT_S, "the health state is down")
-    assert 'kagemusha_health_state{state="down"} 1' in cluster.api("db-02").metrics()
+    # A scrape does not wait for peers, so a standby shows the state of the backends one scrape later.
+    down = 'kagemusha_health_state{state="down"} 1'
+    cluster.wait_until(
+        lambda: down in cluster.api("db-02").metrics(), TIMEOUT_S, "the metrics show the state"
+    )
 
     def outage() -> str:
         return cluster.api("db-02").availability(HistoryQuery()).hierarchies[0].spans[-1].why
