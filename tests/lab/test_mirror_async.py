@@ -31,6 +31,9 @@ def mirror(built: None) -> Iterator[MirrorLab]:
     with VmLab(NODES, disk_mb=DISK_MB, kind=DEFAULT_GUEST) as lab:
         lab.start()
         mirror = MirrorLab(lab, mode="async", lag_most_bytes=MAX_LAG_BYTES, lag_within_ms=MAX_LAG_MS)
+        # The source reconnects a leg that has stalled for a part of dead_after, and then reports no lag. That
+        # must not happen between the target's hang and the power cut, even on a busy host.
+        mirror.dead_after_ms = 40_000
         mirror.set_up()
         yield mirror
 
